@@ -42,9 +42,8 @@ pub use api::session::{
 pub use api::{
     ArchiveStatus, ArchiveVerification, CatchUp, CheckpointResult, CredentialStore, Credentials,
     Discovery, DiscoveryResult, DiskUsage, Error, Freshness, Level, LoadOptions, MemberRole,
-    MemberStatus, NodeOptions, NodeStatus, Permission, Progress, ReadRequest, Recovery,
-    RecoveryMember, RepairStatus, RequestError, SqlResponse, TransferStatus, WriteRequest,
-    WriteSummary,
+    MemberStatus, NodeOptions, NodeStatus, Permission, Progress, Recovery, RecoveryMember,
+    RepairStatus, RequestError, SqlRequest, SqlResponse, TransferStatus, WriteSummary,
 };
 pub use service::archiving::{AppliedState, Deltas};
 pub use service::backup::{Backup, BackupFormat, BackupRequest};
@@ -78,7 +77,7 @@ pub mod files {
 pub use pages::SpooledBytes;
 pub use sql::{
     Change, Column, Condition, Description, ErrorCode, Execution, ExtensionError, Extensions,
-    ObjectKind, Outcome, PackedRows, Parameter, Reply, Request, RequestKind, ResetReason, RowImage,
+    ObjectKind, Outcome, PackedRows, Parameter, Program, Reply, RequestKind, ResetReason, RowImage,
     Rows, STACK_BYTES, Statement, StatementResult, Step, StepAction, StepError, StepOutcome,
     StepResult, StepStatus, SyntaxChecker, TableLayout, Term, Value, ValueRef, decode_row,
     split_statements,

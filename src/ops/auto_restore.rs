@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 
 use super::auto_backup::ownership::Label;
 use super::background::{BackgroundThread, StopSignal};
-use node::{Check, Content, Node, Problem, RequestError, StatementResult, Watchdog};
+use node::{Check, Content, Node, Problem, RequestError, Watchdog};
 
 /// Where the database comes from.
 pub enum RestoreSource {
@@ -212,11 +212,7 @@ impl Task {
             .runtime
             .block_on(self.node.restore(upload, settings, LOAD_TIMEOUT))?
             .reply;
-        let failed = reply.outcomes.into_iter().find_map(|it| match it.result {
-            StatementResult::Failed(error) => Some(error),
-            _ => None,
-        });
-        match reply.error.or(failed) {
+        match reply.errors().next().map(ToString::to_string) {
             Some(error) => Err(AutoRestoreError::Sql(error)),
             None if self.is_untouched()? => Err(AutoRestoreError::Empty),
             None => Ok(()),

@@ -8,9 +8,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use node::{
-    Node, NodeCounter, Request, RequestKind, SqlResponse, Statement, StatementResult, WriteRequest,
-};
+use node::{Node, NodeCounter, Program, RequestKind, SqlRequest};
 
 /// The interval of each maintenance task; `None` disables the task.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -81,32 +79,10 @@ async fn repeat(node: Node, task: Task, interval: Duration) {
 }
 
 async fn run(node: &Node, sql: &str) -> Result<(), MaintenanceError> {
-    let statement = Statement {
-        sql: sql.to_owned(),
-        parameters: Vec::new(),
-    };
-    let request = Request {
-        statements: vec![statement],
-        transaction: false,
-        qualify_columns: false,
-        kind: RequestKind::Execute,
-        statement_timeout: None,
-    };
-    let response = node.execute(WriteRequest::new(request, TIMEOUT)).await;
-    sql_error(&response?).map_or(Ok(()), |message| Err(MaintenanceError::Sql(message)))
-}
-
-/// The error message of a response, or of its first failed statement.
-fn sql_error(response: &SqlResponse) -> Option<String> {
-    let reply = &response.reply;
-    let failed = reply
-        .outcomes
-        .iter()
-        .find_map(|outcome| match &outcome.result {
-            StatementResult::Failed(message) => Some(message.clone()),
-            _ => None,
-        });
-    reply.error.clone().or(failed)
+    let program = Program::of_sql(RequestKind::Execute, [sql]);
+    let reply = node.run(SqlRequest::new(program, TIMEOUT)).await?.reply;
+    let error = reply.errors().next().map(ToString::to_string);
+    error.map_or(Ok(()), |message| Err(MaintenanceError::Sql(message)))
 }
 
 const VACUUM: Task = Task {

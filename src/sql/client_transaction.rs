@@ -220,7 +220,7 @@ impl ClientTransaction {
         }
         for outcome in &mut outcomes[from..] {
             if !matches!(outcome.result, StatementResult::Failed(_)) {
-                outcome.result = StatementResult::Failed(LEFT_OPEN.to_owned());
+                outcome.result = StatementResult::Failed(LEFT_OPEN.to_owned().into());
             }
         }
         self.abandon(connection, control, counters, 0)

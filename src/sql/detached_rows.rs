@@ -10,8 +10,8 @@ use pages::SpillFile;
 use serde::{Deserialize, Serialize};
 
 use super::packed_rows::{PackedRows, SpilledBlocks};
-use super::session::progress::Progress;
 use super::session::step::{ErrorCode, StepError, StepOutcome};
+use super::values::{Reply, StatementResult};
 
 /// The spilled rows of a reply.
 #[derive(Debug)]
@@ -134,7 +134,12 @@ impl RowsLayout {
     }
 
     /// Replaces the results whose rows cannot be attached with an error that gives `reason`.
-    pub fn fail(&self, progress: &mut Progress, reason: &str) {
+    /// Returns `false` unless `reply` is that of a session.
+    pub fn fail(&self, reply: &mut Reply, reason: &str) -> bool {
+        let last = reply.outcomes.last_mut().map(|it| &mut it.result);
+        let Some(StatementResult::Steps(progress)) = last else {
+            return false;
+        };
         let outcomes = progress.results.iter_mut().map(|it| &mut it.outcome);
         let is_executed = |it: &&mut StepOutcome| matches!(it, StepOutcome::Executed(_));
         let executed: Vec<_> = outcomes.filter(is_executed).collect();
@@ -156,5 +161,6 @@ impl RowsLayout {
                 *outcome = StepOutcome::Failed(error.clone());
             }
         }
+        true
     }
 }

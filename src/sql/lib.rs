@@ -4,12 +4,13 @@
 //!   request behaves as if it ran alone.
 //! * The [`Readers`] pool runs queries on read-only connections.
 //! * A session keeps its pragmas, counters and transaction between requests. Its [`Step`]s run in a
-//!   batch, on a reader, or alone on the writer; see [`Segment`].
+//!   batch, on a reader, or alone on the writer; see [`Program`].
 //! * [`Limits`] bound the size of statements, values and results, and an authorizer restricts what
 //!   statements can access. A request can have a timeout and can be cancelled ([`CancelToken`]).
 //!
 //! | Modules | Purpose |
 //! |---|---|
+//! | `program` | the request of both APIs |
 //! | `pragmas`, `settings` | permitted pragmas and their scope |
 //! | `authorizer`, `denial`, `limits`, `functions`, `patterns` | access control and limits |
 //! | `shadow_tables`, `shadow_protection` | the read-only tables of virtual tables |
@@ -53,6 +54,7 @@ mod parameters;
 mod patterns;
 mod pragmas;
 mod private;
+mod program;
 mod raw;
 mod read_only;
 mod reader;
@@ -96,10 +98,9 @@ pub use integrity::{IntegrityError, check_integrity};
 pub use limits::Limits;
 pub use packed_rows::{PackedRows, ValueRef, decode_row};
 pub use private::{JournalMode, compact, set_journal_mode};
-pub use reader::StepsError;
+pub use program::{Access, Paging, Plan, Program};
 pub use readers::{
-    CorruptRead, HeldReader, QueueFull, ReadCallback, Readers, ReadersLoad, ReadersOptions,
-    STACK_BYTES, StepsRead,
+    HeldReader, QueueFull, ReadResult, Readers, ReadersLoad, ReadersOptions, STACK_BYTES,
 };
 pub use rebuild::build;
 pub use schema_log::{SchemaChange, SchemaChanges};
@@ -107,7 +108,6 @@ pub use schema_size::{SchemaTooLarge, schema_bytes_max};
 pub use script::Script;
 pub use session::control::Boundary;
 pub use session::progress::{Progress, SessionState, Stop};
-pub use session::segment::{Access, Paging, Plan, Segment};
 pub use session::step::{
     Column, Condition, Description, ErrorCode, Execution, Step, StepAction, StepError, StepOutcome,
     StepResult, StepStatus, Term,
@@ -118,10 +118,6 @@ pub use tables::Tables;
 pub use temporary::set_temp_directory;
 pub use tokens::{Token, Tokens, split_at_semicolons};
 pub use validate::{HeaderError, MAGIC, ValidatedFile, ValidationError, validate};
-pub use values::{
-    Outcome, Parameter, Reply, Request, RequestKind, Rows, Statement, StatementResult, Value,
-};
+pub use values::{Outcome, Parameter, Reply, RequestKind, Rows, Statement, StatementResult, Value};
 pub use violations::ForeignKeyError;
-pub use writer::{
-    BatchResult, Import, Member, SetupError, SqlCommit, Write, Writer, WriterOptions,
-};
+pub use writer::{BatchResult, Import, Member, SetupError, SqlCommit, Writer, WriterOptions};

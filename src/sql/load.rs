@@ -39,14 +39,10 @@ impl Writer {
             Err(failure) if failure.code == ffi::SQLITE_IOERR_FSYNC => {
                 (Reply::default(), SqlCommit::Rejected { partial: false })
             }
-            Err(failure) => {
-                let reason = explain_full(connection, failure).message;
-                let reply = Reply {
-                    outcomes: Vec::new(),
-                    error: Some(reason),
-                };
-                (reply, SqlCommit::Done)
-            }
+            Err(failure) => (
+                Reply::failed(explain_full(connection, failure)),
+                SqlCommit::Done,
+            ),
         };
         BatchResult {
             replies: vec![reply],

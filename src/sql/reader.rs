@@ -9,26 +9,16 @@ use rusqlite::Connection;
 use super::authorizer::Guard;
 use super::cancellation::CancelToken;
 use super::client_transaction::Savepoints;
+use super::program::Program;
 use super::raw;
 use super::read_only;
 use super::readers::ReadersOptions;
-use super::session::progress::{Progress, SessionState};
+use super::session::progress::{SessionState, Stop};
 use super::session::run::{ConnectionKind, Run};
-use super::session::segment::Segment;
-use super::session::step::StepError;
 use super::statement::Executor;
-use super::values::{Reply, Request, RequestKind};
+use super::values::{Reply, RequestKind};
 use super::writer::{SetupError, reject_request, scope_of, set_up};
 use pages::{CorruptPage, PageCheck};
-
-/// Why steps have no results. The connection that the session held, if any, is closed.
-#[derive(Debug)]
-pub enum StepsError {
-    /// A step read a corrupt page.
-    Corrupt(CorruptPage),
-    /// The connection failed.
-    Failed(StepError),
-}
 
 /// A connection and its executor. The executor is declared first so that its prepared statements
 /// are dropped before the connection.
@@ -69,59 +59,47 @@ impl Reader {
         })
     }
 
-    /// Runs a request until it completes or is cancelled. Returns `None` if it is preempted after
-    /// `time_slice`, and an error if it read a corrupt page.
+    /// Runs a program until it completes or is cancelled. That of a session continues the
+    /// transaction or the suspended query that this connection holds, if any. Returns `None` if it
+    /// is preempted after `time_slice`, and has no results to keep.
+    ///
+    /// # Errors
+    ///
+    /// A page failed verification, which invalidates even a successful result.
     pub(crate) fn read(
         &mut self,
-        request: &Request,
+        program: &Program,
         cancel_token: &CancelToken,
         time_slice: Option<Duration>,
-    ) -> Option<Result<Reply, CorruptPage>> {
-        match self.supervise(cancel_token, time_slice, |reader| reader.run(request)) {
-            Ok((reply, was_preempted)) => match self.executor.time_limit_failure() {
-                Some(failure) => Some(Ok(failure.into())),
-                None => (!was_preempted).then_some(Ok(reply)),
-            },
-            Err(corruption) => Some(Err(corruption)),
-        }
-    }
-
-    /// Runs the steps of a session. They continue the transaction or the suspended query that this
-    /// connection holds, if any. After an error, the connection must be closed.
-    pub(crate) fn run_steps(
-        &mut self,
-        segment: &Segment,
-        cancel_token: &CancelToken,
-        time_slice: Option<Duration>,
-    ) -> Result<Progress, StepsError> {
-        let run = |reader: &mut Self| {
-            let (executor, connection) = (&mut reader.executor, &reader.connection);
-            let mut run = Run::new(executor, connection, segment, ConnectionKind::Reader);
-            run.steps(usize::MAX).map(|()| run.into_progress())
+    ) -> Result<Option<Reply>, CorruptPage> {
+        let (executor, connection) = (&mut self.executor, &self.connection);
+        executor.set_cancel_token(Some(cancel_token));
+        let _ = pages::take_corruption(connection);
+        executor.preempt_at(time_slice.map(|time| Instant::now() + time));
+        let reply = if program.is_session {
+            let mut run = Run::new(executor, connection, program, ConnectionKind::Reader);
+            let ran = run.steps(usize::MAX);
+            ran.map_or_else(Reply::failed, |()| run.into_progress().into())
+        } else {
+            self.run(program)
         };
-        let (progress, _) = self
-            .supervise(cancel_token, time_slice, run)
-            .map_err(StepsError::Corrupt)?;
-        let progress = self.executor.time_limit_failure().map_or(progress, Err);
-        progress.map_err(|failure| StepsError::Failed(failure.into()))
-    }
-
-    /// Returns the result of `work`, and whether a statement was preempted. The result is
-    /// discarded, even a successful one, if a page failed verification.
-    fn supervise<T>(
-        &mut self,
-        cancel_token: &CancelToken,
-        time_slice: Option<Duration>,
-        work: impl FnOnce(&mut Self) -> T,
-    ) -> Result<(T, bool), CorruptPage> {
-        self.executor.set_cancel_token(Some(cancel_token));
-        let _ = pages::take_corruption(&self.connection);
-        self.executor
-            .preempt_at(time_slice.map(|time| Instant::now() + time));
-        let result = work(self);
         let was_preempted = self.executor.preempt_at(None);
         self.executor.set_cancel_token(None);
-        pages::take_corruption(&self.connection).map_or(Ok((result, was_preempted)), Err)
+        if let Some(page) = pages::take_corruption(&self.connection) {
+            return Err(page);
+        }
+        if let Some(failure) = self.executor.time_limit_failure() {
+            return Ok(Some(Reply::failed(failure)));
+        }
+        let must_rerun = match reply.progress() {
+            Some(it) => {
+                it.stop == Stop::Interrupted
+                    && it.results.is_empty()
+                    && !cancel_token.is_cancelled()
+            }
+            None => was_preempted && !program.is_session,
+        };
+        Ok((!must_rerun).then_some(reply))
     }
 
     /// Takes over a transaction from the writer, on the latest committed state.
@@ -170,9 +148,9 @@ impl Reader {
 
     /// Returns whether all statements of a request are known to be read-only
     /// (`sqlite3_stmt_readonly`).
-    pub(crate) fn is_read_only(&self, request: &Request, cancel_token: &CancelToken) -> bool {
+    pub(crate) fn is_read_only(&self, request: &Program, cancel_token: &CancelToken) -> bool {
         self.executor.set_cancel_token(Some(cancel_token));
-        let mut statements = request.statements.iter();
+        let mut statements = request.statements();
         let is_read_only =
             statements.all(|statement| self.executor.is_read_only(&self.connection, statement));
         self.executor.set_cancel_token(None);
@@ -192,7 +170,7 @@ impl Reader {
 
     /// Runs the statements of a request. With `transaction`, they share one snapshot and stop at
     /// the first failure. Otherwise each runs independently.
-    fn run(&mut self, request: &Request) -> Reply {
+    fn run(&mut self, request: &Program) -> Reply {
         if let Some(reply) = reject_request(&self.executor, request) {
             return reply;
         }
@@ -202,18 +180,14 @@ impl Reader {
             false => Ok(()),
         });
         if let Err(failure) = begin_result {
-            return Reply {
-                outcomes: Vec::new(),
-                error: Some(failure.message),
-            };
+            return Reply::failed(failure);
         }
         let mut scope = scope_of(request);
         scope.kind = RequestKind::Query;
         let mut reply = Reply::default();
         let mut space = self.executor.result_space();
         for statement in request
-            .statements
-            .iter()
+            .statements()
             .filter(|statement| !statement.sql.is_empty())
         {
             let (outcome, failure) =

@@ -17,7 +17,7 @@
 
 mod connections;
 mod queue;
-mod steps;
+mod read;
 
 use std::fmt;
 use std::io;
@@ -32,14 +32,14 @@ use super::cancellation::CancelToken;
 use super::extensions::Extensions;
 use super::fast_path::FastPath;
 use super::limits::Limits;
+use super::program::Program;
 use super::reader::Reader;
-use super::values::{Reply, Request};
 use super::writer::SetupError;
 pub(crate) use connections::Connections;
-use pages::{CorruptPage, PageCheck};
+use pages::PageCheck;
 use parking_lot::{Condvar, Mutex};
-use queue::{Job, Queue, TimeLimit};
-pub use steps::{HeldReader, StepsRead};
+use queue::{Job, Queue, TimeLimit, Work};
+pub use read::{HeldReader, ReadResult};
 
 /// The configuration of the reader pool.
 #[derive(Clone, Debug)]
@@ -87,9 +87,6 @@ struct Shared {
     connections: Connections,
 }
 
-/// A callback that receives the result of a query.
-pub type ReadCallback = Box<dyn FnOnce(Result<Reply, CorruptRead>) + Send>;
-
 /// The utilization of the reader pool.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct ReadersLoad {
@@ -99,15 +96,6 @@ pub struct ReadersLoad {
     pub busy: usize,
     /// The number of queued jobs.
     pub waiting: usize,
-}
-
-/// A query that read a corrupt page. It can be retried after the page is repaired.
-#[derive(Debug)]
-pub struct CorruptRead {
-    /// The first corrupt page that the query read.
-    pub corruption: CorruptPage,
-    /// The query.
-    pub request: Request,
 }
 
 impl Readers {
@@ -218,108 +206,25 @@ impl Readers {
         }
     }
 
-    /// Queues `request` as a query, and calls `done` with the reply on a pool thread. The request
-    /// cannot write, regardless of its kind. If it is cancelled, `done` is dropped or receives a
-    /// reply with an interrupt error.
-    ///
-    /// # Errors
-    ///
-    /// The queue is full.
-    pub fn submit(
+    fn enqueue(
         &self,
-        request: Request,
+        program: Arc<Program>,
         cancel_token: CancelToken,
-        done: Box<dyn FnOnce(Reply) + Send>,
+        work: Work,
     ) -> Result<(), QueueFull> {
-        let done = Box::new(|read: Result<Reply, CorruptRead>| {
-            done(read.unwrap_or_else(|read| Reply {
-                outcomes: Vec::new(),
-                error: Some(format!(
-                    "page {} is corrupt",
-                    read.corruption.location.page()
-                )),
-            }));
-        });
-        self.submit_verified(request, cancel_token, done)
-    }
-
-    /// Like [`Self::submit`], but reports a corrupt page to `done` as a [`CorruptRead`].
-    ///
-    /// # Errors
-    ///
-    /// The queue is full.
-    pub fn submit_verified(
-        &self,
-        request: Request,
-        cancel_token: CancelToken,
-        done: ReadCallback,
-    ) -> Result<(), QueueFull> {
-        self.enqueue(Job::Read {
-            request,
-            cancel_token,
-            done,
-        })
-    }
-
-    /// Runs a query on the calling thread if the same SQL completed quickly before. A handoff to
-    /// another thread and back takes longer than most queries.
-    ///
-    /// # Errors
-    ///
-    /// Returns the request if it is not eligible or turned out to be slow. The caller must submit
-    /// it.
-    pub fn try_fast_path(
-        &self,
-        request: Request,
-        cancel_token: &CancelToken,
-    ) -> Result<Result<Reply, CorruptRead>, Request> {
-        let shared = &self.shared;
-        let read = |reader: &mut Reader, time| reader.read(&request, cancel_token, Some(time));
-        let texts = request.statements.iter();
-        match shared.fast_path.run(texts, &shared.connections, read) {
-            Some(read) => Ok(read.map_err(|corruption| CorruptRead {
-                corruption,
-                request,
-            })),
-            None => Err(request),
-        }
-    }
-
-    /// Calls `done` with the request and whether all its statements are known to be read-only
-    /// (`sqlite3_stmt_readonly`), so that it can be served as a query. A statement that does not
-    /// compile locally counts as a write. `done` is called immediately if a leading keyword
-    /// identifies a write, and otherwise on a pool thread.
-    ///
-    /// # Errors
-    ///
-    /// The queue is full.
-    pub fn classify(
-        &self,
-        request: Request,
-        cancel_token: CancelToken,
-        done: Box<dyn FnOnce(Request, bool) + Send>,
-    ) -> Result<(), QueueFull> {
-        if request.has_write_keyword() {
-            done(request, false);
-            return Ok(());
-        }
-        self.enqueue(Job::Classify {
-            request,
-            cancel_token,
-            done,
-        })
-    }
-
-    fn enqueue(&self, job: Job) -> Result<(), QueueFull> {
         let mut queue = self.shared.queue.lock();
         if queue.waiting() >= self.shared.options.queue_max {
-            queue.jobs.retain(|job| !job.cancel_token().is_cancelled());
-            queue.long.retain(|job| !job.cancel_token().is_cancelled());
+            queue.jobs.retain(|job| !job.cancel_token.is_cancelled());
+            queue.long.retain(|job| !job.cancel_token.is_cancelled());
         }
         if queue.is_closed || queue.waiting() >= self.shared.options.queue_max {
             return Err(QueueFull);
         }
-        queue.jobs.push_back(job);
+        queue.jobs.push_back(Job {
+            program,
+            cancel_token,
+            work,
+        });
         let is_crowded = queue.idle < queue.jobs.len();
         drop(queue);
         self.shared.arrived.notify_one();
@@ -433,96 +338,12 @@ fn next_job(shared: &Shared) -> Option<(Job, TimeLimit)> {
     job
 }
 
-fn fail_job(job: Job, error: &SetupError, page_check: Option<&PageCheck>) {
-    match job {
-        Job::Read { done, request, .. } => {
-            // The open may have failed on a corrupt page, such as a schema page.
-            let corruption =
-                page_check.and_then(|page_check| page_check.corrupt_pages().first().copied());
-            done(match corruption {
-                Some(corruption) => Err(CorruptRead {
-                    corruption,
-                    request,
-                }),
-                None => Ok(Reply {
-                    outcomes: Vec::new(),
-                    error: Some(error.to_string()),
-                }),
-            });
-        }
-        // Classify the request as a write. Running it will report any persistent error.
-        Job::Classify { request, done, .. } => done(request, false),
-        Job::Steps(job) => job.fail(error, page_check),
-    }
-}
-
 impl Shared {
-    /// Runs a job on the connection of its session, or else on one of the pool.
-    fn run(&self, mut job: Job, limit: TimeLimit) {
-        let held = match &mut job {
-            Job::Steps(job) => job.take_held(),
-            _ => None,
-        };
-        if held.is_none() && job.cancel_token().is_cancelled() {
-            return;
-        }
-        let reader = match held.map_or_else(|| self.take_reader(), Ok) {
-            Ok(reader) => reader,
-            Err(error) => return fail_job(job, &error, self.page_check.as_deref()),
-        };
-        match job {
-            Job::Steps(job) => self.run_steps(job, limit, reader),
-            Job::Read {
-                request,
-                cancel_token,
-                done,
-            } => self.run_request(reader, request, cancel_token, done, limit),
-            Job::Classify {
-                request,
-                cancel_token,
-                done,
-            } => {
-                let is_read_only = reader.is_read_only(&request, &cancel_token);
-                self.connections.put_back(reader);
-                done(request, is_read_only);
-            }
-        }
-    }
-
-    fn run_request(
-        &self,
-        mut reader: Reader,
-        request: Request,
-        cancel_token: CancelToken,
-        done: ReadCallback,
-        limit: TimeLimit,
-    ) {
-        let started = Instant::now();
-        let read = reader.read(&request, &cancel_token, limit.time_slice());
-        let elapsed = started.elapsed();
-        self.connections.put_back(reader);
-        match read {
-            Some(Ok(reply)) => {
-                self.fast_path.record(request.statements.iter(), elapsed);
-                done(Ok(reply));
-            }
-            Some(Err(corruption)) => done(Err(CorruptRead {
-                corruption,
-                request,
-            })),
-            None => self.requeue_as_long(Job::Read {
-                request,
-                cancel_token,
-                done,
-            }),
-        }
-    }
-
     /// Requeues a preempted query. No wakeup is needed: a thread checks the queue after each job.
     fn requeue_as_long(&self, job: Job) {
         let mut queue = self.queue.lock();
         // A cancelled request no longer counts against its client's budget.
-        queue.long.retain(|job| !job.cancel_token().is_cancelled());
+        queue.long.retain(|job| !job.cancel_token.is_cancelled());
         if !queue.is_closed {
             queue.long.push_back(job);
         }

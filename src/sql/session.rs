@@ -7,5 +7,4 @@ pub(crate) mod control;
 mod pragmas;
 pub(crate) mod progress;
 pub(crate) mod run;
-pub(crate) mod segment;
 pub(crate) mod step;

@@ -214,7 +214,7 @@ impl Executor {
                 let mut failure = self.translate_error(connection, failure, scope.kind);
                 space.reserve_message(&mut failure.message);
                 (
-                    StatementResult::Failed(failure.message.clone()),
+                    StatementResult::Failed(failure.clone().into()),
                     Some(failure),
                 )
             }

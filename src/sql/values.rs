@@ -1,8 +1,7 @@
-//! Values, statements, requests and results.
+//! Values, statements and results.
 //!
-//! These types are encoded with bincode in forwarded requests and cached replies, so the order of
-//! their fields and variants is part of the wire and disk formats. Error messages in a [`Reply`]
-//! are for display only: no caller may branch on their text.
+//! [`Rows`] is encoded with bincode in cached replies, so the order of its fields is part of the
+//! disk format.
 
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::packed_rows::PackedRows;
 use super::session::progress::Progress;
-use super::tokens::Tokens;
+use super::session::step::{StepError, StepOutcome};
 
 /// A SQLite value in one of the five storage classes.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
@@ -60,47 +59,6 @@ pub enum RequestKind {
     Unified,
 }
 
-/// The statements of one HTTP request.
-#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
-pub struct Request {
-    /// The statements, in execution order.
-    pub statements: Vec<Statement>,
-    /// Whether the statements run as one atomic transaction.
-    pub transaction: bool,
-    /// The form of the results.
-    pub kind: RequestKind,
-    /// The timeout for each statement, if any.
-    pub statement_timeout: Option<Duration>,
-    /// Whether a result column that refers directly to a table column is named `table.column`.
-    pub qualify_columns: bool,
-}
-
-impl Request {
-    /// Whether the request may create, alter or drop an object.
-    #[must_use]
-    pub fn may_change_schema(&self) -> bool {
-        let mut tokens = self.statements.iter().flat_map(|it| Tokens::new(&it.sql));
-        tokens.any(|token| {
-            ["ALTER", "CREATE", "DROP"]
-                .iter()
-                .any(|it| token.is_word(it))
-        })
-    }
-
-    /// Whether the first keyword of a statement shows that it writes. Other statements may too.
-    #[must_use]
-    pub fn has_write_keyword(&self) -> bool {
-        let mut statements = self.statements.iter();
-        statements.any(|statement| crate::tokens::keyword(&statement.sql).is_write())
-    }
-
-    /// Returns the approximate memory use of the request in bytes.
-    #[must_use]
-    pub fn weight(&self) -> usize {
-        256 + self.statements.iter().map(Statement::weight).sum::<usize>()
-    }
-}
-
 impl Statement {
     /// Returns the approximate memory use of the statement in bytes.
     pub(crate) fn weight(&self) -> usize {
@@ -129,8 +87,8 @@ pub struct Rows {
 /// The result of one statement.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub enum StatementResult {
-    /// The statement failed. Holds the message for the client, usually from SQLite.
-    Failed(String),
+    /// The statement failed.
+    Failed(StepError),
     /// The statement returned a result set.
     Rows(Rows),
     /// The statement returned no result set. As in rqlite, the counters belong to the node's write
@@ -141,8 +99,7 @@ pub enum StatementResult {
         /// `sqlite3_changes`, which persists across requests.
         rows_affected: i64,
     },
-    /// The results of a session's steps, as the only outcome of a reply. A [`Request`] never
-    /// produces this variant.
+    /// The results of a session's steps, as the only outcome of a reply.
     Steps(Box<Progress>),
 }
 
@@ -162,7 +119,7 @@ pub struct Reply {
     pub outcomes: Vec<Outcome>,
     /// A failure of the request as a whole (rqlite's top-level `error`), such as `disallowed
     /// pragma`.
-    pub error: Option<String>,
+    pub error: Option<StepError>,
 }
 
 /// The name of the only column of the result that carries a load's notices. This name is part of
@@ -184,6 +141,35 @@ impl From<Progress> for Reply {
 }
 
 impl Reply {
+    /// The reply to a request that has failed as a whole.
+    pub fn failed(error: impl Into<StepError>) -> Self {
+        Self {
+            outcomes: Vec::new(),
+            error: Some(error.into()),
+        }
+    }
+
+    /// Returns the error of the whole request, if any, and then those of its statements.
+    pub fn errors(&self) -> impl Iterator<Item = &StepError> {
+        let statements = self.outcomes.iter().filter_map(|it| match &it.result {
+            StatementResult::Failed(error) => Some(error),
+            _ => None,
+        });
+        let steps = self.progress().into_iter().flat_map(|it| &it.results);
+        let steps = steps.filter_map(|it| match &it.outcome {
+            StepOutcome::Failed(error) => Some(error),
+            _ => None,
+        });
+        self.error.iter().chain(statements).chain(steps)
+    }
+
+    pub(crate) fn progress(&self) -> Option<&Progress> {
+        match &self.outcomes.last()?.result {
+            StatementResult::Steps(progress) => Some(progress),
+            _ => None,
+        }
+    }
+
     /// Returns the results of a session's steps, if the reply has them.
     #[must_use]
     pub fn into_progress(mut self) -> Option<Progress> {
@@ -209,9 +195,14 @@ impl Reply {
     /// Returns the rows of each statement that has a result set.
     pub fn rows_mut(&mut self) -> impl Iterator<Item = &mut PackedRows> {
         let results = self.outcomes.iter_mut().map(|it| &mut it.result);
-        results.filter_map(|result| match result {
-            StatementResult::Rows(rows) => Some(&mut rows.values),
-            _ => None,
+        results.flat_map(|result| {
+            let (rows, progress) = match result {
+                StatementResult::Rows(rows) => (Some(&mut rows.values), None),
+                StatementResult::Steps(progress) => (None, Some(&mut **progress)),
+                _ => (None, None),
+            };
+            rows.into_iter()
+                .chain(progress.into_iter().flat_map(Progress::rows_mut))
         })
     }
 

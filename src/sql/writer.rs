@@ -21,7 +21,6 @@ mod skips;
 mod standalone;
 mod steps;
 mod touch;
-mod write;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,16 +38,15 @@ use super::extensions::Extensions;
 use super::failure::{Failure, NO_SPACE, explain_full};
 use super::functions;
 use super::limits::Limits;
+use super::program::Program;
 use super::result_rows::RowFormat;
 use super::schema_log::SchemaChanges;
 use super::session::step::Step;
 use super::statement::{Executor, Scope};
 use super::temporary::{self, Loss};
-use super::tokens;
-use super::values::{Reply, Request, RequestKind};
+use super::values::Reply;
 pub use import::Import;
 use skips::{Skip, Skips};
-pub use write::Write;
 
 /// The configuration of the write connection.
 #[derive(Clone, Debug)]
@@ -116,7 +114,7 @@ pub enum SqlCommit {
     /// connection is back in autocommit mode, and the replies are invalid. No request had any
     /// effect, unless `partial` is set.
     Rejected {
-        /// The request ran alone (see [`Writer::runs_alone`]), and one of its earlier statements
+        /// The request ran alone (see [`Program::runs_alone`]), and one of its earlier statements
         /// was already committed in a separate transaction.
         partial: bool,
     },
@@ -128,14 +126,14 @@ type BeforeCommit<'a> = &'a dyn Fn(&[Reply], Option<bool>);
 /// One request of a batch.
 #[derive(Clone, Copy, Debug)]
 pub struct Member<'a> {
-    program: &'a Write,
+    program: &'a Program,
     cancel_token: Option<&'a CancelToken>,
 }
 
 impl<'a> Member<'a> {
     /// A request without a token always runs.
     #[must_use]
-    pub const fn new(program: &'a Write, cancel_token: Option<&'a CancelToken>) -> Self {
+    pub const fn new(program: &'a Program, cancel_token: Option<&'a CancelToken>) -> Self {
         Self {
             program,
             cancel_token,
@@ -249,15 +247,6 @@ impl Writer {
         self.executor.control.schema_log.take()
     }
 
-    /// Whether a request contains an assignment to `PRAGMA foreign_keys`.
-    #[must_use]
-    pub fn sets_foreign_keys(request: &Request) -> bool {
-        request
-            .statements
-            .iter()
-            .any(|it| tokens::sets_foreign_keys(&it.sql))
-    }
-
     /// The last effective `PRAGMA foreign_keys` of the last run. The caller replicates it, and
     /// stores it in [`WriterOptions::foreign_keys`].
     #[must_use]
@@ -265,25 +254,12 @@ impl Writer {
         self.foreign_keys_requested
     }
 
-    /// Whether a request needs a batch of its own, because it contains a VACUUM, which cannot run
-    /// inside a transaction. Such a request is committed in several transactions.
-    #[must_use]
-    pub fn runs_alone(request: &Request) -> bool {
-        !request.transaction
-            && request.kind != RequestKind::Query
-            && request
-                .statements
-                .iter()
-                .any(|statement| tokens::has_vacuum(&statement.sql))
-    }
-
     /// Runs a prefix of `batch` as one SQLite transaction. The prefix ends early when the time
     /// budget is used up, before a request that must run alone, after one that created a temporary
     /// object, or before the request that causes a second abort. At least one request runs, unless
     /// the batch is empty.
-    pub fn run(&mut self, connection: &Connection, batch: &[Request]) -> BatchResult {
-        let writes: Vec<_> = batch.iter().cloned().map(Write::from).collect();
-        let members: Vec<_> = writes.iter().map(|it| Member::new(it, None)).collect();
+    pub fn run(&mut self, connection: &Connection, batch: &[Program]) -> BatchResult {
+        let members: Vec<_> = batch.iter().map(|it| Member::new(it, None)).collect();
         self.run_cancellable(connection, &members, &|_, _| {})
     }
 
@@ -395,12 +371,8 @@ impl Writer {
                 // One request may have made the transaction too large for all of them.
                 Attempt::Failed(_) if batch.requests.len() > 1 => batch = batch.head(1),
                 Attempt::Failed(failure) => {
-                    let reply = Reply {
-                        outcomes: Vec::new(),
-                        error: Some(failure.message),
-                    };
                     return BatchResult {
-                        replies: vec![reply],
+                        replies: vec![Reply::failed(failure)],
                         sql_commit: SqlCommit::Done,
                     };
                 }
@@ -466,14 +438,12 @@ impl Writer {
             self.executor.control.schema_log.request = number;
             let overrun = started + self.batch_time_max * OVERRUN_FACTOR;
             self.executor.preempt_at(has_run.then_some(overrun));
-            let result = match (skips.requests.get(&number), request) {
-                (Some(reply), _) => Ok(Ok(reply.clone())),
-                (None, Write::Request(request)) => {
-                    self.run_request(connection, request, number, skips)
+            let result = match skips.requests.get(&number) {
+                Some(reply) => Ok(Ok(reply.clone())),
+                None if request.is_session => {
+                    self.run_in_batch(connection, request, skips.steps.get(&number))
                 }
-                (None, Write::Steps(segment)) => {
-                    self.run_in_batch(connection, segment, skips.steps.get(&number))
-                }
+                None => self.run_request(connection, request, number, skips),
             };
             self.executor.set_cancel_token(None);
             if self.executor.preempt_at(None) {
@@ -486,7 +456,7 @@ impl Writer {
             let exceeded = cancel_token.and_then(|_| self.executor.time_limit_failure());
             let skip = match (result, exceeded) {
                 _ if transition == Some(Transition::Cancelled) => Skip::Request(cancelled_reply()),
-                (_, Some(failure)) => Skip::Request(request.failed_reply(failure)),
+                (_, Some(failure)) => Skip::Request(Reply::failed(failure)),
                 (Ok(reply), None) => {
                     replies.push(reply);
                     has_run = true;
@@ -540,22 +510,9 @@ impl Writer {
     }
 }
 
-/// The reply to a request that has failed as a whole.
-impl From<Failure> for Reply {
-    fn from(failure: Failure) -> Self {
-        Self {
-            outcomes: Vec::new(),
-            error: Some(failure.message),
-        }
-    }
-}
-
 /// The reply to a cancelled request.
 fn cancelled_reply() -> Reply {
-    Reply {
-        outcomes: Vec::new(),
-        error: Some("request cancelled".to_owned()),
-    }
+    Reply::failed(Failure::new(ffi::SQLITE_INTERRUPT, "request cancelled"))
 }
 
 /// Configures a connection that serves clients, before its guard is installed. Applies rqlite's
@@ -574,32 +531,28 @@ pub(crate) fn set_up(
 }
 
 /// Returns the error reply if the request must be rejected before any statement runs.
-pub(crate) fn reject_request(executor: &Executor, request: &Request) -> Option<Reply> {
+pub(crate) fn reject_request(executor: &Executor, request: &Program) -> Option<Reply> {
     // Detect a timeout that no statement could meet. Check it before scanning the SQL, which can be
     // slow.
     let started = Instant::now();
     let timeout = request.statement_timeout;
     let has_timed_out = timeout.is_some_and(|timeout| started.elapsed() >= timeout);
     let is_disallowed = request
-        .statements
-        .iter()
+        .statements()
         .any(|statement| executor.has_disallowed_pragma(&statement.sql));
     let error = if is_disallowed {
-        "disallowed pragma"
+        Failure::new(ffi::SQLITE_AUTH, "disallowed pragma")
     } else if has_timed_out {
         // rqlite returns Go's message for a timeout that expires before execution starts.
-        "context deadline exceeded"
+        Failure::new(ffi::SQLITE_INTERRUPT, "context deadline exceeded")
     } else {
         return None;
     };
-    Some(Reply {
-        outcomes: Vec::new(),
-        error: Some(error.to_owned()),
-    })
+    Some(Reply::failed(error))
 }
 
 /// Returns the options under which a request's statements run.
-pub(crate) fn scope_of(request: &Request) -> Scope {
+pub(crate) fn scope_of(request: &Program) -> Scope {
     Scope {
         kind: request.kind,
         timeout: request.statement_timeout,

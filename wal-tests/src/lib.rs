@@ -33,6 +33,7 @@ pub mod raw;
 pub mod raw_socket;
 #[cfg(target_os = "linux")]
 pub mod recorder;
+pub mod replies;
 pub mod s3;
 pub mod scratch;
 pub mod seed;

@@ -206,7 +206,7 @@ fn string(text: &str) -> Vec<u8> {
 
 fn forwarded_request() -> Vec<u8> {
     let statement = [
-        vec![1],
+        vec![1, 0, 0],
         string("SELECT ?, :n"),
         vec![2, 0, 1, 10, 1],
         string("n"),
@@ -214,9 +214,12 @@ fn forwarded_request() -> Vec<u8> {
     ]
     .concat();
     [
-        vec![0, 0],
+        vec![0],
         statement,
-        vec![0, 0, 1, 5, 0, 0, 1, 7, 9, 200, 0, 0, 0],
+        // The options of rqlite's API, and those of a session.
+        vec![0, 0, 1, 5, 0, 0],
+        vec![0, 0, 1, 0, 0, 0, 0, 1, 1, 9, 0],
+        vec![1, 7, 9, 3, 0, 200, 0, 0, 0],
     ]
     .concat()
 }

@@ -39,7 +39,7 @@ pub fn responses(data: &[u8]) -> Verdict {
         });
     }
     if script.byte().is_multiple_of(8) {
-        reply.error = Some(text(&mut script));
+        reply.error = Some(text(&mut script).into());
     }
     let bytes = render(&reply, &envelope);
     let shown = String::from_utf8_lossy(&bytes);
@@ -88,7 +88,7 @@ fn envelope(script: &mut Script<'_>) -> Envelope {
 
 fn statement_result(script: &mut Script<'_>) -> StatementResult {
     match script.byte() % 4 {
-        0 => StatementResult::Failed(text(script)),
+        0 => StatementResult::Failed(text(script).into()),
         1 => StatementResult::Written {
             last_insert_id: script.long().cast_signed(),
             rows_affected: script.word().into(),

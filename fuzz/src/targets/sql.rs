@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 use sql::{
-    Limits, Request, RequestKind, Statement, StatementResult, Value, Writer, WriterOptions,
+    Limits, Program, RequestKind, Statement, StatementResult, Value, Writer, WriterOptions,
     set_temp_directory,
 };
 use wal_tests::scratch;
@@ -60,12 +60,7 @@ pub fn sql(data: &[u8]) -> Verdict {
     let (mut texts, mut worked) = (Vec::new(), 0);
     for _ in 0..REQUESTS_MAX {
         let request = request(&mut script, &mut grammar);
-        texts.extend(
-            request
-                .statements
-                .iter()
-                .map(|statement| statement.sql.clone()),
-        );
+        texts.extend(request.statements().map(|statement| statement.sql.clone()));
         let end = writer.run(&connection, &[request]);
         for reply in &end.replies {
             let shown = format!("{:?}", reply.error);
@@ -102,24 +97,24 @@ fn options() -> WriterOptions {
     }
 }
 
-fn request(script: &mut Script<'_>, grammar: &mut Grammar<'_>) -> Request {
+fn request(script: &mut Script<'_>, grammar: &mut Grammar<'_>) -> Program {
     let choice = script.byte();
-    let statements = (0..=choice / 64)
-        .map(|_| Statement {
-            sql: grammar.text(script),
-            parameters: Vec::new(),
-        })
-        .collect();
-    Request {
-        statements,
+    let statements = (0..=choice / 64).map(|_| Statement {
+        sql: grammar.text(script),
+        parameters: Vec::new(),
+    });
+    Program {
         transaction: choice % 2 == 1,
-        kind: match choice % 7 {
-            0 | 1 => RequestKind::Query,
-            2 | 3 => RequestKind::Execute,
-            _ => RequestKind::Unified,
-        },
         statement_timeout: Some(TIME_MAX),
         qualify_columns: choice.is_multiple_of(5),
+        ..Program::new(
+            match choice % 7 {
+                0 | 1 => RequestKind::Query,
+                2 | 3 => RequestKind::Execute,
+                _ => RequestKind::Unified,
+            },
+            statements,
+        )
     }
 }
 
@@ -130,7 +125,7 @@ fn contains_canary(result: &StatementResult) -> bool {
         windows.any(|window| window == CANARY.as_bytes())
     };
     match result {
-        StatementResult::Failed(text) => contains(text.as_bytes()),
+        StatementResult::Failed(text) => contains(text.message.as_bytes()),
         StatementResult::Steps(..) | StatementResult::Written { .. } => false,
         StatementResult::Rows(rows) => {
             let names = rows.columns.iter().chain(&rows.types);
@@ -260,9 +255,9 @@ mod tests {
             let word = plain.query_row("SELECT word FROM other.secret", (), |row| row.get(0));
             word.expect("a table")
         };
-        assert!(contains_canary(&StatementResult::Failed(read(
-            &outside.names[0]
-        ))));
+        assert!(contains_canary(&StatementResult::Failed(
+            read(&outside.names[0]).into()
+        )));
         plain
             .execute("VACUUM INTO ?1", [&outside.names[2]])
             .expect("no authorizer is set");

@@ -104,9 +104,9 @@ fn write_result(out: &mut Output, mut outcome: Outcome, envelope: &Envelope) {
 
 /// Writes the fields that follow the results, and closes the response.
 fn end(out: &mut Vec<u8>, reply: &Reply, envelope: &Envelope) {
-    if let Some(error) = reply.error.as_deref().filter(|error| !error.is_empty()) {
+    if let Some(error) = reply.error.as_ref().filter(|it| !it.message.is_empty()) {
         out.extend_from_slice(b",\"error\":");
-        json::string(out, error);
+        json::string(out, &error.message);
     }
     if envelope.format.timings && !envelope.elapsed.is_zero() {
         out.extend_from_slice(b",\"time\":");
@@ -126,7 +126,7 @@ fn write_rowless_result(fields: &mut Fields<'_>, outcome: &Outcome, envelope: &E
             if format.associative && envelope.kind == RequestKind::Query {
                 fields.name("rows").extend_from_slice(b"[]");
             }
-            json::string(fields.name("error"), error);
+            json::string(fields.name("error"), &error.message);
         }
         StatementResult::Written {
             last_insert_id,

@@ -120,10 +120,7 @@ pub(crate) fn cancelled(
     }
     let error = "interrupted: the request was cancelled through /statements; nothing was changed";
     Ok(SqlResponse {
-        reply: Reply {
-            outcomes: Vec::new(),
-            error: Some(error.to_owned()),
-        },
+        reply: Reply::failed(error.to_owned()),
         raft_index: None,
         served_by: String::new(),
     })

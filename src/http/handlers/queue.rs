@@ -25,7 +25,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use node::{
-    Client, IdempotencyKey, Node, Permission, Request, RequestError, RequestInfo, RequestKind,
+    Client, IdempotencyKey, Node, Permission, Program, RequestError, RequestInfo, RequestKind,
     WriteSummary,
 };
 
@@ -106,7 +106,7 @@ struct Counts {
 /// A request in the queue.
 struct Queued {
     /// A request without statements is a flush: it only waits for the requests before it.
-    request: Request,
+    request: Program,
     key: Option<IdempotencyKey>,
     bytes: usize,
     client: Client,
@@ -157,7 +157,7 @@ impl Queue {
     /// outcome.
     pub(crate) async fn push(
         &self,
-        (request, key): (Request, Option<IdempotencyKey>),
+        (request, key): (Program, Option<IdempotencyKey>),
         client: Client,
         done: Option<oneshot::Sender<QueueOutcome>>,
         enqueue_timeout: Duration,
@@ -282,13 +282,11 @@ impl Worker {
 
     /// Runs a batch as one transaction. If that fails, returns the requests to be run one by one.
     async fn send_as_transaction(&self, batch: Vec<Queued>) -> Vec<Queued> {
-        let statements = batch.iter().flat_map(|queued| &queued.request.statements);
-        let combined = Request {
-            statements: statements.cloned().collect(),
+        let statements = batch.iter().flat_map(|queued| queued.request.statements());
+        let combined = Program {
             transaction: true,
-            kind: RequestKind::Execute,
             statement_timeout: batch[0].request.statement_timeout,
-            qualify_columns: false,
+            ..Program::new(RequestKind::Execute, statements.cloned())
         };
         let key = self.node.generate_key(&combined);
         // The unknown outcome of an earlier attempt, and the rejections since then.
@@ -342,7 +340,7 @@ impl Worker {
         // The weighted number of rejections of the request at the front.
         let mut rejections = 0;
         while let Some(first) = waiting.front() {
-            if first.request.statements.is_empty() {
+            if first.request.steps.is_empty() {
                 if let Some(flush) = waiting.pop_front() {
                     self.complete(flush, Ok(WriteSummary::default()));
                 }
@@ -351,8 +349,7 @@ impl Worker {
             let (client, number) = (first.client.clone(), first.sequence_number);
             // A flush completes only after the writes before it, including their retries.
             let writes = waiting.iter().take(run_length);
-            let writes =
-                writes.take_while(|it| !it.request.statements.is_empty() && it.can_join(first));
+            let writes = writes.take_while(|it| !it.request.steps.is_empty() && it.can_join(first));
             let sent: Vec<_> = waiting.drain(..writes.count()).collect();
             let start = Instant::now();
             let outcomes = self.attempt(&sent, &client).await;
@@ -417,7 +414,7 @@ impl Worker {
     /// them in `/statements` as one request.
     async fn execute(
         &self,
-        requests: Vec<(Request, Option<IdempotencyKey>)>,
+        requests: Vec<(Program, Option<IdempotencyKey>)>,
         client: &Client,
     ) -> Result<Vec<Result<WriteSummary, RequestError>>, RequestError> {
         let permissions = &[Permission::Execute];
@@ -425,13 +422,13 @@ impl Worker {
             return Err(RequestError::NotPermitted("Execute".to_owned()));
         }
         let caller = client.caller().cloned();
-        let mut statements = requests.iter().flat_map(|(it, _)| &it.statements);
+        let mut steps = requests.iter().flat_map(|(it, _)| &it.steps);
         let info = RequestInfo {
             client: client.address().unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
             caller: caller.clone(),
             request: None,
-            statements: statements.clone().count(),
-            sql: RequestInfo::excerpt(statements.next().map_or("", |first| &first.sql)),
+            statements: steps.clone().count(),
+            sql: RequestInfo::excerpt(steps.next().map_or("", |it| &it.statement.sql)),
             is_traced: false,
         };
         let executing = self.node.execute_all(requests, ATTEMPT_TIMEOUT, caller);
@@ -448,7 +445,7 @@ impl Worker {
     /// errors, which quote SQL, are logged only at debug level.
     fn complete(&self, queued: Queued, outcome: Result<WriteSummary, RequestError>) {
         let sequence_number = queued.sequence_number;
-        let statements = queued.request.statements.len() as u64;
+        let statements = queued.request.steps.len() as u64;
         match &outcome {
             Ok(summary) if summary.failed > 0 || summary.rejected => {
                 let failed = if summary.rejected {
@@ -459,7 +456,8 @@ impl Worker {
                 let counter = &self.counts.statements_failed;
                 counter.fetch_add(failed, Ordering::Relaxed);
                 // The reason for rejecting a whole request contains no SQL.
-                let reason = summary.error.as_deref().filter(|_| summary.rejected);
+                let reason = summary.error.as_ref().filter(|_| summary.rejected);
+                let reason = reason.map(|it| it.message.as_str());
                 tracing::warn!(
                     sequence_number,
                     failed,
@@ -467,7 +465,8 @@ impl Worker {
                     reason,
                     "queued statements failed"
                 );
-                tracing::debug!(sequence_number, error = ?summary.error, "first statement error");
+                let error = summary.error.as_ref().map(|it| &it.message);
+                tracing::debug!(sequence_number, ?error, "first statement error");
             }
             Ok(_) => {}
             Err(error) => {
@@ -481,13 +480,15 @@ impl Worker {
 
     /// Reports the outcome to the waiting client. Without one, the next flush reports a drop.
     fn respond(&self, queued: Queued, outcome: Result<WriteSummary, RequestError>) {
-        let statements = queued.request.statements.len();
+        let statements = queued.request.steps.len();
         let unreported = &self.counts.unreported;
         let (dropped, outcome) = match outcome {
             Err(error) => (1, Err(error)),
             Ok(summary) if summary.rejected => (
                 1,
-                Err(RequestError::Failed(summary.error.unwrap_or_default())),
+                Err(RequestError::Failed(
+                    summary.error.map(|it| it.message).unwrap_or_default(),
+                )),
             ),
             Ok(_) if statements == 0 => {
                 let count = unreported.swap(0, Ordering::Relaxed);

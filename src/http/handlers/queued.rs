@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use node::{Client, IdempotencyKey, Request, RequestError};
+use node::{Client, IdempotencyKey, Program, RequestError};
 
 use crate::encoding::duration;
 use crate::encoding::json;
@@ -50,7 +50,7 @@ pub(crate) fn report(status: &QueueStatus) -> Value {
 pub(crate) async fn handle(
     server: &Server,
     parameters: &Parameters,
-    (mut request, key): (Request, Option<IdempotencyKey>),
+    (mut request, key): (Program, Option<IdempotencyKey>),
     client: Client,
     mut envelope: Envelope,
 ) -> Response<Body> {

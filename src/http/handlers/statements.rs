@@ -14,8 +14,8 @@ use http::{
 
 use node::blocking;
 use node::{
-    Client, Credentials, IdempotencyKey, Level, ReadRequest, Request, RequestError, RequestInfo,
-    RequestKind, SqlResponse, Statement, WriteRequest,
+    Client, Credentials, IdempotencyKey, Level, Program, RequestError, RequestInfo, RequestKind,
+    SqlRequest, SqlResponse, Statement,
 };
 
 use crate::encoding::request::{self, ParseError};
@@ -68,20 +68,19 @@ pub(crate) async fn handle(
     };
     count(server, kind, statements.len());
     let mut envelope = envelope(kind, &parameters);
-    let request = Request {
-        statements,
+    let request = Program {
         transaction: parameters.flag("transaction"),
-        kind,
         statement_timeout: parameters.statement_timeout,
         qualify_columns: kind != RequestKind::Execute && parameters.flag("qualify_columns"),
+        ..Program::new(kind, statements)
     };
     if is_queued(kind, &parameters) {
         envelope.elapsed = started.elapsed();
         let queued = queued::handle(server, &parameters, (request, key), client, envelope);
         return Box::pin(queued).await;
     }
-    let first = request.statements.first().map_or("", |first| &first.sql);
-    let summary = (first, request.statements.len());
+    let first = request.statements().next().map_or("", |first| &first.sql);
+    let summary = (first, request.steps.len());
     let info = active_requests::describe(summary, caller.as_ref(), &context, name);
     let level = level(server, &parameters);
     // A request that can be served from the local database is never redirected.
@@ -269,32 +268,24 @@ async fn serve(
     context: &RequestContext,
     level: Level,
     parameters: &Parameters,
-    (request, key): (Request, Option<IdempotencyKey>),
+    (request, key): (Program, Option<IdempotencyKey>),
     caller: Option<Credentials>,
 ) -> Result<SqlResponse, RequestError> {
     let (kind, timeout) = (request.kind, parameters.timeout);
-    if kind == RequestKind::Execute {
-        let write = WriteRequest {
-            caller,
-            key,
-            ..WriteRequest::new(request, timeout)
-        };
-        return server.node.execute(write).await;
-    }
-    let read = ReadRequest {
+    let request = SqlRequest {
         caller,
         key,
         freshness: parameters.freshness,
         index_min: parameters.index_min,
         confirm_timeout: (level == Level::Linearizable).then_some(parameters.linearizable_timeout),
-        ..ReadRequest::new(request, level, timeout)
+        ..SqlRequest::read(request, level, timeout)
     };
+    let serving = server.node.run(request);
     if kind == RequestKind::Query {
-        let served = context.unless_evicted(server.node.query(read)).await;
+        let served = context.unless_evicted(serving).await;
         return served.unwrap_or_else(|| Err(RequestError::Busy(respond::EVICTED.to_owned())));
     }
-    let serving = server.node.request(read);
-    if parameters.index_min == 0 {
+    if kind == RequestKind::Execute || parameters.index_min == 0 {
         return serving.await;
     }
     // A request that waits for an index is probably a read, but it may also write.

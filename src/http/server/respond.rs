@@ -112,10 +112,7 @@ pub(crate) fn error(cause: &RequestError, envelope: &Envelope) -> Response<Body>
     ) {
         return plain_error(cause);
     }
-    let reply = Reply {
-        outcomes: Vec::new(),
-        error: Some(cause.to_string()),
-    };
+    let reply = Reply::failed(cause.to_string());
     json(status(cause), response::render(&reply, envelope))
 }
 

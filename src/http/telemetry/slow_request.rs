@@ -16,8 +16,11 @@ pub(crate) fn log(
 ) {
     log_with(server, info, elapsed, || match served {
         Ok(served) => {
-            let error = served.reply.error.as_deref();
-            (rows(served), error.unwrap_or("ok").to_owned())
+            let error = served.reply.error.as_ref();
+            (
+                rows(served),
+                error.map_or("ok", |it| &it.message).to_owned(),
+            )
         }
         Err(error) => (0, error.to_string()),
     });

@@ -39,8 +39,7 @@ pub use error::Error;
 pub use options::NodeOptions;
 pub(crate) use requests::LeaderError;
 pub use requests::{
-    Freshness, Level, LoadOptions, ReadRequest, RequestError, SqlResponse, WriteRequest,
-    WriteSummary,
+    Freshness, Level, LoadOptions, RequestError, SqlRequest, SqlResponse, WriteSummary,
 };
 pub use status::{
     ArchiveStatus, ArchiveVerification, CatchUp, CheckpointResult, DiskUsage, MemberRole,

@@ -12,7 +12,7 @@ use super::active_requests::{self, Execution};
 use super::counters::{Count, Counters};
 use super::{RequestError, SqlResponse, WriteSummary};
 use crate::counted;
-use sql::{ErrorCode, StatementResult, StepError};
+use sql::{ErrorCode, StepError};
 
 counted! {
     /// The outcomes of requests.
@@ -125,18 +125,12 @@ impl Attempt<'_> {
         self.class
     }
 
-    /// Counts the result of a request of rqlite's API.
+    /// Counts the result of a program.
     pub(crate) fn finish(self, result: &Result<SqlResponse, RequestError>) {
-        let reply = match result {
-            Ok(response) => &response.reply,
-            Err(error) => return self.fail(error),
-        };
-        let errors = reply.outcomes.iter().filter_map(|it| match &it.result {
-            StatementResult::Failed(message) => Some(message),
-            _ => None,
-        });
-        let mut errors = errors.chain(&reply.error);
-        self.end(errors.find(|it| is_resource_error(it)).map(String::as_str));
+        match result {
+            Ok(response) => self.end(first_fault(response.reply.errors())),
+            Err(error) => self.fail(error),
+        }
     }
 
     /// Counts a batch of queued writes as one request.
@@ -151,11 +145,9 @@ impl Attempt<'_> {
         if let Some(error) = summaries.iter().find_map(|it| it.as_ref().err()) {
             return self.fail(error);
         }
-        let mut errors = summaries
-            .iter()
-            .flatten()
-            .filter_map(|it| it.error.as_deref());
-        self.end(errors.find(|it| is_resource_error(it)));
+        self.end(first_fault(
+            summaries.iter().flatten().flat_map(|it| &it.error),
+        ));
     }
 
     /// Counts a request that failed as a whole.
@@ -216,31 +208,13 @@ impl Drop for Attempt<'_> {
     }
 }
 
-/// Whether a statement failed for lack of a resource. rqlite's API has no error codes, so this
-/// compares SQLite's messages.
-fn is_resource_error(message: &str) -> bool {
-    RESOURCE_ERRORS.iter().any(|it| message.starts_with(it))
+/// The message of the first error that is no fault of the client.
+pub(crate) fn first_fault<'a>(mut errors: impl Iterator<Item = &'a StepError>) -> Option<&'a str> {
+    let is_unavailable = |code| matches!(code, ErrorCode::BUSY | ErrorCode::OutcomeUnknown);
+    let fault = errors.find(|it| is_unavailable(it.code) || it.is_resource_error());
+    fault.map(|it| it.message.as_str())
 }
 
-/// Whether a step of a session failed through no fault of the client.
-pub(crate) fn is_server_fault(error: &StepError) -> bool {
-    match error.code {
-        ErrorCode::BUSY | ErrorCode::CORRUPT | ErrorCode::NO_SPACE | ErrorCode::OutcomeUnknown => {
-            true
-        }
-        _ => is_resource_error(&error.message),
-    }
-}
-
-const RESOURCE_ERRORS: [&str; 7] = [
-    "database disk image is malformed",
-    "database or disk is full",
-    "disk I/O error",
-    "locking protocol",
-    "malformed database schema",
-    "out of memory",
-    "unable to open database file",
-];
 /// A client that waits less cannot expect a response.
 const WAIT_MIN: Duration = Duration::from_millis(200);
 /// The leader receives the timeout in whole milliseconds.

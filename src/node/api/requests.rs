@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::auth::Credentials;
 use super::idempotency_key::IdempotencyKey;
-use sql::{Reply, Request};
+use sql::{Program, Reply, StepError};
 
 /// The consistency level of a read.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
@@ -23,37 +23,11 @@ pub enum Level {
     Weak,
 }
 
-/// A request that may write, with its options.
+/// A program with the options for routing it. The options for reads are ignored if it writes.
 #[derive(Clone, Debug)]
-pub struct WriteRequest {
-    /// The statements.
-    pub request: Request,
-    /// The client's timeout.
-    pub timeout: Duration,
-    /// The client's credentials. The node that executes the request authorizes them again.
-    pub caller: Option<Credentials>,
-    /// Identifies a retry of the same write, which receives the cached reply.
-    pub key: Option<IdempotencyKey>,
-}
-
-impl WriteRequest {
-    /// Creates a write without credentials or an idempotency key.
-    #[must_use]
-    pub fn new(request: Request, timeout: Duration) -> Self {
-        Self {
-            request,
-            timeout,
-            caller: None,
-            key: None,
-        }
-    }
-}
-
-/// A read request with its options.
-#[derive(Clone, Debug)]
-pub struct ReadRequest {
-    /// The statements; `RequestKind::Query` (or `RequestKind::Unified` when all are reads).
-    pub request: Request,
+pub struct SqlRequest {
+    /// The statements. Their kind determines whether they run as a write, as a read, or as either.
+    pub program: Program,
     /// The consistency level.
     pub level: Level,
     /// The client's timeout, after which the statements are cancelled.
@@ -61,13 +35,13 @@ pub struct ReadRequest {
     /// A shorter timeout for obtaining a confirmed read index from the leader.
     pub confirm_timeout: Option<Duration>,
     /// The minimum log index that the serving node waits to apply, typically from the response to
-    /// an earlier write; 0 for no minimum. Ignored if the request writes.
+    /// an earlier write; 0 for no minimum.
     pub index_min: u64,
     /// The client's credentials. The node that executes the request authorizes them again.
     pub caller: Option<Credentials>,
     /// The staleness bound. Applies only to [`Level::None`], and not on the leader.
     pub freshness: Option<Freshness>,
-    /// The idempotency key, used if the request turns out to write.
+    /// Identifies a retry of the same write, which receives the cached reply.
     pub key: Option<IdempotencyKey>,
 }
 
@@ -80,12 +54,18 @@ pub struct Freshness {
     pub strict: bool,
 }
 
-impl ReadRequest {
-    /// Creates a read without credentials.
+impl SqlRequest {
+    /// Creates a request without credentials or an idempotency key.
     #[must_use]
-    pub fn new(request: Request, level: Level, timeout: Duration) -> Self {
+    pub fn new(program: Program, timeout: Duration) -> Self {
+        Self::read(program, Level::default(), timeout)
+    }
+
+    /// Like [`Self::new`], with a consistency level.
+    #[must_use]
+    pub fn read(program: Program, level: Level, timeout: Duration) -> Self {
         Self {
-            request,
+            program,
             level,
             timeout,
             confirm_timeout: None,
@@ -118,7 +98,7 @@ pub struct WriteSummary {
     /// How many statements failed.
     pub failed: u64,
     /// The reason for the rejection, or the error of the first statement that failed.
-    pub error: Option<String>,
+    pub error: Option<StepError>,
 }
 
 /// Why a request failed. A write that fails did not commit and can be retried, except where a

@@ -16,7 +16,7 @@ use crate::api::call::{Call as _, request};
 use crate::api::client::Client;
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::{LeaderError, Level, LoadOptions, RequestError, SqlResponse, WriteSummary};
-use sql::{DetachedRows, Progress, Request, RowsLayout};
+use sql::{Access, DetachedRows, Program, Reply, RequestKind, RowsLayout};
 use transport::{Peer, ProtocolVersion};
 
 request!(Forward, Data, ForwardedRequest => ForwardedReply);
@@ -45,14 +45,10 @@ pub(crate) type ForwardedReply = Result<OperationResult, LeaderError>;
 /// The operation that the leader is asked to perform.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) enum Operation {
-    /// Run statements.
-    Run {
-        mode: SqlMode,
-        request: Request,
-        key: Option<IdempotencyKey>,
-    },
+    /// Run a program as a write, or as a read on the leader.
+    Run(Box<Run>),
     /// Run these write requests in order, each independently of the others.
-    ExecuteAll(Vec<(Request, Option<IdempotencyKey>)>),
+    ExecuteAll(Vec<(Program, Option<IdempotencyKey>)>),
     /// Load `bytes` bytes of data, which follow on the stream.
     Load {
         bytes: u64,
@@ -98,19 +94,13 @@ pub(crate) struct SettingsReply {
     pub(crate) session_secret: Option<[u8; 32]>,
 }
 
-/// How statements are run: as writes, as reads, or as a mix of both.
-#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
-pub(crate) enum SqlMode {
-    Execute,
-    Query(ReadGuarantees),
-    Request(ReadGuarantees),
-}
-
-/// The consistency guarantees of a forwarded read.
-#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
-pub(crate) struct ReadGuarantees {
+/// The part of a [`SqlRequest`](crate::SqlRequest) that the leader needs.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct Run {
+    pub(crate) program: Program,
+    pub(crate) key: Option<IdempotencyKey>,
     pub(crate) level: Level,
-    /// The minimum applied index that the read must observe, or 0 for no minimum.
+    /// The minimum applied index that a read must observe, or 0 for no minimum.
     pub(crate) index_min: u64,
 }
 
@@ -146,7 +136,7 @@ pub(crate) enum OperationResult {
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) enum Results {
     Sql(SqlResponse),
-    Steps(Progress),
+    Steps(Reply),
 }
 
 /// Encodes a reply, on another thread if it may be large.
@@ -182,24 +172,36 @@ impl Operation {
     /// The idempotency key of statements that join a batch.
     pub(crate) fn write_key(&self) -> Option<IdempotencyKey> {
         match self {
-            Self::Run { key, .. } => *key,
+            Self::Run(run) => run.key,
             Self::ExecuteAll(writes) => writes.first().and_then(|(_, key)| *key),
-            Self::Session(work) => match **work {
-                SessionOperation::Batch { key, .. } => key,
-                _ => None,
-            },
             _ => None,
         }
+    }
+
+    /// Limits the steps of a session to the permissions that the serving node grants.
+    pub(crate) fn restrict(&mut self, granted: impl FnOnce() -> Access) {
+        let program = match self {
+            Self::Run(run) if run.program.is_session => &mut run.program,
+            Self::Session(work) => match &mut **work {
+                SessionOperation::Begin { segment, .. }
+                | SessionOperation::Continue { segment, .. } => segment,
+                _ => return,
+            },
+            _ => return,
+        };
+        let granted = granted();
+        program.access.may_read &= granted.may_read;
+        program.access.may_write &= granted.may_write;
     }
 
     /// Returns the required permissions, and the operation's name in rqlite's authorization errors.
     pub(crate) fn permissions(&self) -> (&'static [Permission], &'static str) {
         use Permission::{Backup, Execute, Join, LeaderOps, Load, Query, Remove};
         match self {
-            Self::Run { mode, .. } => match mode {
-                SqlMode::Execute => (&[Execute], "Execute"),
-                SqlMode::Query(_) => (&[Query], "query"),
-                SqlMode::Request(_) => (&[Query, Execute], "Request"),
+            Self::Run(run) => match run.program.kind {
+                RequestKind::Execute => (&[Execute], "Execute"),
+                RequestKind::Query => (&[Query], "query"),
+                RequestKind::Unified => (&[Query, Execute], "Request"),
             },
             Self::ExecuteAll(_) => (&[Execute], "Execute"),
             Self::Load { .. } => (&[Load], "load"),
@@ -215,9 +217,6 @@ impl Operation {
             Self::Promote { .. } => (&[Join], "promote"),
             Self::Settings(SettingsRequest::Capture(_)) => (&[Permission::ChangesAdmin], "changes"),
             Self::Settings(_) => (&[], "settings"),
-            Self::Session(work) if matches!(**work, SessionOperation::Batch { .. }) => {
-                (&[Execute], "Execute")
-            }
             // Each statement is authorized separately.
             Self::Session(_) => (&[], "session"),
         }
@@ -226,7 +225,7 @@ impl Operation {
     /// Returns whether the operation is safe to perform twice.
     pub(crate) fn is_idempotent(&self) -> bool {
         match self {
-            Self::Run { mode, .. } => matches!(mode, SqlMode::Query(_)),
+            Self::Run(run) => run.program.kind == RequestKind::Query,
             Self::ReadIndex(_) | Self::Remove { .. } | Self::Promote { .. } | Self::Settings(_) => {
                 true
             }
@@ -240,14 +239,13 @@ impl Operation {
 impl OperationResult {
     /// Leaves the spilled rows, if any, with `large_results`.
     pub(crate) fn detach(self, large_results: &LargeResults, ticket: impl Fn() -> Ticket) -> Self {
-        let (detached, results) = match self {
-            Self::Sql(mut it) => (DetachedRows::take(it.reply.rows_mut()), Results::Sql(it)),
-            Self::Session(SessionReply::Ran(mut it)) => {
-                (DetachedRows::take(it.rows_mut()), Results::Steps(it))
-            }
+        let mut results = match self {
+            Self::Sql(served) => Results::Sql(served),
+            Self::Session(SessionReply::Ran(progress)) => Results::Steps(progress.into()),
             other => return other,
         };
-        let Some((rows, layout)) = detached else {
+        let (Results::Sql(SqlResponse { reply, .. }) | Results::Steps(reply)) = &mut results;
+        let Some((rows, layout)) = DetachedRows::take(reply.rows_mut()) else {
             return results.into();
         };
         let ticket = ticket();
@@ -269,26 +267,27 @@ impl OperationResult {
         let (mut results, ticket, layout) = *detached;
         // Boxed, to keep the future of every write small.
         let fetched = Box::pin(large_results.fetch(peer, ticket, &layout)).await;
+        let (reply, index) = match &mut results {
+            Results::Sql(served) => (&mut served.reply, served.raft_index),
+            Results::Steps(reply) => (reply, None),
+        };
         let attached = fetched.and_then(|file| {
-            let is_attached = match &mut results {
-                Results::Sql(served) => layout.attach(&file, served.reply.rows_mut()),
-                Results::Steps(progress) => layout.attach(&file, progress.rows_mut()),
-            };
+            let is_attached = layout.attach(&file, reply.rows_mut());
             is_attached.then_some(()).ok_or(FetchError::Gone)
         });
-        match (attached, &mut results) {
-            (Ok(()), _) => {}
-            (Err(FetchError::Call(_) | FetchError::Gone), _) if is_idempotent => {
+        match attached {
+            Ok(()) => {}
+            Err(FetchError::Call(_) | FetchError::Gone) if is_idempotent => {
                 return Err(LeaderError::NotLeader);
             }
-            (Err(error), Results::Sql(served)) => {
-                return Err(match served.raft_index.filter(|_| !is_idempotent) {
+            // A session keeps its transaction, as after any other failed query.
+            Err(error) if layout.fail(reply, &error.to_string()) => {}
+            Err(error) => {
+                return Err(match index.filter(|_| !is_idempotent) {
                     Some(index) => RequestError::ReplyNotCached(index).into(),
                     None => RequestError::Busy(error.to_string()).into(),
                 });
             }
-            // The session keeps its transaction, as after any other failed query.
-            (Err(error), Results::Steps(progress)) => layout.fail(progress, &error.to_string()),
         }
         Ok(results.into())
     }
@@ -311,7 +310,7 @@ impl From<Results> for OperationResult {
     fn from(results: Results) -> Self {
         match results {
             Results::Sql(served) => Self::Sql(served),
-            Results::Steps(progress) => Self::Session(SessionReply::Ran(progress)),
+            Results::Steps(reply) => Self::Session(reply.into()),
         }
     }
 }

@@ -5,30 +5,24 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::session::{TransactionHandle, TransactionId, TransactionOwner};
-use sql::{Access, Progress, Segment, StepError};
+use sql::{Program, Progress, Reply, StepError};
 
 /// What a session asks of another node.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) enum SessionOperation {
-    /// Run steps as a member of a batch.
-    Batch {
-        segment: Segment,
-        key: Option<IdempotencyKey>,
-    },
     /// Take the write lock, and run steps of which the first begins a transaction.
     Begin {
         id: TransactionId,
         owner: TransactionOwner,
-        segment: Segment,
+        segment: Program,
         /// Limits each wait, but not the running time.
         wait: Duration,
     },
     /// Run steps in an open transaction.
     Continue {
         handle: TransactionHandle,
-        segment: Segment,
+        segment: Program,
         continuation: Continuation,
         /// Limits each wait, but not the running time.
         wait: Duration,
@@ -70,20 +64,19 @@ impl SessionOperation {
     /// Whether the operation may have to wait until another client's transaction ends.
     pub(crate) fn waits_for_writer(&self) -> bool {
         match self {
-            Self::Batch { .. } | Self::Begin { .. } => true,
+            Self::Begin { .. } => true,
             Self::Continue { continuation, .. } => *continuation == Continuation::Write,
             Self::Abort(_) | Self::Preempt => false,
         }
     }
+}
 
-    /// Limits a forwarded operation to the permissions that the serving node grants.
-    pub(crate) fn restrict(&mut self, access: Access) {
-        if let Self::Batch { segment, .. }
-        | Self::Begin { segment, .. }
-        | Self::Continue { segment, .. } = self
-        {
-            segment.access.may_read &= access.may_read;
-            segment.access.may_write &= access.may_write;
+impl From<Reply> for SessionReply {
+    fn from(mut reply: Reply) -> Self {
+        let missing = || Self::Failed("the reply has no results".to_owned().into());
+        match reply.error.take() {
+            Some(error) => Self::Failed(error),
+            None => reply.into_progress().map_or_else(missing, Self::Ran),
         }
     }
 }

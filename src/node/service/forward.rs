@@ -19,13 +19,11 @@ use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::logins::LoginError;
 use crate::api::outcomes::RequestClass;
 use crate::api::{LeaderError, RequestError, SqlResponse, WriteSummary};
-use crate::peers::forward::{
-    ForwardedReply, ForwardedRequest, Operation, OperationResult, SqlMode,
-};
+use crate::peers::forward::{ForwardedReply, ForwardedRequest, Operation, OperationResult};
 use crate::peers::large_results::Ticket;
 use crate::store::reply_cache::CacheLookup;
 use raft::log_id_of;
-use sql::{Reply, Request, StatementResult, Writer};
+use sql::{Program, Reply, RequestKind};
 use transport::{BoxFuture, TransportError};
 
 impl Node {
@@ -38,7 +36,7 @@ impl Node {
     /// See [`RequestError`]. No write was applied unless the error is `Unknown`.
     pub fn execute_all(
         &self,
-        requests: Vec<(Request, Option<IdempotencyKey>)>,
+        requests: Vec<(Program, Option<IdempotencyKey>)>,
         timeout: Duration,
         caller: Option<Credentials>,
     ) -> BoxFuture<'_, Result<Vec<Result<WriteSummary, RequestError>>, RequestError>> {
@@ -119,11 +117,11 @@ impl Node {
     ///
     /// `KeyReused` if another write used the key, `InvalidInput` if the write cannot have a key,
     /// and `NotReady` or `OutOfService` if the node is not serving.
-    pub fn check_key(&self, request: &Request, key: IdempotencyKey) -> Result<(), RequestError> {
+    pub fn check_key(&self, request: &Program, key: IdempotencyKey) -> Result<(), RequestError> {
         match self
             .inner()?
             .reply_cache
-            .lookup_request(key, Writer::runs_alone(request))
+            .lookup_request(key, request.runs_alone())
         {
             CacheLookup::Rejected(error) => Err(error),
             CacheLookup::Hit(..) | CacheLookup::Miss => Ok(()),
@@ -133,9 +131,9 @@ impl Node {
     /// Generates an idempotency key, so that a queued write can be retried. Returns `None` if the
     /// write cannot have a key, the cache of replies is nearly full, or the node is not serving.
     #[must_use]
-    pub fn generate_key(&self, request: &Request) -> Option<IdempotencyKey> {
+    pub fn generate_key(&self, request: &Program) -> Option<IdempotencyKey> {
         let inner = self.inner().ok()?;
-        let is_possible = !Writer::runs_alone(request) && !inner.reply_cache.is_crowded();
+        let is_possible = !request.runs_alone() && !inner.reply_cache.is_crowded();
         is_possible.then(|| inner.keys.generate(false))
     }
 
@@ -205,8 +203,10 @@ impl Inner {
         };
         // Boxed so that the future of a local request is not as large as that of a forwarded one.
         let result = Box::pin(self.forward(node, &addr, &forwarded)).await;
-        if let Operation::Run { mode, .. } = forwarded.work {
-            self.count_forwarded(mode, result.is_ok());
+        if let Operation::Run(run) = &forwarded.work
+            && !run.program.is_session
+        {
+            self.count_forwarded(run.program.kind, result.is_ok());
         }
         match result? {
             OperationResult::Sql(served) => Ok(OperationResult::Sql(SqlResponse {
@@ -225,7 +225,10 @@ impl Inner {
         let is_idempotent = forwarded.work.is_idempotent();
         active_requests::set_forwarded(forwarded.work.write_key());
         let (forwarder, has_key) = match &forwarded.work {
-            Operation::Run { key, .. } if !is_idempotent => (Some(&self.forwarder), key.is_some()),
+            Operation::Run(run) if !is_idempotent => (
+                Some(&self.forwarder),
+                run.key.is_some() || run.program.is_session,
+            ),
             Operation::Session(work) if work.waits_for_writer() => (Some(&self.forwarder), true),
             Operation::Session(_) => (Some(&self.transaction_forwarder), true),
             _ => (None, false),
@@ -255,12 +258,12 @@ impl Inner {
             .await
     }
 
-    fn count_forwarded(&self, mode: SqlMode, succeeded: bool) {
+    fn count_forwarded(&self, kind: RequestKind, succeeded: bool) {
         use NodeCounter as Of;
-        let (all, failed) = match mode {
-            SqlMode::Execute => (Of::RemoteExecutions, Of::RemoteExecutionsFailed),
-            SqlMode::Query(_) => (Of::RemoteQueries, Of::RemoteQueriesFailed),
-            SqlMode::Request(_) => (Of::RemoteRequests, Of::RemoteRequestsFailed),
+        let (all, failed) = match kind {
+            RequestKind::Execute => (Of::RemoteExecutions, Of::RemoteExecutionsFailed),
+            RequestKind::Query => (Of::RemoteQueries, Of::RemoteQueriesFailed),
+            RequestKind::Unified => (Of::RemoteRequests, Of::RemoteRequestsFailed),
         };
         self.cluster.counters.count(all);
         if !succeeded {
@@ -274,9 +277,9 @@ impl Inner {
         mut forwarded: ForwardedRequest,
     ) -> ForwardedReply {
         let client = self.admit(&mut forwarded).await?;
-        if let Operation::Session(work) = &mut forwarded.work {
-            work.restrict(self.authorizer.access(client.caller()));
-        }
+        forwarded
+            .work
+            .restrict(|| self.authorizer.access(client.caller()));
         let timeout = forwarded.timeout();
         let (permissions, what) = forwarded.work.permissions();
         let is_idempotent = forwarded.work.is_idempotent();
@@ -311,10 +314,7 @@ impl Inner {
     async fn lead(self: &Arc<Self>, work: Operation, timeout: Duration) -> ForwardedReply {
         // Rare operations are boxed, to keep the future of every write small.
         match work {
-            Operation::Run { mode, request, key } => {
-                let served = self.serve(mode, request, key, timeout).await;
-                served.map(OperationResult::Sql)
-            }
+            Operation::Run(run) => self.serve(*run, timeout).await.map(OperationResult::Sql),
             Operation::ReadIndex(_) => {
                 self.check_readable()?;
                 let position = self.confirmed().await?;
@@ -361,7 +361,7 @@ impl Inner {
     /// Runs independent writes in order on the leader.
     async fn execute_all_as_leader(
         &self,
-        requests: Vec<(Request, Option<IdempotencyKey>)>,
+        requests: Vec<(Program, Option<IdempotencyKey>)>,
         timeout: Duration,
     ) -> Result<Vec<Result<WriteSummary, RequestError>>, LeaderError> {
         self.check_restored()?;
@@ -372,9 +372,9 @@ impl Inner {
         let mut failed = false;
         while let Some(first) = requests.next() {
             // A write that cannot share a transaction completes before the next one starts.
-            let alone = Writer::runs_alone(&first.0);
+            let alone = first.0.runs_alone();
             let mut run = vec![first];
-            while let Some(next) = requests.next_if(|next| !alone && !Writer::runs_alone(&next.0)) {
+            while let Some(next) = requests.next_if(|next| !alone && !next.0.runs_alone()) {
                 run.push(next);
             }
             if failed {
@@ -390,10 +390,7 @@ impl Inner {
             let written = if self.cluster.leading().is_none() {
                 Err(LeaderError::NotLeader)
             } else {
-                let writes = run
-                    .iter()
-                    .map(|(request, key)| (request.clone().into(), *key));
-                self.writes.write_all(writes.collect(), left).await
+                self.writes.write_all(run.clone(), left).await
             };
             let written = match written {
                 Ok(written) => written,
@@ -422,19 +419,11 @@ impl Inner {
 }
 
 fn summarize(reply: &Reply) -> WriteSummary {
-    let errors = || {
-        reply
-            .outcomes
-            .iter()
-            .filter_map(|outcome| match &outcome.result {
-                StatementResult::Failed(error) => Some(error),
-                _ => None,
-            })
-    };
+    let rejected = reply.error.is_some();
     WriteSummary {
-        rejected: reply.error.is_some(),
-        failed: errors().count() as u64,
-        error: reply.error.as_ref().or_else(|| errors().next()).cloned(),
+        rejected,
+        failed: reply.errors().skip(rejected.into()).count() as u64,
+        error: reply.errors().next().cloned(),
     }
 }
 

@@ -29,7 +29,7 @@ use crate::cluster::membership::Membership;
 use crate::cluster::progress::{ProgressReport, ProgressRequest};
 use crate::peers::append_frame;
 use crate::peers::forward::{
-    ForwardedReply, ForwardedRequest, LoadStream, Operation, SqlMode, encode_reply,
+    ForwardedReply, ForwardedRequest, LoadStream, Operation, encode_reply,
 };
 use crate::peers::snapshot_error::SnapshotReceiveError;
 use crate::peers::snapshot_frame::ReceiverFrame;
@@ -44,6 +44,7 @@ use crate::store::manifest::Manifest;
 use crate::store::members::leader_addr;
 use crate::store::repair::{AppliedIndexRequest, Repairs};
 use raft::{TypeConfig, Vote, log_id_of};
+use sql::RequestKind;
 use transport::{BoxFuture, FRAME_BYTES_MAX, FrameReader, FrameWriter, Handler, PeerReplica};
 
 /// The state behind the transport's handler. It is created before Raft starts.
@@ -218,8 +219,10 @@ impl Peers {
         let version = call.version;
         let forwarded: ForwardedRequest = call.decode()?;
         let is_idempotent = forwarded.work.is_idempotent();
-        if let Operation::Run { mode, .. } = &forwarded.work {
-            self.counters.count(received(*mode));
+        if let Operation::Run(run) = &forwarded.work
+            && !run.program.is_session
+        {
+            self.counters.count(received(run.program.kind));
         }
         let result: ForwardedReply = self.inner()?.serve_forwarded(forwarded).await;
         let reply = encode_reply(result, version).await;
@@ -483,11 +486,11 @@ impl LeaderMessage {
 }
 
 /// The counter for a forwarded request of this kind.
-fn received(mode: SqlMode) -> NodeCounter {
-    match mode {
-        SqlMode::Execute => NodeCounter::ExecutesReceived,
-        SqlMode::Query(_) => NodeCounter::QueriesReceived,
-        SqlMode::Request(_) => NodeCounter::RequestsReceived,
+fn received(kind: RequestKind) -> NodeCounter {
+    match kind {
+        RequestKind::Execute => NodeCounter::ExecutesReceived,
+        RequestKind::Query => NodeCounter::QueriesReceived,
+        RequestKind::Unified => NodeCounter::RequestsReceived,
     }
 }
 

@@ -26,10 +26,7 @@ use crate::store::transaction::{
 use crate::store::write::batch::Begin;
 use crate::store::writer_thread::Job;
 use mutants::{self, Bug};
-use sql::{
-    ErrorCode, HeldReader, Reply, Savepoints, Segment, StepError, StepOutcome, StepsError,
-    StepsRead, Stop, Write,
-};
+use sql::{ErrorCode, HeldReader, Program, ReadResult, Reply, Savepoints, StepError, Stop};
 use wal::Position;
 
 /// Enforces the limits that must interrupt a running statement, or that apply to readers.
@@ -78,14 +75,6 @@ impl Inner {
         timeout: Duration,
     ) -> Result<SessionReply, LeaderError> {
         match work {
-            SessionOperation::Batch { segment, key } => {
-                self.check_writable().await?;
-                let (reply, _) = self
-                    .writes
-                    .write(Write::Steps(segment), key, timeout)
-                    .await?;
-                Ok(steps_reply(reply))
-            }
             SessionOperation::Begin {
                 id,
                 owner,
@@ -117,7 +106,7 @@ impl Inner {
         &self,
         id: TransactionId,
         owner: TransactionOwner,
-        segment: Segment,
+        segment: Program,
         wait: Duration,
     ) -> Result<SessionReply, LeaderError> {
         if !segment.access.may_write {
@@ -146,7 +135,7 @@ impl Inner {
     async fn resume(
         &self,
         handle: TransactionHandle,
-        segment: Segment,
+        segment: Program,
         continuation: Continuation,
         wait: Duration,
     ) -> Result<SessionReply, LeaderError> {
@@ -259,7 +248,7 @@ impl Inner {
                 let (segment, cancel_token) = (job.segment.clone(), job.guard.cancel_token.clone());
                 let done = Box::new(move |read| finish_read(job, read));
                 // If the queue is full, the job is dropped, which ends the transaction.
-                let _ = readers.submit_steps(segment, Some(held), cancel_token, done);
+                let _ = readers.submit_read(Arc::new(segment), Some(held), cancel_token, done);
             }
             (Target::Reader(_) | Target::Ended, _) => {}
         }
@@ -270,7 +259,7 @@ impl Inner {
     async fn resolve(
         &self,
         handle: TransactionHandle,
-        segment: &Segment,
+        segment: &Program,
         ending: Option<Ending>,
         wait: Duration,
     ) -> Result<SessionReply, LeaderError> {
@@ -319,12 +308,15 @@ async fn aborted(transaction: &Transaction, handle: TransactionHandle, disk: &Di
 }
 
 /// Returns the connection to its transaction, or ends the transaction. Runs on a reader thread.
-fn finish_read(job: TransactionJob, read: StepsRead) {
+fn finish_read(job: TransactionJob, read: ReadResult) {
     let transaction = &job.guard.transaction;
-    let (progress, held) = match read {
-        Ok(read) => read,
-        Err(StepsError::Corrupt(_)) => return transaction.abort(lost("it read a corrupt page")),
-        Err(StepsError::Failed(error)) => return transaction.abort(error),
+    let Ok((reply, held)) = read else {
+        return transaction.abort(lost("it read a corrupt page"));
+    };
+    let progress = match reply.into() {
+        SessionReply::Ran(progress) => progress,
+        SessionReply::Failed(error) => return transaction.abort(error),
+        _ => return,
     };
     match held {
         Some(held) => transaction.with_location(|location| {
@@ -336,20 +328,6 @@ fn finish_read(job: TransactionJob, read: StepsRead) {
         None => transaction.end(Ending::Committed),
     }
     job.finish(Ok(progress));
-}
-
-/// Extracts the results of steps from the reply to a write.
-fn steps_reply(mut reply: Reply) -> SessionReply {
-    match (reply.error.take(), reply.into_progress()) {
-        (None, Some(progress)) => SessionReply::Ran(progress),
-        (message, progress) => {
-            let last = progress.and_then(|mut it| it.results.pop());
-            SessionReply::Failed(match last.map(|it| it.outcome) {
-                Some(StepOutcome::Failed(error)) => error,
-                _ => StepError::new(ErrorCode::OTHER, message.unwrap_or_default()),
-            })
-        }
-    }
 }
 
 fn locked(wait: Duration) -> StepError {

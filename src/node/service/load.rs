@@ -20,7 +20,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::node::{Inner, Node};
 use super::peer_error::PeerError;
-use super::preparation::{Preparation, single_statement};
+use super::preparation::Preparation;
 use super::routing::{NoLeaderPolicy, RequestKey, Route};
 use crate::api::LeaderError;
 use crate::api::auth::{Credentials, Permission};
@@ -40,7 +40,7 @@ use crate::store::upload::{Content, Upload, failed};
 use crate::store::write::served;
 use crate::store::writer_thread::LoadKind;
 use raft::LeaderId;
-use sql::{Reply, RequestKind, StatementResult, Value};
+use sql::{Program, Reply, RequestKind, StatementResult, Value};
 use transport::BoxFuture;
 use transport::{FrameReader, FrameWriter, TransportError};
 use wal::Settings;
@@ -256,7 +256,9 @@ impl Inner {
             reply.add_notices(notices);
         }
         match reply.error {
-            Some(reason) if is_database => Err(LeaderError::Rejected(RequestError::Failed(reason))),
+            Some(reason) if is_database => {
+                Err(LeaderError::Rejected(RequestError::Failed(reason.message)))
+            }
             _ => Ok(served(
                 reply,
                 raft_index,
@@ -342,10 +344,7 @@ impl Inner {
     async fn is_empty(&self, deadline: Instant) -> bool {
         let count = "SELECT count(*) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*'";
         let counted = self
-            .read(
-                single_statement(count.to_owned(), RequestKind::Query),
-                deadline,
-            )
+            .read(Program::of_sql(RequestKind::Query, [count]), deadline)
             .await;
         let result = counted.ok().and_then(|mut reply| reply.outcomes.pop());
         matches!(result.map(|outcome| outcome.result), Some(StatementResult::Rows(rows))

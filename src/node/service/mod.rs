@@ -60,6 +60,7 @@ mod read_index;
 mod restore_leader;
 mod restoring;
 mod routing;
+mod run;
 pub(crate) mod session;
 mod settings;
 mod settings_leader;

@@ -16,10 +16,7 @@ use crate::api::{LoadOptions, RequestError};
 use crate::store::scratch::{Scratch, check_space, free_bytes};
 use crate::store::upload::{Content, Upload, failed};
 use crate::store::writer_thread::{Load, LoadKind};
-use sql::{
-    self, CancelToken, Extensions, Import, Request, RequestKind, Script, Statement, Tables,
-    ValidationError,
-};
+use sql::{self, CancelToken, Extensions, Import, Script, Tables, ValidationError};
 
 /// An upload and the context needed to prepare it for loading.
 pub(super) struct Preparation {
@@ -128,21 +125,6 @@ fn validation_error(validation_error: ValidationError) -> RequestError {
     match validation_error {
         ValidationError::Internal(error) => failed(&error),
         other => RequestError::InvalidInput(other.to_string()),
-    }
-}
-
-/// Builds a request with a single statement.
-pub(super) fn single_statement(sql: String, kind: RequestKind) -> Request {
-    let statement = Statement {
-        sql,
-        parameters: Vec::new(),
-    };
-    Request {
-        statements: vec![statement],
-        transaction: false,
-        kind,
-        statement_timeout: None,
-        qualify_columns: false,
     }
 }
 

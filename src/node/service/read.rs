@@ -20,29 +20,38 @@
 //! serving node waits, up to the client's timeout, until it has applied that index. This gives
 //! read-your-writes consistency on every node and at every level, without involving the leader.
 
+use std::borrow::Cow;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
+use tokio::sync::oneshot;
 
 use super::node::{Inner, Node};
 use super::read_index::ReadIndexKey;
 use crate::api::LeaderError;
-use crate::api::{Level, ReadRequest, RequestError, SqlResponse};
-use crate::peers::forward::ReadPurpose;
+use crate::api::{Freshness, Level, RequestError, SqlRequest, SqlResponse};
+use crate::api::{active_requests, client};
+use crate::cluster::resignation::is_acting_leader;
+use crate::peers::forward::{ReadPurpose, Run};
 use crate::store::write::served;
 use mutants::{self, Bug};
 use raft::{LeaderId, Payload, ProposalResponder};
+use sql::{CancelToken, HeldReader, Program, Readers, Reply, RequestKind};
 
 impl Node {
     /// Serves a linearizable read on this node, whether or not it is the leader.
     pub(crate) async fn read_linearizable(
         &self,
-        read: ReadRequest,
-        purpose: ReadPurpose,
+        read: SqlRequest,
+        deadline: Instant,
     ) -> Result<SqlResponse, RequestError> {
-        let deadline = Instant::now() + read.timeout;
+        let purpose = match read.program.kind {
+            RequestKind::Unified => ReadPurpose::Request,
+            _ => ReadPurpose::Query,
+        };
         let index_key = ReadIndexKey {
             purpose,
             caller: read.caller,
@@ -53,24 +62,119 @@ impl Node {
         let inner = self.inner()?;
         inner.check_readable()?;
         inner.applied(read.index_min, deadline).await?;
-        let reply = inner.read(read.request, deadline).await?;
+        let reply = inner.read(read.program, deadline).await?;
         Ok(served(reply, None, &inner.cluster.options.http_adv_addr))
     }
 }
 
 impl Inner {
-    /// Serves a read on the leader.
-    pub(crate) async fn read_as_leader(
+    /// Runs statements on the local database, subject only to the request's staleness bounds.
+    pub(crate) async fn read_local(
         &self,
-        read: ReadRequest,
-    ) -> Result<SqlResponse, LeaderError> {
-        let ReadRequest {
-            request,
+        read: SqlRequest,
+        deadline: Instant,
+    ) -> Result<SqlResponse, RequestError> {
+        self.check_locally_readable(deadline).await?;
+        self.applied(read.index_min, deadline).await?;
+        let reply = if read.freshness.is_some_and(|limit| self.is_stale(limit)) {
+            Reply::failed("stale read".to_owned())
+        } else {
+            self.read(read.program, deadline).await?
+        };
+        Ok(served(reply, None, &self.cluster.options.http_adv_addr))
+    }
+
+    /// Whether the local database may exceed the staleness bound. The leader's never does.
+    fn is_stale(&self, limit: Freshness) -> bool {
+        if limit.max.is_zero() || is_acting_leader(&self.cluster) {
+            return false;
+        }
+        let within = |age: Option<Duration>| age.is_some_and(|age| age <= limit.max);
+        let applied = self.cluster.applied_state.positions().index();
+        !within(self.cluster.contact.since_contact())
+            || (limit.strict && !within(self.cluster.contact.age(applied)))
+    }
+
+    /// Like [`Self::read_on_pool`], for a program that leaves nothing open.
+    pub(crate) async fn read(
+        &self,
+        program: Program,
+        deadline: Instant,
+    ) -> Result<Reply, RequestError> {
+        Ok(self.read_on_pool(Cow::Owned(program), deadline).await?.0)
+    }
+
+    /// Runs a program on a read connection, and returns that too if its session still needs it. The
+    /// program is cancelled at the deadline, or when this future is dropped, as on a client
+    /// disconnect. If it hits a corrupt page, it is retried after the page is repaired.
+    pub(super) async fn read_on_pool(
+        &self,
+        program: Cow<'_, Program>,
+        deadline: Instant,
+    ) -> Result<(Reply, Option<HeldReader>), RequestError> {
+        let cancel_token = client::cancel_token();
+        let _cancel_on_drop = cancel_token.drop_guard();
+        active_requests::set_running_locally(&cancel_token);
+        let (readers, disk) = (self.readers()?, &self.cluster.health.disk);
+        if let Some(_inline) = disk.inline_read()
+            && let Some(reply) = readers.try_fast_path(&program, &cancel_token)
+        {
+            return Ok((reply, None));
+        }
+        let program = Arc::new(program.into_owned());
+        for _ in 0..REPAIRS_MAX {
+            let (sender, read) = oneshot::channel();
+            let done = Box::new(move |read| drop(sender.send(read)));
+            readers
+                .submit_read(Arc::clone(&program), None, cancel_token.clone(), done)
+                .map_err(|full| RequestError::Overloaded(full.to_string()))?;
+            match Box::pin(disk.unless_hung(await_reader(deadline, read))).await?? {
+                Ok(read) => return Ok(read),
+                Err(page) => self.cluster.repairs.wait_repaired(page, deadline).await?,
+            }
+        }
+        let reason = "the query repeatedly hit corrupt pages on this node".to_owned();
+        Err(RequestError::Corrupt(reason))
+    }
+
+    /// Whether a program is read-only. Cancelled under the same conditions as [`Self::read`].
+    pub(super) async fn is_read_only(
+        &self,
+        program: &Program,
+        deadline: Instant,
+    ) -> Result<bool, RequestError> {
+        let readers = self.readers()?;
+        if program.has_write_keyword() {
+            return Ok(false);
+        }
+        let cancel_token = CancelToken::default();
+        let _cancel_on_drop = cancel_token.drop_guard();
+        let (sender, receiver) = oneshot::channel();
+        // The request may have been cancelled.
+        let done = Box::new(move |is_read_only| _ = sender.send(is_read_only));
+        readers
+            .classify(Arc::new(program.clone()), cancel_token, done)
+            .map_err(|full| RequestError::Overloaded(full.to_string()))?;
+        let disk = &self.cluster.health.disk;
+        disk.unless_hung(await_reader(deadline, receiver)).await?
+    }
+
+    pub(super) fn readers(&self) -> Result<&Readers, RequestError> {
+        let missing = || RequestError::NotReady("the database does not exist yet".to_owned());
+        self.cluster.watches.readers.get().ok_or_else(missing)
+    }
+
+    /// Serves a read on the leader. A strong read also returns the index of its log entry.
+    pub(super) async fn read_as_leader(
+        &self,
+        Run {
+            program,
             level,
-            timeout,
             index_min,
             ..
-        } = read;
+        }: Run,
+        timeout: Duration,
+    ) -> Result<(Reply, Option<u64>), LeaderError> {
         let deadline = Instant::now() + timeout;
         self.check_readable()?;
         let mut leader = None;
@@ -94,16 +198,12 @@ impl Inner {
         };
         let index_min = index_min.max(raft_index.unwrap_or(0));
         self.applied(index_min, deadline).await?;
-        let reply = self.read(request, deadline).await?;
+        let reply = self.read(program, deadline).await?;
         // Comparing leader ids also detects a node that was deposed and re-elected during the read.
         if level == Level::Weak && self.leader_id_if_leased() != leader {
             return Err(LeaderError::NotLeader);
         }
-        Ok(served(
-            reply,
-            raft_index,
-            &self.cluster.options.http_adv_addr,
-        ))
+        Ok((reply, raft_index))
     }
 
     /// Waits until this node has applied `index`.
@@ -194,3 +294,22 @@ impl Inner {
         followed.is_some_and(|followed| followed.elapsed() < lease)
     }
 }
+
+/// Waits for a reader thread's result until the deadline.
+async fn await_reader<T>(
+    deadline: Instant,
+    receiver: oneshot::Receiver<T>,
+) -> Result<T, RequestError> {
+    match tokio::time::timeout_at(deadline.into(), receiver).await {
+        Ok(Ok(result)) => Ok(result),
+        Ok(Err(_)) => Err(RequestError::OutOfService(
+            "the readers have stopped".to_owned(),
+        )),
+        Err(_) => Err(RequestError::TimedOut(
+            "the query was cancelled; increase the `timeout` parameter".to_owned(),
+        )),
+    }
+}
+
+/// The maximum number of page repairs that one query waits for.
+const REPAIRS_MAX: usize = 16;

@@ -1,7 +1,7 @@
 //! Runs the steps of a session on behalf of the node that received the request.
 //!
 //! The node divides the steps into segments, and has each run where it belongs (see
-//! [`sql::Segment`]). Every failure becomes the result of a step, so the session survives it: many
+//! [`sql::Program`]). Every failure becomes the result of a step, so the session survives it: many
 //! connection pools cannot replace a connection that the server has closed.
 
 mod dispatch;
@@ -14,7 +14,6 @@ use super::node::Node;
 use crate::api::RequestError;
 use crate::api::active_requests::ActiveRequest;
 use crate::api::client::Client;
-use crate::api::outcomes::RequestClass;
 use crate::api::session::{
     Session, SessionRequest, StaleSession, TransactionHandle, TransactionOwner, TransactionState,
     TransactionStats,
@@ -23,7 +22,7 @@ use crate::peers::session::{SessionOperation, SessionReply};
 use crate::store::transaction::cancelled;
 use mutants::{self, Bug};
 use sql::{
-    Boundary, Description, ErrorCode, Execution, Paging, Progress, Segment, Step, StepAction,
+    Boundary, Description, ErrorCode, Execution, Paging, Program, Progress, Step, StepAction,
     StepError, StepOutcome, StepResult, Stop,
 };
 use transport::BoxFuture;
@@ -83,7 +82,7 @@ struct Runner {
     client: Client,
     timeout: Duration,
     /// The remaining steps.
-    segment: Segment,
+    segment: Program,
     transaction: TransactionState,
     /// The reader that a suspended query holds outside a transaction.
     cursor: Option<TransactionHandle>,
@@ -132,13 +131,11 @@ impl Node {
                 },
                 client,
                 timeout,
-                segment: Segment {
-                    steps,
-                    statuses: Vec::new(),
-                    state: session.state,
+                segment: Program {
                     access,
                     result_bytes_max: self.options().result_bytes_max,
                     paging: if is_streamed { Paging::On } else { Paging::Off },
+                    ..Program::of_session(steps, session.state)
                 },
                 transaction: session.transaction,
                 cursor: None,
@@ -191,17 +188,13 @@ impl Node {
 impl Runner {
     /// Runs segments until no step remains or a query is suspended.
     async fn run(&mut self) -> Result<(), StaleSession> {
-        let node = self.node.clone();
         loop {
             self.complete_locally();
             if self.segment.steps.is_empty() {
                 return Ok(());
             }
             self.may_commit = false;
-            let mut attempt = node.outcomes().begin(RequestClass::Read, self.timeout);
-            let dispatched = self.dispatch(&mut attempt).await;
-            self.count(attempt, &dispatched);
-            match dispatched {
+            match self.dispatch().await {
                 Ok((SessionReply::Ran(progress), handle)) => self.record_progress(progress, handle),
                 Ok((SessionReply::Replayed(progress), _)) => {
                     self.record_progress(progress, None);

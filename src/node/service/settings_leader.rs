@@ -18,7 +18,7 @@ use crate::peers::forward::{
 };
 use crate::store::settings::{Change, SettingsStore};
 use crate::store::write::{Leadership, WriteQueue};
-use sql::{Request, RequestKind};
+use sql::{Program, RequestKind};
 use wal::SessionSecret;
 
 /// Commits changes of the settings while this node is the leader.
@@ -123,14 +123,8 @@ impl SettingsLeader {
     }
 
     async fn write_nothing(&self, timeout: Duration) -> Result<(), LeaderError> {
-        let empty = Request {
-            statements: Vec::new(),
-            transaction: false,
-            kind: RequestKind::Execute,
-            statement_timeout: None,
-            qualify_columns: false,
-        };
-        let written = self.writes.write(empty.into(), None, timeout);
+        let empty = Program::new(RequestKind::Execute, []);
+        let written = self.writes.write(empty, None, timeout);
         written.await.map(drop)
     }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::node::Node;
 use pages::{PRAGMAS_SHOWN, library_version};
-use sql::{Request, RequestKind, Rows, Statement, StatementResult, Value};
+use sql::{Program, RequestKind, Rows, StatementResult, Value};
 
 /// SQLite's build configuration and the settings of the database connections.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -48,17 +48,7 @@ impl Node {
             return known.clone();
         }
         let names = PRAGMAS_SHOWN.iter().copied().chain(["compile_options"]);
-        let statements = names.map(|name| Statement {
-            sql: format!("PRAGMA {name}"),
-            parameters: Vec::new(),
-        });
-        let request = Request {
-            statements: statements.collect(),
-            transaction: false,
-            qualify_columns: false,
-            kind: RequestKind::Query,
-            statement_timeout: None,
-        };
+        let request = Program::of_sql(RequestKind::Query, names.map(|it| format!("PRAGMA {it}")));
         let result = inner.read(request, Instant::now() + TIMEOUT).await;
         let (Ok(reply), Some(writer)) = (result, inner.cluster.watches.pragmas.get()) else {
             return info;

@@ -24,7 +24,7 @@ use crate::api::client::{self, Client, ClientKey};
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::message;
 use crate::api::session::{TransactionId, TransactionOwner};
-use sql::{CancelToken, ErrorCode, HeldReader, Progress, Segment, StepError};
+use sql::{CancelToken, ErrorCode, HeldReader, Program, Progress, StepError};
 use wal::Position;
 
 /// An interactive transaction, or the implicit read transaction of a streamed cursor.
@@ -280,7 +280,7 @@ impl Drop for SegmentGuard {
 /// A segment of a transaction on its way to a connection.
 pub(crate) struct TransactionJob {
     pub(crate) guard: SegmentGuard,
-    pub(crate) segment: Segment,
+    pub(crate) segment: Program,
     /// The sequence number of the request's handle.
     pub(crate) sequence: u64,
     /// Dropped if the transaction ends without results; [`Transaction::ending`] then says why.
@@ -306,7 +306,7 @@ impl TransactionId {
     }
 
     /// The key under which the reply cache has the results of the segment that committed.
-    pub(crate) fn results_key(self, sequence: u64, segment: &Segment) -> IdempotencyKey {
+    pub(crate) fn results_key(self, sequence: u64, segment: &Program) -> IdempotencyKey {
         let request = message::encode(&(self, sequence, &segment.steps));
         IdempotencyKey {
             id: xxhash_rust::xxh3::xxh3_128(&request),

@@ -34,7 +34,7 @@ use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::{LeaderError, NodeOptions, RequestError, SqlResponse};
 use mutants::{self, Bug};
 use raft::LeaderId;
-use sql::{CancelToken, Reply, Write};
+use sql::{CancelToken, Program, Reply};
 use transport::BoxFuture;
 
 /// The write path's view of this node's leadership.
@@ -132,7 +132,7 @@ impl WriteQueue {
     /// A timeout or a dropped future cancels the write, unless it may already have committed.
     pub(crate) async fn write(
         self: &Arc<Self>,
-        program: Write,
+        program: Program,
         key: Option<IdempotencyKey>,
         timeout: Duration,
     ) -> WriteResult {
@@ -148,7 +148,7 @@ impl WriteQueue {
     /// fails on its own, but they are cancelled together.
     pub(crate) async fn write_all(
         self: &Arc<Self>,
-        writes: Vec<(Write, Option<IdempotencyKey>)>,
+        writes: Vec<(Program, Option<IdempotencyKey>)>,
         timeout: Duration,
     ) -> Result<Vec<WriteResult>, LeaderError> {
         let cancel_token = client::cancel_token();
@@ -261,7 +261,7 @@ impl WriteQueue {
     /// Queues a pipeline for the current client, and returns a receiver for each result.
     fn push(
         self: &Arc<Self>,
-        writes: Vec<(Write, Option<IdempotencyKey>)>,
+        writes: Vec<(Program, Option<IdempotencyKey>)>,
         cancel_token: &CancelToken,
     ) -> Result<Vec<oneshot::Receiver<WriteResult>>, LeaderError> {
         if writes.is_empty() {
@@ -271,7 +271,7 @@ impl WriteQueue {
         let bytes = writes.iter().map(|(program, _)| program.weight()).sum();
         let mut state = self.state.lock();
         let mut reserved = self.reserve(&mut state, client, bytes)?;
-        let pending = |(program, key): (Write, _)| {
+        let pending = |(program, key): (Program, _)| {
             let (waiter, receiver) = Waiter::new(key, cancel_token);
             let permit = reserved.split(program.weight().min(reserved.num_permits()));
             let permit = permit.expect("no more is taken than is left");

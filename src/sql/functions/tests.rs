@@ -7,7 +7,8 @@ use std::time::Duration;
 use rusqlite::Connection;
 
 use crate::{
-    Parameter, Request, RequestKind, Statement, StatementResult, Value, Writer, WriterOptions,
+    ErrorCode, Parameter, Program, RequestKind, Statement, StatementResult, StepError, Value,
+    Writer, WriterOptions,
 };
 
 /// The statement timeout.
@@ -69,13 +70,13 @@ fn polygon() -> Value {
 
 /// Runs SQL on its own thread and connection, so that a test can detect a hang.
 struct Client {
-    requests: Sender<Request>,
+    requests: Sender<Program>,
     results: Receiver<StatementResult>,
 }
 
 impl Client {
     fn new() -> Self {
-        let (requests, received) = mpsc::channel::<Request>();
+        let (requests, received) = mpsc::channel::<Program>();
         let (result, results) = mpsc::channel();
         thread::spawn(move || {
             let connection = Connection::open_in_memory().unwrap();
@@ -98,12 +99,9 @@ impl Client {
             sql: sql.to_owned(),
             parameters: parameters.collect(),
         };
-        let request = Request {
-            statements: vec![statement],
-            transaction: false,
-            kind: RequestKind::Unified,
+        let request = Program {
             statement_timeout: Some(TIMEOUT),
-            qualify_columns: false,
+            ..Program::new(RequestKind::Unified, [statement])
         };
         self.requests.send(request).unwrap();
         self.results.recv_timeout(HANG_TIMEOUT).ok()
@@ -169,7 +167,10 @@ fn consecutive_slow_calls_time_out() {
     let result = Client::new().execute(&format!("SELECT {calls}"), vec![text, absent]);
     assert_eq!(
         result,
-        Some(StatementResult::Failed("query timeout".to_owned()))
+        Some(StatementResult::Failed(StepError::new(
+            ErrorCode::CANCELLED,
+            "query timeout"
+        )))
     );
 }
 
@@ -189,7 +190,7 @@ fn long_patterns_limit_value_size_and_retry_atomically() {
         assert!(no(client.execute(&sql, vec![value(4 << 20), pattern(8)])));
         assert!(no(client.execute(&sql, vec![value(1000), pattern(1900)])));
         let rejected = client.execute(&sql, vec![value(4 << 20), pattern(1900)]);
-        let Some(StatementResult::Failed(message)) = rejected else {
+        let Some(StatementResult::Failed(StepError { message, .. })) = rejected else {
             panic!("{rejected:?}");
         };
         assert!(message.contains("use a pattern of at most"), "{message}");
@@ -227,7 +228,7 @@ fn geopoly_table_rejects_comparison_of_large_polygons() {
         "SELECT geopoly_overlap(_shape, ?) FROM g",
     ] {
         let rejected = client.execute(compare, vec![square.clone()]);
-        let Some(StatementResult::Failed(message)) = rejected else {
+        let Some(StatementResult::Failed(StepError { message, .. })) = rejected else {
             panic!("{rejected:?}");
         };
         assert!(message.contains("fewer vertices"), "{message}");

@@ -1,12 +1,12 @@
 //! The queue of the reader pool, which reserves some threads for short queries.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::ReadCallback;
-use super::steps::StepsJob;
+use super::{HeldReader, ReadResult};
 use crate::cancellation::CancelToken;
-use crate::values::Request;
+use crate::program::Program;
 
 #[derive(Default)]
 pub(super) struct Queue {
@@ -35,18 +35,17 @@ pub(super) enum TimeLimit {
     Unlimited,
 }
 
-pub(super) enum Job {
-    Read {
-        request: Request,
-        cancel_token: CancelToken,
-        done: ReadCallback,
-    },
-    Classify {
-        request: Request,
-        cancel_token: CancelToken,
-        done: Box<dyn FnOnce(Request, bool) + Send>,
-    },
-    Steps(Box<StepsJob>),
+pub(super) struct Job {
+    pub(super) program: Arc<Program>,
+    pub(super) cancel_token: CancelToken,
+    pub(super) work: Work,
+}
+
+pub(super) enum Work {
+    /// Run the program, on the connection of its session if that has one.
+    Read(Option<HeldReader>, Box<dyn FnOnce(ReadResult) + Send>),
+    /// Report whether the program is read-only.
+    Classify(Box<dyn FnOnce(bool) + Send>),
 }
 
 impl Queue {
@@ -89,15 +88,6 @@ impl TimeLimit {
     /// The time after which the job is preempted, if any.
     pub(super) fn time_slice(self) -> Option<Duration> {
         (self == Self::TimeSlice).then_some(TIME_SLICE)
-    }
-}
-
-impl Job {
-    pub(super) fn cancel_token(&self) -> &CancelToken {
-        match self {
-            Self::Read { cancel_token, .. } | Self::Classify { cancel_token, .. } => cancel_token,
-            Self::Steps(job) => &job.cancel_token,
-        }
     }
 }
 

@@ -54,7 +54,7 @@ pub struct Progress {
 
 impl Progress {
     /// Returns the rows of each step that was executed.
-    pub fn rows_mut(&mut self) -> impl Iterator<Item = &mut PackedRows> {
+    pub(crate) fn rows_mut(&mut self) -> impl Iterator<Item = &mut PackedRows> {
         let outcomes = self.results.iter_mut().map(|it| &mut it.outcome);
         outcomes.filter_map(|outcome| match outcome {
             StepOutcome::Executed(execution) => Some(&mut execution.rows),

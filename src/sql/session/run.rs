@@ -8,13 +8,13 @@ use rusqlite::{Connection, ffi};
 use super::control::{BeginMode, Boundary};
 use super::pragmas;
 use super::progress::{Progress, SessionState, Stop};
-use super::segment::{Paging, Segment};
 use super::step::{Column, Execution, Step, StepAction, StepOutcome, StepResult, StepStatus};
 use crate::authorizer::Mode;
 use crate::counters::{ChangeCounters, Changes, SessionChanges};
 use crate::dropped_tables::Unenforced;
 use crate::failure::{Failure, check_space};
 use crate::pragmas::Flags;
+use crate::program::{Paging, Program};
 use crate::result_rows::RowFormat;
 use crate::result_space::ResultSpace;
 use crate::statement::{Executor, Scope, no_statement};
@@ -51,7 +51,7 @@ const WRITER_PAGE_BYTES: usize = 32 << 20;
 pub(crate) struct Run<'a> {
     executor: &'a mut Executor,
     connection: &'a Connection,
-    segment: &'a Segment,
+    segment: &'a Program,
     connection_kind: ConnectionKind,
     statuses: Vec<StepStatus>,
     results: Vec<StepResult>,
@@ -69,7 +69,7 @@ impl<'a> Run<'a> {
     pub(crate) fn new(
         executor: &'a mut Executor,
         connection: &'a Connection,
-        segment: &'a Segment,
+        segment: &'a Program,
         connection_kind: ConnectionKind,
     ) -> Self {
         let is_not_query = |step: &Step| step.keyword() != Keyword::Other;

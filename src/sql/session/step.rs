@@ -9,7 +9,7 @@ use rusqlite::ffi;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::{
-    Failure, MANY_STATEMENTS, NO_STATEMENT, RESULT_TOO_LARGE, TEMPORARY_OBJECT_LOST,
+    Failure, MANY_STATEMENTS, NO_SPACE, NO_STATEMENT, RESULT_TOO_LARGE, TEMPORARY_OBJECT_LOST,
 };
 use crate::packed_rows::PackedRows;
 use crate::values::Statement;
@@ -21,7 +21,7 @@ pub struct Step {
     pub condition: Condition,
     /// What to do with the statement.
     pub action: StepAction,
-    /// Exactly one SQL statement. A parameter name may include its prefix, such as `:` or `?`.
+    /// In a session, exactly one SQL statement, whose parameter names may include their prefix.
     pub statement: Statement,
 }
 
@@ -179,7 +179,7 @@ impl Description {
     }
 }
 
-/// Why a step failed.
+/// Why a step or a whole request failed.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, thiserror::Error)]
 #[error("{message}")]
 pub struct StepError {
@@ -219,7 +219,7 @@ impl ErrorCode {
     /// `SQLITE_CORRUPT`: the statement needs a corrupt page.
     pub const CORRUPT: Self = Self::Sqlite(ffi::SQLITE_CORRUPT);
     /// `SQLITE_FULL` because of a full disk, as opposed to a size limit.
-    pub const NO_SPACE: Self = Self::Sqlite(crate::failure::NO_SPACE);
+    pub const NO_SPACE: Self = Self::Sqlite(NO_SPACE);
     /// `SQLITE_INTERRUPT`: the statement or transaction was cancelled.
     pub const CANCELLED: Self = Self::Sqlite(ffi::SQLITE_INTERRUPT);
     /// `SQLITE_AUTH`: the user lacks a permission.
@@ -233,6 +233,31 @@ impl StepError {
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         let message = message.into();
         Self { code, message }
+    }
+
+    /// Whether SQLite lacked memory, disk space or intact files.
+    #[must_use]
+    pub fn is_resource_error(&self) -> bool {
+        let ErrorCode::Sqlite(code) = self.code else {
+            return false;
+        };
+        match code & 0xff {
+            ffi::SQLITE_CANTOPEN
+            | ffi::SQLITE_CORRUPT
+            | ffi::SQLITE_IOERR
+            | ffi::SQLITE_NOMEM
+            | ffi::SQLITE_PROTOCOL => true,
+            // A size limit has the same code, but never SQLite's own message.
+            ffi::SQLITE_FULL => code == NO_SPACE || self.message == "database or disk is full",
+            _ => false,
+        }
+    }
+}
+
+/// An error with the generic code `SQLITE_ERROR`.
+impl From<String> for StepError {
+    fn from(message: String) -> Self {
+        Self::new(ErrorCode::OTHER, message)
     }
 }
 

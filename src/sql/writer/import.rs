@@ -77,7 +77,7 @@ impl Writer {
                 Err(failure) if failure.code == NO_SPACE => self.abandon(connection, failure),
                 Err(failure) => {
                     // rqlite reports a failed load as the result of its only statement.
-                    let result = StatementResult::Failed(failure.message.clone());
+                    let result = StatementResult::Failed(failure.clone().into());
                     let elapsed = Duration::ZERO;
                     reply.outcomes.push(Outcome { result, elapsed });
                     self.roll_back(connection, Attempt::Failed(failure))
@@ -96,7 +96,7 @@ impl Writer {
             }
             Attempt::Rejected => sql_commit = SqlCommit::Rejected { partial: false },
             Attempt::Failed(failure) if reply.outcomes.is_empty() => {
-                reply.error = Some(failure.message);
+                reply.error = Some(failure.into());
             }
             _ => {}
         }

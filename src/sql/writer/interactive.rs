@@ -10,11 +10,11 @@ use super::{Attempt, SqlCommit, Writer};
 use crate::cancellation::CancelToken;
 use crate::client_transaction::Savepoints;
 use crate::failure::Failure;
+use crate::program::Program;
 use crate::run_time::RunTime;
 use crate::session::control::BeginMode;
 use crate::session::progress::{Progress, SessionState, Stop};
 use crate::session::run::{ConnectionKind, Run};
-use crate::session::segment::Segment;
 use crate::session::step::StepError;
 
 impl Writer {
@@ -53,7 +53,7 @@ impl Writer {
     pub fn run_interactive(
         &mut self,
         connection: &Connection,
-        segment: &Segment,
+        segment: &Program,
         cancel_token: &CancelToken,
     ) -> Result<Progress, StepError> {
         self.executor.set_cancel_token(Some(cancel_token));

@@ -5,7 +5,8 @@ use rusqlite::Connection;
 use super::skips::{Skip, SkippedStatement, Skips};
 use super::{Writer, reject_request, scope_of};
 use crate::failure::{Failure, check_space};
-use crate::values::{Reply, Request, StatementResult};
+use crate::program::Program;
+use crate::values::{Reply, StatementResult};
 
 impl Writer {
     /// Runs one request inside the batch transaction. The inner error means that the request
@@ -14,7 +15,7 @@ impl Writer {
     pub(super) fn run_request(
         &mut self,
         connection: &Connection,
-        request: &Request,
+        request: &Program,
         number: usize,
         skips: &Skips,
     ) -> Result<Result<Reply, Skip>, Failure> {
@@ -29,7 +30,7 @@ impl Writer {
         }
         let mut space = self.executor.result_space();
         let mut reply = Reply::default();
-        for (index, statement) in request.statements.iter().enumerate() {
+        for (index, statement) in request.statements().enumerate() {
             if self.executor.is_cancelled() {
                 break;
             }
@@ -82,7 +83,7 @@ impl Writer {
         let Some(loss) = self.temporary_loss(connection, &[])? else {
             return Ok(Ok(reply));
         };
-        let failed = StatementResult::Failed(Failure::from(loss).message);
+        let failed = StatementResult::Failed(Failure::from(loss).into());
         for outcome in &mut reply.outcomes {
             if !matches!(outcome.result, StatementResult::Failed(_)) {
                 outcome.result = failed.clone();
@@ -95,7 +96,7 @@ impl Writer {
     fn run_transaction(
         &mut self,
         connection: &Connection,
-        request: &Request,
+        request: &Program,
     ) -> Result<Result<Reply, Skip>, Failure> {
         let before = self.executor.counters.current();
         let mut space = self.executor.result_space();
@@ -104,8 +105,7 @@ impl Writer {
         self.executor.tracker.divide();
         self.executor.control.open_savepoint()?;
         for statement in request
-            .statements
-            .iter()
+            .statements()
             .filter(|statement| !statement.sql.is_empty())
         {
             let scope = scope_of(request);
@@ -122,10 +122,7 @@ impl Writer {
         }
         if !has_failed && let Err(failure) = self.executor.settings.check_foreign_keys(connection) {
             has_failed = true;
-            reply = Reply {
-                outcomes: Vec::new(),
-                error: Some(failure.message),
-            };
+            reply = Reply::failed(failure);
         }
         if has_failed {
             let ended = self.executor.end_request(connection, &mut []);

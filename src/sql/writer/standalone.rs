@@ -6,12 +6,14 @@ use std::time::Instant;
 use rusqlite::{Connection, ffi};
 
 use super::{
-    Batch, BatchResult, Member, SqlCommit, Write, Writer, cancelled_reply, reject_request, scope_of,
+    Batch, BatchResult, Member, SqlCommit, Writer, cancelled_reply, reject_request, scope_of,
 };
 use crate::cancellation::{CancelToken, Transition};
+use crate::program::Program;
 use crate::run_time::time_limit_exceeded;
+use crate::session::step::Step;
 use crate::tokens;
-use crate::values::{Reply, Request, Statement};
+use crate::values::{Reply, Statement};
 
 impl Writer {
     /// Runs a request whose temporary objects last through all of its transactions.
@@ -22,7 +24,7 @@ impl Writer {
     ) -> BatchResult {
         if let Err(failure) = self.reset_connection(connection) {
             return BatchResult {
-                replies: vec![failure.into()],
+                replies: vec![Reply::failed(failure)],
                 sql_commit: SqlCommit::Done,
             };
         }
@@ -30,8 +32,10 @@ impl Writer {
         let mut end = self.run_texts(connection, batch);
         self.keeps_temporary_objects = false;
         let error = match self.temporary_loss(connection, &[]) {
-            Ok(loss) => loss.map(|loss| format!("the statements were committed, but {loss}")),
-            Err(failure) => Some(failure.message),
+            Ok(loss) => {
+                loss.map(|loss| format!("the statements were committed, but {loss}").into())
+            }
+            Err(failure) => Some(failure.into()),
         };
         if let Some(reply) = end.replies.first_mut() {
             reply.error = reply.error.take().or(error);
@@ -44,10 +48,7 @@ impl Writer {
     /// still skips the texts that have not started.
     fn run_texts(&mut self, connection: &Connection, batch: Batch<'_>) -> BatchResult {
         let member = batch.requests[0];
-        let Write::Request(request) = member.program else {
-            unreachable!("only such a request runs alone");
-        };
-        let cancel_token = member.cancel_token;
+        let (request, cancel_token) = (member.program, member.cancel_token);
         let mut reply = Reply::default();
         let rejected = reject_request(&self.executor, request);
         let is_cancelled =
@@ -60,27 +61,27 @@ impl Writer {
         }
         let (mut is_first, started) = (true, Instant::now());
         let limit = cancel_token.and_then(CancelToken::time_limit);
-        let has_vacuum = |statement: &Statement| tokens::has_vacuum(&statement.sql);
-        let both_lack_it = |a: &Statement, b: &Statement| !has_vacuum(a) && !has_vacuum(b);
+        let has_vacuum = |step: &Step| tokens::has_vacuum(&step.statement.sql);
+        let both_lack_it = |a: &Step, b: &Step| !has_vacuum(a) && !has_vacuum(b);
         let exceeded = || limit.filter(|limit| started.elapsed() >= *limit);
-        for statements in request.statements.chunk_by(both_lack_it) {
+        for steps in request.steps.chunk_by(both_lack_it) {
+            let first = &steps[0].statement;
             if member.is_cancelled() || exceeded().is_some() {
-                reply.error = exceeded().map(|limit| time_limit_exceeded(limit).message);
+                reply.error = exceeded().map(|limit| time_limit_exceeded(limit).into());
                 break;
             }
             let before = self.executor.counters.current();
-            let (step_reply, is_rejected) = if has_vacuum(&statements[0]) {
+            let (step_reply, is_rejected) = if has_vacuum(&steps[0]) {
                 self.executor.set_cancel_token(cancel_token);
-                let (step_reply, is_rejected) =
-                    self.run_vacuum(connection, request, &statements[0]);
+                let (step_reply, is_rejected) = self.run_vacuum(connection, request, first);
                 self.executor.set_cancel_token(None);
-                is_first &= tokens::keyword(&statements[0].sql) == tokens::Keyword::Vacuum;
+                is_first &= tokens::keyword(&first.sql) == tokens::Keyword::Vacuum;
                 (step_reply, is_rejected)
             } else {
-                let single = Write::Request(Request {
-                    statements: statements.to_vec(),
+                let single = Program {
+                    steps: steps.to_vec(),
                     ..request.clone()
-                });
+                };
                 let single = Batch {
                     requests: &[Member::new(&single, cancel_token)],
                     before_commit: &|_, _| {},
@@ -115,17 +116,13 @@ impl Writer {
     fn run_vacuum(
         &mut self,
         connection: &Connection,
-        request: &Request,
+        request: &Program,
         statement: &Statement,
     ) -> (Reply, bool) {
         let mut space = self.executor.result_space();
         let configured = self.executor.configure_capture(connection);
         if let Err(failure) = configured.and_then(|()| self.executor.reset_request(connection)) {
-            let reply = Reply {
-                outcomes: Vec::new(),
-                error: Some(failure.message),
-            };
-            return (reply, false);
+            return (Reply::failed(failure), false);
         }
         let scope = scope_of(request);
         let (outcome, failure) = self.executor.run(connection, statement, scope, &mut space);
@@ -137,7 +134,7 @@ impl Writer {
         self.foreign_keys_requested = self.executor.settings.foreign_keys_pending;
         let end_result = self.executor.end_request(connection, &mut reply.outcomes);
         let end_failure = self.executor.time_limit_failure().or(end_result.err());
-        reply.error = end_failure.map(|failure| failure.message);
+        reply.error = end_failure.map(Into::into);
         let is_rejected = failure.is_some_and(|it| it.code == ffi::SQLITE_IOERR_FSYNC);
         (reply, is_rejected)
     }

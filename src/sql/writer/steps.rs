@@ -4,11 +4,10 @@ use rusqlite::Connection;
 
 use super::Writer;
 use super::skips::Skip;
-use super::write::failed_steps;
 use crate::failure::Failure;
+use crate::program::Program;
 use crate::session::progress::Stop;
 use crate::session::run::{AbortedSteps, ConnectionKind, Run};
-use crate::session::segment::Segment;
 use crate::values::Reply;
 
 impl Writer {
@@ -17,7 +16,7 @@ impl Writer {
     pub(super) fn run_in_batch(
         &mut self,
         connection: &Connection,
-        segment: &Segment,
+        segment: &Program,
         aborted: Option<&AbortedSteps>,
     ) -> Result<Result<Reply, Skip>, Failure> {
         let mut run = Run::new(
@@ -41,7 +40,7 @@ impl Writer {
             .get(progress.results.len()..)
             .unwrap_or_default();
         Ok(match self.temporary_loss(connection, later)? {
-            Some(loss) => Err(Skip::Request(failed_steps(segment, loss.into()))),
+            Some(loss) => Err(Skip::Request(Reply::failed(Failure::from(loss)))),
             None => Ok(progress.into()),
         })
     }

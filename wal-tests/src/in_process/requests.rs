@@ -4,8 +4,8 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use node::{
-    Level, Node, ReadRequest, Request, RequestError, RequestInfo, RequestKind, Session,
-    SessionRequest, SqlResponse, Statement, Step, WriteRequest,
+    Level, Node, Program, RequestError, RequestInfo, RequestKind, Session, SessionRequest,
+    SqlRequest, SqlResponse, Statement, Step,
 };
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
@@ -76,8 +76,8 @@ impl InProcessCluster {
     /// Starts executing statements on a node without waiting for the outcome.
     #[track_caller]
     pub fn begin(&self, node: usize, sql: &[&str], timeout: Duration) -> Pending {
-        let write = WriteRequest::new(request(sql, RequestKind::Execute), timeout);
-        self.at(node, |node| async move { node.execute(write).await })
+        let write = SqlRequest::new(request(sql, RequestKind::Execute), timeout);
+        self.at(node, |node| async move { node.run(write).await })
     }
 
     /// Spawns a task on a running node. See [`Incarnation::run`].
@@ -99,15 +99,15 @@ impl InProcessCluster {
         sql: &[&str],
         timeout: Duration,
     ) -> Pending {
-        let read = ReadRequest::new(request(sql, RequestKind::Unified), level, timeout);
-        self.at(node, |node| async move { node.request(read).await })
+        let read = SqlRequest::read(request(sql, RequestKind::Unified), level, timeout);
+        self.at(node, |node| async move { node.run(read).await })
     }
 
     /// Starts a query on a node without waiting for the outcome.
     #[track_caller]
     pub fn begin_query(&self, node: usize, level: Level, sql: &str, timeout: Duration) -> Pending {
-        let read = ReadRequest::new(request(&[sql], RequestKind::Query), level, timeout);
-        self.at(node, |node| async move { node.query(read).await })
+        let read = SqlRequest::read(request(&[sql], RequestKind::Query), level, timeout);
+        self.at(node, |node| async move { node.run(read).await })
     }
 
     /// Runs a query on a node and waits for the outcome.
@@ -173,16 +173,10 @@ pub fn session_request(session: Session, steps: Vec<Step>, timeout: Duration) ->
 
 /// Builds a request that runs the statements without an enclosing transaction.
 #[must_use]
-pub fn request(sql: &[&str], kind: RequestKind) -> Request {
+pub fn request(sql: &[&str], kind: RequestKind) -> Program {
     let statement = |sql: &&str| Statement {
         sql: (*sql).to_owned(),
         parameters: Vec::new(),
     };
-    Request {
-        statements: sql.iter().map(statement).collect(),
-        transaction: false,
-        kind,
-        statement_timeout: None,
-        qualify_columns: false,
-    }
+    Program::new(kind, sql.iter().map(statement))
 }

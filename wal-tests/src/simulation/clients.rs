@@ -24,8 +24,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use node::{
-    IdempotencyKey, Level, Parameter, ReadRequest, Request, RequestError, RequestKind, SqlResponse,
-    Statement, StatementResult, Value, WriteRequest,
+    IdempotencyKey, Level, Parameter, Program, RequestError, RequestKind, SqlRequest, SqlResponse,
+    Statement, StatementResult, Value,
 };
 
 use super::cluster::Cluster;
@@ -165,7 +165,7 @@ impl Client {
             .map(|row| (format!("{name}-{row}"), self.payload()))
             .collect();
         let timeout = Duration::from_millis(500 + self.random.number_below(4500));
-        let mut write = WriteRequest::new(writes(self.number, value, &rows), timeout);
+        let mut write = SqlRequest::new(writes(self.number, value, &rows), timeout);
         let has_key = self.random.chance(50);
         write.key = has_key.then(|| IdempotencyKey::new(None, name.as_bytes(), &[]));
         let mut attempts = 0;
@@ -279,14 +279,8 @@ impl Client {
             sql: "SELECT client, value FROM mark".to_owned(),
             parameters: Vec::new(),
         };
-        let request = Request {
-            statements: vec![statement],
-            transaction: false,
-            kind: RequestKind::Query,
-            statement_timeout: None,
-            qualify_columns: false,
-        };
-        let mut read = ReadRequest::new(request, level, timeout);
+        let request = Program::new(RequestKind::Query, [statement]);
+        let mut read = SqlRequest::read(request, level, timeout);
         let incarnation = self.cluster.incarnation_number(node).unwrap_or(0);
         let waits_for_index = level == Level::None && self.random.chance(30);
         let least = {
@@ -369,7 +363,7 @@ fn is_done(response: &SqlResponse) -> bool {
 }
 
 /// Builds the transaction that inserts the rows and raises the client's mark.
-fn writes(client: usize, value: u64, rows: &[(String, String)]) -> Request {
+fn writes(client: usize, value: u64, rows: &[(String, String)]) -> Program {
     let parameter = |value: Value| Parameter { name: None, value };
     let text = |text: &String| parameter(Value::Text(text.clone().into_bytes()));
     let insert = |(key, payload): &(String, String)| Statement {
@@ -383,12 +377,9 @@ fn writes(client: usize, value: u64, rows: &[(String, String)]) -> Request {
         ),
         parameters: Vec::new(),
     };
-    Request {
-        statements: rows.iter().map(insert).chain([raise]).collect(),
+    Program {
         transaction: true,
-        kind: RequestKind::Execute,
-        statement_timeout: None,
-        qualify_columns: false,
+        ..Program::new(RequestKind::Execute, rows.iter().map(insert).chain([raise]))
     }
 }
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use archive::{Retention, Store};
 use node::{
     ChangeEvent, ClusterKey, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Node,
-    NodeCounter, NodeOptions, NodeStatus, ReadRequest, RequestError, SessionRequest,
-    SessionResponse, SqlResponse, StaleSession, WriteRequest,
+    NodeCounter, NodeOptions, NodeStatus, RequestError, SessionRequest, SessionResponse,
+    SqlRequest, SqlResponse, StaleSession,
 };
 use ops::ArchiveOptions;
 use tokio::sync::{mpsc, oneshot};
@@ -27,7 +27,7 @@ enum Command {
     EnableCapture(oneshot::Sender<Result<(), RequestError>>),
     Close(oneshot::Sender<()>),
     Execute(
-        WriteRequest,
+        SqlRequest,
         oneshot::Sender<Result<SqlResponse, RequestError>>,
     ),
     Session(
@@ -36,7 +36,7 @@ enum Command {
     ),
     Snapshot(oneshot::Sender<Result<DatabaseSnapshot, RequestError>>),
     Query(
-        ReadRequest,
+        SqlRequest,
         oneshot::Sender<Result<SqlResponse, RequestError>>,
     ),
 }
@@ -388,7 +388,7 @@ impl Cluster {
     pub async fn execute(
         &self,
         node: usize,
-        write: WriteRequest,
+        write: SqlRequest,
     ) -> Option<Result<SqlResponse, RequestError>> {
         self.ask(node, |reply| Command::Execute(write, reply)).await
     }
@@ -397,7 +397,7 @@ impl Cluster {
     pub async fn query(
         &self,
         node: usize,
-        read: ReadRequest,
+        read: SqlRequest,
     ) -> Option<Result<SqlResponse, RequestError>> {
         self.ask(node, |reply| Command::Query(read, reply)).await
     }
@@ -510,7 +510,7 @@ async fn serve(node: Node, command: Command) {
         Command::EnableCapture(reply) => {
             drop(reply.send(node.set_capture(true, FEED_TIMEOUT, None).await));
         }
-        Command::Execute(write, reply) => drop(reply.send(node.execute(write).await)),
+        Command::Execute(write, reply) => drop(reply.send(node.run(write).await)),
         Command::Session(request, mut reply) => {
             let response = tokio::select! {
                 biased;
@@ -520,7 +520,7 @@ async fn serve(node: Node, command: Command) {
             drop(reply.send(response));
         }
         Command::Snapshot(reply) => drop(reply.send(snapshot(&node).await)),
-        Command::Query(read, reply) => drop(reply.send(node.query(read).await)),
+        Command::Query(read, reply) => drop(reply.send(node.run(read).await)),
     }
 }
 

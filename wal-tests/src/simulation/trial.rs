@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use node::{Level, ReadRequest, RequestError, RequestKind, SqlResponse, WriteRequest};
+use node::{Level, RequestError, RequestKind, SqlRequest, SqlResponse};
 
 use super::clients::{Client, Counters, Ledger, MARKS};
 use super::cluster::{Cluster, Counts};
@@ -266,7 +266,7 @@ async fn begin(cluster: &Arc<Cluster>) -> bool {
     let tables = [workload::TABLE, MARKS, TABLE];
     let begin = threads::elapsed();
     loop {
-        let write = WriteRequest::new(
+        let write = SqlRequest::new(
             request(&tables, RequestKind::Execute),
             Duration::from_secs(5),
         );
@@ -364,7 +364,7 @@ async fn end(cluster: &Arc<Cluster>, ledger: &Arc<Mutex<Ledger>>) {
 
 /// Returns the snapshots of all nodes if all of them serve reads and have the same data index.
 async fn converged(cluster: &Cluster) -> Result<Vec<DatabaseSnapshot>, String> {
-    let write = WriteRequest::new(
+    let write = SqlRequest::new(
         request(
             &["INSERT INTO mark VALUES(1000, 1) ON CONFLICT DO NOTHING"],
             RequestKind::Execute,
@@ -374,7 +374,7 @@ async fn converged(cluster: &Cluster) -> Result<Vec<DatabaseSnapshot>, String> {
     received(cluster.execute(0, write).await)?;
     for node in 0..cluster.size() {
         let read = request(&["SELECT 1"], RequestKind::Query);
-        let read = ReadRequest::new(read, Level::Linearizable, Duration::from_secs(5));
+        let read = SqlRequest::read(read, Level::Linearizable, Duration::from_secs(5));
         received(cluster.query(node, read).await)?;
     }
     let mut snapshots: Vec<DatabaseSnapshot> = Vec::new();

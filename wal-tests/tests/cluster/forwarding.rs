@@ -71,7 +71,7 @@ fn leader_authorizes_forwarded_requests() {
         assert_eq!(outcomes[0], rejected);
         assert_eq!(outcomes[1], rejected);
         let summary = outcomes[2].as_ref().unwrap()[0].as_ref().unwrap();
-        assert_eq!((summary.failed, summary.error.as_deref()), (0, None));
+        assert_eq!((summary.failed, summary.error.as_ref()), (0, None));
         let (removed, transferred) = cluster.join(cluster.spawn(async move {
             let writer = || Some(caller("w"));
             let name = "node1".to_owned();

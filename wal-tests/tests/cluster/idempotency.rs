@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use node::{IdempotencyKey, RequestError, RequestKind, SqlResponse, WriteRequest};
+use node::{IdempotencyKey, RequestError, RequestKind, SqlRequest, SqlResponse};
 use wal_tests::in_process::{InProcessCluster, Pending, WAIT_TIMEOUT, request};
 use wal_tests::seed::{Random, seed};
 use wal_tests::subprocess::simulated;
@@ -18,14 +18,14 @@ fn cluster() -> (InProcessCluster, usize) {
 }
 
 fn begin(cluster: &InProcessCluster, node: usize, name: &str, sql: &str) -> Pending {
-    let write = WriteRequest::new(request(&[sql], RequestKind::Unified), WAIT_TIMEOUT);
+    let write = SqlRequest::new(request(&[sql], RequestKind::Unified), WAIT_TIMEOUT);
     let key = Some(IdempotencyKey::new(
         None,
         name.as_bytes(),
         &[sql.as_bytes()],
     ));
     cluster.at(node, |node| async move {
-        node.execute(WriteRequest { key, ..write }).await
+        node.run(SqlRequest { key, ..write }).await
     })
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use node::{
-    Level, ReadRequest, RequestError, RequestKind, SqlResponse, StatementResult, Value as Cell,
+    Level, RequestError, RequestKind, SqlRequest, SqlResponse, StatementResult, Value as Cell,
 };
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
@@ -116,12 +116,12 @@ fn read_waits_for_minimum_index() {
         let other = 3 - leader - follower;
         let read = |node: usize, level, index_min, timeout| {
             let request = wal_tests::in_process::request(&[READ], RequestKind::Query);
-            let read = ReadRequest {
+            let read = SqlRequest {
                 index_min,
-                ..ReadRequest::new(request, level, timeout)
+                ..SqlRequest::read(request, level, timeout)
             };
             let node = cluster.node(node);
-            cluster.spawn(async move { node.query(read).await })
+            cluster.spawn(async move { node.run(read).await })
         };
         for round in 1..=50 {
             let sql = format!("UPDATE counter SET n = {round}");

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use node::{
-    Parameter, Request, RequestError, RequestKind, SqlResponse, Statement, Value, WriteRequest,
+    Parameter, Program, RequestError, RequestKind, SqlRequest, SqlResponse, Statement, Value,
 };
 use tokio::task::JoinHandle;
 use wal_tests::checker;
@@ -101,7 +101,7 @@ fn rows(writer: usize, request: usize, random: &mut Random) -> Vec<(String, Stri
         .collect()
 }
 
-fn insert(rows: &[(String, String)]) -> Request {
+fn insert(rows: &[(String, String)]) -> Program {
     let parameter = |text: &String| Parameter {
         name: None,
         value: Value::Text(text.clone().into_bytes()),
@@ -110,12 +110,9 @@ fn insert(rows: &[(String, String)]) -> Request {
         sql: "INSERT INTO item(key, payload) VALUES(?, ?)".to_owned(),
         parameters: vec![parameter(key), parameter(payload)],
     };
-    Request {
-        statements: rows.iter().map(statement).collect(),
+    Program {
         transaction: true,
-        kind: RequestKind::Execute,
-        statement_timeout: None,
-        qualify_columns: false,
+        ..Program::new(RequestKind::Execute, rows.iter().map(statement))
     }
 }
 
@@ -140,8 +137,8 @@ async fn write(writer: usize, nodes: Vec<SharedNode>, record: Arc<Record>, mut r
         requests += 1;
         let rows = rows(writer, requests, &mut random);
         let timeout = Duration::from_millis(500 + 500 * random.below(8) as u64);
-        let write = WriteRequest::new(insert(&rows), timeout);
-        let pending = node.run(|node| async move { node.execute(write).await });
+        let write = SqlRequest::new(insert(&rows), timeout);
+        let pending = node.run(|node| async move { node.run(write).await });
         // A paused or killed node never replies.
         let outcome = tokio::time::timeout(timeout + Duration::from_secs(1), pending).await;
         let commit_status = outcome.map_or(CommitStatus::Unknown, |outcome| {

@@ -3,20 +3,21 @@
 use std::sync::Arc;
 
 use rusqlite::Connection;
-use sql::{Reply, Request, RequestKind, Statement, StatementResult, Writer, WriterOptions};
+use sql::{
+    ErrorCode, Program, Reply, RequestKind, Statement, StatementResult, StepError, Writer,
+    WriterOptions,
+};
+use wal_tests::replies::{failed, without_code};
 use wal_tests::scratch;
 
-fn request(kind: RequestKind, sql: &str) -> Request {
-    Request {
-        statements: vec![Statement {
+fn request(kind: RequestKind, sql: &str) -> Program {
+    Program::new(
+        kind,
+        [Statement {
             sql: sql.to_owned(),
             parameters: Vec::new(),
         }],
-        transaction: false,
-        kind,
-        statement_timeout: None,
-        qualify_columns: false,
-    }
+    )
 }
 
 /// Runs the texts in order, each in its own batch.
@@ -46,7 +47,7 @@ fn run(options: &WriterOptions, kind: RequestKind, texts: &[&str]) -> Vec<Reply>
 fn only(reply: &Reply) -> StatementResult {
     assert_eq!(reply.error, None);
     assert_eq!(reply.outcomes.len(), 1);
-    reply.outcomes[0].result.clone()
+    without_code(&reply.outcomes[0].result)
 }
 
 #[test]
@@ -71,10 +72,7 @@ fn disallowed_pragmas_reject_whole_request() {
         "EXPLAIN QUERY PLAN PRAGMA wal_checkpoint",
         "PRAGMA/**/journal_mode/**/=/**/off",
     ];
-    let rejected = Reply {
-        outcomes: Vec::new(),
-        error: Some("disallowed pragma".to_owned()),
-    };
+    let rejected = Reply::failed(StepError::new(ErrorCode::DENIED, "disallowed pragma"));
     for kind in [
         RequestKind::Execute,
         RequestKind::Query,
@@ -125,7 +123,7 @@ fn access_outside_the_database_is_rejected() {
     for kind in [RequestKind::Execute, RequestKind::Unified] {
         let replies = run(&WriterOptions::default(), kind, &texts);
         for ((sql, detail), reply) in table.iter().zip(&replies) {
-            let expected = StatementResult::Failed(format!("not authorized: {detail}"));
+            let expected = failed(&format!("not authorized: {detail}"));
             assert_eq!(only(reply), expected, "{sql}");
         }
     }
@@ -198,7 +196,7 @@ fn harmful_pragmas_are_rejected() {
     ] {
         let replies = run(&WriterOptions::default(), kind, &texts);
         for ((sql, why), reply) in REJECTED_PRAGMAS.iter().zip(&replies) {
-            let StatementResult::Failed(text) = only(reply) else {
+            let StatementResult::Failed(StepError { message: text, .. }) = only(reply) else {
                 panic!("{sql} is accepted");
             };
             assert!(text.starts_with("not authorized: PRAGMA "), "{text}");
@@ -293,8 +291,8 @@ fn connection_pragma_lasts_until_end_of_request() {
             sql: (*sql).to_owned(),
             parameters: Vec::new(),
         };
-        let all = Request {
-            statements: texts.iter().map(statement).collect(),
+        let all = Program {
+            steps: Program::new(RequestKind::Execute, texts.iter().map(statement)).steps,
             ..request(RequestKind::Execute, "")
         };
         let end = writer.run(&connection, &[all]);
@@ -361,10 +359,7 @@ fn extensions_cannot_be_loaded() {
         let direct = "SELECT load_extension('x')";
         let in_view = "CREATE VIEW v AS SELECT load_extension('x'); SELECT * FROM v";
         let replies = run(&WriterOptions::default(), kind, &[direct, in_view]);
-        assert_eq!(
-            only(&replies[0]),
-            StatementResult::Failed("not authorized".to_owned())
-        );
+        assert_eq!(only(&replies[0]), failed("not authorized"));
         assert!(matches!(only(&replies[1]), StatementResult::Failed(_)));
     }
 }
@@ -460,8 +455,7 @@ fn recompiled_statement_is_authorized_again() {
         rows_affected: 0,
     };
     assert_eq!(one(RequestKind::Execute), written);
-    let rejected =
-        StatementResult::Failed("attempt to change database via query operation".to_owned());
+    let rejected = failed("attempt to change database via query operation");
     assert_eq!(one(RequestKind::Query), rejected);
     assert_eq!(one(RequestKind::Execute), written);
 }

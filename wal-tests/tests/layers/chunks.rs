@@ -13,8 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use node::{
-    Level, Node, NodeOptions, ReadRequest, Request, RequestKind, Statement, StatementResult, Value,
-    WriteRequest,
+    Level, Node, NodeOptions, Program, RequestKind, SqlRequest, Statement, StatementResult, Value,
 };
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogStorage};
@@ -73,17 +72,14 @@ fn options(dir: &Path) -> NodeOptions {
     options
 }
 
-fn request(sql: &str, kind: RequestKind) -> Request {
+fn request(sql: &str, kind: RequestKind) -> Program {
     let statement = Statement {
         sql: sql.to_owned(),
         parameters: Vec::new(),
     };
-    Request {
-        statements: vec![statement],
+    Program {
         transaction: true,
-        kind,
-        statement_timeout: None,
-        qualify_columns: false,
+        ..Program::new(kind, [statement])
     }
 }
 
@@ -117,10 +113,7 @@ async fn close(node: Node, dir: &Path) {
 }
 
 async fn execute(node: &Node, sql: &str) {
-    let served = node.execute(WriteRequest::new(
-        request(sql, RequestKind::Execute),
-        TIMEOUT,
-    ));
+    let served = node.run(SqlRequest::new(request(sql, RequestKind::Execute), TIMEOUT));
     let reply = served.await.unwrap().reply;
     for outcome in reply.outcomes {
         assert!(
@@ -132,7 +125,7 @@ async fn execute(node: &Node, sql: &str) {
 
 async fn rows(node: &Node, level: Level) -> i64 {
     let request = request("SELECT count(*) FROM big", RequestKind::Query);
-    let served = node.query(ReadRequest::new(request, level, TIMEOUT));
+    let served = node.run(SqlRequest::read(request, level, TIMEOUT));
     match &served.await.unwrap().reply.outcomes[0].result {
         StatementResult::Rows(rows) => match rows.values.to_vec()[0][0] {
             Value::Integer(count) => count,

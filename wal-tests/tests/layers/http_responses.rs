@@ -28,7 +28,7 @@ fn written(last_insert_id: i64, rows_affected: i64) -> StatementResult {
 }
 
 fn failed(error: &str) -> StatementResult {
-    StatementResult::Failed(error.to_owned())
+    StatementResult::Failed(error.to_owned().into())
 }
 
 /// Renders `results` with zero elapsed time.
@@ -303,7 +303,7 @@ fn envelope_orders_error_time_and_raft_index() {
         timings: true,
         ..Format::default()
     };
-    let error = Some("disallowed pragma".to_owned());
+    let error = Some("disallowed pragma".to_owned().into());
     assert_eq!(
         render(
             &Reply {

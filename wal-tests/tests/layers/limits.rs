@@ -9,7 +9,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use pages::{SpillFile, SpillOptions, SpillUsage, limit_heap};
 use rusqlite::Connection;
 use sql::{
-    CancelToken, Extensions, Limits, Outcome, Readers, ReadersOptions, Reply, Request, RequestKind,
+    CancelToken, Extensions, Limits, Outcome, Program, Readers, ReadersOptions, Reply, RequestKind,
     Rows, Statement, StatementResult, Value, Writer, WriterOptions,
 };
 use wal_tests::scratch;
@@ -62,15 +62,15 @@ impl Fixture {
     }
 
     fn run(&mut self, kind: RequestKind, sql: &str) -> StatementResult {
-        let request = Request {
-            statements: vec![Statement {
-                sql: sql.to_owned(),
-                parameters: Vec::new(),
-            }],
-            transaction: false,
-            kind,
+        let request = Program {
             statement_timeout: Some(Duration::from_secs(60)),
-            qualify_columns: false,
+            ..Program::new(
+                kind,
+                [Statement {
+                    sql: sql.to_owned(),
+                    parameters: Vec::new(),
+                }],
+            )
         };
         let reply = if kind == RequestKind::Query {
             let (send, receive) = mpsc::channel();
@@ -101,7 +101,9 @@ fn assert_fails(fixture: &mut Fixture, sql: &str, expected: &[&str]) {
         let shown: String = sql.chars().take(100).collect();
         match fixture.run(kind, sql) {
             StatementResult::Failed(error) => assert!(
-                expected.iter().any(|expected| error.contains(expected)),
+                expected
+                    .iter()
+                    .any(|expected| error.message.contains(expected)),
                 "{kind:?} {shown}: {error}"
             ),
             other => panic!("{kind:?} {shown}: {other:?}"),
@@ -357,7 +359,7 @@ fn result_limit_applies_while_collecting_rows() {
         let StatementResult::Failed(error) = fixture.run(RequestKind::Execute, &returning) else {
             panic!("the RETURNING rows must exceed the limit");
         };
-        assert!(error.contains("-http-max-response"), "{error}");
+        assert!(error.message.contains("-http-max-response"), "{error}");
         let StatementResult::Rows(rows) = fixture.run(RequestKind::Query, "SELECT count(*) FROM t")
         else {
             panic!("rows expected");
@@ -425,7 +427,7 @@ fn large_response_is_encoded_in_small_chunks() {
             rows("v", Vec::new()),
             rows("v", long),
         ],
-        error: Some("and an error".to_owned()),
+        error: Some("and an error".to_owned().into()),
     };
     for flags in 0..8 {
         let format = Format {

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use pages::{AutoVacuum, Checkpoint, DatabaseOptions, Error, PageCheck, PageLocation};
 use sql::{
-    CancelToken, CorruptRead, Extensions, Limits, Readers, ReadersOptions, Reply, Request,
-    RequestKind, Statement,
+    CancelToken, Extensions, Limits, Program, Readers, ReadersOptions, Reply, RequestKind,
+    Statement,
 };
 use wal::{PageNumber, PageSize, Stored};
 use wal_tests::scratch;
@@ -61,23 +61,21 @@ fn readers(path: &Path, page_check: Option<&Arc<PageCheck>>) -> Readers {
     Readers::open_verified(options, page_check.cloned()).unwrap()
 }
 
-fn query(readers: &Readers, sql: &str) -> Result<Reply, CorruptRead> {
-    let request = Request {
-        statements: vec![Statement {
+fn query(readers: &Readers, sql: &str) -> Result<Reply, pages::CorruptPage> {
+    let request = Program::new(
+        RequestKind::Query,
+        [Statement {
             sql: sql.to_owned(),
             parameters: Vec::new(),
         }],
-        transaction: false,
-        kind: RequestKind::Query,
-        statement_timeout: None,
-        qualify_columns: false,
-    };
+    );
     let (send, receive) = mpsc::channel();
     let done = Box::new(move |read| send.send(read).unwrap());
     readers
-        .submit_verified(request, CancelToken::default(), done)
+        .submit_read(Arc::new(request), None, CancelToken::default(), done)
         .unwrap();
-    receive.recv().unwrap()
+    let read: sql::ReadResult = receive.recv().unwrap();
+    read.map(|(reply, _)| reply)
 }
 
 fn flip(path: &Path, offset: usize, bit: usize) {
@@ -108,7 +106,7 @@ fn flipped_bit_never_reaches_a_result() {
         let location = PageLocation::Main(PageNumber::new(page).unwrap());
         match query(&readers, ALL) {
             Err(error) => {
-                assert_eq!(error.corruption.location, location);
+                assert_eq!(error.location, location);
                 detected += 1;
             }
             // SQLite still has the page in its cache.

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use crate::api::checks::{Check, Problem};
 use crate::api::timers::Timer;
 use crate::service::node::Inner;
-use sql::{CancelToken, Readers, Request, RequestKind, Statement, StatementResult, Value};
+use sql::{CancelToken, Program, Readers, RequestKind, StatementResult, Value};
 
 pub(super) async fn monitor(inner: &Inner) {
     let (cluster, mut failures) = (&inner.cluster, 0_u32);
@@ -61,17 +61,7 @@ pub(super) async fn monitor(inner: &Inner) {
 
 /// Runs queries, and returns the first value of the last one or the message of the failure.
 pub(super) async fn read(readers: &Readers, queries: &[&str]) -> Result<Option<Value>, String> {
-    let statement = |sql: &&str| Statement {
-        sql: (*sql).to_owned(),
-        parameters: Vec::new(),
-    };
-    let request = Request {
-        statements: queries.iter().map(statement).collect(),
-        transaction: false,
-        kind: RequestKind::Query,
-        statement_timeout: None,
-        qualify_columns: false,
-    };
+    let request = Program::of_sql(RequestKind::Query, queries.iter().copied());
     let (sender, reply) = oneshot::channel();
     let done = Box::new(move |reply| drop(sender.send(reply)));
     let submitted = readers.submit(request, CancelToken::default(), done);
@@ -80,12 +70,14 @@ pub(super) async fn read(readers: &Readers, queries: &[&str]) -> Result<Option<V
     let mut last_value = None;
     for outcome in reply.outcomes {
         match outcome.result {
-            StatementResult::Failed(message) => return Err(message),
+            StatementResult::Failed(error) => return Err(error.message),
             StatementResult::Rows(rows) => last_value = rows.values.iter().flatten().next(),
             _ => {}
         }
     }
-    reply.error.map_or(Ok(last_value), Err)
+    reply
+        .error
+        .map_or(Ok(last_value), |error| Err(error.message))
 }
 
 fn problem(error: &str) -> Problem {

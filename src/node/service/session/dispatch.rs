@@ -1,37 +1,34 @@
 //! Sends the next segment of a session to the connection that must run it.
 
+use std::borrow::Cow;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use tokio::sync::oneshot;
-
 use super::Runner;
 use super::remote::{send, send_to_member};
-use crate::api::active_requests;
 use crate::api::auth::Permission;
-use crate::api::client;
-use crate::api::outcomes::{Attempt, RequestClass, is_server_fault};
+use crate::api::outcomes::{Attempt, RequestClass, first_fault};
 use crate::api::session::{TransactionHandle, TransactionId, TransactionState};
-use crate::api::{RequestError, WriteRequest};
+use crate::api::{RequestError, SqlRequest};
 use crate::peers::forward::ReadPurpose;
 use crate::peers::session::{Continuation, SessionOperation, SessionReply};
-use crate::service::node::{Inner, REPAIRS_MAX, await_reader};
+use crate::service::node::Inner;
 use crate::service::read_index::ReadIndexKey;
-use crate::service::routing::{NoLeaderPolicy, RequestKey, Route};
+use crate::service::routing::{NoLeaderPolicy, RequestKey};
 use crate::store::transaction::{Location, ReadTransaction, lost};
 use crate::store::transactions::ReaderSlot;
 use sql::{
-    ErrorCode, Execution, HeldReader, Plan, Progress, Request, RequestKind, StatementResult,
-    StepError, StepOutcome, StepResult, StepsError, Stop,
+    ErrorCode, Execution, HeldReader, Plan, Program, Progress, Reply, RequestKind, StepError,
+    StepOutcome, StepResult, Stop,
 };
 
 /// The reply to a segment, with the handle of the connection that the session may now hold.
 type Dispatched = Result<(SessionReply, Option<TransactionHandle>), RequestError>;
 
 impl Runner {
-    pub(super) async fn dispatch(&mut self, attempt: &mut Attempt<'_>) -> Dispatched {
+    pub(super) async fn dispatch(&mut self) -> Dispatched {
         let deadline = Instant::now() + self.timeout;
         let held = match self.transaction {
             TransactionState::Open(handle) => Some(handle),
@@ -48,39 +45,50 @@ impl Runner {
             Plan::Batch | Plan::Vacuum => (Permission::Execute, true),
         };
         self.may_commit = may_commit;
-        if may_commit || (held.is_none() && !matches!(plan, Plan::Read)) {
-            attempt.mark_as_write();
-        }
+        // `Node::run` counts the others.
+        let attempt = matches!(plan, Plan::Read | Plan::Interactive).then(|| {
+            let is_write = may_commit || (held.is_none() && plan == Plan::Interactive);
+            let class = if is_write {
+                RequestClass::Write
+            } else {
+                RequestClass::Read
+            };
+            self.node.outcomes().begin(class, self.timeout)
+        });
         // Rare paths are boxed, to keep the future of every request small.
         let work = pin!(async {
             match (held, plan) {
                 (Some(handle), _) => Box::pin(self.resume(handle, deadline)).await,
                 (None, Plan::Read) => self.read(deadline).await,
-                (None, Plan::Batch) => self.write(deadline).await,
+                (None, Plan::Batch) => self.write().await,
                 (None, Plan::Interactive) => Box::pin(self.begin(deadline)).await,
                 (None, Plan::Vacuum) => Box::pin(self.vacuum()).await,
             }
         });
-        match self.client.serve(&[permission], work).await {
+        let dispatched = match self.client.serve(&[permission], work).await {
             Ok(dispatched) => dispatched,
             Err(revoked) if may_commit => Err(RequestError::Unknown(revoked.to_string())),
             Err(revoked) => {
                 let error = StepError::new(ErrorCode::DENIED, revoked.to_string());
                 Ok((SessionReply::Failed(error), None))
             }
+        };
+        if let Some(attempt) = attempt {
+            self.count(attempt, &dispatched);
         }
+        dispatched
     }
 
     /// Counts the outcome of a segment for the health checks.
-    pub(super) fn count(&self, attempt: Attempt<'_>, dispatched: &Dispatched) {
+    fn count(&self, attempt: Attempt<'_>, dispatched: &Dispatched) {
         let error = match dispatched {
             Err(error) => return attempt.fail(error),
-            Ok((SessionReply::Failed(error), _)) => Some(error).filter(|it| is_server_fault(it)),
+            Ok((SessionReply::Failed(error), _)) => first_fault([error].into_iter()),
             Ok((SessionReply::Ran(progress), _)) => {
-                progress.results.iter().find_map(|it| match &it.outcome {
-                    StepOutcome::Failed(error) if is_server_fault(error) => Some(error),
+                first_fault(progress.results.iter().filter_map(|it| match &it.outcome {
+                    StepOutcome::Failed(error) => Some(error),
                     _ => None,
-                })
+                }))
             }
             Ok(_) => None,
         };
@@ -88,7 +96,7 @@ impl Runner {
         if error.is_none() && attempt.class() == RequestClass::Write && !self.may_commit {
             return attempt.skip();
         }
-        attempt.end(error.map(|it| it.message.as_str()));
+        attempt.end(error);
     }
 
     /// Runs steps on a reader of this node, once it has caught up with the leader.
@@ -111,7 +119,11 @@ impl Runner {
         let mut slot = None;
         loop {
             let inner = &self.node.inner()?;
-            let (reply, held) = self.run_on_reader(inner, deadline).await?;
+            inner.check_readable()?;
+            let (reply, held) = inner
+                .read_on_pool(Cow::Borrowed(&self.segment), deadline)
+                .await?;
+            let reply = SessionReply::from(reply);
             let Some(held) = held else {
                 return Ok((reply, None));
             };
@@ -124,42 +136,6 @@ impl Runner {
             slot =
                 Some(Box::pin(transactions.wait_reader_slot(self.client.key(), deadline)).await?);
         }
-    }
-
-    /// Returns the reply of a reader, and its connection if the session still needs it.
-    async fn run_on_reader(
-        &self,
-        inner: &Inner,
-        deadline: Instant,
-    ) -> Result<(SessionReply, Option<HeldReader>), RequestError> {
-        inner.check_readable()?;
-        let cancel_token = client::cancel_token();
-        let _cancel_on_drop = cancel_token.drop_guard();
-        active_requests::set_running_locally(&cancel_token);
-        let readers = inner.readers()?;
-        let disk = &inner.cluster.health.disk;
-        if let Some(_inline) = disk.inline_read()
-            && let Some(progress) = readers.try_steps(&self.segment, &cancel_token)
-        {
-            return Ok((SessionReply::Ran(progress), None));
-        }
-        for _ in 0..REPAIRS_MAX {
-            let (sender, read) = oneshot::channel();
-            let done = Box::new(move |read| drop(sender.send(read)));
-            readers
-                .submit_steps(self.segment.clone(), None, cancel_token.clone(), done)
-                .map_err(|full| RequestError::Overloaded(full.to_string()))?;
-            match disk.unless_hung(await_reader(deadline, read)).await?? {
-                Ok((progress, held)) => return Ok((SessionReply::Ran(progress), held)),
-                Err(StepsError::Failed(error)) => return Ok((SessionReply::Failed(error), None)),
-                Err(StepsError::Corrupt(page)) => {
-                    inner.cluster.repairs.wait_repaired(page, deadline).await?;
-                }
-            }
-        }
-        Err(RequestError::Corrupt(
-            "the query repeatedly hit corrupt pages on this node".to_owned(),
-        ))
     }
 
     /// Registers the connection that a read-only transaction or a suspended query keeps.
@@ -178,23 +154,27 @@ impl Runner {
         TransactionHandle::new(id, Some(cluster.membership.raft_id()), 0)
     }
 
-    /// Runs steps in a batch on the leader. As on rqlite's API, a forwarded write has a key.
-    async fn write(&self, deadline: Instant) -> Dispatched {
-        let key = &RequestKey::new(None);
-        let attempt = |inner: Arc<Inner>, route, left| {
-            let key = match route {
-                Route::Local if !active_requests::is_traced() => key.known(),
-                _ if inner.reply_cache.is_crowded() => key.known(),
-                _ => Some(key.get_or_generate(&inner.keys)),
-            };
-            let segment = self.segment.clone();
-            let work = SessionOperation::Batch { segment, key };
-            send(inner, route, work, left, self.owner.caller.clone())
+    /// Runs steps in a batch on the leader.
+    async fn write(&self) -> Dispatched {
+        let mut reply = self.run_as_write(self.segment.clone()).await?;
+        // Clients see a specific code for a batch only if their own steps have failed it.
+        if let Some(error) = &mut reply.error
+            && !matches!(
+                error.code,
+                ErrorCode::CANCELLED | ErrorCode::TemporaryObjectLost
+            )
+        {
+            error.code = ErrorCode::OTHER;
+        }
+        Ok((reply.into(), None))
+    }
+
+    async fn run_as_write(&self, program: Program) -> Result<Reply, RequestError> {
+        let request = SqlRequest {
+            caller: self.owner.caller.clone(),
+            ..SqlRequest::new(program, self.timeout)
         };
-        let reply = self
-            .node
-            .route_to_leader(deadline, NoLeaderPolicy::Wait, key, attempt);
-        Ok((reply.await?, None))
+        Ok(self.node.run(request).await?.reply)
     }
 
     /// Begins a transaction on the leader. If the reply is lost, a new transaction replaces the
@@ -301,25 +281,11 @@ impl Runner {
 
     /// Runs the first step as a request of its own, because VACUUM cannot be in a transaction.
     async fn vacuum(&self) -> Dispatched {
-        let first = self.segment.steps.iter().take(1);
-        let request = Request {
-            statements: first.map(|step| step.statement.clone()).collect(),
-            transaction: false,
-            kind: RequestKind::Execute,
-            statement_timeout: None,
-            qualify_columns: false,
-        };
-        let caller = self.owner.caller.clone();
-        let write = WriteRequest {
-            caller,
-            ..WriteRequest::new(request, self.timeout)
-        };
-        let mut reply = self.node.execute(write).await?.reply;
-        let outcome = match (reply.error, reply.outcomes.pop().map(|it| it.result)) {
-            (Some(message), _) | (_, Some(StatementResult::Failed(message))) => {
-                StepOutcome::Failed(StepError::new(ErrorCode::OTHER, message))
-            }
-            _ => StepOutcome::Executed(Execution::default()),
+        let first = self.segment.statements().take(1).cloned();
+        let program = Program::new(RequestKind::Execute, first);
+        let outcome = match self.run_as_write(program).await?.errors().next() {
+            Some(error) => StepOutcome::Failed(error.message.clone().into()),
+            None => StepOutcome::Executed(Execution::default()),
         };
         let progress = Progress {
             results: vec![StepResult {

@@ -334,7 +334,7 @@ mod tests {
         let reply_cache = ReplyCache::open(dir.path()).unwrap();
         let mut long = reply(1);
         long.outcomes = vec![long.outcomes[0].clone(); 1000];
-        long.outcomes[999].result = StatementResult::Failed("no such table: t".to_owned());
+        long.outcomes[999].result = StatementResult::Failed("no such table: t".to_owned().into());
         let metadata = |is_atomic| batch_metadata([(Some(key(1)), is_atomic, &long)]);
         assert!(metadata(true).is_empty(), "it was rolled back");
         reply_cache.insert(9, &metadata(false));

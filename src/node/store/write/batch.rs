@@ -12,7 +12,7 @@ use crate::store::reply_cache::{CacheLookup, ReplyCache};
 use crate::store::transaction::TransactionJob;
 use crate::store::waiters::{Waiter, Waiters};
 use raft::LeaderId;
-use sql::{Reply, Savepoints, Write};
+use sql::{Program, Reply, Savepoints};
 use wal::Position;
 
 /// The next use of the writer.
@@ -23,7 +23,7 @@ pub(crate) enum Turn {
 
 /// A write request, with all that is needed to run it and to respond to it.
 pub(crate) struct Pending {
-    pub(crate) program: Write,
+    pub(crate) program: Program,
     pub(crate) waiter: Arc<Waiter>,
     pub(super) client: ClientKey,
     pub(super) since: Instant,

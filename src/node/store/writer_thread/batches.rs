@@ -75,7 +75,7 @@ impl WriterThread {
         let is_set = Cell::new(false);
         let annotate = |replies: &[Reply], foreign_keys: Option<bool>| {
             let cached = requests.iter().zip(replies);
-            let cached = cached.map(|(it, reply)| (it.waiter.key, it.program.is_atomic(), reply));
+            let cached = cached.map(|(it, reply)| (it.waiter.key, it.program.transaction, reply));
             let mut metadata = batch_metadata(cached);
             let settings = &self.context.gate_state.settings;
             let pragma = foreign_keys.and_then(|is_on| settings.pragma(is_on));
@@ -131,7 +131,7 @@ pub(super) fn judge(
         return Err(page);
     }
     let first = replies.first().filter(|_| is_full);
-    if let Some(reason) = first.and_then(|reply| reply.error.clone()) {
+    if let Some(reason) = first.and_then(|reply| Some(reply.error.as_ref()?.message.clone())) {
         return Ok(Executed::rejected(
             replies.len(),
             RequestError::Busy(reason),

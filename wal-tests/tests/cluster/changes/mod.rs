@@ -9,7 +9,7 @@ mod workload;
 use std::time::Duration;
 
 use node::{
-    FeedError, FeedPosition, FeedStart, Gone, Recovery, RecoveryMember, RequestKind, WriteRequest,
+    FeedError, FeedPosition, FeedStart, Gone, Recovery, RecoveryMember, RequestKind, SqlRequest,
 };
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
 use wal_tests::subprocess::simulated;
@@ -46,9 +46,9 @@ fn rolled_back_rows_are_not_delivered() {
             ["INSERT INTO t(id) VALUES(3)", "INSERT INTO t(id) VALUES(4)"],
         ];
         let pending = requests.map(|sql| {
-            let mut write = WriteRequest::new(request(&sql, RequestKind::Execute), WAIT_TIMEOUT);
-            write.request.transaction = true;
-            cluster.at(leader, |node| async move { node.execute(write).await })
+            let mut write = SqlRequest::new(request(&sql, RequestKind::Execute), WAIT_TIMEOUT);
+            write.program.transaction = true;
+            cluster.at(leader, |node| async move { node.run(write).await })
         });
         client.must(&cluster, leader, "COMMIT");
         for pending in pending {

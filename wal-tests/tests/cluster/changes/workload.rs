@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use node::{RequestKind, Session, WriteRequest};
+use node::{RequestKind, Session, SqlRequest};
 use wal_tests::in_process::{Incarnation, SharedNode, current, request, session_request, step};
 use wal_tests::seed::Random;
 
@@ -95,9 +95,9 @@ fn statements(random: &mut Random) -> Vec<String> {
 async fn execute(node: &Incarnation, random: &mut Random) {
     let sql = statements(random);
     let sql: Vec<&str> = sql.iter().map(String::as_str).collect();
-    let mut write = WriteRequest::new(request(&sql, RequestKind::Execute), TIMEOUT);
-    write.request.transaction = random.chance(50);
-    let pending = node.run(|node| async move { node.execute(write).await });
+    let mut write = SqlRequest::new(request(&sql, RequestKind::Execute), TIMEOUT);
+    write.program.transaction = random.chance(50);
+    let pending = node.run(|node| async move { node.run(write).await });
     // A paused or killed node never replies.
     if let Ok(outcome) = tokio::time::timeout(TIMEOUT * 2, pending).await {
         drop(outcome.unwrap());

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use node::{NodeOptions, RequestKind, WriteRequest};
+use node::{NodeOptions, RequestKind, SqlRequest};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
 use wal_tests::links::{Path, Rule};
 use wal_tests::subprocess::simulated;
@@ -54,7 +54,7 @@ fn follower_installs_snapshot_under_load() {
                         let sql = format!("INSERT INTO t(v) VALUES('writer {writer}')");
                         let request = request(&[&sql], RequestKind::Execute);
                         let timeout = WAIT_TIMEOUT;
-                        let response = node.execute(WriteRequest::new(request, timeout)).await;
+                        let response = node.run(SqlRequest::new(request, timeout)).await;
                         response.unwrap();
                         written += 1;
                     }

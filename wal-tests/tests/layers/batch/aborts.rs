@@ -4,7 +4,7 @@ use super::fixture::relaxed_options;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sql::{Limits, Request, RequestKind, StatementResult, Writer, WriterOptions};
+use sql::{Limits, Program, RequestKind, StatementResult, WriterOptions};
 
 use crate::batch::fixture::{
     FOO, Fixture, execute, failed, only, results, statement, transaction, with_abort_triggers,
@@ -16,8 +16,8 @@ const ENDLESS: &str = "INSERT INTO foo(name) WITH RECURSIVE c(x) AS \
      (SELECT 1 UNION ALL SELECT x + 1 FROM c) SELECT 'endless ' || x FROM c";
 
 /// Returns one request for each way of aborting the transaction, with the expected error.
-fn aborting_requests() -> Vec<(Request, &'static str)> {
-    let timed = |sql: &str| Request {
+fn aborting_requests() -> Vec<(Program, &'static str)> {
+    let timed = |sql: &str| Program {
         statement_timeout: Some(Duration::from_millis(20)),
         ..execute(&[sql])
     };
@@ -52,18 +52,22 @@ fn type_error_in_strict_table_keeps_no_row_of_its_statement() {
 fn aborting_statement_is_skipped_on_rerun() {
     for (aborting, message) in aborting_requests() {
         let mut fixture = with_abort_triggers();
-        let sql = aborting.statements[0].sql.clone();
+        let sql = aborting.steps[0].statement.sql.clone();
         if sql.contains("INTO big") {
             fixture.limit_pages(100);
         }
         let batch = [
             execute(&["INSERT INTO foo(name) VALUES ('before')"]),
-            Request {
-                statements: vec![
-                    statement("INSERT INTO foo(name) VALUES ('with, before')"),
-                    aborting.statements[0].clone(),
-                    statement("INSERT INTO foo(name) VALUES ('with, after')"),
-                ],
+            Program {
+                steps: Program::new(
+                    RequestKind::Execute,
+                    [
+                        statement("INSERT INTO foo(name) VALUES ('with, before')"),
+                        aborting.steps[0].statement.clone(),
+                        statement("INSERT INTO foo(name) VALUES ('with, after')"),
+                    ],
+                )
+                .steps,
                 ..aborting
             },
             execute(&["INSERT INTO foo(name) VALUES ('after')"]),
@@ -92,19 +96,23 @@ fn aborting_statement_is_skipped_on_rerun() {
 fn aborting_transaction_is_skipped_entirely() {
     for (aborting, message) in aborting_requests() {
         let mut fixture = with_abort_triggers();
-        let sql = aborting.statements[0].sql.clone();
+        let sql = aborting.steps[0].statement.sql.clone();
         if sql.contains("INTO big") {
             fixture.limit_pages(100);
         }
         let batch = [
             execute(&["INSERT INTO foo(name) VALUES ('before')"]),
-            Request {
+            Program {
                 transaction: true,
-                statements: vec![
-                    statement("INSERT INTO foo(name) VALUES ('with, before')"),
-                    aborting.statements[0].clone(),
-                    statement("INSERT INTO foo(name) VALUES ('with, after')"),
-                ],
+                steps: Program::new(
+                    RequestKind::Execute,
+                    [
+                        statement("INSERT INTO foo(name) VALUES ('with, before')"),
+                        aborting.steps[0].statement.clone(),
+                        statement("INSERT INTO foo(name) VALUES ('with, after')"),
+                    ],
+                )
+                .steps,
                 ..aborting
             },
             execute(&["INSERT INTO foo(name) VALUES ('after')"]),
@@ -150,7 +158,7 @@ fn second_abort_splits_the_batch() {
     );
     let mut id = 3;
     for (request, reply) in batch[3..].iter().zip(&replies) {
-        if request.statements[0].sql == abort {
+        if request.steps[0].statement.sql == abort {
             assert_eq!(
                 results(reply),
                 [failed("UNIQUE constraint failed: foo.name")]
@@ -242,7 +250,7 @@ fn ordinary_errors_do_not_abort_batch() {
         ("SELECT json('{')", "malformed JSON"),
         ("SELECT 'a\0b'", "unrecognized token: \"\\0\""),
     ];
-    let batch: Vec<Request> = table.iter().map(|(sql, _)| execute(&[sql])).collect();
+    let batch: Vec<Program> = table.iter().map(|(sql, _)| execute(&[sql])).collect();
     let replies = fixture.run(&batch);
     assert_eq!(fixture.runs, 1);
     for ((sql, message), reply) in table.iter().zip(&replies) {
@@ -259,7 +267,7 @@ fn vacuum_is_detected_and_runs_alone() {
         ";VACUUM",
     ];
     for sql in alone {
-        assert!(Writer::runs_alone(&execute(&[sql])), "{sql}");
+        assert!(execute(&[sql]).runs_alone(), "{sql}");
     }
     let batched = [
         "SELECT 'VACUUM'",
@@ -272,7 +280,7 @@ fn vacuum_is_detected_and_runs_alone() {
         "SELECT [;VACUUM]",
     ];
     for sql in batched {
-        assert!(!Writer::runs_alone(&execute(&[sql])), "{sql}");
+        assert!(!execute(&[sql]).runs_alone(), "{sql}");
     }
     let mut fixture = Fixture::plain(FOO);
     let insert = |name: &str| format!("INSERT INTO foo(name) VALUES ('{name}')");
@@ -321,7 +329,7 @@ fn statement_timeout_message_depends_on_endpoint() {
         (RequestKind::Query, "query timeout"),
         (RequestKind::Unified, "query timeout"),
     ] {
-        let request = Request {
+        let request = Program {
             kind,
             statement_timeout: time_max,
             ..execute(&[endless])
@@ -356,7 +364,7 @@ fn oversized_result_fails_and_rolls_back() {
         execute(&["INSERT INTO foo VALUES (5000, 'kept')"]),
         execute(&[&insert]),
         transaction(&["INSERT INTO foo VALUES (6000, 'lost')", &insert]),
-        Request {
+        Program {
             kind: RequestKind::Unified,
             ..execute(&["SELECT zeroblob(20000)", "SELECT 1"])
         },

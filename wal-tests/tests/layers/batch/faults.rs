@@ -7,7 +7,11 @@ use std::sync::OnceLock;
 
 use rusqlite::ffi::{self, sqlite3_file, sqlite3_int64, sqlite3_io_methods, sqlite3_vfs};
 use rusqlite::{Connection, OpenFlags};
-use sql::{Reply, Request, RequestKind, SqlCommit, Statement, StatementResult, Writer};
+use sql::{
+    ErrorCode, Program, Reply, RequestKind, SqlCommit, Statement, StatementResult, StepError,
+    Writer,
+};
+use wal_tests::replies::{failed, results};
 use wal_tests::scratch;
 
 thread_local! {
@@ -117,7 +121,7 @@ fn fixture() -> Fixture {
 }
 
 impl Fixture {
-    fn run(&mut self, batch: &[Request]) -> (Vec<Reply>, SqlCommit) {
+    fn run(&mut self, batch: &[Program]) -> (Vec<Reply>, SqlCommit) {
         let end = self.writer.run(&self.connection, batch);
         assert!(self.connection.is_autocommit());
         (end.replies, end.sql_commit)
@@ -133,29 +137,14 @@ impl Fixture {
     }
 }
 
-fn execute(texts: &[&str]) -> Request {
-    Request {
-        statements: texts
-            .iter()
-            .map(|sql| Statement {
-                sql: (*sql).to_owned(),
-                parameters: Vec::new(),
-            })
-            .collect(),
-        transaction: false,
-        kind: RequestKind::Execute,
-        statement_timeout: None,
-        qualify_columns: false,
-    }
-}
-
-fn results(reply: &Reply) -> Vec<StatementResult> {
-    assert_eq!(reply.error, None);
-    reply
-        .outcomes
-        .iter()
-        .map(|outcome| outcome.result.clone())
-        .collect()
+fn execute(texts: &[&str]) -> Program {
+    Program::new(
+        RequestKind::Execute,
+        texts.iter().map(|sql| Statement {
+            sql: (*sql).to_owned(),
+            parameters: Vec::new(),
+        }),
+    )
 }
 
 fn written(last_insert_id: i64, rows_affected: i64) -> StatementResult {
@@ -231,10 +220,7 @@ fn write_error_fails_only_affected_statement() {
         WRITE_FAILURE.set((i64::MAX, 0));
         assert_eq!(sql_commit, SqlCommit::Done);
         assert_eq!(results(&replies[0]), [written(1, 1)]);
-        assert_eq!(
-            results(&replies[1]),
-            [StatementResult::Failed(message.to_owned())]
-        );
+        assert_eq!(results(&replies[1]), [failed(message)]);
         assert_eq!(results(&replies[2]), [written(2, 1)]);
         assert_eq!(fixture.ids(), [1, 2]);
     }
@@ -261,14 +247,12 @@ fn oversized_batch_runs_one_request_at_a_time() {
     }
     WRITE_FAILURE.set((i64::MAX, 0));
     assert_eq!(results(&replies[0]), [written(1, 1)]);
-    let error = Some("database or disk is full".to_owned());
-    assert_eq!(
-        replies[1],
-        Reply {
-            outcomes: Vec::new(),
-            error
-        }
+    let error = StepError::new(
+        ErrorCode::Sqlite(ffi::SQLITE_FULL),
+        "database or disk is full",
     );
+    assert!(error.is_resource_error());
+    assert_eq!(replies[1], Reply::failed(error));
     assert_eq!(results(&replies[2]), [written(2, 1)]);
     assert_eq!(fixture.ids(), [1, 2]);
 }

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 use sql::{
-    Reply, Request, RequestKind, Rows, SqlCommit, Statement, StatementResult, Value, Writer,
+    Program, Reply, RequestKind, Rows, SqlCommit, Statement, StatementResult, Value, Writer,
     WriterOptions,
 };
+pub(crate) use wal_tests::replies::{failed, results};
 use wal_tests::scratch;
 
 /// A writer on a temporary database. Field order matters: the writer's statements must be dropped
@@ -73,7 +74,7 @@ impl Fixture {
             .unwrap();
     }
 
-    pub(crate) fn run(&mut self, batch: &[Request]) -> Vec<Reply> {
+    pub(crate) fn run(&mut self, batch: &[Program]) -> Vec<Reply> {
         let mut replies = Vec::new();
         while replies.len() < batch.len() {
             let end = self.writer.run(&self.connection, &batch[replies.len()..]);
@@ -100,7 +101,7 @@ impl Fixture {
 
     /// Runs one SQL text and returns its rows.
     pub(crate) fn rows(&mut self, sql: &str) -> Rows {
-        let request = Request {
+        let request = Program {
             kind: RequestKind::Unified,
             ..execute(&[sql])
         };
@@ -126,30 +127,15 @@ pub(crate) fn statement(sql: &str) -> Statement {
     }
 }
 
-pub(crate) fn execute(texts: &[&str]) -> Request {
-    Request {
-        statements: texts.iter().map(|sql| statement(sql)).collect(),
-        transaction: false,
-        kind: RequestKind::Execute,
-        statement_timeout: None,
-        qualify_columns: false,
-    }
+pub(crate) fn execute(texts: &[&str]) -> Program {
+    Program::new(RequestKind::Execute, texts.iter().map(|sql| statement(sql)))
 }
 
-pub(crate) fn transaction(texts: &[&str]) -> Request {
-    Request {
+pub(crate) fn transaction(texts: &[&str]) -> Program {
+    Program {
         transaction: true,
         ..execute(texts)
     }
-}
-
-pub(crate) fn results(reply: &Reply) -> Vec<StatementResult> {
-    assert_eq!(reply.error, None);
-    reply
-        .outcomes
-        .iter()
-        .map(|outcome| outcome.result.clone())
-        .collect()
 }
 
 pub(crate) fn only(reply: &Reply) -> StatementResult {
@@ -163,10 +149,6 @@ pub(crate) fn written(last_insert_id: i64, rows_affected: i64) -> StatementResul
         last_insert_id,
         rows_affected,
     }
-}
-
-pub(crate) fn failed(message: &str) -> StatementResult {
-    StatementResult::Failed(message.to_owned())
 }
 
 pub(crate) fn text(text: &str) -> Value {
@@ -189,13 +171,9 @@ pub(crate) fn with_abort_triggers() -> Fixture {
 /// Longer than any batch in these tests.
 const LONG_BATCH_TIME: Duration = Duration::from_secs(60);
 
-pub(crate) fn writes(requests: &[Request]) -> Vec<sql::Write> {
-    requests.iter().cloned().map(Into::into).collect()
-}
-
 /// Pairs writes with tokens. Those beyond the last token cannot be cancelled.
 pub(crate) fn members<'a>(
-    writes: &'a [sql::Write],
+    writes: &'a [Program],
     cancel_tokens: &'a [sql::CancelToken],
 ) -> Vec<sql::Member<'a>> {
     let member = |(number, write)| sql::Member::new(write, cancel_tokens.get(number));

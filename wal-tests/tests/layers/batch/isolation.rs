@@ -1,7 +1,8 @@
 //! Isolation between the requests of a batch: rows, `last_insert_id` and `rows_affected`.
 
 use super::fixture::relaxed_options;
-use sql::{Reply, Request, RequestKind, Value, WriterOptions};
+use rusqlite::ffi::SQLITE_CONSTRAINT_FOREIGNKEY;
+use sql::{ErrorCode, Program, Reply, RequestKind, StepError, Value, WriterOptions};
 
 use crate::batch::fixture::{
     FOO, Fixture, execute, failed, only, results, transaction, with_abort_triggers, written,
@@ -125,10 +126,10 @@ fn deferred_foreign_key_fails_only_violating_request() {
     assert_eq!(results(&replies[2]), [written(2, 1), written(2, 1)]);
     assert_eq!(
         replies[3],
-        Reply {
-            outcomes: Vec::new(),
-            error: Some(error.to_owned())
-        }
+        Reply::failed(StepError::new(
+            ErrorCode::Sqlite(SQLITE_CONSTRAINT_FOREIGNKEY),
+            error
+        ))
     );
     assert_eq!(results(&replies[4]), [written(5, 1)]);
     assert_eq!(results(&replies[5]), [failed(error)]);
@@ -196,7 +197,7 @@ fn transaction_stops_at_first_failure() {
     ];
     for (bad, message) in bad {
         let good = "INSERT INTO foo VALUES (60, 'b')";
-        let unified = Request {
+        let unified = Program {
             kind: RequestKind::Unified,
             ..transaction(&[good, bad, good])
         };

@@ -6,8 +6,9 @@ use super::fixture::relaxed_options;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ffi};
 use sql::{
-    Request, RequestKind, SqlCommit, Statement, StatementResult, Value, Writer, WriterOptions,
+    Program, RequestKind, SqlCommit, Statement, StatementResult, Value, Writer, WriterOptions,
 };
+use wal_tests::replies::{failed, without_code};
 use wal_tests::scratch;
 use wal_tests::seed::Random;
 
@@ -136,7 +137,7 @@ fn random_sql(random: &mut Random) -> String {
     }
 }
 
-fn random_request(random: &mut Random) -> Request {
+fn random_request(random: &mut Random) -> Program {
     let mut statements = Vec::new();
     for _ in 0..=random.number_below(4) {
         let mut sql = random_sql(random);
@@ -152,16 +153,16 @@ fn random_request(random: &mut Random) -> Request {
     if random.chance(33) {
         add_transactions(random, &mut statements, transaction);
     }
-    Request {
-        statements,
+    Program {
         transaction,
-        kind: if random.chance(50) {
-            RequestKind::Unified
-        } else {
-            RequestKind::Execute
-        },
-        statement_timeout: None,
-        qualify_columns: false,
+        ..Program::new(
+            if random.chance(50) {
+                RequestKind::Unified
+            } else {
+                RequestKind::Execute
+            },
+            statements,
+        )
     }
 }
 
@@ -239,8 +240,8 @@ impl Oracle {
     }
 
     /// Runs a request, and then discards its temporary objects by continuing on a copy.
-    fn run(&mut self, request: &Request) -> Results {
-        let mut texts = request.statements.iter();
+    fn run(&mut self, request: &Program) -> Results {
+        let mut texts = request.statements();
         if !texts.any(|it| it.sql.to_lowercase().contains("temp")) {
             return self.run_statements(request);
         }
@@ -256,7 +257,7 @@ impl Oracle {
             (self.connection, self.id, self.changes) = before;
             for result in &mut results.0 {
                 if !matches!(result, StatementResult::Failed(_)) {
-                    *result = StatementResult::Failed(LOST.to_owned());
+                    *result = failed(LOST);
                 }
             }
         } else {
@@ -265,21 +266,21 @@ impl Oracle {
         results
     }
 
-    fn run_statements(&mut self, request: &Request) -> Results {
+    fn run_statements(&mut self, request: &Program) -> Results {
         let before = (self.id, self.changes);
         let mut results = Vec::new();
         if request.transaction {
             self.connection.execute_batch("BEGIN").unwrap();
         }
         let mut first_open = 0;
-        for statement in &request.statements {
+        for statement in request.statements() {
             if self.levels.is_empty() {
                 first_open = results.len();
             }
             let mut result = self.run_text(&statement.sql, request.kind);
             self.follow(&statement.sql, &mut result);
             let is_failed = result.is_err();
-            results.push(result.unwrap_or_else(StatementResult::Failed));
+            results.push(result.unwrap_or_else(|message| failed(&message)));
             if is_failed && request.transaction {
                 if !self.connection.is_autocommit() {
                     self.connection.execute_batch("ROLLBACK").unwrap();
@@ -294,7 +295,7 @@ impl Oracle {
             (self.id, self.changes) = self.levels[0].1;
             for result in &mut results[first_open..] {
                 if !matches!(result, StatementResult::Failed(_)) {
-                    *result = StatementResult::Failed(LEFT_OPEN.to_owned());
+                    *result = failed(LEFT_OPEN);
                 }
             }
         }
@@ -432,8 +433,8 @@ fn simplify(result: &mut StatementResult) {
             rows.types.clear();
             rows.declared.clear();
         }
-        StatementResult::Failed(error) if error.starts_with(LOST) => error.truncate(LOST.len()),
-        _ => {}
+        StatementResult::Failed(error) if error.message.starts_with(LOST) => *result = failed(LOST),
+        _ => *result = without_code(result),
     }
 }
 
@@ -504,7 +505,7 @@ fn run_seed(seed: u64) -> u32 {
     let mut oracle = Oracle::new(foreign_keys);
     let mut split_runs = 0;
     for number in 0..12 {
-        let batch: Vec<Request> = (0..=random.number_below(20))
+        let batch: Vec<Program> = (0..=random.number_below(20))
             .map(|_| random_request(&mut random))
             .collect();
         let mut replies = Vec::new();
@@ -522,7 +523,7 @@ fn run_seed(seed: u64) -> u32 {
                     .into_iter()
                     .map(|outcome| outcome.result)
                     .collect(),
-                reply.error,
+                reply.error.map(|error| error.message),
             );
             got.0.iter_mut().for_each(simplify);
             // When a deferred foreign key fails a single statement, Wallaby rolls back to a

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use sql::{Parameter, Reply, Request, RequestKind, Rows, Statement, StatementResult, Value};
+use sql::{
+    ErrorCode, Parameter, Program, Reply, RequestKind, Rows, Statement, StatementResult, StepError,
+    Value,
+};
 
 use crate::batch::fixture::{
     FOO, Fixture, execute, failed, only, results, text, transaction, written,
@@ -14,14 +17,13 @@ fn multi_statement_text_returns_last_result() {
     let sql = "CREATE TABLE t (a, b);; INSERT INTO t VALUES (?, ?); /* ; */
          INSERT INTO t VALUES (?, 'x;y'); SELECT a, b FROM t ORDER BY a; -- end";
     let values = [Value::Integer(1), text("one"), Value::Integer(2)];
-    let request = Request {
-        kind: RequestKind::Unified,
-        statements: vec![Statement {
+    let request = Program::new(
+        RequestKind::Unified,
+        [Statement {
             sql: sql.to_owned(),
             parameters: values.into_iter().map(positional).collect(),
         }],
-        ..execute(&[])
-    };
+    );
     let StatementResult::Rows(rows) = only(&fixture.run(std::slice::from_ref(&request)).remove(0))
     else {
         panic!("rows expected");
@@ -169,18 +171,14 @@ fn first_row(
     sql: &str,
     parameters: &[Parameter],
 ) -> Result<Vec<Value>, String> {
-    let statements = vec![Statement {
+    let statements = [Statement {
         sql: sql.to_owned(),
         parameters: parameters.to_vec(),
     }];
-    let request = Request {
-        kind: RequestKind::Unified,
-        statements,
-        ..execute(&[])
-    };
+    let request = Program::new(RequestKind::Unified, statements);
     match only(&fixture.run(&[request])[0]) {
         StatementResult::Rows(rows) => Ok(rows.values.to_vec()[0].clone()),
-        StatementResult::Failed(message) => Err(message),
+        StatementResult::Failed(error) => Err(error.message),
         other => panic!("{other:?}"),
     }
 }
@@ -267,7 +265,7 @@ fn empty_and_non_utf8_text_round_trips() {
 #[test]
 fn cached_statements_follow_schema_changes() {
     let mut fixture = Fixture::plain(&format!("{FOO}; INSERT INTO foo VALUES (1, 'a')"));
-    let select = || Request {
+    let select = || Program {
         kind: RequestKind::Unified,
         ..execute(&["SELECT * FROM foo"])
     };
@@ -353,7 +351,7 @@ fn table_columns_can_be_qualified() {
         ("PRAGMA user_version", vec!["user_version"]),
     ] {
         let mut names = |qualify_columns| {
-            let request = Request {
+            let request = Program {
                 kind: RequestKind::Unified,
                 qualify_columns,
                 ..execute(&[sql])
@@ -395,19 +393,29 @@ fn sqlite_features_match_rqlite() {
 }
 
 #[test]
+fn failed_statements_have_the_codes_of_sqlite() {
+    let mut fixture = Fixture::plain(FOO);
+    let insert = "INSERT INTO foo VALUES (1, NULL)";
+    let replies = fixture.run(&[execute(&[insert, insert, "SELECT * FROM missing"])]);
+    let codes: Vec<_> = replies[0].errors().map(|error| error.code).collect();
+    let duplicate = ErrorCode::Sqlite(rusqlite::ffi::SQLITE_CONSTRAINT_PRIMARYKEY);
+    assert_eq!(codes, [duplicate, ErrorCode::OTHER]);
+}
+
+#[test]
 fn expired_timeout_rejects_whole_request() {
     let mut fixture = Fixture::plain(FOO);
-    let rejected = Reply {
-        outcomes: Vec::new(),
-        error: Some("context deadline exceeded".to_owned()),
-    };
+    let rejected = Reply::failed(StepError::new(
+        ErrorCode::CANCELLED,
+        "context deadline exceeded",
+    ));
     for kind in [
         RequestKind::Execute,
         RequestKind::Query,
         RequestKind::Unified,
     ] {
         for transaction in [false, true] {
-            let request = Request {
+            let request = Program {
                 kind,
                 transaction,
                 statement_timeout: Some(Duration::from_nanos(1)),
@@ -416,7 +424,7 @@ fn expired_timeout_rejects_whole_request() {
             assert_eq!(fixture.run(&[request])[0], rejected, "{kind:?}");
         }
     }
-    let vacuum = Request {
+    let vacuum = Program {
         statement_timeout: Some(Duration::from_nanos(1)),
         ..execute(&["VACUUM"])
     };

@@ -6,7 +6,6 @@ use std::path::Path;
 use rusqlite::Connection;
 use sql::{
     CancelToken, CaptureLimits, Extensions, Import, Script, SessionState, StatementResult, Tables,
-    Write,
 };
 use wal_tests::scratch;
 
@@ -119,7 +118,7 @@ fn run_case(script: &str, limits: CaptureLimits) {
         match command {
             "request" => batch.push(request(&texts(sql), false)),
             "transaction" => batch.push(request(&texts(sql), true)),
-            "steps" => batch.push(Write::Steps(segment(session, &texts(sql)))),
+            "steps" => batch.push(segment(session, &texts(sql))),
             "interactive" => {
                 commits.extend(fixture.run(|it| it.run_interactive(session, &texts(sql))).1);
             }

@@ -6,9 +6,9 @@ use std::time::Duration;
 use pages::{AutoVacuum, Captured, CommitDecision, Database, DatabaseOptions, Gate, StartLock};
 use rusqlite::Connection;
 use sql::{
-    Access, BatchResult, CancelToken, Capture, CaptureLimits, Change, ChangeDecoder, Condition,
-    Paging, Progress, Request, RequestKind, RowSpool, Segment, SessionState, SqlCommit, Statement,
-    StatementResult, Step, StepAction, StepOutcome, Stop, Write, Writer, WriterOptions,
+    BatchResult, CancelToken, Capture, CaptureLimits, Change, ChangeDecoder, Condition, Program,
+    Progress, RequestKind, RowSpool, SessionState, SqlCommit, Statement, StatementResult, Step,
+    StepAction, StepOutcome, Stop, Writer, WriterOptions,
 };
 use wal::PageSize;
 use wal_tests::scratch;
@@ -83,7 +83,7 @@ impl Leader {
     }
 
     /// Runs a prefix of `batch` as one group commit.
-    pub(super) fn run(&mut self, batch: &[Write]) -> BatchResult {
+    pub(super) fn run(&mut self, batch: &[Program]) -> BatchResult {
         let connection = self.database.connection();
         self.writer.run_cancellable(
             connection,
@@ -227,31 +227,18 @@ fn statement(sql: &str) -> Statement {
     }
 }
 
-pub(super) fn request(texts: &[String], transaction: bool) -> Write {
-    Write::Request(Request {
-        statements: texts.iter().map(|sql| statement(sql)).collect(),
+pub(super) fn request(texts: &[String], transaction: bool) -> Program {
+    Program {
         transaction,
-        kind: RequestKind::Unified,
-        statement_timeout: None,
-        qualify_columns: false,
-    })
+        ..Program::new(RequestKind::Unified, texts.iter().map(|sql| statement(sql)))
+    }
 }
 
-pub(super) fn segment(state: SessionState, texts: &[String]) -> Segment {
+pub(super) fn segment(state: SessionState, texts: &[String]) -> Program {
     let step = |sql: &String| Step {
         condition: Condition::default(),
         action: StepAction::Query,
         statement: statement(sql),
     };
-    Segment {
-        steps: texts.iter().map(step).collect(),
-        statuses: Vec::new(),
-        state,
-        access: Access {
-            may_read: true,
-            may_write: true,
-        },
-        result_bytes_max: usize::MAX,
-        paging: Paging::Off,
-    }
+    Program::of_session(texts.iter().map(step).collect(), state)
 }

@@ -5,7 +5,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-use sql::{CaptureLimits, Change, Reply, SessionState, SqlCommit, Write};
+use sql::{CaptureLimits, Change, Program, Reply, SessionState, SqlCommit};
 use wal_tests::seed::seed;
 
 use super::audit::{Audited, Transaction};
@@ -89,7 +89,7 @@ impl<'a> Run<'a> {
                 workload.recursive_triggers
             ),
         ];
-        let pragmas = [Write::Steps(segment(SessionState::default(), &pragmas))];
+        let pragmas = [segment(SessionState::default(), &pragmas)];
         let (mut result, _) = fixture.run(|leader| leader.run(&pragmas));
         Self {
             oracle: Audited::new(&workload.schema, workload.foreign_keys),
@@ -157,7 +157,7 @@ impl<'a> Run<'a> {
     }
 
     /// Returns a member of a batch, and its statements.
-    fn write(&mut self) -> (Write, Vec<String>) {
+    fn write(&mut self) -> (Program, Vec<String>) {
         let kind = self.workload.random.below(8);
         let mut texts = match kind {
             0 | 1 => self.explicit_transaction(),
@@ -166,7 +166,7 @@ impl<'a> Run<'a> {
         };
         let is_atomic = matches!(kind, 2 | 3);
         let write = if matches!(kind, 0 | 4) {
-            Write::Steps(segment(self.session, &texts))
+            segment(self.session, &texts)
         } else {
             if self.workload.recursive_triggers {
                 texts.insert(0, "PRAGMA recursive_triggers = ON".to_owned());
@@ -192,9 +192,9 @@ impl<'a> Run<'a> {
             for (number, reply) in (first..).zip(result.replies).filter(|_| is_committed) {
                 let texts = &texts[number];
                 match &writes[number] {
-                    Write::Request(it) if it.transaction => self.oracle.run_atomically(texts),
-                    Write::Request(_) => self.oracle.run(texts),
-                    Write::Steps(_) => self.oracle.run(&texts[..steps_run(reply)]),
+                    it if it.is_session => self.oracle.run(&texts[..steps_run(reply)]),
+                    it if it.transaction => self.oracle.run_atomically(texts),
+                    _ => self.oracle.run(texts),
                 }
             }
             self.compare(&commits);

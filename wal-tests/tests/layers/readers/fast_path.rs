@@ -12,12 +12,14 @@ fn fast_path_is_used_until_query_is_slow() {
     let fixture = fixture(1, 10);
     let fast_path = |upto| {
         let cancel_token = CancelToken::default();
-        let read = fixture.readers.try_fast_path(counting(upto), &cancel_token);
-        read.map(|read| read.unwrap().outcomes[0].result.clone())
+        let read = fixture
+            .readers
+            .try_fast_path(&counting(upto), &cancel_token);
+        read.map(|read| read.outcomes[0].result.clone())
     };
     assert_eq!(
         fast_path(3),
-        Err(counting(3)),
+        None,
         "an unknown query must not use the fast path"
     );
     // Retry, because on a busy machine a run may be too slow to qualify.
@@ -26,17 +28,17 @@ fn fast_path_is_used_until_query_is_slow() {
             single(fixture.run(counting(3)).outcomes[0].result.clone()),
             Value::Integer(3)
         );
-        fast_path(3).ok()
+        fast_path(3)
     });
     assert_eq!(known.map(single), Some(Value::Integer(3)));
     assert_eq!(
         fast_path(1 << 40),
-        Err(counting(1 << 40)),
+        None,
         "a slow run must leave the fast path"
     );
     assert_eq!(
         fast_path(3),
-        Err(counting(3)),
+        None,
         "the query must no longer be considered fast"
     );
 }
@@ -71,23 +73,23 @@ fn fast_path_keeps_caller_thread_priority() {
     let fixture = fixture(1, 10);
     let stalling = |seconds| {
         let mut request = counting(seconds);
-        request.statements[0].sql = "WITH RECURSIVE n(i) AS (SELECT stand_still(?) UNION ALL \
+        request.steps[0].statement.sql = "WITH RECURSIVE n(i) AS (SELECT stand_still(?) UNION ALL \
             SELECT i + 1 FROM n WHERE i < 120) SELECT max(i) FROM n"
             .to_owned();
         request
     };
     let fast_path = |seconds| {
         let readers = &fixture.readers;
-        readers.try_fast_path(stalling(seconds), &CancelToken::default())
+        readers.try_fast_path(&stalling(seconds), &CancelToken::default())
     };
     assert!((0..1000).any(|_| {
         fixture.run(stalling(0));
-        fast_path(0).is_ok()
+        fast_path(0).is_some()
     }));
     let priority = || rustix::process::getpriority_process(None).unwrap();
     let before = priority();
     assert!(
-        fast_path(2).is_err(),
+        fast_path(2).is_none(),
         "a stalled query must leave the fast path"
     );
     assert_eq!(
@@ -104,8 +106,8 @@ fn fast_path_is_disabled_after_close() {
         let cancel_token = CancelToken::default();
         fixture
             .readers
-            .try_fast_path(counting(1), &cancel_token)
-            .is_ok()
+            .try_fast_path(&counting(1), &cancel_token)
+            .is_some()
     };
     assert!((0..1000).any(|_| {
         fixture.run(counting(1));

@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 use sql::{
-    CancelToken, Extensions, Limits, Parameter, QueueFull, Readers, ReadersOptions, Reply, Request,
+    CancelToken, Extensions, Limits, Parameter, Program, QueueFull, Readers, ReadersOptions, Reply,
     RequestKind, Statement, StatementResult, Value,
 };
+use wal_tests::replies::{failed, without_code};
 
 const WRITE_IN_QUERY: &str = "attempt to change database via query operation";
 
@@ -71,7 +72,7 @@ fn like_pragma_does_not_break_later_queries() {
 }
 
 impl Fixture {
-    fn run(&self, request: Request) -> Reply {
+    fn run(&self, request: Program) -> Reply {
         let (send, receive) = mpsc::channel();
         self.readers
             .submit(
@@ -87,21 +88,15 @@ impl Fixture {
         let reply = self.run(query(&[sql]));
         assert_eq!(reply.error, None);
         assert_eq!(reply.outcomes.len(), 1);
-        reply.outcomes[0].result.clone()
+        without_code(&reply.outcomes[0].result)
     }
 
-    fn classify(&self, request: &Request) -> bool {
+    fn classify(&self, request: &Program) -> bool {
         let (send, receive) = mpsc::channel();
-        let done = Box::new(move |request: Request, is_read_only| {
-            send.send((request, is_read_only)).unwrap();
-        });
-        let cancel_token = CancelToken::default();
-        self.readers
-            .classify(request.clone(), cancel_token, done)
-            .unwrap();
-        let (returned, is_read_only) = receive.recv().unwrap();
-        assert_eq!(returned, *request);
-        is_read_only
+        let done = Box::new(move |is_read_only| send.send(is_read_only).unwrap());
+        let (program, cancel_token) = (Arc::new(request.clone()), CancelToken::default());
+        self.readers.classify(program, cancel_token, done).unwrap();
+        receive.recv().unwrap() && !request.has_write_keyword()
     }
 }
 
@@ -111,20 +106,14 @@ impl Drop for Fixture {
     }
 }
 
-fn query(texts: &[&str]) -> Request {
-    Request {
-        statements: texts
-            .iter()
-            .map(|sql| Statement {
-                sql: (*sql).to_owned(),
-                parameters: Vec::new(),
-            })
-            .collect(),
-        transaction: false,
-        kind: RequestKind::Query,
-        statement_timeout: None,
-        qualify_columns: false,
-    }
+fn query(texts: &[&str]) -> Program {
+    Program::new(
+        RequestKind::Query,
+        texts.iter().map(|sql| Statement {
+            sql: (*sql).to_owned(),
+            parameters: Vec::new(),
+        }),
+    )
 }
 
 fn single(result: StatementResult) -> Value {
@@ -132,10 +121,6 @@ fn single(result: StatementResult) -> Value {
         StatementResult::Rows(rows) => rows.values.to_vec()[0][0].clone(),
         other => panic!("{other:?}"),
     }
-}
-
-fn failed(message: &str) -> StatementResult {
-    StatementResult::Failed(message.to_owned())
 }
 
 #[test]
@@ -206,7 +191,7 @@ fn all_writes_are_rejected() {
         failed("not authorized")
     );
     let reply = fixture.run(query(&["SELECT 1", "PRAGMA query_only=0"]));
-    assert_eq!(reply.error.as_deref(), Some("disallowed pragma"));
+    assert_eq!(reply.error.unwrap().message, "disallowed pragma");
     let count = fixture
         .connection
         .query_row("SELECT count(*) FROM t", [], |row| row.get(0));
@@ -247,7 +232,7 @@ fn only_transactional_request_stops_at_failure() {
     assert_eq!(reply.outcomes.len(), 3);
     assert_eq!(reply.outcomes[1].result, failed("no such table: nope"));
     assert_eq!(single(reply.outcomes[2].result.clone()), Value::Integer(2));
-    let reply = fixture.run(Request {
+    let reply = fixture.run(Program {
         transaction: true,
         ..query(&texts)
     });
@@ -267,11 +252,14 @@ fn only_transactional_request_stops_at_failure() {
 fn query_times_out() {
     let fixture = fixture(1, 10);
     let time_max = Some(Duration::from_millis(20));
-    let reply = fixture.run(Request {
+    let reply = fixture.run(Program {
         statement_timeout: time_max,
         ..query(&[ENDLESS, "SELECT 1"])
     });
-    assert_eq!(reply.outcomes[0].result, failed("query timeout"));
+    assert_eq!(
+        without_code(&reply.outcomes[0].result),
+        failed("query timeout")
+    );
     assert_eq!(single(reply.outcomes[1].result.clone()), Value::Integer(1));
 }
 
@@ -333,7 +321,10 @@ fn full_queue_rejects_and_close_interrupts() {
     drop(send);
     // Closing the pool interrupts running queries and drops queued ones.
     for reply in receive {
-        assert_eq!(reply.outcomes[0].result, failed("interrupted"));
+        assert_eq!(
+            without_code(&reply.outcomes[0].result),
+            failed("interrupted")
+        );
     }
     let done = Box::new(|_| panic!("a closed pool must reject requests"));
     assert_eq!(
@@ -371,6 +362,7 @@ fn missing_database_fails_until_created() {
         reply
             .error
             .unwrap()
+            .message
             .contains("unable to open database file")
     );
     assert!(!path.exists(), "a reader must not create the database");
@@ -399,7 +391,7 @@ fn concurrent_readers_see_whole_transactions() {
             .unwrap();
         let send = send.clone();
         let done = Box::new(move |reply: Reply| send.send(reply).unwrap());
-        let request = Request {
+        let request = Program {
             transaction: true,
             ..query(&["SELECT n FROM a", "SELECT n FROM b"])
         };
@@ -417,12 +409,12 @@ fn concurrent_readers_see_whole_transactions() {
 }
 
 /// Returns a query that counts up to `upto`.
-fn counting(upto: i64) -> Request {
+fn counting(upto: i64) -> Program {
     let mut request = query(&[
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?) \
          SELECT max(i) FROM n",
     ]);
-    request.statements[0].parameters = vec![Parameter {
+    request.steps[0].statement.parameters = vec![Parameter {
         name: None,
         value: Value::Integer(upto),
     }];

@@ -4,6 +4,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use sql::{CancelToken, QueueFull, Reply, Value};
+use wal_tests::replies::without_code;
 
 use super::{ENDLESS, Fixture, counting, failed, fixture, query, single};
 
@@ -88,7 +89,10 @@ fn cancellation_stops_query_and_rest_of_request() {
     assert!(cancel_token.cancel());
     let reply = receive.recv().unwrap();
     assert_eq!(reply.outcomes.len(), 1);
-    assert_eq!(reply.outcomes[0].result, failed("interrupted"));
+    assert_eq!(
+        without_code(&reply.outcomes[0].result),
+        failed("interrupted")
+    );
     // The next query is unaffected, even if the thread was deprioritized and then replaced.
     assert_eq!(single(fixture.one("SELECT 1")), Value::Integer(1));
     let cancel_token = CancelToken::default();

@@ -1,0 +1,194 @@
+//! Runs programs on the reader pool.
+//!
+//! A program starts on a connection of the pool. If it leaves a transaction or a suspended query of
+//! a session open, the session takes that connection with it. No thread ever waits for a client.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::queue::{Job, TimeLimit, Work};
+use super::{QueueFull, Readers, Shared};
+use crate::cancellation::CancelToken;
+use crate::client_transaction::Savepoints;
+use crate::program::{Paging, Program};
+use crate::reader::Reader;
+use crate::session::progress::{SessionState, Stop};
+use crate::session::step::{ErrorCode, StepError};
+use crate::values::Reply;
+use crate::writer::SetupError;
+use pages::CorruptPage;
+
+/// A connection with the read transaction or suspended query of a session. Dropping it ends both.
+pub struct HeldReader(Box<Reader>);
+
+impl HeldReader {
+    /// Returns the levels of the transaction, with which the writer can take it over.
+    #[must_use]
+    pub fn savepoints(&self) -> Savepoints {
+        self.0.savepoints()
+    }
+
+    /// The part of SQLite's heap that the connection holds.
+    #[must_use]
+    pub fn heap_bytes(&self) -> u64 {
+        self.0.heap_bytes()
+    }
+}
+
+impl fmt::Debug for HeldReader {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("HeldReader")
+    }
+}
+
+/// The reply to a program, with the connection if its session still needs it. After a corrupt page,
+/// or a reply that has failed as a whole, the connection that the session held is closed.
+pub type ReadResult = Result<(Reply, Option<HeldReader>), CorruptPage>;
+
+impl Readers {
+    /// Queues a program, on `held` if its session has a connection, and calls `done` on a pool
+    /// thread. The program cannot write, regardless of its kind. If it is cancelled, `done` is
+    /// dropped or receives a reply with an interrupt error.
+    ///
+    /// # Errors
+    ///
+    /// The queue is full.
+    pub fn submit_read(
+        &self,
+        program: Arc<Program>,
+        held: Option<HeldReader>,
+        cancel_token: CancelToken,
+        done: Box<dyn FnOnce(ReadResult) + Send>,
+    ) -> Result<(), QueueFull> {
+        self.enqueue(program, cancel_token, Work::Read(held, done))
+    }
+
+    /// Like [`Self::submit_read`], but reports a corrupt page as the error of the reply.
+    ///
+    /// # Errors
+    ///
+    /// The queue is full.
+    pub fn submit(
+        &self,
+        program: Program,
+        cancel_token: CancelToken,
+        done: Box<dyn FnOnce(Reply) + Send>,
+    ) -> Result<(), QueueFull> {
+        let corrupt = |page: CorruptPage| {
+            let message = format!("page {} is corrupt", page.location.page());
+            Reply::failed(StepError::new(ErrorCode::CORRUPT, message))
+        };
+        let done = move |read: ReadResult| done(read.map_or_else(corrupt, |(reply, _)| reply));
+        self.submit_read(Arc::new(program), None, cancel_token, Box::new(done))
+    }
+
+    /// Runs a program on the calling thread if the same SQL completed quickly before. A handoff to
+    /// another thread and back takes longer than most queries. Returns `None` if the program is not
+    /// eligible or did not complete, so that the caller must submit it.
+    #[must_use]
+    pub fn try_fast_path(&self, program: &Program, cancel_token: &CancelToken) -> Option<Reply> {
+        let shared = &self.shared;
+        let read = |reader: &mut Reader, time_slice| {
+            let reply = reader.read(program, cancel_token, Some(time_slice)).ok()?;
+            reply.filter(|reply| is_complete(program, reply) && reader.is_autocommit())
+        };
+        shared
+            .fast_path
+            .run(program.statements(), &shared.connections, read)
+    }
+
+    /// Calls `done` on a pool thread with whether all statements are known to be read-only
+    /// (`sqlite3_stmt_readonly`). A statement that does not compile locally counts as a write.
+    ///
+    /// # Errors
+    ///
+    /// The queue is full.
+    pub fn classify(
+        &self,
+        program: Arc<Program>,
+        cancel_token: CancelToken,
+        done: Box<dyn FnOnce(bool) + Send>,
+    ) -> Result<(), QueueFull> {
+        self.enqueue(program, cancel_token, Work::Classify(done))
+    }
+
+    /// Opens a read transaction on the latest committed state, which continues a transaction that
+    /// has only read on the writer.
+    ///
+    /// # Errors
+    ///
+    /// The connection cannot be opened or cannot read.
+    pub fn adopt(
+        &self,
+        savepoints: Savepoints,
+        state: &SessionState,
+    ) -> Result<HeldReader, SetupError> {
+        let mut reader = self.shared.take_reader()?;
+        reader.adopt(savepoints, state)?;
+        reader.shrink();
+        Ok(HeldReader(Box::new(reader)))
+    }
+}
+
+impl Shared {
+    /// Runs a job on the connection of its session, or else on one of the pool.
+    pub(super) fn run(&self, mut job: Job, limit: TimeLimit) {
+        let (program, cancel_token) = (&*job.program, &job.cancel_token);
+        let (held, done) = match job.work {
+            Work::Read(None, _) | Work::Classify(_) if cancel_token.is_cancelled() => return,
+            Work::Read(held, done) => (held, done),
+            // Without a connection, the program counts as a write, which reports the error.
+            Work::Classify(done) => {
+                return done(self.take_reader().is_ok_and(|reader| {
+                    let is_read_only = reader.is_read_only(program, cancel_token);
+                    self.connections.put_back(reader);
+                    is_read_only
+                }));
+            }
+        };
+        let was_held = held.is_some();
+        let mut reader = match held.map_or_else(|| self.take_reader(), |held| Ok(*held.0)) {
+            Ok(reader) => reader,
+            // The open may have failed on a corrupt page, such as a schema page.
+            Err(error) => {
+                let check = self.page_check.as_ref();
+                let page = check.and_then(|it| it.corrupt_pages().first().copied());
+                return done(
+                    page.map_or_else(|| Ok((Reply::failed(error.to_string()), None)), Err),
+                );
+            }
+        };
+        // A suspended query would lose its position if it were preempted.
+        let time_slice = limit
+            .time_slice()
+            .filter(|_| program.paging != Paging::Resume);
+        let started = Instant::now();
+        let read = reader.read(program, cancel_token, time_slice);
+        let reply = read.as_ref().ok().and_then(Option::as_ref);
+        if reply.is_some_and(|it| is_complete(program, it)) && !was_held && reader.is_autocommit() {
+            self.fast_path
+                .record(program.statements(), started.elapsed());
+        }
+        let has_failed = read.is_err() || reply.is_some_and(|it| it.error.is_some());
+        let mut held = None;
+        if !program.is_session || (!has_failed && reader.is_autocommit()) {
+            self.connections.put_back(reader);
+        } else if has_failed {
+            drop(reader);
+        } else {
+            reader.shrink();
+            held = Some(HeldReader(Box::new(reader)));
+        }
+        let Some(read) = read.transpose() else {
+            job.work = Work::Read(held, done);
+            return self.requeue_as_long(job);
+        };
+        done(read.map(|reply| (reply, held)));
+    }
+}
+
+/// Whether a connection has run all the steps that it can run.
+fn is_complete(program: &Program, reply: &Reply) -> bool {
+    !program.is_session || reply.progress().is_some_and(|it| it.stop == Stop::Finished)
+}
