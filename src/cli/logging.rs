@@ -64,11 +64,9 @@ pub(crate) fn start(options: LogOptions) {
         .init();
     std::panic::set_hook(Box::new(|panic| {
         let backtrace = std::backtrace::Backtrace::force_capture();
-        tracing::error!(%panic, %backtrace, "a thread panicked; aborting the process");
+        tracing::error!(%panic, %backtrace, "a thread panicked");
+        // A panic that would unwind into SQLite aborts the process right after this.
         log_output::flush();
-        // A leader with a dead thread could keep sending heartbeats while committing nothing.
-        // Aborting lets the cluster elect a new leader.
-        std::process::abort();
     }));
 }
 

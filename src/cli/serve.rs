@@ -169,6 +169,7 @@ async fn serve(
         "starting"
     );
     let node = Node::open(config.node).await?;
+    node.watch_panics();
     let reporter = discovery.as_ref().map(|it| Reporter::start(&node, it));
     let webhook = config.webhook.map(|options| Webhook::start(&node, options));
     let options = HttpOptions {

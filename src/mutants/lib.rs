@@ -93,11 +93,13 @@ pub enum Bug {
     RejectedRowsDelivered,
     /// The change feed skips commits that were purged from the log, instead of failing.
     FeedGapIgnored,
+    /// The database stays in use after it has failed to write a committed transaction.
+    FailedCommitNotLatched,
 }
 
 impl Bug {
     /// Every bug, in declaration order.
-    pub const ALL: [Self; 36] = [
+    pub const ALL: [Self; 37] = [
         Self::AckBeforeSync,
         Self::AckBeforeWrite,
         Self::VoteNotSynced,
@@ -134,6 +136,7 @@ impl Bug {
         Self::RolledBackRowsPublished,
         Self::RejectedRowsDelivered,
         Self::FeedGapIgnored,
+        Self::FailedCommitNotLatched,
     ];
 
     /// Returns the test that detects this bug: the test binary and a substring of the test name.
@@ -181,6 +184,7 @@ impl Bug {
             Self::RolledBackRowsPublished => ("cluster", "rolled_back_rows_are_not_delivered"),
             Self::RejectedRowsDelivered => ("cluster", "rejected_delta_is_not_delivered"),
             Self::FeedGapIgnored => ("cluster", "purged_position_is_gone"),
+            Self::FailedCommitNotLatched => ("layers", "panic_in_gate_latches_database"),
         }
     }
 

@@ -72,6 +72,9 @@ impl Default for DatabaseOptions {
 }
 
 /// The open database, with exclusive write access. Used by one thread at a time.
+///
+/// A failure to write a committed transaction *latches* it; see [`Gate::fail`]. Commits then fail,
+/// and injections, checkpoints, records, snapshots and [`close`](Self::close) return `Latched`.
 pub struct Database {
     // Field order is drop order. The shim's files are not used after the connection closes them,
     // and the descriptor in `lock` must outlive the connection's file locks.
@@ -185,11 +188,16 @@ impl Database {
     ///
     /// Returns `HashMismatch`, `InvalidChange` or `Delta` for a bad change, and `InTransaction` if
     /// the write connection is busy. These leave the database unchanged and usable. After `Io` or
-    /// `Vfs`, the database must be closed and recovered with [`Redo`](super::Redo).
+    /// `Vfs`, the database is latched, and must be recovered with [`Redo`](super::Redo).
     pub fn inject(&mut self, change: Change<'_, '_>) -> Result<(), Error> {
         let _exempt = HeapLimitExemption::new();
         self.ensure_no_transaction()?;
-        inject::inject(&self.shim, change)
+        inject::inject(&self.shim, change).inspect_err(|error| {
+            if matches!(error, Error::Io { .. } | Error::Vfs { .. }) {
+                let cause = format!("failed to write a committed transaction: {error}");
+                self.shim.latch(&cause);
+            }
+        })
     }
 
     /// Returns a reader for the pages of the last published commit.
@@ -378,6 +386,7 @@ impl Database {
         data: Option<Position>,
         membership: &[u8],
     ) -> Result<RecordDraft, Error> {
+        self.ensure_not_latched()?;
         if !self.backfilled()?.complete {
             return Err(Error::NotCheckpointed);
         }
@@ -396,6 +405,7 @@ impl Database {
         data: Option<Position>,
         membership: &[u8],
     ) -> Result<RecordDraft, Error> {
+        self.ensure_not_latched()?;
         if self.backfilled()?.complete {
             return self.draft_record(applied, data, membership);
         }
@@ -477,6 +487,7 @@ impl Database {
     ///
     /// Returns `Vfs` if the WAL-index cannot be read.
     pub fn snapshot(&self) -> Result<DatabaseSnapshot, Error> {
+        self.ensure_not_latched()?;
         self.shim.with_writer(|writer| {
             DatabaseSnapshot::freeze(self.shim.main, source_of(writer), &writer.hashes)
         })
@@ -492,11 +503,14 @@ impl Database {
     /// Close this process's readers and drop all snapshots first. Closing the shared descriptor of
     /// the main file would release the readers' POSIX locks.
     ///
+    /// Dropping the database instead writes nothing, and leaves the files as a crash would.
+    ///
     /// # Errors
     ///
     /// Returns `Sqlite` if a statement is still in use, and `Io`, `Corrupt` or `Unsupported` if the
     /// checkpoint record cannot be updated.
     pub fn close(self) -> Result<(), Error> {
+        self.ensure_not_latched()?;
         let Self {
             connection,
             lock,
@@ -508,9 +522,17 @@ impl Database {
         CheckpointRecord::close(&lock)
     }
 
+    fn ensure_not_latched(&self) -> Result<(), Error> {
+        match self.shim.is_latched() {
+            true => Err(Error::Latched),
+            false => Ok(()),
+        }
+    }
+
     /// Injection and checkpoints bypass SQLite, so they must not change the WAL while a statement
     /// or transaction is using it.
     fn ensure_no_transaction(&self) -> Result<(), Error> {
+        self.ensure_not_latched()?;
         match self.connection.transaction_state(Some(c"main"))? {
             TransactionState::None => Ok(()),
             _ => Err(Error::InTransaction),

@@ -86,6 +86,9 @@ pub enum Error {
     /// A transaction or an unfinished statement is open on the write connection.
     #[error("a transaction is open on the write connection")]
     InTransaction,
+    /// An earlier failure has latched the database, which must be closed and recovered.
+    #[error("the database has failed and must be recovered")]
+    Latched,
     /// A checkpoint record without an overlay was requested while frames remain to be copied.
     #[error("the checkpoint is not complete")]
     NotCheckpointed,

@@ -8,7 +8,7 @@
 //! * A [`Database`] is written by SQL and by injected changes, and is used by a single writer
 //!   thread.
 //! * A transaction's frames reach the WAL only after its [`Gate`] releases it. Any failure after
-//!   that point aborts the process.
+//!   that point latches the database.
 //! * The hashes of an injected [`Change`] are verified before the change is visible to readers.
 //! * Only frames covered by the durable [`CheckpointRecord`] are copied to the main file, so
 //!   startup always finds exactly the recorded state.

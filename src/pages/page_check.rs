@@ -46,6 +46,8 @@ pub struct PageCheck {
     detected: AtomicU64,
     repaired: AtomicU64,
     disk_calls: DiskCalls,
+    /// Each open connection holds a clone.
+    pub(super) connections: Arc<()>,
 }
 
 /// Called once for each newly detected corrupt page. Must not block or call into the [`PageCheck`].
@@ -97,7 +99,15 @@ impl PageCheck {
             detected: AtomicU64::new(0),
             repaired: AtomicU64::new(0),
             disk_calls: DiskCalls::of_this_thread(),
+            connections: Arc::default(),
         }
+    }
+
+    /// Returns whether a connection that verifies its pages here is still open. Recovery must wait
+    /// for it, because SQLite shares locks and the WAL-index between the connections of a process.
+    #[must_use]
+    pub fn has_connections(&self) -> bool {
+        Arc::strong_count(&self.connections) > 1
     }
 
     /// Runs a call on the database's files, from any thread.

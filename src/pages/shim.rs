@@ -14,11 +14,13 @@
 //!
 //! Until the gate releases the transaction, a crash leaves no trace of it in the database files.
 //! After the release, nothing may fail, so fallible work is done before the gate is called. If a
-//! later step fails anyway, the process aborts, because SQLite would otherwise roll back a
-//! transaction that the cluster has committed.
+//! later step fails anyway, SQLite rolls back a transaction that the cluster has committed. The
+//! shim is then *latched*: it tells the gate, and rejects every later write. Only recovery can
+//! complete that transaction.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use mutants::Bug;
@@ -46,7 +48,7 @@ pub type SpaceError = Box<dyn std::error::Error + Send + Sync>;
 /// The commit gate: a hook inside xSync that blocks a commit until the quorum has decided on it.
 ///
 /// The gate runs on the writer thread in the middle of COMMIT. It must not use the
-/// [`Database`](super::Database) that called it, and a panic in the gate aborts the process.
+/// [`Database`](super::Database) that called it, and a panic in the gate latches the database.
 pub trait Gate: Send {
     /// Checks that there is disk space for a transaction that changes this many pages, and leaves
     /// the database with `page_count` pages. Called before [`Self::commit`].
@@ -65,6 +67,10 @@ pub trait Gate: Send {
 
     /// Blocks until the transaction can be either published or rolled back.
     fn commit(&mut self, transaction: &Captured<'_>) -> CommitDecision;
+
+    /// Reports that the database is latched, and may lack a committed transaction. Called at most
+    /// once, before the failing call returns.
+    fn fail(&mut self, _cause: &str) {}
 }
 
 /// The gate's decision on a captured transaction.
@@ -74,6 +80,20 @@ pub enum CommitDecision {
     Release,
     /// Roll the transaction back. If it does commit later, it is applied by injection.
     Discard,
+}
+
+/// Why a commit failed.
+enum CommitError {
+    /// The gate has not released the transaction, and the database stays usable.
+    RolledBack(ResultCode),
+    /// The gate has released the transaction, but it could not be written.
+    NotWritten(ResultCode),
+}
+
+impl From<ResultCode> for CommitError {
+    fn from(code: ResultCode) -> Self {
+        Self::RolledBack(code)
+    }
 }
 
 /// The state shared by the main file and the WAL of one connection.
@@ -86,8 +106,11 @@ pub(super) struct Shim {
     released: Cell<bool>,
     /// Held while `released` is set, because SQLite must not run out of memory then.
     exempt: Cell<Option<HeapLimitExemption>>,
+    is_latched: Cell<bool>,
     writer: RefCell<Option<WriterState>>,
     page_check: OnceCell<Arc<PageCheck>>,
+    /// Counts this connection in [`PageCheck::has_connections`].
+    counted: OnceCell<Arc<()>>,
     /// The first corrupt page that this connection has read since `take_corruption` was last
     /// called.
     corruption: Cell<Option<CorruptPage>>,
@@ -127,7 +150,9 @@ impl Shim {
             released: Cell::new(false),
             exempt: Cell::new(None),
             writer: RefCell::new(None),
+            is_latched: Cell::new(false),
             page_check: OnceCell::new(),
+            counted: OnceCell::new(),
             corruption: Cell::new(None),
             ignore_corruption: Cell::new(false),
         }
@@ -137,6 +162,23 @@ impl Shim {
     pub(super) fn enable_verification(&self, page_check: &Arc<PageCheck>) {
         // A connection has one database and thus one page check, so a repeated call is a no-op.
         let _ = self.page_check.set(Arc::clone(page_check));
+        let _ = self.counted.set(Arc::clone(&page_check.connections));
+    }
+
+    /// Rejects all further writes, and tells the gate why.
+    pub(super) fn latch(&self, cause: &str) {
+        self.released.set(false);
+        self.exempt.set(None);
+        self.with_writer(|writer| {
+            writer.frames.clear();
+            if !mutants::is(Bug::FailedCommitNotLatched) && !self.is_latched.replace(true) {
+                writer.gate.fail(cause);
+            }
+        });
+    }
+
+    pub(super) const fn is_latched(&self) -> bool {
+        self.is_latched.get()
     }
 
     /// Runs a call to the underlying VFS. A transaction's first call takes a lock, which attaches
@@ -230,6 +272,9 @@ impl Shim {
 
     /// Handles xWrite on the main file, which only checkpoints call.
     pub(super) fn write_main(&self, bytes: &[u8], offset: u64) -> Result<(), ResultCode> {
+        if self.is_latched() {
+            return Err(ResultCode::READONLY);
+        }
         let write = || self.main.write(bytes, offset);
         match self.page_check.get() {
             Some(page_check) => page_check.write_main(offset, bytes, write),
@@ -302,7 +347,8 @@ impl Shim {
     /// Handles xWrite on the WAL. Only the write connection may write.
     pub(super) fn write_wal(&self, bytes: &[u8], offset: u64) -> Result<(), ResultCode> {
         let mut writer = self.writer.borrow_mut();
-        let writer = writer.as_mut().ok_or(ResultCode::READONLY)?;
+        let writer = writer.as_mut().filter(|_| !self.is_latched());
+        let writer = writer.ok_or(ResultCode::READONLY)?;
         if mutants::is(Bug::CaptureAtWrite) {
             self.wal
                 .get()
@@ -334,6 +380,21 @@ impl Shim {
     /// Other syncs, such as those of a checkpoint, do nothing. The Raft log provides durability,
     /// and frames in an overlay are synced when the checkpoint record is saved.
     pub(super) fn sync_wal(&self) -> Result<(), ResultCode> {
+        // A panic must not unwind through SQLite. The latch keeps its leftovers from being used.
+        let cause = match catch_unwind(AssertUnwindSafe(|| self.commit())) {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(CommitError::RolledBack(code))) => return Err(code),
+            Ok(Err(CommitError::NotWritten(ResultCode(code)))) => {
+                format!("failed to write a committed transaction to the WAL (SQLite code {code})")
+            }
+            Err(_) => "the writer thread has panicked during a commit".to_owned(),
+        };
+        self.latch(&cause);
+        Err(ResultCode::IOERR_FSYNC)
+    }
+
+    /// Passes the buffered transaction, if any, to the gate and carries out its decision.
+    fn commit(&self) -> Result<(), CommitError> {
         let mut writer = self.writer.borrow_mut();
         let Some(writer) = writer.as_mut() else {
             return Ok(());
@@ -345,7 +406,7 @@ impl Shim {
         // incomplete.
         if self.corruption.get().is_some() {
             writer.frames.clear();
-            return Err(ResultCode::IOERR_FSYNC);
+            return Err(ResultCode::IOERR_FSYNC.into());
         }
         let wal = self.wal.get().ok_or(ResultCode::IOERR_FSYNC)?;
         let last = writer.frames.last_images(commit);
@@ -369,9 +430,8 @@ impl Shim {
         match decision {
             Ok((CommitDecision::Release, hashes)) => {
                 self.truncate_frames(writer.frames.frame_first);
-                if let Err(code) = writer.frames.write_to(wal, commit.frame) {
-                    abort("cannot write a committed transaction to the WAL", code.0);
-                }
+                let written = writer.frames.write_to(wal, commit.frame);
+                written.map_err(CommitError::NotWritten)?;
                 let pages = last.pages.iter().zip(&hashes);
                 let written = last.frames.iter().zip(pages);
                 self.frames_written(written.map(|(frame, (page, hash))| (*frame, *page, *hash)));
@@ -392,11 +452,11 @@ impl Shim {
                     }
                 }
                 writer.frames.clear();
-                Err(ResultCode::IOERR_FSYNC)
+                Err(ResultCode::IOERR_FSYNC.into())
             }
             Err(code) => {
                 writer.frames.clear();
-                Err(code)
+                Err(code.into())
             }
         }
     }
@@ -443,7 +503,7 @@ impl Shim {
     /// point.
     pub(super) fn write_lock_changed(&self) {
         if self.released.get() {
-            abort("SQLite rolled back a committed transaction", 0);
+            self.latch("failed to add a committed transaction to the WAL-index");
         }
         if let Some(writer) = self.writer.borrow_mut().as_mut() {
             writer.frames.clear();
@@ -455,10 +515,9 @@ impl Shim {
         if let Some(writer) = self.writer.borrow().as_ref()
             && writer.frames.commit_frame().is_some()
         {
-            abort(
-                "SQLite published a transaction that bypassed the commit gate",
-                0,
-            );
+            // Readers can already see it, so nothing in this process can be trusted.
+            tracing::error!("SQLite published a transaction that bypassed the gate; aborting");
+            std::process::abort();
         }
         self.released.set(false);
         self.exempt.set(None);
@@ -499,8 +558,8 @@ fn reserve(writer: &mut WriterState, wal_bytes: u64) -> Result<(), ResultCode> {
         return Err(ResultCode::FULL);
     };
     let end = wal_bytes.max(writer.reserved + RESERVE_BYTES);
-    // If the file system cannot preallocate, running out of space after the commit aborts the
-    // process.
+    // If the file system cannot preallocate, running out of space after the commit latches the
+    // database.
     let range = writer.reserved..end;
     match disk_call(DiskTarget::Database, || platform::preallocate(wal, range)) {
         Ok(()) => {
@@ -509,11 +568,4 @@ fn reserve(writer: &mut WriterState, wal_bytes: u64) -> Result<(), ResultCode> {
         }
         Err(error) => Err(writer.frames.no_space("WAL", error)),
     }
-}
-
-/// Aborts the process because its state has diverged from what the cluster committed. The next
-/// startup recovers from the Raft log.
-fn abort(what: &str, code: i32) -> ! {
-    tracing::error!(code, "{what}; aborting");
-    std::process::abort();
 }

@@ -30,6 +30,15 @@ struct FastPathState {
     is_closed: bool,
 }
 
+/// Counts a query as running until it ends, also by a panic.
+struct Running<'a>(&'a FastPath);
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        self.0.state.lock().running -= 1;
+    }
+}
+
 impl FastPath {
     /// Records the execution time of a request with these texts.
     pub(crate) fn record<'a>(&self, texts: impl Iterator<Item = &'a Statement>, elapsed: Duration) {
@@ -64,12 +73,11 @@ impl FastPath {
         let mut reader = connections.take()?;
         state.running += 1;
         drop(state);
+        let _running = Running(self);
         let result = read(&mut reader, TIME_SLICE);
         connections.put_back(reader);
-        let mut state = self.state.lock();
-        state.running -= 1;
         if result.is_none() {
-            state.known.remove(&key);
+            self.state.lock().known.remove(&key);
         }
         result
     }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 
 use crate::client::Outcome;
@@ -28,8 +27,8 @@ pub enum FaultOutcome {
     NotTriggered,
     /// The write was rejected with this error, and the node kept running.
     Rejected(String),
-    /// The node aborted, and the outcome is unknown to the client.
-    Aborted,
+    /// The node reopened its database, and the outcome is unknown to the client.
+    Reopened,
 }
 
 /// A cluster and the model of its rows.
@@ -38,6 +37,8 @@ pub struct FaultyCluster {
     pub cluster: ProcessCluster,
     expected: BTreeMap<u64, Expected>,
     raft_index: Option<u64>,
+    /// The reopenings that have been expected so far, by process ID.
+    reopenings: BTreeMap<u32, u64>,
 }
 
 impl FaultyCluster {
@@ -62,7 +63,7 @@ impl FaultyCluster {
         binary: &str,
         nodes: usize,
         flags: &[&str],
-        prepare: impl FnOnce(&ProcessCluster),
+        prepare: impl FnOnce(&mut ProcessCluster),
     ) -> Self {
         let formation = if nodes == 1 {
             Formation::Join
@@ -70,7 +71,7 @@ impl FaultyCluster {
             Formation::Expect
         };
         let mut cluster = ProcessCluster::prepare(nodes, &formation, flags);
-        prepare(&cluster);
+        prepare(&mut cluster);
         cluster.use_binary(Path::new(binary));
         cluster.start_all(&formation);
         let table = "CREATE TABLE t(id INTEGER, part INTEGER, body BLOB)";
@@ -82,6 +83,7 @@ impl FaultyCluster {
             cluster,
             expected: BTreeMap::new(),
             raft_index: None,
+            reopenings: BTreeMap::new(),
         }
     }
 
@@ -144,7 +146,7 @@ impl FaultyCluster {
         let _ = self.write(node, 3).expect_success();
     }
 
-    /// Arms a fault on a single-node cluster and writes. Restarts the node if it aborts.
+    /// Arms a fault on a single-node cluster and writes. Waits for a reopening if it causes one.
     ///
     /// # Panics
     ///
@@ -170,11 +172,9 @@ impl FaultyCluster {
                 self.expect_unproposed(index);
                 FaultOutcome::Rejected(error)
             }
-            (None, Outcome::Unknown(_)) => {
-                self.expect_abort(0);
-                self.cluster.start_node(0);
-                self.cluster.wait_ready(0);
-                FaultOutcome::Aborted
+            (Some(_), Outcome::Unknown(_)) => {
+                self.expect_reopening(0);
+                FaultOutcome::Reopened
             }
             other => panic!("{fault}: {other:?}"),
         }
@@ -187,15 +187,26 @@ impl FaultyCluster {
         assert_eq!(self.raft_index, before.map(|index| index + 1));
     }
 
-    /// Waits for a node to abort.
+    /// Waits until a node has reopened its database exactly once more, and is ready. Returns the
+    /// node's `/status`, which has the cause.
     ///
     /// # Panics
     ///
-    /// If the node keeps running or exits without SIGABRT.
+    /// If that does not happen, or the process exits.
     #[track_caller]
-    pub fn expect_abort(&mut self, node: usize) {
-        let status = self.cluster.wait_end(node);
-        assert_eq!(status.signal(), Some(SIGABRT), "{status}");
+    pub fn expect_reopening(&mut self, node: usize) -> String {
+        let expected = self.reopenings.entry(self.cluster.process_id(node));
+        let expected = *expected.and_modify(|count| *count += 1).or_insert(1);
+        self.cluster.wait("a reopening", |cluster| {
+            let vars = cluster
+                .client()
+                .json(cluster.address(node), "/debug/vars")?;
+            let count = &vars["store"]["reopenings"];
+            (*count == expected).then_some(()).ok_or(count.to_string())
+        });
+        self.cluster.wait_ready(node);
+        let (client, address) = (self.cluster.client(), self.cluster.address(node));
+        client.get(address, "/status").expect("no status").body
     }
 
     /// Records that the last write must be committed even if its outcome was reported as unknown.
@@ -214,6 +225,17 @@ impl FaultyCluster {
     /// If a check fails.
     #[track_caller]
     pub fn check(&mut self, node: usize) {
+        self.check_data(node);
+        self.cluster.assert_healthy_logs();
+    }
+
+    /// Like [`Self::check`], but tolerates panics in the logs.
+    ///
+    /// # Panics
+    ///
+    /// If a check fails.
+    #[track_caller]
+    pub fn check_data(&mut self, node: usize) {
         let sql = "SELECT id, count(*) FROM t GROUP BY id";
         let address = self.cluster.address(node);
         let rows = self.cluster.client().query(address, "linearizable", sql);
@@ -233,7 +255,6 @@ impl FaultyCluster {
             assert!(right, "write {id}: {rows} rows, expected {expected:?}");
         }
         self.cluster.assert_identical();
-        self.cluster.assert_healthy_logs();
     }
 }
 
@@ -248,5 +269,3 @@ pub fn control(cluster: &ProcessCluster, node: usize, line: &str) -> Option<Stri
     stream.read_to_string(&mut response).ok()?;
     (!response.is_empty()).then_some(response)
 }
-
-const SIGABRT: i32 = 6;

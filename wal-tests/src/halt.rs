@@ -3,7 +3,8 @@
 //!
 //! `node_with_faults` logs through [`Log`], which sends SIGSTOP to its own process when a line
 //! matches the armed [`Halt`]. A halt point is armed at startup through the environment variable
-//! [`VARIABLE`], or later through the control socket.
+//! [`VARIABLE`], or later through the control socket. A *panic point* is the same, except that the
+//! thread that logs the line panics.
 
 use std::fmt;
 use std::io::{self, Write};
@@ -62,6 +63,13 @@ pub fn arm(halt: Halt) {
     *ARMED.lock().unwrap_or_else(PoisonError::into_inner) = Some(halt);
 }
 
+static PANIC_AT: Mutex<Option<Halt>> = Mutex::new(None);
+
+/// Arms a panic point in this process. It triggers once.
+pub fn arm_panic(text: &str) {
+    *PANIC_AT.lock().unwrap_or_else(PoisonError::into_inner) = Some(Halt::at(1, text));
+}
+
 /// A log writer that writes to stderr and checks each line against the armed halt point.
 #[derive(Debug)]
 pub struct Log;
@@ -69,7 +77,13 @@ pub struct Log;
 impl Write for Log {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         io::stderr().write_all(line)?;
-        if is_reached(&String::from_utf8_lossy(line)) {
+        let text = String::from_utf8_lossy(line);
+        #[cfg(target_os = "linux")]
+        if text.contains("reopening the database") {
+            crate::recorder::record_reopening();
+        }
+        assert!(!is_reached(&PANIC_AT, &text), "an injected panic");
+        if is_reached(&ARMED, &text) {
             kill_process(getpid(), Signal::STOP)?;
             // The signal may be delivered to another thread, so wait for it to take effect.
             std::thread::sleep(Duration::from_millis(20));
@@ -82,8 +96,8 @@ impl Write for Log {
     }
 }
 
-fn is_reached(line: &str) -> bool {
-    let mut armed = ARMED.lock().unwrap_or_else(PoisonError::into_inner);
+fn is_reached(point: &Mutex<Option<Halt>>, line: &str) -> bool {
+    let mut armed = point.lock().unwrap_or_else(PoisonError::into_inner);
     let Some(halt) = armed.as_mut().filter(|halt| line.contains(&halt.text)) else {
         return false;
     };

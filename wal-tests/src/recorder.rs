@@ -82,6 +82,7 @@ enum Sink {
 struct State {
     sink: Sink,
     calls: u64,
+    fails_next_sync: bool,
     fault: Option<Fault>,
 }
 
@@ -122,12 +123,32 @@ pub fn watch_into(directory: &Path, trace: std::fs::File, fault: Option<Fault>) 
     let _ = start(directory, Sink::File(trace), fault);
 }
 
+/// Makes the next sync in each watched directory fail with an I/O error.
+pub fn fail_next_sync() {
+    for_each_state(|state| state.fails_next_sync = true);
+}
+
+/// Adds [`Event::Reopening`] to every trace.
+pub fn record_reopening() {
+    for_each_state(|state| state.record(&Event::Reopening));
+}
+
+fn for_each_state(change: impl Fn(&mut State)) {
+    let registry = REGISTRY.read().unwrap_or_else(PoisonError::into_inner);
+    let all: Vec<_> = registry.iter().flat_map(|it| it.watched.clone()).collect();
+    drop(registry);
+    for watched in all {
+        change(&mut watched.lock());
+    }
+}
+
 fn start(directory: &Path, sink: Sink, fault: Option<Fault>) -> Arc<Watched> {
     let watched = Arc::new(Watched {
         prefix: directory.to_owned(),
         state: Mutex::new(State {
             sink,
             calls: 0,
+            fails_next_sync: false,
             fault,
         }),
     });
@@ -177,6 +198,10 @@ impl State {
     /// Counts a call and returns the failure to inject, if any.
     fn count(&mut self, what: &str) -> Option<FailureKind> {
         self.calls += 1;
+        if what == "fsync" && std::mem::take(&mut self.fails_next_sync) {
+            let (call, failure_kind) = (self.calls, FailureKind::Io);
+            self.fault = Some(Fault { call, failure_kind });
+        }
         let fault = self.fault.filter(|fault| fault.call == self.calls)?;
         self.record(&Event::Fault {
             call: format!("{what}, call {}, {:?}", self.calls, fault.failure_kind),

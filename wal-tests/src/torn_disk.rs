@@ -174,7 +174,7 @@ impl TornDisk {
         self.time += 1;
         let time = self.time;
         match event {
-            Event::Fault { .. } => {}
+            Event::Fault { .. } | Event::Reopening => {}
             Event::Known { path, inode } => match self.names.get(path) {
                 Some(Entry::File(index)) => {
                     self.numbers.insert(*inode, *index);

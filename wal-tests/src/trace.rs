@@ -35,13 +35,18 @@ pub enum Event {
     SyncDir { path: String, failed: bool },
     /// A fault was injected into a call.
     Fault { call: String },
+    /// The node has closed its failed database, and begins to recover it.
+    Reopening,
 }
 
 impl Event {
     /// Returns whether the event changes the set of states that a crash can leave.
     #[must_use]
     pub const fn changes_the_disk(&self) -> bool {
-        !matches!(self, Self::Known { .. } | Self::Fault { .. })
+        !matches!(
+            self,
+            Self::Known { .. } | Self::Fault { .. } | Self::Reopening
+        )
     }
 
     /// Describes the event for failure messages, without the written data.
@@ -75,6 +80,7 @@ impl Event {
             Self::Remove { path } => writer.tag(7).text(path),
             Self::SyncDir { path, failed } => writer.tag(8).text(path).number((*failed).into()),
             Self::Fault { call } => writer.tag(9).text(call),
+            Self::Reopening => writer.tag(10),
         };
     }
 
@@ -115,6 +121,7 @@ impl Event {
                 path: reader.text()?,
                 failed: reader.number()? != 0,
             },
+            10 => Self::Reopening,
             9 => Self::Fault {
                 call: reader.text()?,
             },
@@ -146,7 +153,7 @@ pub fn decode(bytes: &[u8]) -> io::Result<Vec<(Event, u64)>> {
     Ok(events)
 }
 
-const LAST_TAG: u8 = 9;
+const LAST_TAG: u8 = 10;
 
 struct Writer<'a>(&'a mut Vec<u8>);
 

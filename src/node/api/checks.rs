@@ -31,6 +31,10 @@ macro_rules! checks {
 checks! {
     /// The node has not joined a cluster, was removed from it, or has stopped serving.
     Service = "service",
+    /// The database has recently failed, and was reopened.
+    Reopened = "reopened",
+    /// A thread has panicked since the process started.
+    Panic = "panic",
     /// The node knows no leader, or is a leader without a quorum.
     Leader = "leader",
     /// A member does not respond.

@@ -148,6 +148,8 @@ counted! {
         LeaderChanges = ("store", "leader_changes_observed"),
         /// Snapshots installed because this node was too far behind the leader's log.
         SnapshotsInstalled = ("store", "num_restores"),
+        /// Times that the database was recovered and reopened after a failure.
+        Reopenings = ("store", "reopenings"),
         /// Checkpoint records written durably, the equivalent of rqlite's snapshots.
         CheckpointRecords = ("store", "num_snapshots"),
         /// Nodes that this node added to the cluster as leader.

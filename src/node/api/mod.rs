@@ -20,6 +20,7 @@ pub(crate) mod error;
 pub(crate) mod health;
 pub(crate) mod health_report;
 pub(crate) mod idempotency_key;
+pub(crate) mod incidents;
 pub(crate) mod logins;
 pub(crate) mod memory;
 pub(crate) mod message;

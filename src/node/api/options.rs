@@ -54,6 +54,8 @@ pub struct NodeOptions {
     pub heap_bytes_max: u64,
     /// How long to wait for another process to release the database file.
     pub open_timeout: Duration,
+    /// The longest pause before a database that keeps failing is reopened.
+    pub reopen_backoff_max: Duration,
     /// The WAL size, in bytes, that triggers a checkpoint.
     pub checkpoint_wal_bytes: u64,
     /// The number of log entries that triggers a checkpoint; 0 disables this trigger.
@@ -163,6 +165,7 @@ impl NodeOptions {
             memory,
             heap_bytes_max: memory.heap_bytes(),
             open_timeout: Duration::from_secs(10),
+            reopen_backoff_max: Duration::from_secs(30),
             checkpoint_wal_bytes: CHECKPOINT_WAL_BYTES,
             checkpoint_entries: CHECKPOINT_ENTRIES,
             checkpoint_interval: CHECKPOINT_INTERVAL,

@@ -224,7 +224,7 @@ impl Cluster {
         if attempts.was_removed {
             return self.health.mark_removed(REMOVED.to_owned());
         }
-        self.health.fail(format!(
+        self.health.fail_permanently(format!(
             "failed to join the cluster after {} attempts (-join-attempts, -join-interval): {}",
             attempts.made, attempts.last
         ));
@@ -249,7 +249,8 @@ impl Cluster {
             Ok(JoinReply::Removed) => self.health.mark_removed(REMOVED.to_owned()),
             Ok(JoinReply::Accepted) => self.check_role(),
             Ok(JoinReply::Duplicate(addr)) => {
-                self.health.fail(duplicate_message(&self.options, &addr));
+                self.health
+                    .fail_permanently(duplicate_message(&self.options, &addr));
             }
             _ => {}
         }

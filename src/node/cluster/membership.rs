@@ -459,7 +459,7 @@ impl Membership {
                     }
                     let error = other_cluster(mine, theirs).to_string();
                     let is_alone = config.nodes().map(|(id, _)| *id).eq([self.raft_id()]);
-                    return health.fail(if is_alone {
+                    return health.fail_permanently(if is_alone {
                         format!("{SINGLE_NODE_CANNOT_JOIN} ({error})")
                     } else {
                         error

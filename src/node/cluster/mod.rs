@@ -113,7 +113,7 @@ pub(crate) struct Cluster {
     /// The term in which this node is transferring leadership and starts no new batch, or 0.
     pub(crate) transfer_term: AtomicU64,
     /// The status of the archive, or `None` if archiving is not configured.
-    pub(crate) archive: Option<Mutex<ArchiveStatus>>,
+    pub(crate) archive: Option<Arc<Mutex<ArchiveStatus>>>,
     /// Repairs corrupt pages.
     pub(crate) repairs: Arc<Repairs>,
     /// The progress of snapshot transfers.

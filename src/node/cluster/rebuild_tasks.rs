@@ -31,7 +31,7 @@ pub(crate) async fn persist_members(cluster: Arc<Cluster>) {
                 Ok(()) => known = Some(config),
                 Err(error) => {
                     // A failed directory sync can lose other new directory entries too, and the
-                    // next sync would still report success to its callers. The node must stop.
+                    // next sync would still report success to its callers. So the replica fails.
                     cluster
                         .health
                         .fail(format!("failed to write the members file: {error}"));
@@ -74,7 +74,7 @@ pub(crate) async fn detect_lost_log_tail(cluster: Arc<Cluster>) {
             // If the member has moved, its new process acknowledged the entries. A rebuild of this
             // leftover directory would try to replace that member.
             if let Some(error) = cluster.check_duplicate().await {
-                return cluster.health.fail(error);
+                return cluster.health.fail_permanently(error);
             }
             let reason = format!(
                 "the log ends at index {last}, but this node has acknowledged index {acknowledged}"
@@ -82,7 +82,9 @@ pub(crate) async fn detect_lost_log_tail(cluster: Arc<Cluster>) {
             if let Err(error) = schedule(&cluster.options.data_dir, &reason) {
                 tracing::error!(%error, "failed to schedule a rebuild of this node");
             }
-            return cluster.health.fail(format!("{reason}; {RESTART_ADVICE}"));
+            return cluster
+                .health
+                .fail_permanently(format!("{reason}; {RESTART_ADVICE}"));
         }
     }
 }

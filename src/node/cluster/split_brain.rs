@@ -84,7 +84,7 @@ pub(super) fn check(cluster: &Cluster) {
     if let Some(dial) = dial.filter(|_| foreign.is_none() && members.is_empty())
         && membership.search.is_alone(&membership.member.raft_addr)
     {
-        cluster.health.fail(replacement_message(&dial));
+        cluster.health.fail_permanently(replacement_message(&dial));
     }
 }
 

@@ -4,6 +4,9 @@
 //! remaining time, usually half. That leaves time for closing the files, so the node shuts down
 //! even without a quorum. Writes that are still in flight at that point fail with an unknown
 //! outcome.
+//!
+//! A replica that has failed is *abandoned* instead: nothing waits for other nodes, and the files
+//! are left as a crash would leave them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -43,8 +46,16 @@ impl Node {
             }
             // A replica that is still opening must not enter its slot afterwards.
             shell.tasks.close().await;
-            if let Some(inner) = shell.slot.get() {
-                inner.close(deadline).await;
+            match shell.slot.state() {
+                SlotState::Open(inner) if inner.cluster.health.failure().is_none() => {
+                    inner.close(deadline).await;
+                }
+                SlotState::Open(inner)
+                | SlotState::Failed {
+                    closing: Some(inner),
+                    ..
+                } => inner.abandon().await,
+                SlotState::Opening | SlotState::Failed { .. } | SlotState::Closed => {}
             }
             shell.slot.set(SlotState::Closed);
             shell.endpoint.close().await;
@@ -73,33 +84,61 @@ impl Inner {
             let transferred = self.cluster.transfer_leadership_on_shutdown();
             let _ = timeout_at(respond_by.into(), transferred).await;
         }
-        for transaction in self.cluster.transactions.all() {
-            transaction.abort(lost(SHUTDOWN_REASON));
-        }
-        if let Err(error) = self.cluster.raft.shutdown().await {
-            tracing::warn!(%error, "Raft did not shut down cleanly");
-        }
-        drop(self.cluster.in_flight.discard_any(SHUTDOWN_REASON));
+        self.stop_raft(SHUTDOWN_REASON).await;
         // Let the current apply finish before the database is closed.
         let _ = timeout_at(
             share(deadline, 2).into(),
             self.cluster.applied_state.wait_stopped(),
         )
         .await;
+        self.stop_threads(SHUTDOWN_REASON).await;
+    }
+
+    /// Closes a replica that has failed. May be called again if the future was dropped.
+    pub(super) async fn abandon(&self) {
+        self.cluster.is_closing.store(true, Ordering::Release);
+        self.writes.close();
+        self.stop_raft(FAILURE_REASON).await;
+        self.stop_threads(FAILURE_REASON).await;
+    }
+
+    /// Waits until nothing of an abandoned replica uses the files. There is no deadline: a call
+    /// that hangs may still take effect, and recovery must not run beside it.
+    pub(super) async fn wait_released(&self) {
+        self.cluster.applied_state.wait_stopped().await;
+        let page_check = self.cluster.repairs.page_check();
+        while page_check.is_some_and(|it| it.has_connections()) {
+            // A request that was already running may have begun another read transaction.
+            self.abort_transactions(FAILURE_REASON);
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn abort_transactions(&self, reason: &str) {
+        for transaction in self.cluster.transactions.all() {
+            transaction.abort(lost(reason));
+        }
+    }
+
+    async fn stop_raft(&self, reason: &str) {
+        self.abort_transactions(reason);
+        if let Err(error) = self.cluster.raft.shutdown().await {
+            tracing::warn!(%error, "Raft did not shut down cleanly");
+        }
+        drop(self.cluster.in_flight.discard_any(reason));
+    }
+
+    async fn stop_threads(&self, reason: &str) {
         let (done, mut closed) = oneshot::channel();
         self.writer_thread.submit(Job::Close { done });
         // A writer thread that has already exited has nothing to close. A busy one may propose
         // another batch, which would never be decided, so keep discarding proposals.
         while timeout(POLL_INTERVAL, &mut closed).await.is_err() {
-            drop(self.cluster.in_flight.discard_any(SHUTDOWN_REASON));
+            drop(self.cluster.in_flight.discard_any(reason));
         }
         let (writer_thread, log) = (Arc::clone(&self.writer_thread), self.cluster.log.clone());
-        let readers = Arc::clone(&self.cluster.watches.readers);
         blocking(move || {
             writer_thread.join();
-            if let Some(readers) = readers.get() {
-                readers.close();
-            }
             log.close();
         })
         .await;
@@ -117,4 +156,5 @@ fn share(deadline: Instant, quarters: u32) -> Instant {
 /// A reachable quorum replies in milliseconds, and a leadership transfer takes one round of votes.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const FAILURE_REASON: &str = "the database has failed on this node";
 const SHUTDOWN_REASON: &str = "this node is shutting down";

@@ -74,16 +74,23 @@ impl Handler for Shared {
         replies: FrameWriter,
     ) -> BoxFuture<'static, ()> {
         let peers = Arc::clone(&self.0);
-        Box::pin(async move {
+        let replica = peers.inner();
+        let tasks = replica.as_ref().ok().map(|it| it.cluster.tasks.clone());
+        let serve = async move {
             let served = async {
                 let request = admit(&peer, kind, first)?;
-                serve_stream(&peers, peer, request, frames, replies).await
+                serve_stream(&peers, replica?, peer, request, frames, replies).await
             };
             if let Err(error) = served.await {
                 let peer = peer.host.addr;
                 tracing::debug!(%peer, kind, %error, "a peer's stream ended early");
             }
-        })
+        };
+        // The stream must end with its replica, so that the peer reaches the next one.
+        match tasks {
+            Some(tasks) => Box::pin(tasks.adopt("serve a stream", serve).map(drop)),
+            None => Box::pin(serve),
+        }
     }
 }
 
@@ -122,12 +129,12 @@ fn respond(peer: &PeerReplica, kind: u8, served: Result<Vec<u8>, Rejection>) -> 
 
 async fn serve_stream(
     peers: &Arc<Peers>,
+    inner: Arc<Inner>,
     peer: PeerReplica,
     request: Incoming,
     frames: FrameReader,
     replies: FrameWriter,
 ) -> Result<(), PeerError> {
-    let inner = peers.inner()?;
     match request.kind {
         Kind::Append => {
             let AppendStream = request.decode()?;
@@ -136,8 +143,6 @@ async fn serve_stream(
         Kind::Snapshot => receive_snapshot(&inner, &peer, request.decode()?, frames, replies).await,
         Kind::Load => receive_load(&inner, request.decode()?, frames, replies).await,
         Kind::ForwardStream => {
-            // Each write looks the node up again, so that an idle stream does not keep it alive.
-            drop(inner);
             let (kind, version) = (Kind::Forward, request.version);
             let (ForwardStream, peer) = (request.decode()?, &peer);
             let serve = move |body| async move {

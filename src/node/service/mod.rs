@@ -12,7 +12,7 @@
 //! | `archiving` | the interface used by the archiver |
 //! | `changes` | change data capture: the feed and its retention |
 //! | `restoring`, `restore_leader` | waiting for `-auto-restore` |
-//! | `open`, `tasks`, `close`, `offline` | startup, background tasks, shutdown, offline recovery |
+//! | `open`, `tasks`, `close`, `offline` | opening and reopening, tasks, shutdown, offline use |
 //! | `status`, `disk_usage`, `sqlite_info` | status reporting |
 //! | `active_requests` | listing and cancelling requests across the cluster |
 //! | `health`, `backup_flags` | health checks |

@@ -25,7 +25,7 @@ use crate::api::options::NodeOptions;
 use crate::api::outcomes::Outcomes;
 use crate::api::sampled::Sampled;
 use crate::api::tasks::Tasks;
-use crate::api::{LeaderError, RequestError};
+use crate::api::{ArchiveStatus, LeaderError, RequestError};
 use crate::cluster::Cluster;
 use crate::cluster::membership::Membership;
 use crate::cluster::validation::MessageValidator;
@@ -64,6 +64,10 @@ pub(crate) struct Shell {
     pub(crate) active_requests: Arc<ActiveRequests>,
     pub(crate) snapshots: Arc<SnapshotReceiver>,
     pub(crate) slot: Arc<Slot>,
+    /// Whether this node must still restore the database from a backup.
+    pub(crate) awaits_restore: Arc<AtomicBool>,
+    /// The archiver's status, or `None` if archiving is not configured.
+    pub(crate) archive: Option<Arc<parking_lot::Mutex<ArchiveStatus>>>,
     /// The tasks that outlive a replica, or precede it.
     pub(crate) tasks: Tasks,
 }
@@ -101,7 +105,7 @@ pub(crate) struct Inner {
     /// Allows one load at a time.
     pub(crate) loads: Arc<Semaphore>,
     /// Whether this node must still restore the database from a backup.
-    pub(crate) awaits_restore: AtomicBool,
+    pub(crate) awaits_restore: Arc<AtomicBool>,
     pub(crate) leader_restore: LeaderRestore,
     pub(crate) hash_chain: Arc<HashChain>,
     pub(crate) validator: Arc<MessageValidator>,
@@ -138,7 +142,8 @@ impl Node {
         &self.shell.counters
     }
 
-    /// Subscribes to the reason why the node failed. The process should exit once it is set.
+    /// Subscribes to the reason why the node failed permanently. The process should exit once it
+    /// is set. A failure that the node handles by reopening its database does not set it.
     #[must_use]
     pub fn failure(&self) -> watch::Receiver<Option<String>> {
         self.shell.health.watch()
@@ -181,11 +186,15 @@ impl Node {
         if let Some(reason) = health.failure().or_else(|| health.removal_reason()) {
             return Err(RequestError::OutOfService(reason));
         }
-        match self.shell.slot.state() {
+        let state = self.shell.slot.state();
+        if let Some(reason) = state.failure() {
+            return Err(RequestError::OutOfService(reason));
+        }
+        match state {
             SlotState::Open(inner) if !inner.cluster.is_closing.load(Ordering::Acquire) => {
                 Ok(inner)
             }
-            SlotState::Open(_) | SlotState::Closed => {
+            SlotState::Open(_) | SlotState::Failed { .. } | SlotState::Closed => {
                 let reason = "this node is shutting down".to_owned();
                 Err(RequestError::OutOfService(reason))
             }

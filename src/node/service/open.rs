@@ -4,6 +4,7 @@
 //! recovered files, and a replica. Clients and peers learn of the replica last, through its slot.
 
 mod assemble;
+mod supervisor;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::handler::{Peers, Shared};
-use super::node::{Node, Shell};
+use super::node::{Inner, Node, Shell};
 use super::slot::{Slot, SlotState};
 use crate::api::audit::AuditLog;
 use crate::api::authorizer::Authorizer;
@@ -38,6 +39,7 @@ use crate::store::recovery::{Recovered, recover};
 use assemble::Assembly;
 use pages::SpillOptions;
 use pages::assert_version;
+use raft::log::Files;
 use sql::{STACK_BYTES, set_temp_directory};
 use transport::BoxFuture;
 use wal::ClusterId;
@@ -132,6 +134,8 @@ async fn start(options: NodeOptions, health: Arc<Health>) -> Result<Arc<Shell>, 
         active_requests: Arc::default(),
         snapshots: Arc::new(snapshots),
         tasks: Tasks::new(&health),
+        awaits_restore: Arc::new(options.awaits_restore.into()),
+        archive: options.is_archived.then(Arc::default),
         options,
         health,
         counters,
@@ -163,7 +167,7 @@ fn audit_log(slot: &Arc<Slot>) -> AuditLog {
 /// space.
 async fn launch(shell: &Arc<Shell>, assigned: Option<ClusterId>) -> Result<(), Error> {
     let recovered = match assigned {
-        Some(cluster) => Some(recover_files(shell, cluster).await),
+        Some(cluster) => Some(recover_files(shell, cluster, None).await),
         None => None,
     };
     let waits = matches!(&recovered, Some(Err(error)) if error.is_disk_full());
@@ -174,36 +178,47 @@ async fn launch(shell: &Arc<Shell>, assigned: Option<ClusterId>) -> Result<(), E
             // Another attempt may follow, and needs the port.
             shell.endpoint.close().await;
         }
-        return opened;
+        let supervise = supervisor::run(Arc::clone(shell), opened?);
+        shell.tasks.spawn("supervise", supervise);
+        return Ok(());
     }
     let (tasks, shell) = (&shell.tasks, Arc::clone(shell));
     tasks.spawn("open", async move {
         let opening = async {
             let recovered = match assigned {
-                Some(cluster) => Some(recover_when_space_available(&shell, cluster).await?),
+                Some(cluster) => Some(recover_when_space_available(&shell, cluster, None).await?),
                 None => None,
             };
             open_replica(&shell, recovered).await
         };
-        if let Err(error) = opening.await {
-            shell.health.fail(error.to_string());
+        match opening.await {
+            Ok(opened) => supervisor::run(shell, opened).await,
+            Err(error) => shell.health.fail(error.to_string()),
         }
     });
     Ok(())
 }
 
+/// A replica that has entered its slot.
+struct Opened {
+    replica: Arc<Inner>,
+    /// Kept for the next opening, so that no other process can take the directory in between.
+    log_files: Arc<dyn Files>,
+}
+
 /// Finds the cluster, runs recovery if it has not run yet, starts Raft, and fills the slot.
-async fn open_replica(shell: &Shell, recovered: Option<Recovered>) -> Result<(), Error> {
+async fn open_replica(shell: &Shell, recovered: Option<Recovered>) -> Result<Opened, Error> {
     let (options, endpoint, membership) = (&shell.options, &shell.endpoint, &shell.membership);
     let pristine = recovered.as_ref().is_none_or(|it| it.log.last().is_none());
     let (id, settled) = membership.find_or_bootstrap(endpoint, pristine).await?;
     let recovered = match recovered {
         Some(recovered) => recovered,
-        None => recover_files(shell, id).await?,
+        None => recover_files(shell, id, None).await?,
     };
     endpoint.assign(id)?;
     let last = recovered.log.last().map_or(0, |last| last.index);
     relocation::check_up_to_date(options, membership.raft_id(), endpoint, last).await?;
+    let log_files = Arc::clone(&recovered.log_files);
     let inner = Assembly::new(shell).assemble(id, recovered).await?;
     shell.slot.set(SlotState::Open(Arc::clone(&inner)));
     let (tasks, cluster) = (&inner.cluster.tasks, Arc::clone(&inner.cluster));
@@ -221,7 +236,10 @@ async fn open_replica(shell: &Shell, recovered: Option<Recovered>) -> Result<(),
         });
     }
     tasks.spawn("join", maintain_membership(Arc::clone(&inner.cluster)));
-    Ok(())
+    Ok(Opened {
+        replica: inner,
+        log_files,
+    })
 }
 
 /// Retries recovery while the disk is full. This is safe, because it is equivalent to restarting
@@ -229,10 +247,11 @@ async fn open_replica(shell: &Shell, recovered: Option<Recovered>) -> Result<(),
 async fn recover_when_space_available(
     shell: &Shell,
     cluster: ClusterId,
+    log_files: Option<&Arc<dyn Files>>,
 ) -> Result<Recovered, Error> {
     loop {
         shell.disk_space.wait_to_start().await;
-        match recover_files(shell, cluster).await {
+        match recover_files(shell, cluster, log_files).await {
             Err(error) if error.is_disk_full() => {}
             recovered => {
                 shell.disk_space.set_blocked(BlockedOperation::Start, None);
@@ -242,11 +261,16 @@ async fn recover_when_space_available(
     }
 }
 
-async fn recover_files(shell: &Shell, cluster: ClusterId) -> Result<Recovered, Error> {
+async fn recover_files(
+    shell: &Shell,
+    cluster: ClusterId,
+    log_files: Option<&Arc<dyn Files>>,
+) -> Result<Recovered, Error> {
     shell.disk_space.check_start()?;
     let (mut options, raft_id) = (shell.options.clone(), shell.membership.raft_id());
     // Manual cluster recovery has already been performed.
     options.recovery = None;
+    options.log_files = log_files.cloned().or(options.log_files);
     blocking(move || recover(&options, cluster, raft_id)).await
 }
 

@@ -73,9 +73,7 @@ impl Node {
 
     /// Records that this node no longer waits for a restore.
     pub fn mark_restored(&self) {
-        if let Some(inner) = self.shell.slot.get() {
-            inner.awaits_restore.store(false, Ordering::Release);
-        }
+        self.shell.awaits_restore.store(false, Ordering::Release);
     }
 }
 

@@ -20,7 +20,25 @@ pub(crate) enum SlotState {
     #[default]
     Opening,
     Open(Arc<Inner>),
+    /// The replica has failed, and will be reopened.
+    Failed {
+        cause: String,
+        /// The failed replica, until it is closed.
+        closing: Option<Arc<Inner>>,
+    },
     Closed,
+}
+
+impl SlotState {
+    /// The message for clients if the replica has failed.
+    pub(crate) fn failure(&self) -> Option<String> {
+        let cause = match self {
+            Self::Open(inner) => inner.cluster.health.failure()?,
+            Self::Failed { cause, .. } => cause.clone(),
+            Self::Opening | Self::Closed => return None,
+        };
+        Some(format!("the database is being reopened: {cause}"))
+    }
 }
 
 impl Slot {
@@ -32,7 +50,7 @@ impl Slot {
     pub(crate) fn get(&self) -> Option<Arc<Inner>> {
         match self.state() {
             SlotState::Open(inner) => Some(inner),
-            SlotState::Opening | SlotState::Closed => None,
+            SlotState::Opening | SlotState::Failed { .. } | SlotState::Closed => None,
         }
     }
 

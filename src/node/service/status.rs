@@ -57,7 +57,7 @@ impl Node {
             data_dir: shell.options.data_dir.display().to_string(),
             raft_addr: member.raft_addr.clone(),
             http_addr: member.http_addr.clone(),
-            out_of_service: shell.health.failure(),
+            out_of_service: (shell.health.failure()).or_else(|| shell.slot.state().failure()),
             removed: shell.health.removal_reason(),
             low_disk_space: shell.disk_space.low_space_warning(),
             disk_hung: shell.health.disk.describe(),

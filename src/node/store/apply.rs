@@ -88,6 +88,7 @@ impl StateMachine {
         durable.map_err(io::Error::other)?;
         let reason = "another leader has taken over";
         wait_settled(self.in_flight.discard_before(log_id.leader_id, reason)).await;
+        self.check_not_failed()?;
         match entry.payload {
             EntryPayload::Blank => Ok(self.pass(position, None)),
             EntryPayload::Membership(membership) => {
@@ -111,6 +112,12 @@ impl StateMachine {
                 Ok(applied)
             }
         }
+    }
+
+    /// A failed database may lack a released transaction, so nothing counts as applied any more.
+    fn check_not_failed(&self) -> io::Result<()> {
+        let failure = self.health.failure();
+        failure.map_or(Ok(()), |cause| Err(io::Error::other(cause)))
     }
 
     /// Applies an entry that does not change the database.
@@ -178,6 +185,7 @@ impl StateMachine {
             (FenceDecision::Accept, true) => match self.in_flight.release(sequence, position) {
                 Some(proposal) => {
                     wait_settled(Some(proposal)).await;
+                    self.check_not_failed()?;
                     self.chunks = None;
                 }
                 // The proposal was discarded concurrently, so SQLite is rolling back a transaction
@@ -296,14 +304,21 @@ impl StateMachine {
             let reason = "the database has diverged from the other nodes";
             return self.schedule_rebuild(&format!("{reason}: {what}"));
         }
-        io::Error::other(what)
+        self.fail_permanently(what)
     }
 
     fn schedule_rebuild(&self, what: &str) -> io::Error {
         match rebuild::schedule(&self.dir, what) {
-            Ok(()) => io::Error::other(format!("{what}; {RESTART_ADVICE}")),
-            Err(error) => io::Error::other(error),
+            Ok(()) => self.fail_permanently(format!("{what}; {RESTART_ADVICE}")),
+            Err(error) => self.fail_permanently(error.to_string()),
         }
+    }
+
+    /// Builds the error for an entry that would fail again after reopening.
+    fn fail_permanently(&self, what: String) -> io::Error {
+        let cause = format!("failed to apply the log: {what}");
+        self.health.fail_permanently(cause);
+        io::Error::other(what)
     }
 
     fn stage(&mut self, delta: Delta) -> io::Result<()> {
@@ -337,7 +352,7 @@ impl StateMachine {
         result.map_err(io::Error::other)
     }
 
-    /// Takes the node out of service if `result` is an error. openraft stops on the error as well.
+    /// Fails the replica if `result` is an error. openraft stops on the error as well.
     fn fail_on_error<T>(&self, result: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &result {
             self.health

@@ -67,7 +67,7 @@ impl DiskWatch {
 
 impl Drop for DiskWatch {
     fn drop(&mut self) {
-        // Both fail only after a panic, which has aborted the process.
+        // Both fail only after a panic, which the panic hook has reported.
         let _ = self.stop.send(());
         drop(self.thread.take().map(JoinHandle::join));
     }

@@ -24,6 +24,7 @@ use super::snapshot::{PinnedSnapshot, SnapshotRegistry};
 use super::split::{Split, row_units};
 use super::stages::{Stage, Stages};
 use super::traced::ProposalTimes;
+use crate::api::health::Health;
 use mutants::{self, Bug};
 use pages::{self, Captured, CommitDecision, DatabaseSnapshot, Gate};
 use wal::{Chunk, ClusterId, DeltaHeader, Fence, PageCount, PageSize, Position};
@@ -42,7 +43,7 @@ pub(crate) struct BatchOutcome {
 pub(crate) struct Origin {
     pub(crate) cluster: ClusterId,
     pub(crate) node: u64,
-    /// Random per process start. Distinguishes this process's entries from those of an earlier run.
+    /// Random per opening. Distinguishes this replica's entries from those of an earlier one.
     pub(crate) epoch: u64,
 }
 
@@ -74,6 +75,8 @@ struct BatchState {
     /// Metadata for the next delta.
     metadata: Vec<u8>,
     snapshot_requests: Vec<oneshot::Sender<Option<PinnedSnapshot>>>,
+    /// Whether the database has failed or is closed.
+    is_stopped: bool,
 }
 
 /// The outcome of a proposal, with its timings if it is traced.
@@ -131,6 +134,24 @@ impl GateState {
         std::mem::take(&mut state.batch_outcome)
     }
 
+    /// Releases everyone who waits for a database that has failed or is closed. The outcome of the
+    /// open batch is unknown, whatever SQLite reports, and the applied state does not advance.
+    ///
+    /// A failure must be published first, or the state machine would take the batch as applied.
+    pub(crate) fn stop(&self, cause: &str) {
+        let mut state = self.state.lock();
+        state.is_stopped = true;
+        state.decided = None;
+        state.batch_outcome.discarded = Some(Discard::Unknown(cause.to_owned()));
+        state.snapshot_requests.clear();
+        let ticket = state.ticket.take();
+        drop(state);
+        if let Some(ticket) = ticket {
+            ticket.waiters.report_unknown(cause);
+        }
+        self.in_flight.settle();
+    }
+
     /// The start time of the batch, if its metadata marks it as traced.
     fn traced_since(&self) -> Option<Instant> {
         self.stages.traced.as_ref()?;
@@ -150,6 +171,7 @@ impl GateState {
         };
         match outcome {
             ProposalOutcome::Release(position) => {
+                tracing::trace!(%position, "SQLite has published the transaction");
                 self.stages.count(Stage::Applied);
                 self.applied_state.advance(|state| {
                     state.fence = Fence::at(Some(position), Some(position));
@@ -168,7 +190,7 @@ impl GateState {
 }
 
 /// The [`Gate`] of the replicated database.
-pub(crate) struct QuorumGate(pub(crate) Arc<GateState>);
+pub(crate) struct QuorumGate(pub(crate) Arc<GateState>, pub(crate) Arc<Health>);
 
 impl Gate for QuorumGate {
     fn check_space(
@@ -220,6 +242,11 @@ impl Gate for QuorumGate {
         gate_state.state.lock().decided = Some((outcome, times));
         verdict
     }
+
+    fn fail(&mut self, cause: &str) {
+        self.1.fail(cause.to_owned());
+        self.0.stop(cause);
+    }
 }
 
 impl GateState {
@@ -254,6 +281,7 @@ impl GateState {
         } else if let Some(outcome) = self.propose_chunks(transaction, &split, ticket, signals) {
             return outcome;
         }
+        tracing::trace!(sequence, "waiting for the quorum");
         let proposed = Instant::now();
         loop {
             match signals
@@ -339,7 +367,10 @@ impl GateState {
 
     /// Queues a snapshot request. The caller must wake the writer thread.
     pub(crate) fn request_snapshot(&self, done: oneshot::Sender<Option<PinnedSnapshot>>) {
-        self.state.lock().snapshot_requests.push(done);
+        let mut state = self.state.lock();
+        if !state.is_stopped {
+            state.snapshot_requests.push(done);
+        }
     }
 
     /// Serves all queued snapshot requests with the currently published database state.

@@ -128,7 +128,7 @@ impl HashChain {
             found: before,
             expected: after,
         };
-        self.health.fail(format!("{error}; restart this node"));
+        self.health.fail(error.to_string());
         Err(error)
     }
 
@@ -222,7 +222,8 @@ impl HashChain {
         if let Err(error) = rebuild::schedule(&self.dir, reason) {
             tracing::error!(%error, "failed to schedule a rebuild of this node");
         }
-        self.health.fail(format!("{reason}; {RESTART_ADVICE}"));
+        self.health
+            .fail_permanently(format!("{reason}; {RESTART_ADVICE}"));
     }
 }
 

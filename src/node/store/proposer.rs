@@ -97,6 +97,7 @@ impl Proposer {
         let window = Arc::new(Semaphore::new(CHUNKS_IN_FLIGHT_MAX));
         let mut is_first = true;
         while let Some(chunk) = chunks.recv().await {
+            tracing::trace!(sequence, "proposing a chunk");
             // The writer thread may be waiting for capacity to send its next chunk.
             self.in_flight.wake();
             let permit = Arc::clone(&window)

@@ -34,6 +34,8 @@ use wal::{ClusterId, DatabaseHash, DeltaHeader, Fence, PageNumber, Position};
 /// The state from which a node starts.
 pub(crate) struct Recovered {
     pub(crate) log: Log,
+    /// The log's directory, which stays locked for as long as a handle to it exists.
+    pub(crate) log_files: Arc<dyn Files>,
     pub(crate) reply_cache: Arc<ReplyCache>,
     pub(crate) settings: Arc<SettingsStore>,
     /// Held until the database is opened.
@@ -50,7 +52,7 @@ pub(crate) struct Recovered {
     pub(crate) was_closed: bool,
 }
 
-fn open_log(options: &NodeOptions, identity: LogIdentity) -> Result<Log, Error> {
+fn open_log(options: &NodeOptions, identity: LogIdentity) -> Result<(Log, Arc<dyn Files>), Error> {
     let files = match &options.log_files {
         Some(files) => Arc::clone(files),
         None => real_files(&options.data_dir.join("log"))?,
@@ -60,7 +62,8 @@ fn open_log(options: &NodeOptions, identity: LogIdentity) -> Result<Log, Error> 
         cache_bytes_max: options.memory.log_cache_bytes(),
         ..LogOptions::default()
     };
-    Ok(Log::open(Watched::files(files), identity, sizes)?)
+    let log = Log::open(Watched::files(Arc::clone(&files)), identity, sizes)?;
+    Ok((log, files))
 }
 
 /// Returns the spool of an interrupted snapshot installation, unless the checkpoint record already
@@ -84,7 +87,7 @@ pub(crate) fn recover(
     node: u64,
 ) -> Result<Recovered, Error> {
     let dir = &options.data_dir;
-    let log = open_log(options, LogIdentity { cluster, node })?;
+    let (log, log_files) = open_log(options, LogIdentity { cluster, node })?;
     let mut reply_cache = ReplyCache::open(dir)?;
     reply_cache.bytes_max = options.memory.reply_cache_bytes();
     let reply_cache = Arc::new(reply_cache);
@@ -103,7 +106,7 @@ pub(crate) fn recover(
             CheckpointRecord::load(dir)?.expect("the installation was recorded")
         }
         (None, Some(record)) => record,
-        (None, None) => return without_database(lock, log, reply_cache, settings),
+        (None, None) => return without_database(lock, log, log_files, reply_cache, settings),
     };
     let start = RedoStart::find(lock, &record, &log, options, force_verify)?;
     let mut replay = Replay {
@@ -136,6 +139,7 @@ pub(crate) fn recover(
     remove_installed(dir)?;
     Ok(Recovered {
         log,
+        log_files,
         reply_cache,
         settings,
         lock,
@@ -248,6 +252,7 @@ fn reject_corrupt_pages(corrupted: &[PageNumber], dir: &Path) -> Result<(), Erro
 fn without_database(
     lock: StartLock,
     log: Log,
+    log_files: Arc<dyn Files>,
     reply_cache: Arc<ReplyCache>,
     settings: Arc<SettingsStore>,
 ) -> Result<Recovered, Error> {
@@ -267,6 +272,7 @@ fn without_database(
     }
     Ok(Recovered {
         log,
+        log_files,
         reply_cache,
         settings,
         lock,

@@ -156,7 +156,8 @@ impl SettingsStore {
             committed: watch::Sender::default(),
             replaced: Mutex::default(),
             proposed: Mutex::default(),
-            saved: Mutex::new(saved),
+            // The file is saved again, because the sync of its directory may have failed.
+            saved: Mutex::default(),
             dir: dir.clone(),
             foreign_keys_flag: options.foreign_keys,
             started: CommitClock::default().now(),

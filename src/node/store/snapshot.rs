@@ -229,7 +229,8 @@ impl PinnedSnapshot {
         match &*image {
             Some(image) => with_image(image),
             None => {
-                let reason = "the snapshot was revoked because the WAL grew too large";
+                let reason = "the snapshot was revoked because the WAL grew too large, or the \
+                    database was closed";
                 Err(io::Error::other(reason))
             }
         }

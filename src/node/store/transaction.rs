@@ -268,7 +268,10 @@ impl Drop for SegmentGuard {
         let mut state = self.transaction.state.lock();
         state.running = None;
         state.idle_since = Instant::now();
-        if let Location::Queued | Location::Reader(ReadTransaction { held: None, .. }) =
+        if std::thread::panicking() && self.cancel_token.is_uncancellable() {
+            // The COMMIT may have been proposed, so nobody may report a rollback from now on.
+            self.transaction.end_locked(state, Ending::Unknown);
+        } else if let Location::Queued | Location::Reader(ReadTransaction { held: None, .. }) =
             state.location
         {
             let ending = Ending::Aborted(lost("the server could not run its statements"));

@@ -117,14 +117,17 @@ impl WriteQueue {
         })
     }
 
-    /// Rejects new writes and drops the queued ones, which will not be executed.
+    /// Rejects new writes, drops the queued ones, and cancels the running ones if that is possible.
     pub(crate) fn close(&self) {
         let mut state = self.state.lock();
         state.is_closed = true;
-        let lanes = std::mem::take(&mut state.lanes);
+        let (lanes, running) = (std::mem::take(&mut state.lanes), state.running.take());
         drop(state);
         self.batch_ready.notify_one();
         drop(lanes);
+        for waiter in running.iter().flat_map(|(_, waiters)| waiters.0.iter()) {
+            waiter.cancel_token.cancel();
+        }
     }
 
     /// Queues a write and waits for its result. Fails immediately if the queue is full.

@@ -4,6 +4,9 @@
 //! snapshots, one job at a time in arrival order. While a batch waits for the quorum the thread is
 //! blocked in xSync, so a caller that needs the thread must first decide the in-flight proposal.
 //! While an interactive transaction is open, most jobs are postponed; see [`interactive`].
+//!
+//! When the replica fails, the thread runs no further job. It drops the database without writing
+//! anything, as a crash would, and exits.
 
 mod audit;
 mod batches;
@@ -15,6 +18,7 @@ mod load;
 mod recorder;
 
 use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -51,7 +55,7 @@ use wal::{Delta, PageNumber, Position};
 
 /// A job for the writer thread. The result, if any, is sent to `done`.
 pub(crate) enum Job {
-    /// Checkpoint as far as possible, then stop.
+    /// Checkpoint as far as possible, unless the replica has failed. Then stop.
     Close { done: oneshot::Sender<()> },
     /// Run the next batch of queued writes, or begin the next interactive transaction.
     Writes(Arc<WriteQueue>),
@@ -189,7 +193,7 @@ impl WriterHandle {
     pub(crate) fn join(&self) {
         let thread = self.thread.lock().take();
         if let Some(thread) = thread {
-            // A panic would already have aborted the process.
+            // The thread has closed its files even if it panicked.
             drop(thread.join());
         }
     }
@@ -231,18 +235,36 @@ impl Open {
 
 impl WriterThread {
     fn run(mut self, queue: &mpsc::Receiver<Job>) {
+        // After a panic, the thread's state is only dropped.
+        let done = catch_unwind(AssertUnwindSafe(|| {
+            let done = self.serve(queue);
+            self.prepare_close();
+            done
+        }));
+        if done.is_err() {
+            let cause = "the writer thread has panicked".to_owned();
+            self.context.health.fail(cause);
+        }
+        self.close();
+        if let Ok(Some(done)) = done {
+            // The caller may have stopped waiting.
+            let _ = done.send(());
+        }
+    }
+
+    /// Runs jobs until the replica fails or is closed. Returns the sender of [`Job::Close`].
+    fn serve(&mut self, queue: &mpsc::Receiver<Job>) -> Option<oneshot::Sender<()>> {
         loop {
-            match self.next_job(queue) {
-                Ok(Job::Close { done }) => {
-                    self.close();
-                    // The caller may have stopped waiting.
-                    let _ = done.send(());
-                    return;
-                }
+            let job = self.next_job(queue);
+            if self.context.health.failure().is_some() {
+                return None;
+            }
+            match job {
+                Ok(Job::Close { done }) => return Some(done),
                 Ok(job) => self.work(job),
                 Err(RecvTimeoutError::Timeout) if self.holder.is_some() => {}
                 Err(RecvTimeoutError::Timeout) => self.checkpoint_when_idle(),
-                Err(RecvTimeoutError::Disconnected) => return self.close(),
+                Err(RecvTimeoutError::Disconnected) => return None,
             }
             self.serve_snapshot_requests();
             self.publish_stats();
@@ -290,7 +312,7 @@ impl WriterThread {
             Job::Install { received, done } => {
                 let _ = done.send(self.install(*received));
             }
-            Job::Close { .. } => unreachable!("`run` handles `Job::Close`"),
+            Job::Close { .. } => unreachable!("`serve` handles `Job::Close`"),
         }
     }
 
@@ -355,7 +377,11 @@ impl WriterThread {
         hashes: PageHashes,
         page_check: &Arc<PageCheck>,
     ) -> Result<(), Error> {
-        let gate = Box::new(QuorumGate(Arc::clone(&self.context.gate_state)));
+        let gate = QuorumGate(
+            Arc::clone(&self.context.gate_state),
+            Arc::clone(&self.context.health),
+        );
+        let gate = Box::new(gate);
         let options = self.context.database;
         let database = Database::open_with_page_check(options, lock, hashes, gate, page_check)?;
         let mut writer = Writer::new(database.connection(), &self.context.writer)?;
@@ -394,11 +420,24 @@ impl WriterThread {
         }
     }
 
-    fn close(&mut self) {
-        self.abort_transaction(lost("this node is shutting down"));
+    fn prepare_close(&mut self) {
+        self.abort_transaction(lost(CLOSED));
         // Snapshot transfers must not block the final checkpoint.
         self.context.gate_state.pinned_snapshots.revoke();
         self.checkpoint_at_shutdown();
+    }
+
+    /// Closes the database, and marks it as cleanly closed unless the replica has failed.
+    fn close(&mut self) {
+        let (gate_state, health) = (&self.context.gate_state, &self.context.health);
+        gate_state.stop(health.failure().as_deref().unwrap_or(CLOSED));
+        *health.disk.checkpoint_step.lock() = None;
+        // Each of these uses the main file, whose locks are lost when the database closes it.
+        gate_state.pinned_snapshots.revoke();
+        self.recorder.wait();
+        if let Some(readers) = self.context.watch_senders.readers.get() {
+            readers.close();
+        }
         if let DatabaseState::Open(open) =
             std::mem::replace(&mut self.state, DatabaseState::Closed(None))
         {
@@ -406,13 +445,16 @@ impl WriterThread {
                 writer, database, ..
             } = *open;
             drop(writer);
-            if let Err(error) = database.close() {
+            if health.failure().is_none()
+                && let Err(error) = database.close()
+            {
                 tracing::warn!(%error, "closing the database failed");
             }
         }
     }
 }
 
+const CLOSED: &str = "this node is closing its database";
 /// Operator advice for an essential page that is corrupt and has no valid copy.
 const RESTORE_ADVICE: &str = "start the other nodes, which may have a valid copy; otherwise \
      restore the database from a backup: move the data directory away, restart the node, and \

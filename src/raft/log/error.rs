@@ -59,7 +59,7 @@ pub enum LogError {
         /// The identity passed to `Log::open`.
         expected: LogIdentity,
     },
-    /// The log is latched by an earlier failure. Nothing is retried, and the node must stop.
+    /// The log is latched by an earlier failure. Nothing is retried, until the log is reopened.
     #[error("the Raft log is unusable after an earlier failure: {cause}")]
     Failed {
         /// The first failure.

@@ -105,7 +105,7 @@ impl Writer {
     /// Latches the log before notifying waiters, so a caller that gets an error also sees the log
     /// as failed.
     fn latch(&mut self, error: LogError, waiting: Vec<Completion>) {
-        tracing::error!(reason = %error, "the Raft log has failed; this node must stop");
+        tracing::error!(reason = %error, "the Raft log has failed");
         self.is_stopped = true;
         self.shared.fail(error, waiting);
     }

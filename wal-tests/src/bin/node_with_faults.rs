@@ -1,6 +1,6 @@
 //! A minimal `wallaby serve` with fault injection, running on `wal_tests::faulty_vfs`.
 //!
-//! Only the flags that tests use are supported. A node that goes out of service keeps running, so
+//! Only the flags that tests use are supported. A node that fails permanently keeps running, so
 //! that a test can query the reason.
 //!
 //! The Unix socket `DATA-DIRECTORY.control` accepts one command line per connection:
@@ -9,9 +9,13 @@
 //! * `disarm` and `state` reply "triggered" or "armed".
 //! * `halt` followed by a halt point stops the process at that log line (see `wal_tests::halt`).
 //!   The reply is "ok". `WAL_HALT_AT` sets a halt point at startup.
+//! * `panic` followed by a text makes the next thread panic that logs it. `panic` alone panics on a
+//!   thread that does not belong to the node. The reply is "ok".
+//! * `fail-sync` makes the next fsync fail, if `WAL_TRACE` is set. The reply is "ok".
 //!
 //! If `WAL_TRACE` is set, every file operation is appended to `DATA-DIRECTORY.trace`. `WAL_FAULT`
 //! makes one of those operations fail (see `wal_tests::recorder`). Both need Linux.
+//! `WAL_ARCHIVE` is the URL of an archive to write.
 
 #[cfg(target_os = "linux")]
 #[path = "../interposed.rs"]
@@ -22,7 +26,9 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use archive::{Retention, Store};
 use node::{Node, NodeOptions};
+use ops::ArchiveOptions;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::filter::Targets;
@@ -74,6 +80,10 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
     });
     let listener = TcpListener::bind(&http_addr).await?;
     let node = Node::open(options).await?;
+    node.watch_panics();
+    let archive = std::env::var("WAL_ARCHIVE").ok();
+    let store = archive.map(|url| Store::create(&url)).transpose()?;
+    let _archiver = store.map(|store| ops::archive(&node, store, ARCHIVE_OPTIONS));
     let mut terminate = signal(SignalKind::terminate())?;
     let stop = async move {
         terminate.recv().await;
@@ -109,7 +119,20 @@ fn handle_control(mut stream: &UnixStream) -> std::io::Result<()> {
                 .as_bytes(),
         );
     }
+    if let Some(text) = line.strip_prefix("panic ") {
+        halt::arm_panic(text.trim_end());
+        return stream.write_all(b"ok");
+    }
     let reply = match (line.trim(), line.parse()) {
+        ("panic", _) => {
+            drop(std::thread::spawn(|| panic!("an injected panic")).join());
+            "ok".to_owned()
+        }
+        #[cfg(target_os = "linux")]
+        ("fail-sync", _) => {
+            wal_tests::recorder::fail_next_sync();
+            "ok".to_owned()
+        }
         ("disarm", _) if faulty_vfs::disarm() => "armed".to_owned(),
         ("state", _) if faulty_vfs::is_armed() => "armed".to_owned(),
         ("disarm" | "state", _) => "triggered".to_owned(),
@@ -138,6 +161,8 @@ fn options(
     }
     let data_dir = data_dir.ok_or("no data directory")?;
     let mut options = NodeOptions::new(data_dir, String::new(), String::new());
+    // Tests inject many faults in a row.
+    options.reopen_backoff_max = Duration::from_millis(100);
     for (flag, value) in flags {
         match flag.as_str() {
             "-node-id" => options.name = Some(value),
@@ -154,6 +179,7 @@ fn options(
             "-raft-non-voter" => options.replica = value.parse()?,
             "-entry-bytes" => options.entry_bytes_max = value.parse()?,
             "-spool-bytes" => options.spool_bytes_max = value.parse()?,
+            "-reopen-backoff-max" => options.reopen_backoff_max = parse_duration(&value)?,
             "-die-with-parent" => platform::die_with_parent()?,
             _ => return Err(format!("unsupported flag {flag}").into()),
         }
@@ -170,8 +196,20 @@ fn parse_duration(text: &str) -> Result<Duration, std::num::ParseIntError> {
     }
 }
 
-/// The log filter. Every step of a snapshot transfer is logged, so that tests can halt there.
+const ARCHIVE_OPTIONS: ArchiveOptions = ArchiveOptions {
+    cluster_name: None,
+    retention: Retention {
+        period: Duration::from_secs(86_400),
+        snapshot_interval: Duration::from_secs(86_400),
+    },
+    incremental_interval: Duration::from_secs(3600),
+    verify_interval: None,
+};
+
+/// The log filter. Every step of a commit or a snapshot transfer is logged, so that tests can halt
+/// or panic there.
 const LOG_FILTER: &str = "info,openraft=off,quinn=warn,quinn_proto=warn,rustls=warn,\
     wallaby_node::peers::snapshot_receiver=trace,wallaby_node::peers::snapshot_sender=trace,\
-    wallaby_node::store::writer_thread=debug,wallaby_node::store::recovery=debug,\
+    wallaby_node::store::writer_thread=trace,wallaby_node::store::recovery=debug,\
+    wallaby_node::store::gate=trace,wallaby_node::store::proposer=trace,\
     wallaby_node::store::spool=trace";

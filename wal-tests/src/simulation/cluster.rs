@@ -183,6 +183,7 @@ impl Cluster {
         options.sockets = Arc::new(self.network.clone());
         options.log_files = Some(Arc::new(slot.disk.clone()));
         options.readers = 2;
+        options.reopen_backoff_max = Duration::from_secs(2);
         options.heap_bytes_max = 1 << 30;
         // Nodes report their free disk space, capped at what the largest transaction needs. Every
         // disk has more than this, so the reported value is the same in every run.
@@ -324,6 +325,11 @@ impl Cluster {
         }
     }
 
+    /// Sets whether the next sync of a node's log fails, which makes it reopen its database.
+    pub fn fail_next_sync(&self, node: usize, fails: bool) {
+        self.slot(node).disk.fail_next_sync(fails);
+    }
+
     /// Whether a node has no fault, if given twice, or else the link from one node to another.
     #[must_use]
     pub fn is_healthy(&self, from: usize, to: usize) -> bool {
@@ -341,7 +347,8 @@ impl Cluster {
     pub fn reports_ok(&self, node: usize) -> bool {
         let incarnation = self.incarnation(node).filter(|it| !it.is_paused);
         let health = incarnation.and_then(|it| it.node.get().map(Node::health));
-        health.is_some_and(|health| health.severity().is_none())
+        // The warning about an earlier reopening must not excuse a later outage.
+        health.is_some_and(|health| health.findings.iter().all(|it| it.check == "reopened"))
     }
 
     /// Returns whether a node has aborted.

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use raft::log::{File, Files};
@@ -15,6 +16,7 @@ use crate::files::{FaultyFiles, Keep};
 pub struct Disk {
     files: FaultyFiles,
     lies: bool,
+    fails_next_sync: Arc<AtomicBool>,
 }
 
 impl Disk {
@@ -25,6 +27,7 @@ impl Disk {
         Self {
             files: FaultyFiles::new(),
             lies,
+            fails_next_sync: Arc::default(),
         }
     }
 
@@ -34,12 +37,21 @@ impl Disk {
         Self {
             files: self.files.restart(keep, seed),
             lies: self.lies,
+            fails_next_sync: Arc::default(),
         }
     }
 
+    /// Sets whether the next sync of a file fails.
+    pub fn fail_next_sync(&self, fails: bool) {
+        self.fails_next_sync.store(fails, Ordering::Relaxed);
+    }
+
     fn file(&self, file: Arc<dyn File>) -> Arc<dyn File> {
-        let lies = self.lies;
-        Arc::new(DiskFile { file, lies })
+        Arc::new(DiskFile {
+            file,
+            lies: self.lies,
+            fails_next_sync: Arc::clone(&self.fails_next_sync),
+        })
     }
 }
 
@@ -77,6 +89,7 @@ impl Files for Disk {
 struct DiskFile {
     file: Arc<dyn File>,
     lies: bool,
+    fails_next_sync: Arc<AtomicBool>,
 }
 
 impl File for DiskFile {
@@ -96,6 +109,9 @@ impl File for DiskFile {
     /// it.
     fn sync_data(&self) -> io::Result<()> {
         threads::sync();
+        if self.fails_next_sync.swap(false, Ordering::Relaxed) {
+            return Err(io::Error::other("an injected I/O error"));
+        }
         if self.lies {
             let file = Arc::clone(&self.file);
             std::thread::spawn(move || {

@@ -34,11 +34,12 @@ enum Fault {
     SlowDisk,
     StallDisk,
     StallDisks,
+    FailSync,
     Idle,
     Stop,
 }
 
-const FAULTS: [Fault; 20] = [
+const FAULTS: [Fault; 22] = [
     Fault::CrashAll,
     Fault::CrashOne,
     Fault::CrashOne,
@@ -57,6 +58,8 @@ const FAULTS: [Fault; 20] = [
     Fault::StallDisk,
     Fault::StallDisk,
     Fault::StallDisks,
+    Fault::FailSync,
+    Fault::FailSync,
     Fault::Idle,
     Fault::Stop,
 ];
@@ -169,6 +172,7 @@ impl Nemesis {
             Fault::SlowDisk | Fault::StallDisk | Fault::StallDisks => {
                 self.slow_disks(fault, node, until).await;
             }
+            Fault::FailSync => self.fail_sync(node).await,
             Fault::Idle => self.wait(500, 4000).await,
             Fault::Stop => {
                 if self.cluster.running().contains(&node) {
@@ -203,6 +207,15 @@ impl Nemesis {
         for node in nodes {
             self.cluster.set_disk_speed(node, Fast);
         }
+    }
+
+    /// Fails one sync of a node's log. An error during recovery would end the node instead.
+    async fn fail_sync(&mut self, node: usize) {
+        let status = self.cluster.status(node);
+        let is_open = status.is_some_and(|it| it.leader.is_some() && it.out_of_service.is_none());
+        self.cluster.fail_next_sync(node, is_open);
+        self.wait(200, 3000).await;
+        self.cluster.fail_next_sync(node, false);
     }
 
     /// Drops and duplicates a share of the datagrams on all links.

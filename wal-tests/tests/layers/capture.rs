@@ -237,6 +237,49 @@ fn database_is_send_and_snapshot_is_sync() {
     .unwrap();
 }
 
+/// A gate that panics at its first commit, and records the failures that it is told of.
+struct Panicking(Arc<Mutex<Vec<String>>>);
+
+impl Gate for Panicking {
+    fn commit(&mut self, _: &Captured<'_>) -> CommitDecision {
+        let has_failed = !self.0.lock().unwrap().is_empty();
+        assert!(has_failed, "an injected panic");
+        CommitDecision::Release
+    }
+
+    fn fail(&mut self, cause: &str) {
+        self.0.lock().unwrap().push(cause.to_owned());
+    }
+}
+
+#[test]
+fn panic_in_gate_latches_database() {
+    let (dir, options) = (scratch::in_memory(), DatabaseOptions::default());
+    drop(create(dir.path(), options));
+    let (lock, hashes) = redo(dir.path(), &[]).unwrap();
+    let causes = Arc::default();
+    let gate = Box::new(Panicking(Arc::clone(&causes)));
+    let mut database = Database::open(options, lock, hashes, gate).unwrap();
+    for _ in 0..2 {
+        let created = database.connection().execute_batch("CREATE TABLE t(a)");
+        assert!(created.is_err());
+        assert_eq!(causes.lock().unwrap().len(), 1);
+    }
+    let at = wal_tests::test_database::position(2);
+    let page_check = Arc::clone(database.page_check());
+    assert!(page_check.has_connections());
+    for result in [
+        database.checkpoint(Checkpoint::Passive).map(drop),
+        database.snapshot().map(drop),
+        database.save_record(at, Some(at), b""),
+        database.close(),
+    ] {
+        assert!(matches!(result, Err(pages::Error::Latched)), "{result:?}");
+    }
+    assert!(!page_check.has_connections());
+    redo(dir.path(), &[]).unwrap();
+}
+
 #[test]
 fn commit_bypassing_gate_aborts_process() {
     let end = isolated_output(|| {

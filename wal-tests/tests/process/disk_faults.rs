@@ -50,14 +50,8 @@ fn wait_out_of_service(nodes: &mut FaultyCluster, node: usize, reason: &str) {
     });
 }
 
-/// Returns the bytes of the log positions in a node's checkpoint record.
-fn recorded(nodes: &FaultyCluster, node: usize) -> Vec<u8> {
-    let record = fs::read(nodes.cluster.data_dir(node).join("checkpoint")).unwrap();
-    record[40..88].to_vec()
-}
-
 #[test]
-fn failed_checkpoint_stops_service_without_data_loss() {
+fn failed_checkpoint_reopens_without_data_loss() {
     let mut node = FaultyCluster::start(BINARY, 1, &SMALL);
     for (number, failure, rows) in [
         (1, Failure::Io, ROWS),
@@ -71,24 +65,13 @@ fn failed_checkpoint_stops_service_without_data_loss() {
         node.arm(0, main_write(number, failure));
         // The write is acknowledged, because the checkpoint runs after the response.
         let _ = node.write(0, rows).expect_success();
-        wait_out_of_service(&mut node, 0, "checkpoint failed");
-        let rejected = node.write(0, 1);
-        assert!(matches!(rejected, Outcome::NotCommitted(_)), "{rejected:?}");
-        // A failed checkpoint is never retried: pages that look written may not be on disk.
-        let before = recorded(&node, 0);
-        assert!(node.cluster.stop(0).success());
-        assert!(
-            before == recorded(&node, 0),
-            "no checkpoint after a failed one"
-        );
-        node.cluster.start_node(0);
-        node.cluster.wait_ready(0);
+        assert!(node.expect_reopening(0).contains("checkpoint failed"));
         node.check(0);
     }
 }
 
 #[test]
-fn failed_truncate_stops_service_without_data_loss() {
+fn failed_truncate_reopens_without_data_loss() {
     let mut node = FaultyCluster::start(BINARY, 1, &SMALL);
     let _ = node.write(0, ROWS).expect_success();
     let address = node.cluster.address(0).to_owned();
@@ -106,25 +89,19 @@ fn failed_truncate_stops_service_without_data_loss() {
     let outcome = client.write(&address, "/db/execute", &vacuum);
     let is_committed = matches!(outcome, Outcome::Completed(_) | Outcome::Unknown(_));
     assert!(is_committed, "{outcome:?}");
-    wait_out_of_service(&mut node, 0, "checkpoint failed");
-    assert!(node.cluster.stop(0).success());
-    node.cluster.start_node(0);
-    node.cluster.wait_ready(0);
+    assert!(node.expect_reopening(0).contains("checkpoint failed"));
     node.check(0);
 }
 
 #[test]
-fn leader_with_failed_checkpoint_is_replaced() {
+fn leader_with_failed_checkpoint_reopens() {
     let mut nodes = FaultyCluster::start(BINARY, 3, &SMALL);
     let leader = nodes.cluster.wait_leader();
     nodes.arm(leader, main_write(2, Failure::Io));
     let _ = nodes.write(leader, ROWS).expect_success();
-    wait_out_of_service(&mut nodes, leader, "checkpoint failed");
-    let next = nodes.cluster.wait_leader_other_than(leader);
-    nodes.write_ok(next);
-    assert!(nodes.cluster.stop(leader).success());
-    nodes.cluster.start_node(leader);
+    assert!(nodes.expect_reopening(leader).contains("checkpoint failed"));
     nodes.cluster.wait_all_ready();
+    nodes.write_ok(leader);
     nodes.check(leader);
 }
 
@@ -134,7 +111,7 @@ fn unwritable_checkpoint_record_stops_service_and_startup() {
     let in_the_way = node.cluster.data_dir(0).join("checkpoint.tmp");
     fs::create_dir(&in_the_way).unwrap();
     let _ = node.write(0, ROWS).expect_success();
-    wait_out_of_service(&mut node, 0, "checkpoint failed");
+    wait_out_of_service(&mut node, 0, "cannot reopen the database");
     assert!(node.cluster.stop(0).success());
     node.cluster.start_node(0);
     assert_eq!(node.cluster.wait_end(0).code(), Some(1));
@@ -330,10 +307,8 @@ fn node_on_full_disk_recovers_when_space_is_freed() {
         fs::remove_file(filler).unwrap();
     } else {
         wait_out_of_service(&mut node, 0, "No space left on device");
-        assert!(node.cluster.stop(0).success());
         fs::remove_file(filler).unwrap();
-        node.cluster.start_node(0);
-        node.cluster.wait_ready(0);
+        node.expect_reopening(0);
     }
     node.write_ok(0);
     node.check(0);

@@ -64,6 +64,7 @@ mod readme;
 mod reads;
 mod rebuild;
 mod recovery;
+mod reopening;
 mod repair;
 mod replication_lag;
 mod request_cancellation;

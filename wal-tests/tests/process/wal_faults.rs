@@ -1,5 +1,5 @@
 //! Injects a disk fault into each I/O call that publishes a committed transaction. The node must
-//! abort or reject the write, recover, and lose no acknowledged write.
+//! reject the write or reopen its database, and lose no acknowledged write.
 
 use wal_tests::faulty_cluster::{FaultOutcome, FaultyCluster};
 use wal_tests::faulty_vfs::{Call, Failure, Fault};
@@ -23,9 +23,9 @@ fn fault(call: Call, number: u32, failure: Failure) -> Fault {
 }
 
 /// Fails the first `call` of a write, then the second, and so on until the fault no longer
-/// triggers. Returns the number of aborts and of rejected writes.
+/// triggers. Returns the number of reopenings and of rejected writes.
 fn fail_each_call(node: &mut FaultyCluster, call: Call, failure: Failure, rows: u64) -> (u32, u32) {
-    let (mut aborted, mut rejected) = (0, 0);
+    let (mut reopened, mut rejected) = (0, 0);
     for number in 1.. {
         match node.write_with_fault(fault(call, number, failure), rows, 3000) {
             FaultOutcome::NotTriggered => break,
@@ -33,36 +33,36 @@ fn fail_each_call(node: &mut FaultyCluster, call: Call, failure: Failure, rows: 
                 println!("{call:?} {number} {failure:?}: {why}");
                 rejected += 1;
             }
-            FaultOutcome::Aborted => {
+            FaultOutcome::Reopened => {
                 // A single node is the quorum, so it must replay what it has committed.
                 node.last_is_committed();
-                aborted += 1;
+                reopened += 1;
             }
         }
     }
-    (aborted, rejected)
+    (reopened, rejected)
 }
 
 #[test]
-fn wal_write_failure_after_commit_aborts_and_replays() {
+fn wal_write_failure_after_commit_reopens_and_replays() {
     let mut node = FaultyCluster::start(BINARY, 1, &LARGE);
     for failure in FAILURES {
         // 240 KB in transfers of at most 64 KiB.
-        let (aborted, rejected) = fail_each_call(&mut node, Call::WalWrite, failure, 80);
-        assert!(aborted >= 3, "{aborted} calls");
+        let (reopened, rejected) = fail_each_call(&mut node, Call::WalWrite, failure, 80);
+        assert!(reopened >= 3, "{reopened} calls");
         assert_eq!(rejected, 0);
     }
     node.check(0);
 }
 
 #[test]
-fn write_failure_at_wal_reset_aborts_and_replays() {
+fn write_failure_at_wal_reset_reopens_and_replays() {
     let mut node = FaultyCluster::start(BINARY, 1, &SMALL);
     for failure in FAILURES {
         // This write grows the WAL beyond the threshold, so a checkpoint is due.
         let _ = node.write(0, 40).expect_success();
         let outcome = node.write_with_fault(fault(Call::WalWrite, 1, failure), 40, 3000);
-        assert!(matches!(outcome, FaultOutcome::Aborted), "{outcome:?}");
+        assert!(matches!(outcome, FaultOutcome::Reopened), "{outcome:?}");
         node.last_is_committed();
     }
     node.check(0);
@@ -76,7 +76,7 @@ const ROWS_PER_WRITE: u64 = 400;
 const WRITES_MAX: usize = 100;
 
 #[test]
-fn wal_index_failure_rejects_write_or_aborts() {
+fn wal_index_failure_rejects_write_or_reopens() {
     let mut node = FaultyCluster::start(BINARY, 1, &LARGE);
     for (call, failure, after_release) in [
         (Call::ShmExtend, Failure::Full, false),
@@ -95,7 +95,7 @@ fn wal_index_failure_rejects_write_or_aborts() {
         });
         match outcome {
             None => panic!("{fault}: a region was expected to be mapped"),
-            Some(FaultOutcome::Aborted) if after_release => node.last_is_committed(),
+            Some(FaultOutcome::Reopened) if after_release => node.last_is_committed(),
             Some(FaultOutcome::Rejected(why)) if !after_release => {
                 assert!(why.contains("no space for the WAL-index"), "{why}");
             }
@@ -115,7 +115,7 @@ fn wal_index_failure_rejects_write_or_aborts() {
 }
 
 #[test]
-fn follower_aborts_on_write_failure_and_catches_up() {
+fn follower_reopens_on_write_failure_and_catches_up() {
     let mut nodes = FaultyCluster::start(BINARY, 3, &LARGE);
     for (call, number, failure) in [
         (Call::WalWrite, 1, Failure::Io),
@@ -134,25 +134,21 @@ fn follower_aborts_on_write_failure_and_catches_up() {
                 break;
             }
         }
-        nodes.expect_abort(follower);
-        nodes.cluster.start_node(follower);
-        nodes.cluster.wait_ready(follower);
+        nodes.expect_reopening(follower);
     }
     nodes.check(0);
 }
 
 #[test]
-fn commit_survives_leader_abort_on_write_failure() {
+fn commit_survives_write_failure_on_leader() {
     let mut nodes = FaultyCluster::start(BINARY, 3, &LARGE);
     for (number, failure) in [(1, Failure::Io), (3, Failure::Short), (4, Failure::Full)] {
         let leader = nodes.cluster.wait_leader();
         nodes.write_ok(leader);
         nodes.arm(leader, fault(Call::WalWrite, number, failure));
-        // Write through a follower, which survives and asks the next leader for the outcome.
+        // Write through a follower, which asks the next leader for the outcome.
         let _ = nodes.write((leader + 1) % 3, 80).expect_success();
-        nodes.expect_abort(leader);
-        nodes.cluster.wait_leader_other_than(leader);
-        nodes.cluster.start_node(leader);
+        nodes.expect_reopening(leader);
         nodes.cluster.wait_all_ready();
     }
     nodes.check(0);

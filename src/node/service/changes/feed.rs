@@ -14,6 +14,7 @@ use crate::api::changes::{
     ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Gone,
 };
 use crate::api::consumers::Registration;
+use crate::api::health::Health;
 use crate::peers::forward::ReadPurpose;
 use crate::service::node::{Inner, Node};
 use crate::service::read_index::ReadIndexKey;
@@ -24,6 +25,8 @@ use wal::Position;
 /// The committed changes after a position, in commit order.
 pub struct ChangeFeed {
     node: Node,
+    /// The feed ends with its replica, as it would with the process.
+    health: Arc<Health>,
     request: FeedRequest,
     scanner: CommitScanner,
     current: Option<CommitEvents>,
@@ -77,6 +80,7 @@ impl Node {
             };
             let mut feed = ChangeFeed {
                 node: self.clone(),
+                health: Arc::clone(&inner.cluster.health),
                 scanner: CommitScanner::after(position.index),
                 current: None,
                 position,
@@ -168,6 +172,9 @@ impl ChangeFeed {
                 return Ok(None);
             }
             let inner = self.node.inner()?;
+            if let Some(cause) = self.health.failure() {
+                return Err(RequestError::OutOfService(cause).into());
+            }
             self.confirm().await?;
             self.wait_for_commit(&inner).await?;
             let _turn = inner.consumers.turn_to_read().await;

@@ -118,6 +118,8 @@ impl Inner {
                 Check::ProtocolVersion,
                 mismatch.as_ref().map(version_mismatch),
             ),
+            (Check::Reopened, cluster.health.incidents.reopening()),
+            (Check::Panic, cluster.health.incidents.panic()),
         ];
         let mut problems = cluster.health.reported.evaluate();
         for (check, problem) in derived {

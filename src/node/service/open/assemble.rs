@@ -3,7 +3,6 @@
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
 use crate::api::blocking::blocking;
@@ -75,7 +74,7 @@ pub(super) struct Assembly<'a> {
 impl<'a> Assembly<'a> {
     pub(super) fn new(shell: &'a Shell) -> Self {
         let (view, raft_id) = (MembershipView::default(), shell.membership.raft_id());
-        let health = Arc::clone(&shell.health);
+        let health = Arc::new(Health::of_replica(&shell.health));
         Self {
             shell,
             tasks: Tasks::new(&health),
@@ -150,7 +149,7 @@ impl<'a> Assembly<'a> {
             snapshots: Arc::clone(&self.shell.snapshots),
             backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
             loads: Arc::new(Semaphore::new(1)),
-            awaits_restore: AtomicBool::new(self.shell.options.awaits_restore),
+            awaits_restore: Arc::clone(&self.shell.awaits_restore),
             leader_restore: Default::default(),
             hash_chain: Arc::clone(&self.hash_chain),
             validator: Arc::clone(&self.validator),
@@ -210,7 +209,7 @@ impl<'a> Assembly<'a> {
             disk_space: Arc::clone(&self.shell.disk_space),
             progress: MembersProgress::default(),
             transfer_term: AtomicU64::new(0),
-            archive: self.shell.options.is_archived.then(Mutex::default),
+            archive: self.shell.archive.clone(),
             repairs,
             transfers: Arc::clone(&self.shell.snapshots.transfers),
             is_closing: AtomicBool::new(false),

@@ -14,6 +14,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -83,12 +84,15 @@ pub(super) fn recover(path: &Path, each: impl FnMut(u64, &[u8])) -> io::Result<b
     if rest.windows(marker.len()).any(|window| window == marker) {
         return Ok(false);
     }
+    let file = OpenOptions::new().write(true).open(path)?;
     if !rest.is_empty() {
-        OpenOptions::new()
-            .write(true)
-            .open(path)?
-            .set_len(read as u64)?;
+        file.set_len(read as u64)?;
     }
+    // After a failed sync, the kernel treats the tail as clean although only its cache has it. The
+    // next sync covers the tail only if it is written again.
+    let mut windows = bytes[..read].windows(marker.len());
+    let synced = windows.rposition(|window| window == marker).unwrap_or(0);
+    file.write_all_at(&bytes[synced..read], synced as u64)?;
     Ok(true)
 }
 

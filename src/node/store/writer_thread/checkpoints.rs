@@ -71,7 +71,7 @@ struct PendingRequest {
 }
 
 impl WriterThread {
-    /// Takes one step. A failure takes the node out of service and is never retried: the kernel
+    /// Takes one step. A failure fails the replica, and the step is never retried: the kernel
     /// reports a failed page write only once, so the next fsync would succeed without that page.
     fn step(&mut self) {
         let started = Instant::now();
@@ -235,6 +235,10 @@ impl WriterThread {
             .expect("materialized implies applied");
         self.context.log.persist_committed_blocking(applied)?;
         self.recorder.wait();
+        // The syncs below must not repeat one that has just failed on the recorder.
+        if self.context.health.failure().is_some() {
+            return Ok(Next::Idle);
+        }
         let (data, size) = (state.fence.last_data, open.database.page_size());
         let encoded = encode_membership(state.materialized_membership());
         let mut at = open.database.backfilled()?;

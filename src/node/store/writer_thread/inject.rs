@@ -34,7 +34,7 @@ impl WriterThread {
                 {
                     injected = inject_delta(&mut open.database, delta, earlier);
                 }
-                injected.map_err(abort_on_io_error)?;
+                injected?;
             }
             DatabaseState::Closed(_) => self.create(delta, position)?,
         }
@@ -95,7 +95,7 @@ impl WriterThread {
                     hash_after: manifest.hash,
                     pages: &mut pages,
                 };
-                open.database.inject(change).map_err(abort_on_io_error)?;
+                open.database.inject(change)?;
             }
             open.installed = Some(spool.path().to_owned());
         } else {
@@ -164,14 +164,4 @@ fn inject_delta(
         hash_after: header.hash_after,
         pages: &mut pages,
     })
-}
-
-/// Aborts the process if an injection failed on a file or on shared memory. A committed transaction
-/// may now be partly written, and only recovery at the next start can complete it safely.
-fn abort_on_io_error(error: pages::Error) -> Error {
-    if matches!(error, pages::Error::Io { .. } | pages::Error::Vfs { .. }) {
-        tracing::error!(%error, "failed to write a committed transaction; aborting");
-        std::process::abort();
-    }
-    error.into()
 }

@@ -2,6 +2,7 @@
 //! thread does not wait for the disk.
 
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
@@ -105,7 +106,7 @@ impl Recorder {
 
     fn submit(&self, work: Work) {
         if let Some(queue) = &self.work {
-            // The thread exits only when the queue closes; a panic aborts the process.
+            // The thread exits only when the queue closes.
             let _ = queue.send(work);
         }
     }
@@ -115,7 +116,7 @@ impl Drop for Recorder {
     fn drop(&mut self) {
         drop(self.work.take());
         if let Some(thread) = self.thread.take() {
-            // A panic would already have aborted the process.
+            // The thread catches its panics.
             drop(thread.join());
         }
     }
@@ -134,21 +135,30 @@ impl RecorderThread {
     fn run(self, queue: &mpsc::Receiver<Work>) {
         self.health.disk.calls.attach_thread();
         for work in queue {
-            match work {
-                Work::Flush(flusher) => {
-                    // Never sync again after a failure; see `save`.
-                    if self.health.failure().is_none()
-                        && let Err(error) = flusher.flush()
-                    {
-                        self.fail(&error.into());
-                    }
-                    drop(flusher);
-                    self.pending.flushes.fetch_sub(1, Ordering::AcqRel);
-                }
-                Work::Save(save) => self.save(*save),
-                // The caller may have stopped waiting.
-                Work::Barrier(done) => drop(done.send(())),
+            // The replica must have failed before the next barrier is answered, or the writer
+            // thread would take the record as durable.
+            if catch_unwind(AssertUnwindSafe(|| self.work(work))).is_err() {
+                let cause = "the recorder thread has panicked".to_owned();
+                self.health.fail(cause);
             }
+        }
+    }
+
+    fn work(&self, work: Work) {
+        match work {
+            Work::Flush(flusher) => {
+                // Never sync again after a failure; see `save`.
+                if self.health.failure().is_none()
+                    && let Err(error) = flusher.flush()
+                {
+                    self.fail(&error.into());
+                }
+                drop(flusher);
+                self.pending.flushes.fetch_sub(1, Ordering::AcqRel);
+            }
+            Work::Save(save) => self.save(*save),
+            // The caller may have stopped waiting.
+            Work::Barrier(done) => drop(done.send(())),
         }
     }
 
@@ -182,6 +192,7 @@ impl RecorderThread {
         // These come first, because recovery does not replay entries that the record covers.
         self.reply_cache.sync()?;
         self.settings.sync()?;
+        tracing::trace!("saving a checkpoint record");
         draft.save()?;
         if let Some(spool) = spool {
             tracing::debug!("the checkpoint record covers the received snapshot");
@@ -191,7 +202,7 @@ impl RecorderThread {
         Ok(())
     }
 
-    /// Takes the node out of service, because a failed write to the main file indicates a bad disk.
+    /// Fails the replica, because a failed write to the main file indicates a bad disk.
     fn fail(&self, error: &Error) -> CheckpointError {
         let reason = format!("checkpoint failed: {error}");
         self.health.fail(reason.clone());

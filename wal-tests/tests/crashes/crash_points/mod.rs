@@ -303,7 +303,8 @@ fn crash_at_any_call_keeps_acknowledged_writes() {
 }
 
 /// A node may reject writes after an I/O error, or carry on. Either way, acknowledged writes must
-/// survive any loss of unsynced data, and a failed sync of a file must never be retried.
+/// survive any loss of unsynced data, also while the node reopens its database. Only recovery may
+/// sync a file again after a failed sync.
 #[test]
 fn io_error_keeps_acknowledged_writes() {
     let seed = seed();
@@ -344,6 +345,7 @@ fn io_error_keeps_acknowledged_writes() {
         counters.points > wanted,
         "too few injected errors were reached"
     );
+    assert!(counters.during_recovery > 0, "no error caused a reopening");
 }
 
 /// Checks the disk state after an injected I/O error. Returns a label for the outcome.
@@ -361,10 +363,19 @@ fn check_fault(
         return Ok("not reached".to_owned());
     };
     let mut disk = TornDisk::default();
-    let mut lost = Vec::new();
-    for (event, _) in &node_trace.events {
+    let (mut lost, mut is_reopening) = (Vec::new(), false);
+    for (index, (event, length)) in node_trace.events.iter().enumerate() {
         disk.apply(event);
+        if is_reopening && event.changes_the_disk() && random.chance(25) {
+            let tear = random.pick(&Tear::ALL);
+            let (image, expected) = (disk.crash(tear, random), node_trace.expected_at(*length));
+            checker
+                .point(node_trace, &image, &expected, counters)
+                .map_err(|error| format!("{fault}, {tear:?} after event {index}: {error}"))?;
+            counters.during_recovery += 1;
+        }
         match event {
+            Event::Reopening => (lost, is_reopening) = (Vec::new(), true),
             Event::Sync { inode, failed } if lost.contains(inode) => {
                 return Err(format!(
                     "{fault}: failed sync was retried (failed again: {failed})"

@@ -8,7 +8,7 @@ use std::time::Duration;
 use node::NodeOptions;
 use rusqlite::Connection;
 use wal::DatabaseHash;
-use wal_tests::client::{Client, Outcome};
+use wal_tests::client::{Client, Outcome, Response};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::raw;
 use wal_tests::scratch;
@@ -442,7 +442,7 @@ fn wait_voter(cluster: &mut ProcessCluster, name: &str) {
 }
 
 /// A short single-node scenario with an optional I/O error. It ends at the first unacknowledged
-/// write.
+/// write, or at the end of the reopening that follows.
 pub(crate) fn with_fault(fault: Option<&str>) -> NodeTrace {
     let mut scenario = Scenario::prepare("with-fault", 1, fault);
     scenario.run_with_fault();
@@ -474,12 +474,13 @@ impl Scenario {
         ];
         for step in steps {
             if !self.try_sql(&step) {
+                self.wait_started();
                 return;
             }
         }
     }
 
-    /// Waits until the node is ready. Returns `false` if it exits or reports a database failure.
+    /// Waits until the node is ready. Returns `false` if it exits or reports a permanent failure.
     fn wait_started(&mut self) -> bool {
         let client = Client::new(Duration::from_secs(1));
         for _ in 0..2000 {
@@ -489,7 +490,11 @@ impl Scenario {
             let response = client.get(self.cluster.address(0), "/readyz?sync&timeout=1s");
             match response {
                 Ok(response) if response.status == 200 => return true,
-                Ok(response) if response.body.contains("db not ok") => return false,
+                Ok(Response { body, .. })
+                    if body.contains("db not ok") && !body.contains("being reopened") =>
+                {
+                    return false;
+                }
                 _ => std::thread::sleep(Duration::from_millis(10)),
             }
         }

@@ -51,8 +51,10 @@ fn bit_flip_after_verification_triggers_rebuild() {
     let offset = HEAD_BYTES + random.number_below(500 * RECORD_BYTES);
     flip_bit(&installing(&dir), offset, random.below(8));
     fixture.cluster.resume(lagging);
-    // The spool is durable state by now, so the node exits and is rebuilt after its restart.
-    assert!(!fixture.cluster.wait_end(lagging).success());
+    // The spool is durable state by now, so the node fails and is rebuilt after its restart.
+    let cluster = &mut fixture.cluster;
+    cluster.wait_log(lagging, "cannot reopen the database");
+    assert!(cluster.stop(lagging).success());
     fixture.cluster.start_node(lagging);
     fixture.assert_rebuilt(lagging);
 }
