@@ -8,11 +8,13 @@
 //! | `store` | the local database: write path, applying entries, recovery |
 //! | `peers` | messages and snapshot transfer between nodes |
 //! | `cluster` | membership and leadership |
+//! | `replica` | one open database, and the parts that serve its requests |
 //! | `service` | [`Node`]: the operations of clients and operators |
 
 mod api;
 mod cluster;
 mod peers;
+mod replica;
 mod service;
 mod store;
 
@@ -39,23 +41,23 @@ pub use api::reported::Watchdog;
 pub use api::session::{
     Session, SessionRequest, StaleSession, TransactionLimits, TransactionStats,
 };
+pub use api::status::SqliteInfo;
 pub use api::{
     ArchiveStatus, ArchiveVerification, CatchUp, CheckpointResult, CredentialStore, Credentials,
     Discovery, DiscoveryResult, DiskUsage, Error, Freshness, Level, LoadOptions, MemberRole,
     MemberStatus, NodeOptions, NodeStatus, Permission, Progress, Recovery, RecoveryMember,
     RepairStatus, RequestError, SqlRequest, SqlResponse, TransferStatus, WriteSummary,
 };
+pub use replica::maintenance::MaintenanceError;
 pub use service::archiving::{AppliedState, Deltas};
 pub use service::backup::{Backup, BackupFormat, BackupRequest};
-pub use service::changes::feed::ChangeFeed;
 #[doc(hidden)]
 pub use service::decoders;
+pub use service::feed::ChangeFeed;
 pub use service::load::SingleNodeError;
-pub use service::maintenance::MaintenanceError;
 pub use service::node::Node;
 pub use service::offline::{Offline, recover_offline};
 pub use service::session::{Cursor, SessionResponse};
-pub use service::sqlite_info::SqliteInfo;
 pub use service::status::LeaderProbeError;
 pub use store::data_dir::take_data_dir;
 pub use store::member_list::has_joined;

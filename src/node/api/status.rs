@@ -302,3 +302,16 @@ pub struct CheckpointResult {
     /// Whether the durable checkpoint record advanced.
     pub has_recorded: bool,
 }
+
+/// SQLite's build configuration and the settings of the database connections.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct SqliteInfo {
+    /// The SQLite version, such as `3.54.0`.
+    pub version: &'static str,
+    /// The compile options without the `SQLITE_` prefix; empty before the database exists.
+    pub compile_options: Vec<String>,
+    /// The pragma names and values of the read connections; empty before the database exists.
+    pub readers: Vec<(String, String)>,
+    /// The pragma names and values of the write connection; empty before the database exists.
+    pub writer: Vec<(String, String)>,
+}

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::Cluster;
@@ -43,202 +42,189 @@ impl Drop for WritePause<'_> {
     }
 }
 
-impl Cluster {
-    /// Transfers leadership to the member named `to`, or to the most suitable voter. With `wait`,
-    /// returns only after another node has become the leader.
-    pub(crate) async fn step_down(
-        self: &Arc<Self>,
-        to: Option<String>,
-        wait: bool,
-        timeout: Duration,
-    ) -> Result<(), StepDownError> {
-        if !self.raft.is_leader() {
-            return Err(StepDownError::NotLeader);
-        }
-        self.successor(to.as_deref())?;
-        let cluster = Arc::clone(self);
-        let transfer = async move { cluster.transfer_to(to, timeout).await };
-        let transfer = self.tasks.run("transfer leadership", transfer);
-        if !wait {
-            return Ok(());
-        }
-        transfer.await?
+/// Transfers leadership to the member named `to`, or to the most suitable voter. With `wait`,
+/// returns only after another node has become the leader.
+pub(crate) async fn step_down(
+    cluster: &Arc<Cluster>,
+    to: Option<String>,
+    wait: bool,
+    timeout: Duration,
+) -> Result<(), StepDownError> {
+    if !cluster.raft.is_leader() {
+        return Err(StepDownError::NotLeader);
     }
+    successor(cluster, to.as_deref())?;
+    let owned = Arc::clone(cluster);
+    let transfer = async move { transfer_to(&owned, to, timeout).await };
+    let transfer = cluster.tasks.run("transfer leadership", transfer);
+    if !wait {
+        return Ok(());
+    }
+    transfer.await?
+}
 
-    /// Transfers leadership before shutdown if another voter is responsive, so that the cluster
-    /// does not have to wait for an election timeout. If the transfer fails, a normal election
-    /// follows.
-    pub(crate) async fn transfer_leadership_on_shutdown(self: &Arc<Self>) {
-        // Even if the transfer fails, a node that is shutting down must not start an election.
-        self.raft.runtime_config().elect(false);
-        let me = self.membership.raft_id();
-        let config = membership(&self.raft);
-        let mut successors = config.voter_ids().filter(|voter| *voter != me);
-        if !self.raft.is_leader() || !successors.any(|voter| self.is_responsive(voter)) {
+/// Transfers leadership before shutdown if another voter is responsive, so that the cluster
+/// does not have to wait for an election timeout. If the transfer fails, a normal election
+/// follows.
+pub(crate) async fn transfer_leadership_on_shutdown(cluster: &Arc<Cluster>) {
+    // Even if the transfer fails, a node that is shutting down must not start an election.
+    cluster.raft.runtime_config().elect(false);
+    let me = cluster.membership.raft_id();
+    let config = membership(&cluster.raft);
+    let mut successors = config.voter_ids().filter(|voter| *voter != me);
+    if !cluster.raft.is_leader() || !successors.any(|voter| cluster.is_responsive(voter)) {
+        return;
+    }
+    match step_down(cluster, None, true, WRITE_PAUSE_MAX).await {
+        Ok(()) => tracing::info!("leadership transferred"),
+        Err(StepDownError::NotLeader) => {}
+        Err(error) => tracing::info!(%error, "failed to transfer leadership"),
+    }
+}
+
+/// Returns the Raft id of the named voter, or of the best successor: responsive voters first,
+/// then those whose disk responds, then by the longest matching log.
+fn successor(cluster: &Cluster, to: Option<&str>) -> Result<u64, StepDownError> {
+    let me = cluster.membership.raft_id();
+    let config = membership(&cluster.raft);
+    if let Some(name) = to {
+        let found = config.nodes().find(|(_, node)| node.name == name);
+        let (id, _) = found.ok_or(StepDownError::UnknownNode)?;
+        if *id == me {
+            return Err(StepDownError::AlreadyLeader);
+        }
+        if !config.voter_ids().any(|voter| voter == *id) {
+            return Err(StepDownError::NonVoter);
+        }
+        return Ok(*id);
+    }
+    let matched = matched(cluster);
+    let best = config
+        .voter_ids()
+        .filter(|voter| *voter != me)
+        .max_by_key(|voter| {
+            let at = matched.get(voter).copied().unwrap_or(0);
+            let is_stalled = cluster.progress.is_disk_stalled(*voter);
+            (cluster.is_responsive(*voter), !is_stalled, at)
+        });
+    best.ok_or(StepDownError::NoSuccessor)
+}
+
+/// Returns the matched log index of each peer.
+fn matched(cluster: &Cluster) -> BTreeMap<u64, u64> {
+    let metrics = cluster.raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let peers = metrics.replication.iter().flatten();
+    peers
+        .map(|(id, matched)| (*id, matched.map_or(0, |at| at.index)))
+        .collect()
+}
+
+/// Gives the transaction that holds the write lock a share of the remaining time to finish, and
+/// then rolls it back. The pause costs other writers nothing, since they wait for it anyway.
+async fn finish_transaction(cluster: &Cluster, deadline: Instant) {
+    let share = deadline.saturating_duration_since(Instant::now()) / 2;
+    let until = Instant::now() + share.min(cluster.options.transactions.idle_timeout);
+    while let Some(holder) = cluster.transactions.lock_holder() {
+        if Instant::now() >= until {
+            holder.abort(lost("leadership is being transferred"));
             return;
         }
-        match self.step_down(None, true, WRITE_PAUSE_MAX).await {
-            Ok(()) => tracing::info!("leadership transferred"),
-            Err(StepDownError::NotLeader) => {}
-            Err(error) => tracing::info!(%error, "failed to transfer leadership"),
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn transfer_to(
+    cluster: &Arc<Cluster>,
+    name: Option<String>,
+    timeout: Duration,
+) -> Result<(), StepDownError> {
+    let disk = &cluster.health.disk;
+    let transferred = match disk.is_stalled() {
+        true => resign(cluster).await,
+        false => match transfer(cluster, name.as_deref(), timeout).await {
+            // The in-flight proposal is waiting for this node's disk.
+            Err(StepDownError::CatchUpTimeout) if disk.is_stalled() => resign(cluster).await,
+            transferred => transferred,
+        },
+    };
+    match transferred? {
+        leader if leader == cluster.membership.raft_id() => Err(StepDownError::Reelected),
+        // A different node won. Route the request to it, so that it transfers leadership in
+        // turn.
+        leader if name.is_some_and(|name| name != cluster.name_of(leader)) => {
+            Err(StepDownError::NotLeader)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the Raft id of the next leader, which may not be the intended one.
+async fn transfer(
+    cluster: &Arc<Cluster>,
+    name: Option<&str>,
+    timeout: Duration,
+) -> Result<u64, StepDownError> {
+    let deadline = Instant::now() + timeout;
+    // Wait for any membership change to finish.
+    let change_lock =
+        tokio::time::timeout(timeout, cluster.member_changes.change_lock.lock()).await;
+    let Ok(_guard) = change_lock else {
+        return Err(StepDownError::ChangeInProgress);
+    };
+    // That change may have replaced the member that had this name.
+    let to = successor(cluster, name)?;
+    if cluster.progress.is_disk_stalled(to) {
+        // The report may be out of date.
+        cluster
+            .poll_all_progress(cluster.options.election_timeout())
+            .await;
+        if cluster.progress.is_disk_stalled(to) {
+            return Err(StepDownError::TargetStalled);
         }
     }
-
-    /// Returns the Raft id of the named voter, or of the best successor: responsive voters first,
-    /// then those whose disk responds, then by the longest matching log.
-    fn successor(&self, to: Option<&str>) -> Result<u64, StepDownError> {
-        let me = self.membership.raft_id();
-        let config = membership(&self.raft);
-        if let Some(name) = to {
-            let found = config.nodes().find(|(_, node)| node.name == name);
-            let (id, _) = found.ok_or(StepDownError::UnknownNode)?;
-            if *id == me {
-                return Err(StepDownError::AlreadyLeader);
-            }
-            if !config.voter_ids().any(|voter| voter == *id) {
-                return Err(StepDownError::NonVoter);
-            }
-            return Ok(*id);
+    let behind = |lag: u64| {
+        let last = cluster.raft.metrics().borrow_watched().last_log_index;
+        let matched = matched(cluster).get(&to).copied().unwrap_or(0);
+        matched.saturating_add(lag) < last.unwrap_or(0)
+    };
+    // Let the successor get close before pausing writes, to keep the pause short.
+    while behind(NEAR_ENTRIES) {
+        if Instant::now() > deadline || !cluster.raft.is_leader() {
+            return Err(StepDownError::TooFarBehind);
         }
-        let matched = self.matched();
-        let best = config
-            .voter_ids()
-            .filter(|voter| *voter != me)
-            .max_by_key(|voter| {
-                let at = matched.get(voter).copied().unwrap_or(0);
-                let is_stalled = self.progress.is_disk_stalled(*voter);
-                (self.is_responsive(*voter), !is_stalled, at)
-            });
-        best.ok_or(StepDownError::NoSuccessor)
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-
-    /// Returns the matched log index of each peer.
-    fn matched(&self) -> BTreeMap<u64, u64> {
-        let metrics = self.raft.metrics();
+    let term = {
+        let metrics = cluster.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let peers = metrics.replication.iter().flatten();
-        peers
-            .map(|(id, matched)| (*id, matched.map_or(0, |at| at.index)))
-            .collect()
+        if !metrics.state.is_leader() {
+            return Err(StepDownError::NotLeader);
+        }
+        metrics.vote.leader_id.term
+    };
+    let mut pause = WritePause::new(cluster, term);
+    finish_transaction(cluster, deadline).await;
+    let pause_deadline = deadline.min(Instant::now() + WRITE_PAUSE_MAX);
+    while cluster.in_flight.is_active() || behind(0) {
+        if Instant::now() > pause_deadline || !cluster.raft.is_leader() {
+            return Err(StepDownError::CatchUpTimeout);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-
-    /// Returns whether `peer` has recently acknowledged a heartbeat from this node.
-    pub(crate) fn is_responsive(&self, peer: u64) -> bool {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let last_ack = metrics
-            .heartbeat
-            .as_ref()
-            .and_then(|peers| peers.get(&peer));
-        let limit = self.contact_timeout();
-        last_ack.is_some_and(|last| last.is_some_and(|last| last.elapsed() < limit))
+    pause.kept = true;
+    tracing::info!(successor = cluster.name_of(to), "transferring leadership");
+    let triggered = cluster.raft.trigger().transfer_leader(to).await;
+    triggered.map_err(Box::new)?;
+    // If the successor does not respond, allow enough time for a normal election.
+    let deadline = deadline.max(Instant::now() + cluster.contact_timeout());
+    while Instant::now() < deadline {
+        if let Some(leader) = next_leader(cluster, term) {
+            return Ok(leader);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-
-    /// Gives the transaction that holds the write lock a share of the remaining time to finish, and
-    /// then rolls it back. The pause costs other writers nothing, since they wait for it anyway.
-    async fn finish_transaction(&self, deadline: Instant) {
-        let share = deadline.saturating_duration_since(Instant::now()) / 2;
-        let until = Instant::now() + share.min(self.options.transactions.idle_timeout);
-        while let Some(holder) = self.transactions.lock_holder() {
-            if Instant::now() >= until {
-                holder.abort(lost("leadership is being transferred"));
-                return;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    async fn transfer_to(
-        self: &Arc<Self>,
-        name: Option<String>,
-        timeout: Duration,
-    ) -> Result<(), StepDownError> {
-        let disk = &self.health.disk;
-        let transferred = match disk.is_stalled() {
-            true => resign(self).await,
-            false => match self.transfer(name.as_deref(), timeout).await {
-                // The in-flight proposal is waiting for this node's disk.
-                Err(StepDownError::CatchUpTimeout) if disk.is_stalled() => resign(self).await,
-                transferred => transferred,
-            },
-        };
-        match transferred? {
-            leader if leader == self.membership.raft_id() => Err(StepDownError::Reelected),
-            // A different node won. Route the request to it, so that it transfers leadership in
-            // turn.
-            leader if name.is_some_and(|name| name != self.name_of(leader)) => {
-                Err(StepDownError::NotLeader)
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Returns the Raft id of the next leader, which may not be the intended one.
-    async fn transfer(
-        self: &Arc<Self>,
-        name: Option<&str>,
-        timeout: Duration,
-    ) -> Result<u64, StepDownError> {
-        let deadline = Instant::now() + timeout;
-        // Wait for any membership change to finish.
-        let change_lock =
-            tokio::time::timeout(timeout, self.member_changes.change_lock.lock()).await;
-        let Ok(_guard) = change_lock else {
-            return Err(StepDownError::ChangeInProgress);
-        };
-        // That change may have replaced the member that had this name.
-        let to = self.successor(name)?;
-        if self.progress.is_disk_stalled(to) {
-            // The report may be out of date.
-            self.poll_all_progress(self.options.election_timeout())
-                .await;
-            if self.progress.is_disk_stalled(to) {
-                return Err(StepDownError::TargetStalled);
-            }
-        }
-        let behind = |lag: u64| {
-            let last = self.raft.metrics().borrow_watched().last_log_index;
-            let matched = self.matched().get(&to).copied().unwrap_or(0);
-            matched.saturating_add(lag) < last.unwrap_or(0)
-        };
-        // Let the successor get close before pausing writes, to keep the pause short.
-        while behind(NEAR_ENTRIES) {
-            if Instant::now() > deadline || !self.raft.is_leader() {
-                return Err(StepDownError::TooFarBehind);
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        let term = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            if !metrics.state.is_leader() {
-                return Err(StepDownError::NotLeader);
-            }
-            metrics.vote.leader_id.term
-        };
-        let mut pause = WritePause::new(self, term);
-        self.finish_transaction(deadline).await;
-        let pause_deadline = deadline.min(Instant::now() + WRITE_PAUSE_MAX);
-        while self.in_flight.is_active() || behind(0) {
-            if Instant::now() > pause_deadline || !self.raft.is_leader() {
-                return Err(StepDownError::CatchUpTimeout);
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        pause.kept = true;
-        tracing::info!(successor = self.name_of(to), "transferring leadership");
-        let triggered = self.raft.trigger().transfer_leader(to).await;
-        triggered.map_err(Box::new)?;
-        // If the successor does not respond, allow enough time for a normal election.
-        let deadline = deadline.max(Instant::now() + self.contact_timeout());
-        while Instant::now() < deadline {
-            if let Some(leader) = next_leader(self, term) {
-                return Ok(leader);
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        Err(StepDownError::ElectionTimeout)
-    }
+    Err(StepDownError::ElectionTimeout)
 }
 
 /// The maximum lag at which writes are paused: the batches of a few heartbeat intervals.

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::Cluster;
@@ -84,6 +85,26 @@ impl Cluster {
         let members = self.known_members().into_iter();
         let mut found = members.filter(|member| member.raft_id == id);
         found.next().map(|member| member.role)
+    }
+
+    /// Returns the name of a member, or the Raft id as text if the node is not a member.
+    pub(crate) fn name_of(&self, id: u64) -> String {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let member = metrics.membership_config.membership().get_node(&id);
+        member.map_or_else(|| id.to_string(), |member| member.name.clone())
+    }
+
+    /// Returns whether `peer` has recently acknowledged a heartbeat from this node.
+    pub(crate) fn is_responsive(&self, peer: u64) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let last_ack = metrics
+            .heartbeat
+            .as_ref()
+            .and_then(|peers| peers.get(&peer));
+        let limit = self.contact_timeout();
+        last_ack.is_some_and(|last| last.is_some_and(|last| last.elapsed() < limit))
     }
 
     /// Probes a member and fills in its reachability, version and progress.

@@ -30,7 +30,7 @@ pub(crate) mod member_status;
 pub(crate) mod membership;
 pub(crate) mod monitor;
 pub(crate) mod progress;
-mod promote_member;
+pub(crate) mod promote_member;
 pub(crate) mod quorum_space;
 pub(crate) mod raft_config;
 pub(crate) mod reaping;
@@ -73,7 +73,9 @@ use crate::store::applied_state::AppliedStateTracker;
 use crate::store::disk_space::DiskSpace;
 use crate::store::in_flight::InFlight;
 use crate::store::members::MembershipView;
+use crate::store::proposer::Consensus;
 use crate::store::repair::Repairs;
+use crate::store::reservation::Reservation;
 use crate::store::transactions::Transactions;
 use crate::store::watches::Watches;
 use crate::store::write::Leadership;
@@ -171,5 +173,19 @@ impl Leadership for Cluster {
 
     fn confirm(&self, timeout: Duration) -> BoxFuture<'_, bool> {
         Box::pin(async move { self.confirmations.confirm(timeout).await.is_some() })
+    }
+}
+
+impl Consensus for Cluster {
+    fn raft(&self) -> &Raft {
+        &self.raft
+    }
+
+    fn reserve(
+        self: Arc<Self>,
+        required: Reservation,
+        database_bytes: u64,
+    ) -> Result<(), pages::SpaceError> {
+        Ok(quorum_space::deduct(&self, required, database_bytes)?)
     }
 }

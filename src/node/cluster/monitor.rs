@@ -109,16 +109,6 @@ pub(crate) async fn watch_peers(cluster: Arc<Cluster>) {
     }
 }
 
-impl Cluster {
-    /// Returns the name of a member, or the Raft id as text if the node is not a member.
-    pub(crate) fn name_of(&self, id: u64) -> String {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let member = metrics.membership_config.membership().get_node(&id);
-        member.map_or_else(|| id.to_string(), |member| member.name.clone())
-    }
-}
-
 const MISSES_BEFORE_INFO: u32 = 2;
 /// Long enough that a normal restart does not cause a warning.
 const MISSES_BEFORE_WARNING: u32 = 30;

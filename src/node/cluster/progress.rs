@@ -16,11 +16,13 @@ use serde::{Deserialize, Serialize};
 use super::Cluster;
 use crate::api::MemberStatus;
 use crate::api::Progress;
+use crate::api::blocking::blocking;
 use crate::api::call::{call, request};
 use crate::api::health_report::HealthReport;
 use crate::api::timers::Timer;
 use crate::store::disk_space::PURGE_TIMEOUT;
 use crate::store::reservation::{Offer, Reservation};
+use raft::Entry;
 
 /// A node's report of its own progress.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
@@ -189,6 +191,39 @@ impl Cluster {
             is_disk_stalled: self.health.disk.is_stalled(),
             offered: self.offered(),
         }
+    }
+
+    /// Measures the disks and returns whether one of them is almost full.
+    pub(crate) async fn poll_disk_space(&self) -> bool {
+        let (disk_space, log) = (Arc::clone(&self.disk_space), self.log.clone());
+        blocking(move || disk_space.poll(log.bytes())).await
+    }
+
+    /// Returns the size of the database in bytes.
+    pub(crate) fn database_bytes(&self) -> u64 {
+        let db_stats = *self.watches.db_stats.borrow();
+        u64::from(db_stats.page_count) * u64::from(db_stats.page_size)
+    }
+
+    /// Returns the disk space that this node has available for further transactions.
+    pub(crate) fn offered(&self) -> Offer {
+        let limits = self.disk_space.limits();
+        Offer {
+            space: self.disk_space.advertised(self.database_bytes()),
+            database_bytes_max: limits.database_bytes_max,
+            free_bytes: limits.free_bytes,
+        }
+    }
+
+    /// Reserves the disk space to store and apply `entries`. Returns `false` if there is not
+    /// enough.
+    pub(crate) async fn reserve_disk_space(&self, entries: &[Entry]) -> bool {
+        if !entries.is_empty() {
+            self.disk_space.refresh().await;
+        }
+        let applied = self.applied_state.positions().index();
+        self.disk_space
+            .try_reserve(entries, applied, self.database_bytes())
     }
 
     /// Polls all other members concurrently.

@@ -19,9 +19,7 @@ use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::Cluster;
-use crate::store::Raft;
 use crate::store::disk_space::UNOFFERED_BYTES;
-use crate::store::proposer::Consensus;
 use crate::store::reservation::{Offer, Reservation};
 
 /// A transaction was rejected because too few voters have the disk space for it.
@@ -49,23 +47,9 @@ struct Demand {
     database_bytes: u64,
 }
 
-impl Consensus for Cluster {
-    fn raft(&self) -> &Raft {
-        &self.raft
-    }
-
-    fn reserve(
-        self: Arc<Self>,
-        required: Reservation,
-        database_bytes: u64,
-    ) -> Result<(), pages::SpaceError> {
-        Ok(deduct(&self, required, database_bytes)?)
-    }
-}
-
 /// Deducts the space for a transaction from the voters' estimates, or rejects the transaction.
 /// Blocks while voters are polled.
-fn deduct(
+pub(super) fn deduct(
     cluster: &Arc<Cluster>,
     required: Reservation,
     database_bytes: u64,

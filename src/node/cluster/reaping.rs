@@ -13,6 +13,7 @@ use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::Cluster;
+use super::remove_member::remove_one;
 use crate::api::counters::NodeCounter;
 use crate::store::members::membership;
 use raft::Role;
@@ -35,10 +36,10 @@ pub(crate) async fn reap(cluster: Arc<Cluster>) {
             Some((before, known)) if before == term => known,
             _ => FirstSeen::new(),
         };
-        let expired = cluster.expired_members(&mut known);
+        let expired = expired_members(&cluster, &mut known);
         leader_state = Some((term, known));
         for id in expired {
-            if !cluster.reap_one(id).await {
+            if !reap_one(&cluster, id).await {
                 // The cause is unlikely to clear immediately. Back off to avoid flooding the log.
                 tokio::time::sleep(RETRY_DELAY).await;
                 break;
@@ -50,58 +51,56 @@ pub(crate) async fn reap(cluster: Arc<Cluster>) {
 /// When this leader first saw each member.
 type FirstSeen = BTreeMap<u64, Instant>;
 
-impl Cluster {
-    /// Returns the members whose reap timeout has expired.
-    fn expired_members(&self, known: &mut FirstSeen) -> Vec<u64> {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let Some(last_ack) = &metrics.heartbeat else {
-            return Vec::new();
-        };
-        let config = metrics.membership_config.membership();
-        known.retain(|id, _| config.get_node(id).is_some());
-        for (id, _) in config.nodes() {
-            known.entry(*id).or_insert_with(Instant::now);
-        }
-        let is_expired = |id: &u64, limit: Duration| {
-            let last_ack = last_ack.get(id).copied().flatten();
-            let since_contact = last_ack.map_or(Duration::MAX, |last_ack| last_ack.elapsed());
-            let known = known.get(id).map_or(Duration::ZERO, Instant::elapsed);
-            !limit.is_zero() && since_contact.min(known) > limit
-        };
-        let expired = config.nodes().filter(|(id, member)| {
-            let limit = match member.role {
-                Role::Replica => self.options.reap_replicas,
-                // Includes voters that are still joining and may never finish.
-                Role::Voter => self.options.reap_voters,
-                Role::Leaving => Duration::ZERO,
-            };
-            **id != metrics.id && is_expired(id, limit)
-        });
-        expired.map(|(id, _)| *id).collect()
+/// Returns the members whose reap timeout has expired.
+fn expired_members(cluster: &Cluster, known: &mut FirstSeen) -> Vec<u64> {
+    let metrics = cluster.raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let Some(last_ack) = &metrics.heartbeat else {
+        return Vec::new();
+    };
+    let config = metrics.membership_config.membership();
+    known.retain(|id, _| config.get_node(id).is_some());
+    for (id, _) in config.nodes() {
+        known.entry(*id).or_insert_with(Instant::now);
     }
+    let is_expired = |id: &u64, limit: Duration| {
+        let last_ack = last_ack.get(id).copied().flatten();
+        let since_contact = last_ack.map_or(Duration::MAX, |last_ack| last_ack.elapsed());
+        let known = known.get(id).map_or(Duration::ZERO, Instant::elapsed);
+        !limit.is_zero() && since_contact.min(known) > limit
+    };
+    let expired = config.nodes().filter(|(id, member)| {
+        let limit = match member.role {
+            Role::Replica => cluster.options.reap_replicas,
+            // Includes voters that are still joining and may never finish.
+            Role::Voter => cluster.options.reap_voters,
+            Role::Leaving => Duration::ZERO,
+        };
+        **id != metrics.id && is_expired(id, limit)
+    });
+    expired.map(|(id, _)| *id).collect()
+}
 
-    /// Removes one member. Returns whether it is no longer a member.
-    async fn reap_one(self: &Arc<Self>, id: u64) -> bool {
-        let name = self.name_of(id);
-        let _guard = self.member_changes.change_lock.lock().await;
-        if !membership(&self.raft)
-            .nodes()
-            .any(|(member, _)| *member == id)
-        {
-            return true;
+/// Removes one member. Returns whether it is no longer a member.
+async fn reap_one(cluster: &Arc<Cluster>, id: u64) -> bool {
+    let name = cluster.name_of(id);
+    let _guard = cluster.member_changes.change_lock.lock().await;
+    if !membership(&cluster.raft)
+        .nodes()
+        .any(|(member, _)| *member == id)
+    {
+        return true;
+    }
+    match remove_one(cluster, id, false).await {
+        Ok(()) => {
+            cluster.counters.count(NodeCounter::Reaped);
+            tracing::warn!(name, "reaped unresponsive member");
+            true
         }
-        match self.remove_one(id, false).await {
-            Ok(()) => {
-                self.counters.count(NodeCounter::Reaped);
-                tracing::warn!(name, "reaped unresponsive member");
-                true
-            }
-            Err(error) => {
-                self.counters.count(NodeCounter::ReapsFailed);
-                tracing::warn!(name, %error, "failed to reap unresponsive member");
-                false
-            }
+        Err(error) => {
+            cluster.counters.count(NodeCounter::ReapsFailed);
+            tracing::warn!(name, %error, "failed to reap unresponsive member");
+            false
         }
     }
 }

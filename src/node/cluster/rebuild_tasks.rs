@@ -73,7 +73,7 @@ pub(crate) async fn detect_lost_log_tail(cluster: Arc<Cluster>) {
         if mismatches == MISMATCHES_MIN {
             // If the member has moved, its new process acknowledged the entries. A rebuild of this
             // leftover directory would try to replace that member.
-            if let Some(error) = cluster.check_duplicate().await {
+            if let Some(error) = super::join::check_duplicate(&cluster).await {
                 return cluster.health.fail_permanently(error);
             }
             let reason = format!(

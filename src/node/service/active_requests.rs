@@ -1,14 +1,14 @@
 //! Lists and cancels active client requests across all nodes.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::node::{Inner, Node};
+use super::node::Node;
 use crate::api::active_requests::{ActiveRequestReport, ActiveRequests, RequestInfo};
 use crate::api::auth::{Credentials, Permission};
 use crate::api::call::{call, request};
+use crate::replica::Replica;
 use crate::store::transaction::cancelled;
 
 request!(ActiveRequests, Control, ActiveRequestsQuery => Vec<ActiveRequestReport>);
@@ -27,7 +27,7 @@ impl Node {
     /// The registry of the client requests that this node is serving.
     #[must_use]
     pub fn active_requests(&self) -> &ActiveRequests {
-        &self.shell.active_requests
+        &self.host.active_requests
     }
 
     /// Lists the active requests of all nodes that reply within `timeout`, oldest first. With
@@ -39,17 +39,17 @@ impl Node {
         timeout: Duration,
         caller: Option<Credentials>,
     ) -> Vec<ActiveRequestReport> {
-        let Ok(inner) = self.inner() else {
+        let Ok(replica) = self.replica() else {
             return Vec::new();
         };
         let query = ActiveRequestsQuery { caller, cancel };
-        let own_id = inner.cluster.membership.raft_id();
+        let own_id = replica.cluster.membership.raft_id();
         let mut others = tokio::task::JoinSet::new();
-        for member in inner.cluster.known_members() {
+        for member in replica.cluster.known_members() {
             if member.raft_id == own_id {
                 continue;
             }
-            let peer = inner
+            let peer = replica
                 .cluster
                 .endpoint
                 .peer(&member.raft_addr, Some(member.raft_id));
@@ -57,7 +57,7 @@ impl Node {
             // A stopped node has no clients.
             others.spawn(async move { call(&peer, &query, timeout).await.ok() });
         }
-        let mut requests = inner.report_active_requests(query).await;
+        let mut requests = report_active_requests(&replica, query).await;
         while let Some(joined) = others.join_next().await {
             requests.extend(joined.ok().flatten().into_iter().flatten());
         }
@@ -66,32 +66,30 @@ impl Node {
     }
 }
 
-impl Inner {
-    /// Lists or cancels this node's requests and transactions, as far as the caller may see them.
-    pub(crate) async fn report_active_requests(
-        self: &Arc<Self>,
-        query: ActiveRequestsQuery,
-    ) -> Vec<ActiveRequestReport> {
-        let ActiveRequestsQuery { caller, cancel } = query;
-        let client = self.authorizer.log_in(caller.clone(), None).await;
-        let sees_all = client.permits(&[Permission::Statements]);
-        // Requests with the same username and password belong to the same user.
-        let is_own = |info: &RequestInfo| info.caller.is_some() && info.caller == caller;
-        let name = &self.cluster.membership.member.name;
-        let is_shown = |info: &RequestInfo| sees_all || is_own(info);
-        let cancel = cancel.as_deref();
-        let mut reports = self.active_requests.report(name, cancel, is_shown);
-        for transaction in self.cluster.transactions.all() {
-            let is_own = caller.is_some() && transaction.owner.caller == caller;
-            let report = transaction.report(name);
-            if !(sees_all || is_own) || cancel.is_some_and(|id| id != report.id) {
-                continue;
-            }
-            if cancel.is_some() {
-                transaction.abort(cancelled());
-            }
-            reports.push(report);
+/// Lists or cancels this node's requests and transactions, as far as the caller may see them.
+pub(crate) async fn report_active_requests(
+    replica: &Replica,
+    query: ActiveRequestsQuery,
+) -> Vec<ActiveRequestReport> {
+    let ActiveRequestsQuery { caller, cancel } = query;
+    let client = replica.authorizer.log_in(caller.clone(), None).await;
+    let sees_all = client.permits(&[Permission::Statements]);
+    // Requests with the same username and password belong to the same user.
+    let is_own = |info: &RequestInfo| info.caller.is_some() && info.caller == caller;
+    let name = &replica.cluster.membership.member.name;
+    let is_shown = |info: &RequestInfo| sees_all || is_own(info);
+    let cancel = cancel.as_deref();
+    let mut reports = replica.active_requests.report(name, cancel, is_shown);
+    for transaction in replica.cluster.transactions.all() {
+        let is_own = caller.is_some() && transaction.owner.caller == caller;
+        let report = transaction.report(name);
+        if !(sees_all || is_own) || cancel.is_some_and(|id| id != report.id) {
+            continue;
         }
-        reports
+        if cancel.is_some() {
+            transaction.abort(cancelled());
+        }
+        reports.push(report);
     }
+    reports
 }

@@ -57,8 +57,8 @@ impl Node {
         upto: u64,
         bytes_max: usize,
     ) -> Result<Option<Deltas>, RequestError> {
-        let inner = self.inner()?;
-        let upto = upto.min(inner.cluster.applied_state.positions().index());
+        let replica = self.replica()?;
+        let upto = upto.min(replica.cluster.applied_state.positions().index());
         let mut deltas = Deltas {
             entries: Vec::new(),
             last: index,
@@ -66,7 +66,10 @@ impl Node {
         if upto <= index {
             return Ok(Some(deltas));
         }
-        let read = inner.cluster.log.read_blocking(index + 1, upto, bytes_max);
+        let read = replica
+            .cluster
+            .log
+            .read_blocking(index + 1, upto, bytes_max);
         let read = read.map_err(|error| RequestError::Failed(error.to_string()))?;
         if read.first().map(|entry| entry.log_id.index) != Some(index + 1) {
             return Ok(None);
@@ -90,19 +93,19 @@ impl Node {
     ///
     /// `NotReady` or `OutOfService` if the node is not serving.
     pub fn applied_state(&self) -> Result<AppliedState, RequestError> {
-        let inner = self.inner()?;
+        let replica = self.replica()?;
         let missing = || RequestError::NotReady("this node has no cluster yet".to_owned());
-        let cluster = inner.cluster.membership.cluster().ok_or_else(missing)?;
-        let applied_state = &inner.cluster.applied_state;
+        let cluster = replica.cluster.membership.cluster().ok_or_else(missing)?;
+        let applied_state = &replica.cluster.applied_state;
         let reached = applied_state.positions();
         Ok(AppliedState {
             cluster,
             index: reached.index(),
-            purged: inner.cluster.log.purged().map_or(0, |id| id.index),
+            purged: replica.cluster.log.purged().map_or(0, |id| id.index),
             data: reached.data,
             time: applied_state.clock.last(),
             is_clock_skewed: applied_state.clock.is_skewed(),
-            settings: inner.settings.get(),
+            settings: replica.settings.get(),
         })
     }
 
@@ -129,15 +132,15 @@ impl Node {
     /// Commits an empty entry. Success proves that this node is the leader, and has applied
     /// everything that was committed before the call.
     pub async fn barrier(&self, timeout: Duration) -> Result<(), RequestError> {
-        let committed = self.inner()?.commit_empty_entry(timeout).await;
+        let committed = self.replica()?.reads.commit_empty_entry(timeout).await;
         committed.map(drop).map_err(LeaderError::into_request_error)
     }
 
     /// Updates the archive status. Log entries after the last archived index are retained, within
     /// the size limit that also applies to lagging followers.
     pub fn update_archive_status(&self, note: impl FnOnce(&mut ArchiveStatus)) {
-        if let Ok(inner) = self.inner()
-            && let Some(archive) = &inner.cluster.archive
+        if let Ok(replica) = self.replica()
+            && let Some(archive) = &replica.cluster.archive
         {
             note(&mut archive.lock());
         }
@@ -152,11 +155,11 @@ impl Node {
     /// `NotReady` if the node is not serving, `Busy` if disk space is insufficient, and `Failed` if
     /// no name can be generated.
     pub fn scratch(&self) -> Result<Scratch, RequestError> {
-        let inner = self.inner()?;
-        let dir = &inner.cluster.options.data_dir;
-        let db_stats = *inner.cluster.watches.db_stats.borrow();
+        let replica = self.replica()?;
+        let dir = &replica.cluster.options.data_dir;
+        let db_stats = *replica.cluster.watches.db_stats.borrow();
         let bytes = u64::from(db_stats.page_count) * u64::from(db_stats.page_size);
-        let options = &inner.cluster.options;
+        let options = &replica.cluster.options;
         let spare = options.snapshot_wal_bytes_max + options.log_catch_up_bytes;
         check_space_with_reserve(dir, bytes, reserve(options) + spare)?;
         Scratch::name(dir).map_err(|error| RequestError::Failed(error.to_string()))

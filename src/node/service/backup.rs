@@ -8,7 +8,8 @@
 //! directory, so a slow client never delays checkpoints. Format conversions work on that file.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
+use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,15 +19,15 @@ use flate2::write::GzEncoder;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::node::Node;
-use super::read_index::ReadIndexKey;
 use crate::api::RequestError;
 use crate::api::auth::Credentials;
 use crate::api::blocking::blocking;
 use crate::api::changes::FeedPosition;
 use crate::peers::forward::ReadPurpose;
+use crate::replica::reads::ReadIndexKey;
 use crate::store::scratch::{Scratch, check_space};
 use crate::store::snapshot::PinnedSnapshot;
-use sql::{self, Extensions, JournalMode};
+use sql::{Extensions, JournalMode};
 use transport::BoxFuture;
 use wal::ClusterId;
 
@@ -144,14 +145,14 @@ impl Node {
     /// The cluster id, the applied index, and whether the cluster created its database empty and
     /// has never loaded data. If so, it cannot be the continuation of another cluster's backup.
     pub fn provenance(&self) -> Result<(ClusterId, u64, bool), RequestError> {
-        let inner = self.inner()?;
-        let reached = inner.cluster.applied_state.positions();
-        let cluster = inner
+        let replica = self.replica()?;
+        let reached = replica.cluster.applied_state.positions();
+        let cluster = replica
             .cluster
             .membership
             .cluster()
             .ok_or(RequestError::LeaderNotFound)?;
-        let started_empty = reached.data.is_none() || inner.settings.get().started_empty(cluster);
+        let started_empty = reached.data.is_none() || replica.settings.get().started_empty(cluster);
         Ok((cluster, reached.index(), started_empty))
     }
 
@@ -163,9 +164,9 @@ impl Node {
     /// insufficient.
     pub fn backup(&self, request: BackupRequest) -> BoxFuture<'_, Result<Backup, RequestError>> {
         Box::pin(async move {
-            let inner = self.inner()?;
-            inner.check_restored()?;
-            let permit = Arc::clone(&inner.backups).try_acquire_owned();
+            let replica = self.replica()?;
+            replica.restore.check_restored()?;
+            let permit = Arc::clone(&replica.backups).try_acquire_owned();
             let permit = permit.map_err(|_| {
                 RequestError::Busy(format!(
                     "{BACKUPS_MAX} backups are already in progress; retry later"
@@ -173,7 +174,7 @@ impl Node {
             })?;
             let deadline = Instant::now() + request.timeout;
             if request.is_local {
-                inner.check_locally_readable(deadline).await?;
+                replica.reads.check_locally_readable(deadline).await?;
             } else {
                 let index_key = ReadIndexKey {
                     purpose: ReadPurpose::Backup,
@@ -183,20 +184,20 @@ impl Node {
                     .await?;
             }
             let missing = || RequestError::NotReady("the database does not exist yet".to_owned());
-            if inner.cluster.applied_state.positions().data.is_none() {
+            if replica.cluster.applied_state.positions().data.is_none() {
                 return Err(missing());
             }
-            let pinned = inner
+            let pinned = replica
                 .writer_thread
                 .pin_snapshot()
                 .await
                 .ok_or_else(missing)?;
-            let (cluster, manifest) = (inner.cluster.membership.cluster(), pinned.manifest());
+            let (cluster, manifest) = (replica.cluster.membership.cluster(), pinned.manifest());
             let (cluster, manifest) = cluster.zip(manifest).ok_or_else(missing)?;
             let index = manifest.data.map_or(0, |commit| commit.index);
             let position = FeedPosition::at(cluster, index, manifest.hash);
-            let dir = inner.cluster.options.data_dir.clone();
-            let extensions = inner.cluster.options.extensions.clone();
+            let dir = replica.cluster.options.data_dir.clone();
+            let extensions = replica.cluster.options.extensions.clone();
             let BackupRequest {
                 format,
                 is_compressed,

@@ -10,8 +10,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::active_requests::ActiveRequestsQuery;
-use super::changes::log_page::PageRequest;
-use super::forward_stream::{self, ForwardStream};
 use crate::api::call::{Call, CallError, Kind, Request};
 use crate::cluster::progress::ProgressRequest;
 use crate::peers::append_frame;
@@ -22,6 +20,8 @@ use crate::peers::wire::{
     self, AdoptRequest, AppendReply, AppendStream, Greeting, Heartbeat, JoinRequest, PreVote,
     SnapshotReply, SnapshotStream, TransferMessage, VoteMessage,
 };
+use crate::replica::changes::log_page::PageRequest;
+use crate::replica::forward_stream::{self, ForwardStream};
 use crate::store::identity::Identity;
 use crate::store::manifest::Manifest;
 use crate::store::repair::{

@@ -12,11 +12,7 @@ use openraft::raft::{
 };
 use tokio::sync::mpsc;
 
-use super::changes::log_page::{LogPage, PageRequest};
-use super::forward_stream::{self, ForwardStream};
 use super::install_snapshot::install;
-use super::node::Inner;
-use super::peer_error::PeerError;
 use super::slot::Slot;
 use crate::api::RequestError;
 use crate::api::auth::Permission;
@@ -27,7 +23,6 @@ use crate::api::health_report::HealthReport;
 use crate::cluster::join_auth::JoinAuthorizer;
 use crate::cluster::membership::Membership;
 use crate::cluster::progress::{ProgressReport, ProgressRequest};
-use crate::peers::append_frame;
 use crate::peers::forward::{
     ForwardedReply, ForwardedRequest, LoadStream, Operation, encode_reply,
 };
@@ -36,9 +31,14 @@ use crate::peers::snapshot_frame::ReceiverFrame;
 use crate::peers::snapshot_receiver::SnapshotReceiver;
 use crate::peers::transfers::Transfer;
 use crate::peers::wire::{
-    self, AdoptRequest, AppendReply, AppendStream, Greeting, GreetingReply, Heartbeat, JoinReply,
+    AdoptRequest, AppendReply, AppendStream, Greeting, GreetingReply, Heartbeat, JoinReply,
     JoinRequest, PreVote, SnapshotStream, TransferMessage, VoteMessage, VoteResult, WireVote,
 };
+use crate::peers::{append_frame, wire};
+use crate::replica::changes::log_page::{LogPage, PageRequest};
+use crate::replica::forward_stream::ForwardStream;
+use crate::replica::peer_error::PeerError;
+use crate::replica::{Replica, forward_stream};
 use crate::store::hash_chain::HashConflict;
 use crate::store::manifest::Manifest;
 use crate::store::members::leader_addr;
@@ -56,7 +56,7 @@ pub(crate) struct Peers {
     pub(crate) slot: Arc<Slot>,
 }
 
-impl Handler for Shared {
+impl Handler for PeerHandler {
     fn request(&self, peer: PeerReplica, kind: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
         let peers = Arc::clone(&self.0);
         Box::pin(async move {
@@ -74,7 +74,7 @@ impl Handler for Shared {
         replies: FrameWriter,
     ) -> BoxFuture<'static, ()> {
         let peers = Arc::clone(&self.0);
-        let replica = peers.inner();
+        let replica = peers.replica();
         let tasks = replica.as_ref().ok().map(|it| it.cluster.tasks.clone());
         let serve = async move {
             let served = async {
@@ -95,7 +95,7 @@ impl Handler for Shared {
 }
 
 /// Implements the transport's [`Handler`], whose futures must own their state.
-pub(crate) struct Shared(pub(crate) Arc<Peers>);
+pub(crate) struct PeerHandler(pub(crate) Arc<Peers>);
 
 /// Rejects a request of an unknown kind, or of one that the peer may not send yet.
 fn admit(peer: &PeerReplica, kind: u8, body: Bytes) -> Result<Incoming, Rejection> {
@@ -129,7 +129,7 @@ fn respond(peer: &PeerReplica, kind: u8, served: Result<Vec<u8>, Rejection>) -> 
 
 async fn serve_stream(
     peers: &Arc<Peers>,
-    inner: Arc<Inner>,
+    replica: Arc<Replica>,
     peer: PeerReplica,
     request: Incoming,
     frames: FrameReader,
@@ -138,10 +138,12 @@ async fn serve_stream(
     match request.kind {
         Kind::Append => {
             let AppendStream = request.decode()?;
-            append(&inner, peer, frames, replies).await
+            append(&replica, peer, frames, replies).await
         }
-        Kind::Snapshot => receive_snapshot(&inner, &peer, request.decode()?, frames, replies).await,
-        Kind::Load => receive_load(&inner, request.decode()?, frames, replies).await,
+        Kind::Snapshot => {
+            receive_snapshot(&replica, &peer, request.decode()?, frames, replies).await
+        }
+        Kind::Load => receive_load(&replica, request.decode()?, frames, replies).await,
         Kind::ForwardStream => {
             let (kind, version) = (Kind::Forward, request.version);
             let (ForwardStream, peer) = (request.decode()?, &peer);
@@ -160,7 +162,7 @@ async fn serve_stream(
 }
 
 impl Peers {
-    fn inner(&self) -> Result<Arc<Inner>, Rejection> {
+    fn replica(&self) -> Result<Arc<Replica>, Rejection> {
         self.slot.get().ok_or(Rejection::NotRunning)
     }
 
@@ -175,10 +177,10 @@ impl Peers {
             Kind::Transfer => call.serve(|it| self.transfer(peer, it)).await,
             Kind::Heartbeat => call.serve(|it| self.heartbeat(peer, it)).await,
             Kind::Forward => self.serve_forwarded(call).await,
-            Kind::Progress => call.serve(|it| progress(self.inner(), it)).await,
-            Kind::LogPage => call.serve(|it| log_page(self.inner(), it)).await,
+            Kind::Progress => call.serve(|it| progress(self.replica(), it)).await,
+            Kind::LogPage => call.serve(|it| log_page(self.replica(), it)).await,
             Kind::MatchIndex => {
-                let node = self.inner()?;
+                let node = self.replica()?;
                 call.serve(|it| ready(Ok(Repairs::match_index(&node.cluster.raft, it))))
                     .await
             }
@@ -191,16 +193,17 @@ impl Peers {
                     .await
             }
             Kind::AppliedIndex => {
-                let applied = self.inner()?.cluster.applied_state.positions().index();
+                let applied = self.replica()?.cluster.applied_state.positions().index();
                 call.serve(|AppliedIndexRequest| ready(Ok(applied))).await
             }
             Kind::ResultRows => {
-                let node = self.inner()?;
-                call.serve(|it| node.large_results.serve(it).map(Ok)).await
+                let node = self.replica()?;
+                call.serve(|it| node.router.large_results.serve(it).map(Ok))
+                    .await
             }
             Kind::ActiveRequests => {
-                let node = self.inner()?;
-                call.serve(|it| node.report_active_requests(it).map(Ok))
+                let node = self.replica()?;
+                call.serve(|it| super::active_requests::report_active_requests(&node, it).map(Ok))
                     .await
             }
             Kind::Append | Kind::Snapshot | Kind::Load | Kind::ForwardStream => {
@@ -215,7 +218,7 @@ impl Peers {
         serve: fn(&Repairs, Q) -> A,
         request: Q,
     ) -> Result<A, Rejection> {
-        let repairs = Arc::clone(&self.inner()?.cluster.repairs);
+        let repairs = Arc::clone(&self.replica()?.cluster.repairs);
         Ok(blocking(move || serve(&repairs, request)).await)
     }
 
@@ -229,7 +232,7 @@ impl Peers {
         {
             self.counters.count(received(run.program.kind));
         }
-        let result: ForwardedReply = self.inner()?.serve_forwarded(forwarded).await;
+        let result: ForwardedReply = self.replica()?.serve_forwarded(forwarded).await;
         let reply = encode_reply(result, version).await;
         if reply.len() <= FRAME_BYTES_MAX as usize - forward_stream::OVERHEAD_BYTES {
             return Ok(reply);
@@ -288,16 +291,16 @@ impl Peers {
         if let Err(reason) = joining.member.check() {
             return JoinReply::Rejected(reason.to_string());
         }
-        let Some(inner) = self.slot.get() else {
+        let Some(replica) = self.slot.get() else {
             return JoinReply::NotLeader(None);
         };
-        let member_changes = &inner.cluster.member_changes;
+        let member_changes = &replica.cluster.member_changes;
         if let Some(addr) = member_changes.find_original(&joining).await {
             // Only the leader's membership is current enough to stop a node.
             let elsewhere = member_changes.redirect_to_leader();
             return elsewhere.unwrap_or(JoinReply::Duplicate(addr));
         }
-        inner
+        replica
             .cluster
             .addresses
             .record(joining.raft_id, &joining.member.raft_addr);
@@ -328,12 +331,14 @@ impl Peers {
         is_pre_vote: bool,
     ) -> Result<VoteResult, Rejection> {
         let (vote, last) = (message.vote.into(), message.last_log_id.map(Into::into));
-        let inner = self.inner()?;
-        let validated = inner.validator.candidate(&inner.cluster, peer, &vote, last);
+        let replica = self.replica()?;
+        let validated = replica
+            .validator
+            .candidate(&replica.cluster, peer, &vote, last);
         validated.map_err(Rejection::declined)?;
-        let raft = &inner.cluster.raft;
+        let raft = &replica.cluster.raft;
         // A pre-vote would promise a vote that this node cannot store.
-        if inner.cluster.health.disk.is_log_hung() {
+        if replica.cluster.health.disk.is_log_hung() {
             return Err(Rejection::declined("the node's disk is hung"));
         }
         let mut request: VoteRequest<TypeConfig> = VoteRequest::new(vote, last);
@@ -356,18 +361,18 @@ impl Peers {
         peer: &PeerReplica,
         message: TransferMessage,
     ) -> Result<(), Rejection> {
-        let inner = self.inner()?;
-        let validated = inner
+        let replica = self.replica()?;
+        let validated = replica
             .validator
-            .leader(&inner.cluster, peer, &message.from.into());
+            .leader(&replica.cluster, peer, &message.from.into());
         validated.map_err(Rejection::declined)?;
-        inner.cluster.contact.record_transfer();
-        if let Some(reason) = inner.cluster.health.disk.describe() {
+        replica.cluster.contact.record_transfer();
+        if let Some(reason) = replica.cluster.health.disk.describe() {
             return Err(Rejection::Declined(reason));
         }
         let last = message.last_log_id.map(Into::into);
         let request = TransferLeaderRequest::new(message.from.into(), message.to, last);
-        let transferred = inner.cluster.raft.handle_transfer_leader(request).await;
+        let transferred = replica.cluster.raft.handle_transfer_leader(request).await;
         transferred
             .map_err(Rejection::declined)?
             .map_err(Rejection::declined)
@@ -376,7 +381,7 @@ impl Peers {
     /// Decodes and validates an append or heartbeat frame. Returns the reply to send instead if the
     /// request must not reach openraft.
     async fn validate_append(
-        inner: &Inner,
+        replica: &Replica,
         peer: &PeerReplica,
         frame: &Bytes,
     ) -> Result<AppendEntriesRequest<TypeConfig>, AppendReply> {
@@ -384,10 +389,10 @@ impl Peers {
             tracing::warn!(peer = %peer.host.addr, %error, "rejected a malformed append frame");
             AppendReply::Rejected
         })?;
-        let cluster = &inner.cluster;
-        let validated = inner.validator.append(cluster, peer, &mut request);
+        let cluster = &replica.cluster;
+        let validated = replica.validator.append(cluster, peer, &mut request);
         validated.map_err(|_| AppendReply::Rejected)?;
-        if let Some(HashConflict { entry, base }) = inner.hash_chain.find_conflict(&request) {
+        if let Some(HashConflict { entry, base }) = replica.hash_chain.find_conflict(&request) {
             return Err(AppendReply::BaseMismatch {
                 entry: log_id_of(entry).into(),
                 base: log_id_of(base).into(),
@@ -410,16 +415,16 @@ impl Peers {
         peer: &PeerReplica,
         Heartbeat(frame): Heartbeat,
     ) -> Result<AppendReply, Rejection> {
-        let Some(inner) = self.slot.get() else {
+        let Some(replica) = self.slot.get() else {
             return Ok(AppendReply::Stopped);
         };
-        let request = match Self::validate_append(&inner, peer, &frame.0.into()).await {
+        let request = match Self::validate_append(&replica, peer, &frame.0.into()).await {
             Ok(request) => request,
             Err(reply) => return Ok(reply),
         };
         let (last, prev) = (append_frame::last(&request), request.prev_log_id);
-        let message = LeaderMessage::now(&request, &inner);
-        let Ok(response) = inner.cluster.raft.append_entries(request).await else {
+        let message = LeaderMessage::now(&request, &replica);
+        let Ok(response) = replica.cluster.raft.append_entries(request).await else {
             return Ok(AppendReply::Stopped);
         };
         let reply = match response {
@@ -433,13 +438,13 @@ impl Peers {
             }
             AppendEntriesResponse::HigherVote(vote) => AppendReply::HigherVote(vote.into()),
         };
-        message.accepted(&inner, reply);
+        message.accepted(&replica, reply);
         Ok(reply)
     }
 }
 
 async fn progress(
-    node: Result<Arc<Inner>, Rejection>,
+    node: Result<Arc<Replica>, Rejection>,
     request: ProgressRequest,
 ) -> Result<(ProgressReport, HealthReport), Rejection> {
     let node = node?;
@@ -447,14 +452,20 @@ async fn progress(
         node.cluster.disk_space.purge_for(needed_bytes).await;
     }
     node.cluster.disk_space.refresh().await;
-    Ok((node.cluster.progress_report(), node.health_report()))
+    Ok((node.cluster.progress_report(), node.monitor.health_report()))
 }
 
 async fn log_page(
-    node: Result<Arc<Inner>, Rejection>,
+    node: Result<Arc<Replica>, Rejection>,
     request: PageRequest,
 ) -> Result<LogPage, Rejection> {
-    blocking(move || node?.read_log_page(request).map_err(Rejection::declined)).await
+    blocking(move || {
+        node?
+            .changes
+            .read_log_page(request)
+            .map_err(Rejection::declined)
+    })
+    .await
 }
 
 /// The arrival time of a leader's message and the commit index that it carries.
@@ -465,9 +476,9 @@ struct LeaderMessage {
 }
 
 impl LeaderMessage {
-    fn now(request: &AppendEntriesRequest<TypeConfig>, inner: &Inner) -> Self {
+    fn now(request: &AppendEntriesRequest<TypeConfig>, replica: &Replica) -> Self {
         let at = Instant::now();
-        inner
+        replica
             .cluster
             .contact
             .record_contact(at, request.vote.leader_id);
@@ -478,11 +489,11 @@ impl LeaderMessage {
     }
 
     /// Records contact with the leader, unless Raft rejected the sender as leader.
-    fn accepted(self, inner: &Inner, reply: AppendReply) {
+    fn accepted(self, replica: &Replica, reply: AppendReply) {
         let from_leader = matches!(reply, AppendReply::Conflict(_) | AppendReply::Matching(_));
         if from_leader {
-            let applied = inner.cluster.applied_state.positions().index();
-            inner
+            let applied = replica.cluster.applied_state.positions().index();
+            replica
                 .cluster
                 .contact
                 .record_accepted(self.at, self.committed, applied);
@@ -501,12 +512,12 @@ fn received(kind: RequestKind) -> NodeCounter {
 
 /// Serves one append stream until either side closes it.
 async fn append(
-    inner: &Arc<Inner>,
+    replica: &Arc<Replica>,
     peer: PeerReplica,
     frames: FrameReader,
     mut replies: FrameWriter,
 ) -> Result<(), PeerError> {
-    let arriving = Arc::clone(inner);
+    let arriving = Arc::clone(replica);
     // The reply to a rejected frame. It ends the stream, after the replies to all earlier frames.
     let rejected = Arc::<OnceLock<AppendReply>>::default();
     let rejecting = Arc::clone(&rejected);
@@ -530,7 +541,7 @@ async fn append(
             }
         },
     );
-    let results = inner.cluster.raft.stream_append(requests);
+    let results = replica.cluster.raft.stream_append(requests);
     pin_mut!(results);
     while let Some(result) = results.next().await {
         let reply = match result {
@@ -540,7 +551,7 @@ async fn append(
             Err(_fatal) => AppendReply::Stopped,
         };
         if let Ok(message) = messages.try_recv() {
-            message.accepted(inner, reply);
+            message.accepted(replica, reply);
         }
         replies.send(&wire::encode(&reply), &[]).await?;
     }
@@ -554,21 +565,22 @@ async fn append(
 /// Receives the pages of a snapshot that differ from the local database, installs the snapshot
 /// through Raft, and sends the result to the leader.
 async fn receive_snapshot(
-    inner: &Inner,
+    replica: &Replica,
     peer: &PeerReplica,
     SnapshotStream(vote): SnapshotStream,
     mut frames: FrameReader,
     mut replies: FrameWriter,
 ) -> Result<(), PeerError> {
-    let transfer = inner.snapshots.transfers.begin(peer.raft_id, false);
+    let transfer = replica.snapshots.transfers.begin(peer.raft_id, false);
     let vote = vote.into();
-    let reply = receive_and_install(inner, peer, vote, &transfer, &mut frames, &mut replies).await;
+    let reply =
+        receive_and_install(replica, peer, vote, &transfer, &mut frames, &mut replies).await;
     match &reply {
         Ok(_) => {
             let bytes = transfer.bytes();
             tracing::info!(bytes, "finished receiving and installing a snapshot");
             // The spool is left over if Raft already had everything that the snapshot contains.
-            inner.snapshots.remove_stale_spool(Duration::ZERO).await;
+            replica.snapshots.remove_stale_spool(Duration::ZERO).await;
         }
         Err(what) => tracing::warn!(%what, "failed to receive or install a snapshot"),
     }
@@ -579,33 +591,33 @@ async fn receive_snapshot(
 }
 
 async fn receive_and_install(
-    inner: &Inner,
+    replica: &Replica,
     peer: &PeerReplica,
     vote: Vote,
     transfer: &Transfer,
     frames: &mut FrameReader,
     replies: &mut FrameWriter,
 ) -> Result<WireVote, SnapshotReceiveError> {
-    inner.validator.leader(&inner.cluster, peer, &vote)?;
-    let validate = |manifest: &Manifest| inner.validator.snapshot(peer, &vote, manifest);
-    let arriving = inner.snapshots.receive(
-        (&inner.writer_thread, &inner.reply_cache),
+    replica.validator.leader(&replica.cluster, peer, &vote)?;
+    let validate = |manifest: &Manifest| replica.validator.snapshot(peer, &vote, manifest);
+    let arriving = replica.snapshots.receive(
+        (&replica.writer_thread, &replica.reply_cache),
         transfer,
         frames,
         replies,
         validate,
     );
-    install(&inner.cluster.raft, vote, arriving.await?).await
+    install(&replica.cluster.raft, vote, arriving.await?).await
 }
 
 /// Serves a load that another node forwards on behalf of its client.
 async fn receive_load(
-    inner: &Arc<Inner>,
+    replica: &Arc<Replica>,
     LoadStream(forwarded): LoadStream,
     frames: FrameReader,
     mut replies: FrameWriter,
 ) -> Result<(), PeerError> {
-    let reply = Arc::clone(inner).receive_load(forwarded, frames).await?;
+    let reply = Arc::clone(replica).receive_load(forwarded, frames).await?;
     replies.send(&wire::encode(&reply), &[]).await?;
     replies.finish();
     Ok(())

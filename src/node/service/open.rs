@@ -12,8 +12,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use super::handler::{Peers, Shared};
-use super::node::{Inner, Node, Shell};
+use super::handler::{PeerHandler, Peers};
+use super::node::{Host, Node};
 use super::slot::{Slot, SlotState};
 use crate::api::audit::AuditLog;
 use crate::api::authorizer::Authorizer;
@@ -30,6 +30,7 @@ use crate::cluster::recover_cluster::recover_from_peers_file;
 use crate::cluster::relocation;
 use crate::cluster::search::ClusterSearch;
 use crate::peers::snapshot_receiver::SnapshotReceiver;
+use crate::replica::Replica;
 use crate::store::data_dir::take_data_dir;
 use crate::store::disk_space::{BlockedOperation, DiskSpace};
 use crate::store::disk_watch::DiskWatch;
@@ -37,8 +38,7 @@ use crate::store::identity::Identity;
 use crate::store::rebuild;
 use crate::store::recovery::{Recovered, recover};
 use assemble::Assembly;
-use pages::SpillOptions;
-use pages::assert_version;
+use pages::{SpillOptions, assert_version};
 use raft::log::Files;
 use sql::{STACK_BYTES, set_temp_directory};
 use transport::BoxFuture;
@@ -94,15 +94,15 @@ impl Node {
         let disk_watch = DiskWatch::start(&options, Arc::clone(&health), runtimes);
         let started = async {
             let disk_watch = disk_watch.map_err(Error::io("start the disk watch thread"))?;
-            let shell = runtime.spawn(start(options, health)).await;
-            let shell = shell.map_err(|error| Error::Raft(error.to_string()))??;
-            Ok::<_, Error>((shell, disk_watch))
+            let host = runtime.spawn(start(options, health)).await;
+            let host = host.map_err(|error| Error::Raft(error.to_string()))??;
+            Ok::<_, Error>((host, disk_watch))
         };
         let started = started.await;
         match started {
-            Ok((shell, disk_watch)) => {
+            Ok((host, disk_watch)) => {
                 let runtime = Arc::new(Mutex::new(Some((runtime, disk_watch))));
-                Ok(Self { shell, runtime })
+                Ok(Self { host, runtime })
             }
             Err(error) => {
                 // Dropping the runtime would block this async worker until its threads exit. The
@@ -115,7 +115,7 @@ impl Node {
 }
 
 /// Runs on the Raft runtime, so that all tasks it spawns run there too.
-async fn start(options: NodeOptions, health: Arc<Health>) -> Result<Arc<Shell>, Error> {
+async fn start(options: NodeOptions, health: Arc<Health>) -> Result<Arc<Host>, Error> {
     let name = options.name.as_deref();
     let identity =
         Identity::load_or_create(&options.data_dir, name, options.advertised_raft_addr())?;
@@ -127,7 +127,7 @@ async fn start(options: NodeOptions, health: Arc<Health>) -> Result<Arc<Shell>, 
     let search = ClusterSearch::of(&options);
     let (slot, counters) = (Arc::default(), Arc::default());
     let snapshots = SnapshotReceiver::new(options.data_dir.clone(), Arc::clone(&counters));
-    let shell = Arc::new(Shell {
+    let host = Arc::new(Host {
         authorizer: Arc::new(Authorizer::new(&options, audit_log(&slot))),
         membership: Membership::new(options.data_dir.clone(), identity, member, search),
         disk_space: Arc::new(DiskSpace::new(&options)),
@@ -142,15 +142,15 @@ async fn start(options: NodeOptions, health: Arc<Health>) -> Result<Arc<Shell>, 
         endpoint,
         slot,
     });
-    shell.endpoint.serve(Arc::new(Shared(Arc::new(Peers {
-        gate: JoinAuthorizer::new(Arc::clone(&shell.authorizer)),
-        membership: Arc::clone(&shell.membership),
-        counters: Arc::clone(&shell.counters),
-        snapshots: Arc::clone(&shell.snapshots),
-        slot: Arc::clone(&shell.slot),
+    host.endpoint.serve(Arc::new(PeerHandler(Arc::new(Peers {
+        gate: JoinAuthorizer::new(Arc::clone(&host.authorizer)),
+        membership: Arc::clone(&host.membership),
+        counters: Arc::clone(&host.counters),
+        snapshots: Arc::clone(&host.snapshots),
+        slot: Arc::clone(&host.slot),
     }))));
-    launch(&shell, assigned).await?;
-    Ok(shell)
+    launch(&host, assigned).await?;
+    Ok(host)
 }
 
 /// Creates the audit log, whose events have the applied index of the replica in `slot`.
@@ -158,42 +158,44 @@ fn audit_log(slot: &Arc<Slot>) -> AuditLog {
     // The replica writes to the audit log, and must not keep itself alive through it.
     let slot = Arc::downgrade(slot);
     AuditLog::new(move || {
-        let inner = slot.upgrade().and_then(|slot| slot.get());
-        inner.map_or(0, |inner| inner.cluster.applied_state.positions().index())
+        let replica = slot.upgrade().and_then(|slot| slot.get());
+        replica.map_or(0, |replica| {
+            replica.cluster.applied_state.positions().index()
+        })
     })
 }
 
 /// Opens the replica now, or in the background if the node must wait for a cluster or for disk
 /// space.
-async fn launch(shell: &Arc<Shell>, assigned: Option<ClusterId>) -> Result<(), Error> {
+async fn launch(host: &Arc<Host>, assigned: Option<ClusterId>) -> Result<(), Error> {
     let recovered = match assigned {
-        Some(cluster) => Some(recover_files(shell, cluster, None).await),
+        Some(cluster) => Some(recover_files(host, cluster, None).await),
         None => None,
     };
     let waits = matches!(&recovered, Some(Err(error)) if error.is_disk_full());
-    let me = &shell.membership.member.raft_addr;
-    if !waits && (shell.membership.search.is_alone(me) || assigned.is_some()) {
-        let opened = async { open_replica(shell, recovered.transpose()?).await }.await;
+    let me = &host.membership.member.raft_addr;
+    if !waits && (host.membership.search.is_alone(me) || assigned.is_some()) {
+        let opened = async { open_replica(host, recovered.transpose()?).await }.await;
         if opened.is_err() {
             // Another attempt may follow, and needs the port.
-            shell.endpoint.close().await;
+            host.endpoint.close().await;
         }
-        let supervise = supervisor::run(Arc::clone(shell), opened?);
-        shell.tasks.spawn("supervise", supervise);
+        let supervise = supervisor::run(Arc::clone(host), opened?);
+        host.tasks.spawn("supervise", supervise);
         return Ok(());
     }
-    let (tasks, shell) = (&shell.tasks, Arc::clone(shell));
+    let (tasks, host) = (&host.tasks, Arc::clone(host));
     tasks.spawn("open", async move {
         let opening = async {
             let recovered = match assigned {
-                Some(cluster) => Some(recover_when_space_available(&shell, cluster, None).await?),
+                Some(cluster) => Some(recover_when_space_available(&host, cluster, None).await?),
                 None => None,
             };
-            open_replica(&shell, recovered).await
+            open_replica(&host, recovered).await
         };
         match opening.await {
-            Ok(opened) => supervisor::run(shell, opened).await,
-            Err(error) => shell.health.fail(error.to_string()),
+            Ok(opened) => supervisor::run(host, opened).await,
+            Err(error) => host.health.fail(error.to_string()),
         }
     });
     Ok(())
@@ -201,27 +203,27 @@ async fn launch(shell: &Arc<Shell>, assigned: Option<ClusterId>) -> Result<(), E
 
 /// A replica that has entered its slot.
 struct Opened {
-    replica: Arc<Inner>,
+    replica: Arc<Replica>,
     /// Kept for the next opening, so that no other process can take the directory in between.
     log_files: Arc<dyn Files>,
 }
 
 /// Finds the cluster, runs recovery if it has not run yet, starts Raft, and fills the slot.
-async fn open_replica(shell: &Shell, recovered: Option<Recovered>) -> Result<Opened, Error> {
-    let (options, endpoint, membership) = (&shell.options, &shell.endpoint, &shell.membership);
+async fn open_replica(host: &Host, recovered: Option<Recovered>) -> Result<Opened, Error> {
+    let (options, endpoint, membership) = (&host.options, &host.endpoint, &host.membership);
     let pristine = recovered.as_ref().is_none_or(|it| it.log.last().is_none());
     let (id, settled) = membership.find_or_bootstrap(endpoint, pristine).await?;
     let recovered = match recovered {
         Some(recovered) => recovered,
-        None => recover_files(shell, id, None).await?,
+        None => recover_files(host, id, None).await?,
     };
     endpoint.assign(id)?;
     let last = recovered.log.last().map_or(0, |last| last.index);
     relocation::check_up_to_date(options, membership.raft_id(), endpoint, last).await?;
     let log_files = Arc::clone(&recovered.log_files);
-    let inner = Assembly::new(shell).assemble(id, recovered).await?;
-    shell.slot.set(SlotState::Open(Arc::clone(&inner)));
-    let (tasks, cluster) = (&inner.cluster.tasks, Arc::clone(&inner.cluster));
+    let replica = Assembly::new(host).assemble(id, recovered).await?;
+    host.slot.set(SlotState::Open(Arc::clone(&replica)));
+    let (tasks, cluster) = (&replica.cluster.tasks, Arc::clone(&replica.cluster));
     if let BootstrapAction::Initialize(members) = settled {
         tracing::info!(cluster = %id, members = members.len(), "starting a new cluster");
         let initialised = cluster.raft.initialize(members).await;
@@ -235,26 +237,23 @@ async fn open_replica(shell: &Shell, recovered: Option<Recovered>) -> Result<Ope
                 .await;
         });
     }
-    tasks.spawn("join", maintain_membership(Arc::clone(&inner.cluster)));
-    Ok(Opened {
-        replica: inner,
-        log_files,
-    })
+    tasks.spawn("join", maintain_membership(Arc::clone(&replica.cluster)));
+    Ok(Opened { replica, log_files })
 }
 
 /// Retries recovery while the disk is full. This is safe, because it is equivalent to restarting
 /// the process.
 async fn recover_when_space_available(
-    shell: &Shell,
+    host: &Host,
     cluster: ClusterId,
     log_files: Option<&Arc<dyn Files>>,
 ) -> Result<Recovered, Error> {
     loop {
-        shell.disk_space.wait_to_start().await;
-        match recover_files(shell, cluster, log_files).await {
+        host.disk_space.wait_to_start().await;
+        match recover_files(host, cluster, log_files).await {
             Err(error) if error.is_disk_full() => {}
             recovered => {
-                shell.disk_space.set_blocked(BlockedOperation::Start, None);
+                host.disk_space.set_blocked(BlockedOperation::Start, None);
                 return recovered;
             }
         }
@@ -262,12 +261,12 @@ async fn recover_when_space_available(
 }
 
 async fn recover_files(
-    shell: &Shell,
+    host: &Host,
     cluster: ClusterId,
     log_files: Option<&Arc<dyn Files>>,
 ) -> Result<Recovered, Error> {
-    shell.disk_space.check_start()?;
-    let (mut options, raft_id) = (shell.options.clone(), shell.membership.raft_id());
+    host.disk_space.check_start()?;
+    let (mut options, raft_id) = (host.options.clone(), host.membership.raft_id());
     // Manual cluster recovery has already been performed.
     options.recovery = None;
     options.log_files = log_files.cloned().or(options.log_files);

@@ -6,37 +6,18 @@
 //! so a read costs the leader very little. A request carries the caller's credentials, because the
 //! leader also authorizes it; only reads with equal credentials share a request.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::node::{Inner, Node};
-use super::routing::{NoLeaderPolicy, RequestKey, Route};
-use crate::api::LeaderError;
-use crate::api::RequestError;
-use crate::api::auth::Credentials;
-use crate::api::counters::NodeCounter;
-use crate::cluster::monitor::LeaderView;
-use crate::cluster::rounds::{RoundRunner, Rounds};
-use crate::peers::forward::{ForwardedRequest, Operation, OperationResult, ReadPurpose};
-use mutants::{self, Bug};
-use raft::position_of;
+use super::node::Node;
+use super::routing::{NoLeaderPolicy, RequestKey};
+use crate::api::{LeaderError, RequestError, SqlRequest, SqlResponse};
+use crate::peers::forward::ReadPurpose;
+use crate::replica::reads::ReadIndexKey;
+use crate::replica::router::Route;
+use crate::store::write::served;
+use mutants::Bug;
+use sql::RequestKind;
 use wal::Position;
-
-/// Identifies the reads that can share one ReadIndex request.
-#[derive(Clone, Debug, Eq, Hash, PartialEq)]
-pub(crate) struct ReadIndexKey {
-    pub(crate) purpose: ReadPurpose,
-    pub(crate) caller: Option<Credentials>,
-}
-
-/// Batches this node's ReadIndex requests to the leader.
-pub(crate) type ReadIndexBatcher = Rounds<ReadIndexKey, Result<Position, LeaderError>>;
-pub(super) type ReadIndexRunner = RoundRunner<ReadIndexKey, Result<Position, LeaderError>>;
-
-/// Sends the requests that a [`ReadIndexBatcher`] has collected.
-pub(super) async fn send_requests(inner: Arc<Inner>, runner: ReadIndexRunner) {
-    runner.run(|key| inner.request_read_index(key)).await;
-}
 
 impl Node {
     /// Waits until this node has applied every write that was acknowledged before the call.
@@ -55,7 +36,7 @@ impl Node {
         loop {
             let confirmed_by = deadline.min(Instant::now() + confirm_timeout);
             let confirmed = self.read_index(index_key, confirmed_by).await?;
-            if self.inner()?.reach(confirmed, deadline).await? {
+            if self.replica()?.reads.reach(confirmed, deadline).await? {
                 return Ok(());
             }
         }
@@ -72,17 +53,18 @@ impl Node {
             _ => NoLeaderPolicy::WaitBriefly,
         };
         let key = &RequestKey::new(None);
-        self.route_to_leader(deadline, policy, key, |inner, route, left| async move {
+        self.route_to_leader(deadline, policy, key, |replica, route, left| async move {
             match route {
-                Route::Local => inner.confirmed().await,
-                Route::Remote { .. } if mutants::is(Bug::LocalReadIndex) => inner
+                Route::Local => replica.reads.confirmed().await,
+                Route::Remote { .. } if mutants::is(Bug::LocalReadIndex) => replica
                     .cluster
                     .applied_state
                     .positions()
                     .applied
                     .ok_or(LeaderError::NotLeader),
                 Route::Remote { .. } => {
-                    let result = inner
+                    let result = replica
+                        .reads
                         .read_index_batcher
                         .submit(index_key.clone(), left)
                         .await;
@@ -94,58 +76,28 @@ impl Node {
     }
 }
 
-impl Inner {
-    /// On the leader, confirms leadership with a quorum and returns the read index.
-    pub(crate) async fn confirmed(&self) -> Result<Position, LeaderError> {
-        if mutants::is(Bug::ReadIndexUnconfirmed) {
-            return self
-                .cluster
-                .applied_state
-                .positions()
-                .applied
-                .ok_or(LeaderError::NotLeader);
-        }
-        let timeout = self.cluster.options.election_timeout() * 2;
-        self.cluster
-            .confirmations
-            .confirm(timeout)
-            .await
-            .ok_or(LeaderError::NotLeader)
-    }
-
-    /// Sends one ReadIndex request to the current leader, without retrying.
-    async fn request_read_index(
-        self: &Arc<Self>,
-        index_key: ReadIndexKey,
-    ) -> Result<Position, LeaderError> {
-        let route = self.route().ok_or(LeaderError::NotLeader)?;
-        self.cluster.counters.count(NodeCounter::ReadIndexRequests);
-        let ReadIndexKey { purpose, caller } = index_key;
-        let timeout = self.cluster.options.election_timeout() * 4;
-        let forwarded = ForwardedRequest::new(Operation::ReadIndex(purpose), timeout, caller);
-        match self.dispatch(route, forwarded).await? {
-            OperationResult::Index(index) => Ok(position_of(&index.into())),
-            other => Err(LeaderError::Rejected(other.unexpected())),
-        }
-    }
-
-    /// Waits until a confirmed position is applied and visible to readers on this node. Returns
-    /// `false` if the leader changed in the meantime: the new leader may never have that entry, so
-    /// the caller must get a new read index.
-    pub(crate) async fn reach(
+impl Node {
+    /// Serves a linearizable read on this node, whether or not it is the leader.
+    pub(crate) async fn read_linearizable(
         &self,
-        confirmed: Position,
+        read: SqlRequest,
         deadline: Instant,
-    ) -> Result<bool, RequestError> {
-        let leadership = (confirmed.term, confirmed.node);
-        let mut led = self.cluster.leader_view.subscribe();
-        let awaited = !mutants::is(Bug::ReadIndexNotAwaited);
-        if awaited && self.cluster.applied_state.positions().index() < confirmed.index {
-            tokio::select! {
-                applied = self.applied(confirmed.index, deadline) => applied?,
-                _ = led.wait_for(|led| led.vote > leadership) => return Ok(false),
-            }
-        }
-        Ok(LeaderView::now(&self.cluster.raft).vote <= leadership)
+    ) -> Result<SqlResponse, RequestError> {
+        let purpose = match read.program.kind {
+            RequestKind::Unified => ReadPurpose::Request,
+            _ => ReadPurpose::Query,
+        };
+        let index_key = ReadIndexKey {
+            purpose,
+            caller: read.caller,
+        };
+        let confirm_timeout = read.confirm_timeout.unwrap_or(read.timeout);
+        self.catch_up_with_leader(&index_key, confirm_timeout, deadline)
+            .await?;
+        let replica = self.replica()?;
+        replica.restore.check_readable()?;
+        replica.reads.applied(read.index_min, deadline).await?;
+        let reply = replica.reads.read(read.program, deadline).await?;
+        Ok(served(reply, None, &replica.cluster.options.http_adv_addr))
     }
 }

@@ -2,13 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use super::node::{Inner, Node};
-use super::routing::{NoLeaderPolicy, RequestKey, Route};
-use crate::api::active_requests;
+use super::node::Node;
+use super::routing::{NoLeaderPolicy, RequestKey};
 use crate::api::outcomes::RequestClass;
-use crate::api::{LeaderError, Level, RequestError, SqlRequest, SqlResponse};
+use crate::api::{Level, RequestError, SqlRequest, SqlResponse, active_requests};
 use crate::peers::forward::{ForwardedRequest, Operation, Run};
-use crate::store::write::served;
+use crate::replica::router::Route;
 use sql::RequestKind;
 use transport::BoxFuture;
 
@@ -34,7 +33,7 @@ impl Node {
             let is_local = match request.level {
                 Level::None => true,
                 // A node whose disk hangs cannot catch up, so the leader serves the read.
-                Level::Linearizable => self.shell.health.disk.hung().is_none(),
+                Level::Linearizable => self.host.health.disk.hung().is_none(),
                 Level::Strong | Level::Weak => false,
             };
             let result = match is_local && !is_write {
@@ -51,7 +50,8 @@ impl Node {
         let deadline = Instant::now() + request.timeout;
         if request.program.kind == RequestKind::Unified {
             let is_read_only = self
-                .inner()?
+                .replica()?
+                .reads
                 .is_read_only(&request.program, deadline)
                 .await?;
             request.timeout = deadline.saturating_duration_since(Instant::now());
@@ -62,7 +62,7 @@ impl Node {
         }
         match request.level {
             Level::Linearizable => self.read_linearizable(request, deadline).await,
-            _ => self.inner()?.read_local(request, deadline).await,
+            _ => self.replica()?.reads.read_local(request, deadline).await,
         }
     }
 
@@ -78,13 +78,13 @@ impl Node {
             _ => NoLeaderPolicy::Reject,
         };
         let key = &RequestKey::new(request.key);
-        self.route_to_leader(deadline, policy, key, |inner, route, left| async move {
-            inner.check_readable()?;
+        self.route_to_leader(deadline, policy, key, |replica, route, left| async move {
+            replica.restore.check_readable()?;
             let key = match route {
                 Route::Local if !active_requests::is_traced() => key.known(),
                 _ if program.kind == RequestKind::Query => None,
-                _ if program.runs_alone() || inner.reply_cache.is_crowded() => key.known(),
-                _ => Some(key.get_or_generate(&inner.keys)),
+                _ if program.runs_alone() || replica.reply_cache.is_crowded() => key.known(),
+                _ => Some(key.get_or_generate(&replica.router.keys)),
             };
             let run = Run {
                 program: program.clone(),
@@ -95,44 +95,14 @@ impl Node {
             if matches!(route, Route::Local) {
                 // Errors quote the timeout, in whole milliseconds.
                 let fraction = Duration::from_nanos((left.subsec_nanos() % 1_000_000).into());
-                return inner.serve(run, left.saturating_sub(fraction)).await;
+                return replica.serve(run, left.saturating_sub(fraction)).await;
             }
             let work = Operation::Run(Box::new(run));
             let forwarded = ForwardedRequest::new(work, left, request.caller.clone());
-            Box::pin(inner.dispatch(route, forwarded))
+            Box::pin(replica.dispatch(route, forwarded))
                 .await?
                 .into_sql_response()
         })
         .await
-    }
-}
-
-impl Inner {
-    /// Runs a program on the leader.
-    pub(super) async fn serve(
-        &self,
-        run: Run,
-        mut timeout: Duration,
-    ) -> Result<SqlResponse, LeaderError> {
-        let mut is_read = run.program.kind == RequestKind::Query;
-        if run.program.kind == RequestKind::Unified {
-            self.cluster.leading().ok_or(LeaderError::NotLeader)?;
-            let deadline = Instant::now() + timeout;
-            // rqlite runs a strong request on its write connection, where the pragma persists.
-            let persists = run.level == Level::Strong && run.program.sets_foreign_keys();
-            is_read = self.is_read_only(&run.program, deadline).await? && !persists;
-            timeout = deadline.saturating_duration_since(Instant::now());
-        }
-        let (reply, raft_index) = if is_read {
-            self.read_as_leader(run, timeout).await?
-        } else {
-            self.check_writable().await?;
-            self.writes.write(run.program, run.key, timeout).await?
-        };
-        Ok(served(
-            reply,
-            raft_index,
-            &self.cluster.options.http_adv_addr,
-        ))
     }
 }

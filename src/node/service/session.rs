@@ -20,7 +20,7 @@ use crate::api::session::{
 };
 use crate::peers::session::{SessionOperation, SessionReply};
 use crate::store::transaction::cancelled;
-use mutants::{self, Bug};
+use mutants::Bug;
 use sql::{
     Boundary, Description, ErrorCode, Execution, Paging, Program, Progress, Step, StepAction,
     StepError, StepOutcome, StepResult, Stop,
@@ -67,8 +67,8 @@ impl Cursor {
 
 impl Drop for Cursor {
     fn drop(&mut self) {
-        if let (Some(handle), Ok(inner)) = (self.0.cursor, self.0.node.inner())
-            && let Ok(transaction) = inner.cluster.transactions.find(handle.id)
+        if let (Some(handle), Ok(replica)) = (self.0.cursor, self.0.node.replica())
+            && let Ok(transaction) = replica.cluster.transactions.find(handle.id)
         {
             transaction.abort(cancelled());
         }
@@ -122,7 +122,7 @@ impl Node {
                 Some(client) => client,
                 None => Box::pin(self.log_in(info.caller.clone(), info.client)).await,
             };
-            let access = self.shell.authorizer.access(info.caller.as_ref());
+            let access = self.host.authorizer.access(info.caller.as_ref());
             let mut runner = Runner {
                 node: self.clone(),
                 owner: TransactionOwner {
@@ -158,12 +158,12 @@ impl Node {
     /// is shutting down calls this for writes that it has acknowledged but not yet committed.
     pub fn preempt_transaction(&self, timeout: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if let Ok(inner) = self.inner()
-                && let Some(route) = inner.route()
+            if let Ok(replica) = self.replica()
+                && let Some(route) = replica.router.route()
             {
                 // The caller repeats the request while its writes are still waiting.
                 let work = SessionOperation::Preempt;
-                drop(remote::send(inner, route, work, timeout, None).await);
+                drop(remote::send(replica, route, work, timeout, None).await);
             }
         })
     }
@@ -171,15 +171,15 @@ impl Node {
     /// Counts the interactive transactions that this node holds.
     #[must_use]
     pub fn transaction_stats(&self) -> TransactionStats {
-        let Ok(inner) = self.inner() else {
+        let Ok(replica) = self.replica() else {
             return TransactionStats::default();
         };
-        let transactions = &inner.cluster.transactions;
+        let transactions = &replica.cluster.transactions;
         let ages = transactions.all().into_iter().map(|it| it.since.elapsed());
         TransactionStats {
             writing: transactions.lock_holder().iter().count(),
             reading: transactions.readers().len(),
-            waiting: inner.writes.waiting(),
+            waiting: replica.writes.waiting(),
             oldest: ages.max().unwrap_or_default(),
         }
     }

@@ -3,9 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::node::{Inner, Node};
-use super::read_index::ReadIndexKey;
-use super::settings_leader::WRITE_TIMEOUT;
+use super::node::Node;
 use crate::api::auth::Credentials;
 use crate::api::checks::{Check, Problem};
 use crate::api::outcomes::RequestClass;
@@ -13,6 +11,9 @@ use crate::api::{LeaderError, RequestError};
 use crate::peers::forward::{
     ForwardedRequest, Operation, OperationResult, ReadPurpose, SettingsReply, SettingsRequest,
 };
+use crate::replica::Replica;
+use crate::replica::reads::ReadIndexKey;
+use crate::replica::settings_leader::WRITE_TIMEOUT;
 use transport::BoxFuture;
 
 impl Node {
@@ -44,8 +45,8 @@ impl Node {
     /// failure, the next leader merely delivers some changes again.
     pub fn acknowledge_changes(&self, index: u64) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if let Ok(inner) = self.inner() {
-                inner.settings_leader.acknowledge(index).await;
+            if let Ok(replica) = self.replica() {
+                replica.settings_leader.acknowledge(index).await;
             }
         })
     }
@@ -62,8 +63,8 @@ impl Node {
     ) -> BoxFuture<'_, Result<[u8; 32], RequestError>> {
         Box::pin(async move {
             // A node that is shutting down still authenticates, so that it can report a step error.
-            let inner = self.shell.slot.get();
-            if let Some(secret) = inner.and_then(|it| it.settings.get().session_secret) {
+            let replica = self.host.slot.get();
+            if let Some(secret) = replica.and_then(|it| it.settings.get().session_secret) {
                 return Ok(secret.0);
             }
             let attempt = self.outcomes().begin(RequestClass::Write, timeout);
@@ -87,24 +88,24 @@ impl Node {
 
 /// Asks the leader to apply this node's flags whenever the settings or the leader change, so that
 /// they take effect on a cluster without writes. Maintains the flags' health checks.
-pub(super) async fn follow_flags(inner: Arc<Inner>) {
-    let (options, reported) = (&inner.cluster.options, &inner.cluster.health.reported);
+pub(super) async fn follow_flags(replica: Arc<Replica>) {
+    let (options, reported) = (&replica.cluster.options, &replica.cluster.health.reported);
     if !options.foreign_keys && !options.changes.has_webhook {
         return;
     }
     let (mut settings, mut leader) = (
-        inner.settings.watch(),
-        inner.cluster.leader_view.subscribe(),
+        replica.settings.watch(),
+        replica.cluster.leader_view.subscribe(),
     );
     loop {
         // An empty commit would make the archive treat an unused cluster as a conflicting timeline.
         // With an archive, the first write or the first consumer enables capture instead.
         let started = match options.is_archived {
             true => Ok(()),
-            false => request_webhook_start(&inner).await,
+            false => request_webhook_start(&replica).await,
         };
-        let restored = match inner.settings_leader.awaits_foreign_keys() {
-            true => ask_leader(&inner, SettingsRequest::RestoreForeignKeys).await,
+        let restored = match replica.settings_leader.awaits_foreign_keys() {
+            true => ask_leader(&replica, SettingsRequest::RestoreForeignKeys).await,
             false => Ok(()),
         };
         let not_captured = match &started {
@@ -115,7 +116,7 @@ pub(super) async fn follow_flags(inner: Arc<Inner>) {
             _ => None,
         };
         reported.set(Check::ChangeCapture, not_captured);
-        let not_enforced = inner.settings.contradicts_flag().then(|| {
+        let not_enforced = replica.settings.contradicts_flag().then(|| {
             Problem::warning(
                 "Foreign keys are not enforced despite -fk: a client ran PRAGMA foreign_keys=OFF.",
                 "Send PRAGMA foreign_keys=ON to /db/execute, or restart all voters with -fk. Then \
@@ -123,7 +124,7 @@ pub(super) async fn follow_flags(inner: Arc<Inner>) {
             )
         });
         reported.set(Check::ForeignKeys, not_enforced);
-        // `inner` owns both senders, so neither wait can fail.
+        // `replica` owns both senders, so neither wait can fail.
         tokio::select! {
             _ = settings.changed() => {}
             _ = leader.changed() => {}
@@ -133,18 +134,18 @@ pub(super) async fn follow_flags(inner: Arc<Inner>) {
 }
 
 /// On any node, asks the leader to enable capture for `-cdc-config` if that is due.
-pub(super) async fn request_webhook_start(inner: &Arc<Inner>) -> Result<(), LeaderError> {
-    if !inner.settings_leader.awaits_webhook() {
+pub(super) async fn request_webhook_start(replica: &Arc<Replica>) -> Result<(), LeaderError> {
+    if !replica.settings_leader.awaits_webhook() {
         return Ok(());
     }
-    inner.check_restored()?;
-    ask_leader(inner, SettingsRequest::StartWebhook).await
+    replica.restore.check_restored()?;
+    ask_leader(replica, SettingsRequest::StartWebhook).await
 }
 
-async fn ask_leader(inner: &Arc<Inner>, request: SettingsRequest) -> Result<(), LeaderError> {
-    let route = inner.route().ok_or(LeaderError::NotLeader)?;
+async fn ask_leader(replica: &Arc<Replica>, request: SettingsRequest) -> Result<(), LeaderError> {
+    let route = replica.router.route().ok_or(LeaderError::NotLeader)?;
     let forwarded = ForwardedRequest::new(Operation::Settings(request), WRITE_TIMEOUT, None);
-    inner.dispatch(route, forwarded).await.map(drop)
+    replica.dispatch(route, forwarded).await.map(drop)
 }
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);

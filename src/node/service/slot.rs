@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 
-use super::node::Inner;
+use crate::replica::Replica;
 
 /// Holds a replica while it is open.
 #[derive(Default)]
@@ -19,12 +19,12 @@ pub(crate) enum SlotState {
     /// The node is looking for its cluster, or recovering its files.
     #[default]
     Opening,
-    Open(Arc<Inner>),
+    Open(Arc<Replica>),
     /// The replica has failed, and will be reopened.
     Failed {
         cause: String,
         /// The failed replica, until it is closed.
-        closing: Option<Arc<Inner>>,
+        closing: Option<Arc<Replica>>,
     },
     Closed,
 }
@@ -33,7 +33,7 @@ impl SlotState {
     /// The message for clients if the replica has failed.
     pub(crate) fn failure(&self) -> Option<String> {
         let cause = match self {
-            Self::Open(inner) => inner.cluster.health.failure()?,
+            Self::Open(replica) => replica.cluster.health.failure()?,
             Self::Failed { cause, .. } => cause.clone(),
             Self::Opening | Self::Closed => return None,
         };
@@ -47,9 +47,9 @@ impl Slot {
     }
 
     /// The replica, if it is open.
-    pub(crate) fn get(&self) -> Option<Arc<Inner>> {
+    pub(crate) fn get(&self) -> Option<Arc<Replica>> {
         match self.state() {
-            SlotState::Open(inner) => Some(inner),
+            SlotState::Open(replica) => Some(replica),
             SlotState::Opening | SlotState::Failed { .. } | SlotState::Closed => None,
         }
     }

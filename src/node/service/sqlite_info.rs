@@ -4,29 +4,17 @@
 use std::time::{Duration, Instant};
 
 use super::node::Node;
+use crate::api::status::SqliteInfo;
 use pages::{PRAGMAS_SHOWN, library_version};
 use sql::{Program, RequestKind, Rows, StatementResult, Value};
-
-/// SQLite's build configuration and the settings of the database connections.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct SqliteInfo {
-    /// The SQLite version, such as `3.54.0`.
-    pub version: &'static str,
-    /// The compile options without the `SQLITE_` prefix; empty before the database exists.
-    pub compile_options: Vec<String>,
-    /// The pragma names and values of the read connections; empty before the database exists.
-    pub readers: Vec<(String, String)>,
-    /// The pragma names and values of the write connection; empty before the database exists.
-    pub writer: Vec<(String, String)>,
-}
 
 impl Node {
     /// Returns SQLite's configuration, with the current value of `foreign_keys`. Waits briefly for
     /// a reader thread, and returns only the version if all are busy.
     pub async fn sqlite_info(&self) -> SqliteInfo {
         let mut info = self.query_sqlite_info().await;
-        if let Some(inner) = self.shell.slot.get() {
-            let is_on = inner.settings.enforces_foreign_keys();
+        if let Some(replica) = self.host.slot.get() {
+            let is_on = replica.settings.enforces_foreign_keys();
             let pragmas = info.readers.iter_mut().chain(&mut info.writer);
             for (_, value) in pragmas.filter(|(name, _)| name == "foreign_keys") {
                 *value = u8::from(is_on).to_string();
@@ -41,16 +29,16 @@ impl Node {
             version: library_version(),
             ..SqliteInfo::default()
         };
-        let Some(inner) = self.shell.slot.get() else {
+        let Some(replica) = self.host.slot.get() else {
             return info;
         };
-        if let Some(known) = inner.sqlite_info.get() {
+        if let Some(known) = replica.sqlite_info.get() {
             return known.clone();
         }
         let names = PRAGMAS_SHOWN.iter().copied().chain(["compile_options"]);
         let request = Program::of_sql(RequestKind::Query, names.map(|it| format!("PRAGMA {it}")));
-        let result = inner.read(request, Instant::now() + TIMEOUT).await;
-        let (Ok(reply), Some(writer)) = (result, inner.cluster.watches.pragmas.get()) else {
+        let result = replica.reads.read(request, Instant::now() + TIMEOUT).await;
+        let (Ok(reply), Some(writer)) = (result, replica.cluster.watches.pragmas.get()) else {
             return info;
         };
         info.writer.clone_from(writer);
@@ -72,7 +60,7 @@ impl Node {
         info.compile_options = columns.next().unwrap_or_default();
         if info.readers.len() == PRAGMAS_SHOWN.len() {
             // A concurrent call may already have stored the same result.
-            let _ = inner.sqlite_info.set(info.clone());
+            let _ = replica.sqlite_info.set(info.clone());
         }
         info
     }

@@ -5,18 +5,14 @@ use std::sync::Arc;
 
 use openraft::async_runtime::WatchReceiver as _;
 
-use super::node::Inner;
-use super::{health, holder};
 use crate::api::timers::Timer;
-use crate::cluster::disk_monitor;
-use crate::cluster::election;
-use crate::cluster::monitor;
-use crate::cluster::progress;
 use crate::cluster::reaping::reap;
-use crate::cluster::rebuild_tasks;
-use crate::cluster::resignation;
-use crate::cluster::scrub;
+use crate::cluster::{
+    disk_monitor, election, monitor, progress, rebuild_tasks, resignation, scrub,
+};
 use crate::peers::snapshot_receiver::SPOOL_RETENTION;
+use crate::replica::maintenance::purge;
+use crate::replica::{Replica, health, holder, restore};
 use crate::store::gate::Origin;
 use crate::store::repair_task;
 use pages::{AutoVacuum, genesis_page};
@@ -27,15 +23,15 @@ use wal::{
 };
 
 /// Starts the tasks that run for as long as the replica is open.
-pub(crate) fn start(inner: &Arc<Inner>, origin: Origin, was_closed: bool) {
-    let tasks = &inner.cluster.tasks;
-    let (replica, cluster) = (|| Arc::clone(inner), || Arc::clone(&inner.cluster));
+pub(crate) fn start(replica: &Arc<Replica>, origin: Origin, was_closed: bool) {
+    let tasks = &replica.cluster.tasks;
+    let (whole, cluster) = (|| Arc::clone(replica), || Arc::clone(&replica.cluster));
     let repair = repair_task::run(
-        Arc::clone(&inner.cluster.repairs),
-        Arc::clone(&inner.writer_thread),
-        Arc::clone(&inner.cluster.health),
+        Arc::clone(&replica.cluster.repairs),
+        Arc::clone(&replica.writer_thread),
+        Arc::clone(&replica.cluster.health),
     );
-    let member_changes = Arc::clone(&inner.cluster.member_changes);
+    let member_changes = Arc::clone(&replica.cluster.member_changes);
     tasks.spawn("save members", rebuild_tasks::persist_members(cluster()));
     tasks.spawn(
         "check log tail",
@@ -43,38 +39,44 @@ pub(crate) fn start(inner: &Arc<Inner>, origin: Origin, was_closed: bool) {
     );
     tasks.spawn("repair pages", repair);
     tasks.spawn("scrub", scrub::run(cluster(), was_closed));
-    tasks.spawn("create database", create_database(replica(), origin));
-    tasks.spawn("follow flags", super::settings::follow_flags(replica()));
-    tasks.spawn("await restore", super::restore_leader::monitor(replica()));
+    tasks.spawn("create database", create_database(whole(), origin));
+    tasks.spawn("follow flags", super::settings::follow_flags(whole()));
+    tasks.spawn(
+        "await restore",
+        restore::monitor(Arc::clone(&replica.restore)),
+    );
     tasks.spawn(
         "expire transactions",
-        holder::expire_transactions(replica()),
+        holder::expire_transactions(cluster(), Arc::clone(&replica.router)),
     );
-    tasks.spawn("purge", super::purge::run(replica()));
-    tasks.spawn("expire spools", expire_snapshot_spools(replica()));
-    tasks.spawn("watch log", watch_log(replica()));
-    tasks.spawn("watch Raft", watch_raft(replica()));
+    tasks.spawn("purge", purge::run(Arc::clone(&replica.maintenance)));
+    tasks.spawn("expire spools", expire_snapshot_spools(whole()));
+    tasks.spawn("watch log", watch_log(whole()));
+    tasks.spawn("watch Raft", watch_raft(whole()));
     tasks.spawn("watch lease", election::watch_lease(cluster()));
     tasks.spawn("watch leader", monitor::watch_leader(cluster()));
     tasks.spawn("watch peers", monitor::watch_peers(cluster()));
     tasks.spawn("finish member changes", member_changes.finish_changes());
     tasks.spawn("reap", reap(cluster()));
     tasks.spawn("poll members", progress::poll_members(cluster()));
-    tasks.spawn("check health", health::monitor(replica()));
+    tasks.spawn(
+        "check health",
+        health::monitor(Arc::clone(&replica.monitor)),
+    );
     tasks.spawn("watch disk space", disk_monitor::run(cluster()));
     tasks.spawn("resign", resignation::run(cluster()));
-    tasks.spawn("stop Raft", stop_raft_on_failure(replica()));
-    tasks.spawn("connect", keep_connections(replica()));
+    tasks.spawn("stop Raft", stop_raft_on_failure(whole()));
+    tasks.spawn("connect", keep_connections(whole()));
 }
 
 /// Keeps a connection open to every member. Followers do not talk to each other until the leader
 /// fails, and then the votes and the new leader's first entries must not wait for handshakes.
-async fn keep_connections(inner: Arc<Inner>) {
-    let me = inner.cluster.membership.raft_id();
+async fn keep_connections(replica: Arc<Replica>) {
+    let me = replica.cluster.membership.raft_id();
     loop {
-        let members = inner.cluster.known_members().into_iter();
+        let members = replica.cluster.known_members().into_iter();
         let connecting = members.filter(|member| member.raft_id != me).map(|member| {
-            let peer = inner
+            let peer = replica
                 .cluster
                 .endpoint
                 .peer(&member.raft_addr, Some(member.raft_id));
@@ -90,15 +92,15 @@ async fn keep_connections(inner: Arc<Inner>) {
 
 /// Proposes the genesis entry, which creates the empty database, whenever this node leads a cluster
 /// without one. The fence rejects all but the first such entry.
-async fn create_database(inner: Arc<Inner>, origin: Origin) {
-    let mut reached = inner.cluster.applied_state.watch();
-    let mut metrics = inner.cluster.raft.metrics();
+async fn create_database(replica: Arc<Replica>, origin: Origin) {
+    let mut reached = replica.cluster.applied_state.watch();
+    let mut metrics = replica.cluster.raft.metrics();
     if reached.borrow_and_update().data.is_some() {
         return;
     }
     while reached.borrow_and_update().data.is_none() {
-        if let Some(leader) = ready_to_create(&inner) {
-            propose_genesis(&inner, origin, leader).await;
+        if let Some(leader) = ready_to_create(&replica) {
+            propose_genesis(&replica, origin, leader).await;
         }
         tokio::select! {
             changed = reached.changed() => if changed.is_err() { return },
@@ -106,24 +108,24 @@ async fn create_database(inner: Arc<Inner>, origin: Origin) {
         }
     }
     tracing::info!(
-        index = inner.cluster.applied_state.positions().index(),
+        index = replica.cluster.applied_state.positions().index(),
         "the database exists"
     );
 }
 
 /// The leader id under which the genesis entry may be proposed, once this term's first entry is
 /// applied.
-fn ready_to_create(inner: &Inner) -> Option<LeaderId> {
-    let metrics = inner.cluster.raft.metrics();
+fn ready_to_create(replica: &Replica) -> Option<LeaderId> {
+    let metrics = replica.cluster.raft.metrics();
     let metrics = metrics.borrow_watched();
     let leader = metrics.vote.leader_id;
-    let applied = inner.cluster.applied_state.positions().applied?;
+    let applied = replica.cluster.applied_state.positions().applied?;
     let caught_up = (applied.term, applied.node) == (leader.term, leader.node_id);
     (metrics.state.is_leader() && metrics.vote.committed && caught_up).then_some(leader)
 }
 
-async fn propose_genesis(inner: &Inner, origin: Origin, leader: LeaderId) {
-    let awaits_restore = super::restore_leader::is_restore_requested(inner).await;
+async fn propose_genesis(replica: &Replica, origin: Origin, leader: LeaderId) {
+    let awaits_restore = restore::is_restore_requested(&replica.restore).await;
     let page_size = PageSize::DEFAULT;
     let image = genesis_page(page_size, AutoVacuum::None);
     let hash = DatabaseHash::default().with(PageHash::of(PageNumber::FIRST, &image));
@@ -139,13 +141,13 @@ async fn propose_genesis(inner: &Inner, origin: Origin, leader: LeaderId) {
         hash_before: DatabaseHash::default(),
         hash_after: hash,
         chunk: Chunk::WHOLE,
-        time: inner.cluster.applied_state.clock.now(),
+        time: replica.cluster.applied_state.clock.now(),
     };
     let mut delta = DeltaWriter::new(header, Encoding::Raw);
     delta.set_metadata(&Settings::genesis(origin.cluster, awaits_restore).to_metadata(&[]));
     delta.push(PageNumber::FIRST, &image);
     let (responder, outcome) = ProposalResponder::channel();
-    let proposal = inner.cluster.raft.write(Payload(delta.finish()));
+    let proposal = replica.cluster.raft.write(Payload(delta.finish()));
     let proposal = proposal.with_leader(leader).responder(responder);
     if proposal.await.is_ok() {
         // The outcome is irrelevant: the applied state shows whether the database exists.
@@ -154,22 +156,22 @@ async fn propose_genesis(inner: &Inner, origin: Origin, leader: LeaderId) {
 }
 
 /// Deletes the spool of an interrupted snapshot transfer that has not been resumed.
-async fn expire_snapshot_spools(inner: Arc<Inner>) {
+async fn expire_snapshot_spools(replica: Arc<Replica>) {
     loop {
         Timer::Spools.wait().await;
         // A node without a database still needs the snapshot.
-        if inner.cluster.applied_state.positions().data.is_some() {
-            inner.snapshots.remove_stale_spool(SPOOL_RETENTION).await;
+        if replica.cluster.applied_state.positions().data.is_some() {
+            replica.snapshots.remove_stale_spool(SPOOL_RETENTION).await;
         }
     }
 }
 
 /// Fails the node when the log fails to write or sync, because it can no longer be trusted.
-async fn watch_log(inner: Arc<Inner>) {
-    let mut failed = inner.cluster.log.failed();
+async fn watch_log(replica: Arc<Replica>) {
+    let mut failed = replica.cluster.log.failed();
     loop {
         if let Some(reason) = failed.borrow_and_update().clone() {
-            return inner
+            return replica
                 .cluster
                 .health
                 .fail(format!("the log has failed: {reason}"));
@@ -181,11 +183,11 @@ async fn watch_log(inner: Arc<Inner>) {
 }
 
 /// Fails the node when Raft stops with a fatal error, such as a storage failure.
-async fn watch_raft(inner: Arc<Inner>) {
-    let mut metrics = inner.cluster.raft.server_metrics();
+async fn watch_raft(replica: Arc<Replica>) {
+    let mut metrics = replica.cluster.raft.server_metrics();
     // The channel closes when Raft's core exits, after it has published the reason.
     while metrics.changed().await.is_ok() {}
-    let state = inner
+    let state = replica
         .cluster
         .raft
         .metrics()
@@ -195,7 +197,7 @@ async fn watch_raft(inner: Arc<Inner>) {
     if let Err(fatal) = state
         && !matches!(fatal, openraft::errors::Fatal::Stopped)
     {
-        inner
+        replica
             .cluster
             .health
             .fail(format!("Raft has stopped: {fatal}"));
@@ -204,12 +206,12 @@ async fn watch_raft(inner: Arc<Inner>) {
 
 /// Stops Raft when the node fails. A failed leader's heartbeats would prevent the other nodes from
 /// electing a working one.
-async fn stop_raft_on_failure(inner: Arc<Inner>) {
-    let mut failure = inner.cluster.health.watch();
+async fn stop_raft_on_failure(replica: Arc<Replica>) {
+    let mut failure = replica.cluster.health.watch();
     if failure.wait_for(Option::is_some).await.is_err() {
         return;
     }
-    if let Err(error) = inner.cluster.raft.shutdown().await {
+    if let Err(error) = replica.cluster.raft.shutdown().await {
         tracing::warn!(%error, "Raft did not shut down cleanly");
     }
 }

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::sync::watch;
 
+use crate::api::RequestError;
 use raft::StoredMembership;
 use sql::Readers;
 use wal::Position;
@@ -48,6 +49,14 @@ pub(crate) struct Watches {
     pub(crate) recorded: watch::Receiver<Option<DurableCheckpoint>>,
     pub(crate) blocked: watch::Receiver<Option<String>>,
     pub(crate) db_stats: watch::Receiver<DatabaseStats>,
+}
+
+impl Watches {
+    /// The pool of read connections.
+    pub(crate) fn readers(&self) -> Result<&Readers, RequestError> {
+        let missing = || RequestError::NotReady("the database does not exist yet".to_owned());
+        self.readers.get().ok_or_else(missing)
+    }
 }
 
 impl WatchSenders {

@@ -6,11 +6,9 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::{Semaphore, watch};
 
 use crate::api::blocking::blocking;
-use crate::api::consumers::Consumers;
 use crate::api::error::Error;
 use crate::api::health::Health;
 use crate::api::idempotency_key::KeyGenerator;
-use crate::api::sampled::Sampled;
 use crate::api::tasks::Tasks;
 use crate::cluster::Cluster;
 use crate::cluster::add_member::MemberChanges;
@@ -21,17 +19,22 @@ use crate::cluster::rounds::Confirmations;
 use crate::cluster::validation::MessageValidator;
 use crate::peers::addresses::Addresses;
 use crate::peers::append_feed::AwaitedIndex;
-use crate::peers::large_results::LargeResults;
-use crate::peers::network::Network;
-use crate::peers::network::ReplyValidator;
+use crate::peers::network::{Network, ReplyValidator};
 use crate::peers::quorum::Quorum;
 use crate::peers::snapshot_sender::SnapshotSender;
+use crate::replica::Replica;
+use crate::replica::changes::Changes;
+use crate::replica::health::HealthMonitor;
+use crate::replica::holder::Holder;
+use crate::replica::loads::Loads;
+use crate::replica::maintenance::Maintenance;
+use crate::replica::reads::{ReadIndexBatcher, Reads};
+use crate::replica::requests::send_requests;
+use crate::replica::restore::Restore;
+use crate::replica::router::Router;
+use crate::replica::settings_leader::SettingsLeader;
 use crate::service::backup::BACKUPS_MAX;
-use crate::service::backup_flags::BackupFlag;
-use crate::service::forward_stream::WriteForwarder;
-use crate::service::node::{Inner, Shell};
-use crate::service::read_index::{self, ReadIndexBatcher};
-use crate::service::settings_leader::SettingsLeader;
+use crate::service::node::Host;
 use crate::service::tasks;
 use crate::store::Raft;
 use crate::store::applied_state::AppliedStateTracker;
@@ -47,10 +50,8 @@ use crate::store::reply_cache::ReplyCache;
 use crate::store::settings::SettingsStore;
 use crate::store::stages::Stages;
 use crate::store::transactions::Transactions;
-use crate::store::watches::DurableCheckpoint;
-use crate::store::watches::{WatchSenders, Watches};
-use crate::store::write::Leadership;
-use crate::store::write::WriteQueue;
+use crate::store::watches::{DurableCheckpoint, WatchSenders, Watches};
+use crate::store::write::{Leadership, WriteQueue};
 use crate::store::writer_thread::{WriterContext, WriterHandle};
 use pages::{DatabaseOptions, StartLock, limit_heap};
 use raft::log::Log;
@@ -59,7 +60,7 @@ use wal::ClusterId;
 
 /// The parts of a replica that precede Raft, because its network or its state machine uses them.
 pub(super) struct Assembly<'a> {
-    shell: &'a Shell,
+    host: &'a Host,
     health: Arc<Health>,
     tasks: Tasks,
     view: MembershipView,
@@ -72,14 +73,14 @@ pub(super) struct Assembly<'a> {
 }
 
 impl<'a> Assembly<'a> {
-    pub(super) fn new(shell: &'a Shell) -> Self {
-        let (view, raft_id) = (MembershipView::default(), shell.membership.raft_id());
-        let health = Arc::new(Health::of_replica(&shell.health));
+    pub(super) fn new(host: &'a Host) -> Self {
+        let (view, raft_id) = (MembershipView::default(), host.membership.raft_id());
+        let health = Arc::new(Health::of_replica(&host.health));
         Self {
-            shell,
+            host,
             tasks: Tasks::new(&health),
             addresses: Addresses::new(&view),
-            hash_chain: HashChain::new(&shell.options.data_dir, &health, &view),
+            hash_chain: HashChain::new(&host.options.data_dir, &health, &view),
             validator: MessageValidator::new(raft_id, &view),
             awaited: AwaitedIndex::default(),
             quorum: Quorum::default(),
@@ -94,11 +95,11 @@ impl<'a> Assembly<'a> {
         &self,
         cluster: ClusterId,
         from: Recovered,
-    ) -> Result<Arc<Inner>, Error> {
+    ) -> Result<Arc<Replica>, Error> {
         if let (Some(data), Some(hashes)) = (from.fence.last_data, &from.hashes) {
             self.hash_chain.record(data, hashes.sum());
         }
-        let stages = Arc::new(Stages::new(self.shell.options.traces));
+        let stages = Arc::new(Stages::new(self.host.options.traces));
         let clock = Arc::clone(&from.settings.clock);
         let applied_state = AppliedStateTracker::new(from.fence, from.membership.clone(), clock);
         let applied_state = Arc::new(applied_state);
@@ -117,49 +118,75 @@ impl<'a> Assembly<'a> {
             .await?;
         let machine = self.machine(&gate, &writer, &log, &reply_cache, &watches, &repairs);
         let raft = self.start_raft(&writer, log.clone(), machine).await?;
-        let (read_index_batcher, read_index_runner) = ReadIndexBatcher::new();
         let cluster = self.build_cluster(raft, log, &gate, watches, repairs);
+        let replica = self.build_replica(cluster, &gate, writer, reply_cache)?;
+        tasks::start(&replica, origin, was_closed);
+        Ok(replica)
+    }
+
+    /// Builds the parts that serve requests, each from those before it.
+    fn build_replica(
+        &self,
+        cluster: Arc<Cluster>,
+        gate: &GateState,
+        writer: Arc<WriterHandle>,
+        cache: Arc<ReplyCache>,
+    ) -> Result<Arc<Replica>, Error> {
+        let (host, settings, stages) = (self.host, &gate.settings, &gate.stages);
         let leadership = Arc::clone(&cluster) as Arc<dyn Leadership>;
-        let writes = WriteQueue::new(
-            &writer,
-            leadership,
-            &self.shell.options,
-            &stages,
-            &self.health,
+        let writes = WriteQueue::new(&writer, leadership, &host.options, stages, &self.health);
+        let restore = Restore::new(&cluster, settings, &host.awaits_restore);
+        let router = Router::new(&cluster, KeyGenerator::new(random_u64()?, random_u64()?));
+        let (read_index_batcher, read_index_runner) = ReadIndexBatcher::new();
+        let reads = Reads::new(&cluster, &restore, read_index_batcher);
+        let leader = SettingsLeader::new(settings, &cluster, &restore, &writes);
+        let holder = Holder::new(
+            &cluster, &restore, &reads, &leader, &cache, &writer, &writes,
         );
-        let inner = Arc::new(Inner {
-            settings: Arc::clone(&gate.settings),
-            settings_leader: SettingsLeader::new(&gate.settings, &cluster, &writes),
-            writes,
+        let loads = Loads::new(
+            &cluster, &restore, &reads, settings, &leader, &cache, &writes,
+        );
+        let changes = Changes::new(&cluster, settings, &self.hash_chain);
+        let maintenance = Maintenance::new(&cluster, &changes, &writer);
+        let active_requests = Arc::clone(&host.active_requests);
+        let monitor = HealthMonitor::new(
+            &cluster,
+            &restore,
+            &maintenance,
+            &loads,
+            &cache,
+            &writes,
+            &active_requests,
+        );
+        let replica = Arc::new(Replica {
             cluster,
-            authorizer: Arc::clone(&self.shell.authorizer),
+            restore,
+            router,
+            reads,
+            settings_leader: leader,
+            holder,
+            loads,
+            changes,
+            maintenance,
+            monitor,
+            writes,
             writer_thread: writer,
-            stages,
-            active_requests: Arc::clone(&self.shell.active_requests),
-            keys: KeyGenerator::new(random_u64()?, random_u64()?),
-            reply_cache,
-            read_index_batcher,
-            forwarder: WriteForwarder::default(),
-            transaction_forwarder: WriteForwarder::default(),
-            awaited: self.awaited.clone(),
-            backup_flags: BackupFlag::load(&self.shell.options.data_dir),
-            disk_sample: Sampled::default(),
-            sqlite_info: OnceLock::new(),
-            pinned_snapshots: Arc::clone(&gate.pinned_snapshots),
-            snapshots: Arc::clone(&self.shell.snapshots),
-            backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
-            loads: Arc::new(Semaphore::new(1)),
-            awaits_restore: Arc::clone(&self.shell.awaits_restore),
-            leader_restore: Default::default(),
+            reply_cache: cache,
+            settings: Arc::clone(settings),
+            stages: Arc::clone(stages),
             hash_chain: Arc::clone(&self.hash_chain),
+            pinned_snapshots: Arc::clone(&gate.pinned_snapshots),
+            snapshots: Arc::clone(&host.snapshots),
             validator: Arc::clone(&self.validator),
-            consumers: Consumers::new(self.shell.options.memory.reading_feeds()),
-            large_results: LargeResults::new(self.shell.options.memory.result_pieces()),
+            awaited: self.awaited.clone(),
+            backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
+            sqlite_info: OnceLock::new(),
+            authorizer: Arc::clone(&host.authorizer),
+            active_requests,
         });
-        let requests = read_index::send_requests(Arc::clone(&inner), read_index_runner);
+        let requests = send_requests(Arc::clone(&replica), read_index_runner);
         self.tasks.spawn("request read index", requests);
-        tasks::start(&inner, origin, was_closed);
-        Ok(inner)
+        Ok(replica)
     }
 
     fn build_cluster(
@@ -170,7 +197,7 @@ impl<'a> Assembly<'a> {
         watches: Watches,
         repairs: Arc<Repairs>,
     ) -> Arc<Cluster> {
-        let (endpoint, counters) = (&self.shell.endpoint, &self.shell.counters);
+        let (endpoint, counters) = (&self.host.endpoint, &self.host.counters);
         let member_changes = MemberChanges::new(
             &raft,
             &self.tasks,
@@ -183,22 +210,22 @@ impl<'a> Assembly<'a> {
             &self.tasks,
             raft.clone(),
             self.quorum.clone(),
-            self.shell.options.election_timeout() * 2,
+            self.host.options.election_timeout() * 2,
             Arc::clone(counters),
         );
         Arc::new(Cluster {
-            options: self.shell.options.clone(),
-            membership: Arc::clone(&self.shell.membership),
+            options: self.host.options.clone(),
+            membership: Arc::clone(&self.host.membership),
             health: Arc::clone(&self.health),
-            endpoint: self.shell.endpoint.clone(),
+            endpoint: self.host.endpoint.clone(),
             tasks: self.tasks.clone(),
             raft,
             view: self.view.clone(),
             log,
             in_flight: Arc::clone(&gate_state.in_flight),
-            transactions: Transactions::new(self.shell.options.transactions, &self.shell.counters),
+            transactions: Transactions::new(self.host.options.transactions, &self.host.counters),
             applied_state: Arc::clone(&gate_state.applied_state),
-            counters: Arc::clone(&self.shell.counters),
+            counters: Arc::clone(&self.host.counters),
             confirmations,
             leader_view: watch::Sender::default(),
             quorum: self.quorum.clone(),
@@ -206,12 +233,12 @@ impl<'a> Assembly<'a> {
             member_changes,
             addresses: Arc::clone(&self.addresses),
             contact: LeaderContact::default(),
-            disk_space: Arc::clone(&self.shell.disk_space),
+            disk_space: Arc::clone(&self.host.disk_space),
             progress: MembersProgress::default(),
             transfer_term: AtomicU64::new(0),
-            archive: self.shell.archive.clone(),
+            archive: self.host.archive.clone(),
             repairs,
-            transfers: Arc::clone(&self.shell.snapshots.transfers),
+            transfers: Arc::clone(&self.host.snapshots.transfers),
             is_closing: AtomicBool::new(false),
         })
     }
@@ -228,7 +255,7 @@ impl<'a> Assembly<'a> {
             Arc::clone(applied_state),
             Proposer::new(self.tasks.clone(), Arc::default(), Arc::clone(stages)),
             Arc::clone(&self.hash_chain),
-            self.shell.options.entry_bytes_max,
+            self.host.options.entry_bytes_max,
             Arc::clone(settings),
         )
     }
@@ -253,21 +280,21 @@ impl<'a> Assembly<'a> {
             reply_cache: Arc::clone(reply_cache),
             settings: Arc::clone(&gate_state.settings),
             stages: Arc::clone(&gate_state.stages),
-            disk_space: Arc::clone(&self.shell.disk_space),
+            disk_space: Arc::clone(&self.host.disk_space),
             recorded: watches.recorded.clone(),
-            dir: self.shell.options.data_dir.clone(),
+            dir: self.host.options.data_dir.clone(),
             repairs: Arc::clone(repairs),
-            spool_bytes_max: self.shell.options.spool_bytes_max,
+            spool_bytes_max: self.host.options.spool_bytes_max,
             chunks: None,
-            counters: Arc::clone(&self.shell.counters),
-            admitted_flag: self.shell.membership.admitted_flag(),
+            counters: Arc::clone(&self.host.counters),
+            admitted_flag: self.host.membership.admitted_flag(),
             last_at_startup: log.last(),
         }
     }
 
     fn repairs(&self, applied_state: &Arc<AppliedStateTracker>, log: &Log) -> Arc<Repairs> {
         Repairs::new(
-            self.shell.endpoint.clone(),
+            self.host.endpoint.clone(),
             self.raft_id,
             self.view.clone(),
             Arc::clone(applied_state),
@@ -281,7 +308,7 @@ impl<'a> Assembly<'a> {
         from: Recovered,
         repairs: Arc<Repairs>,
     ) -> Result<(Arc<WriterHandle>, Watches), Error> {
-        let options = &self.shell.options;
+        let options = &self.host.options;
         let recorded = from.recorded.map(|applied| DurableCheckpoint {
             applied,
             membership: from.membership,
@@ -320,8 +347,8 @@ impl<'a> Assembly<'a> {
             log: from.log,
             reply_cache: from.reply_cache,
             health: Arc::clone(&self.health),
-            disk_space: Arc::clone(&self.shell.disk_space),
-            counters: Arc::clone(&self.shell.counters),
+            disk_space: Arc::clone(&self.host.disk_space),
+            counters: Arc::clone(&self.host.counters),
             checkpoint_wal_bytes: options.checkpoint_wal_bytes,
             checkpoint_entries: options.checkpoint_entries,
             dir: options.data_dir.clone(),
@@ -344,23 +371,23 @@ impl<'a> Assembly<'a> {
         machine: StateMachine,
     ) -> Result<Raft, Error> {
         let network = Network {
-            endpoint: self.shell.endpoint.clone(),
+            endpoint: self.host.endpoint.clone(),
             addresses: Arc::clone(&self.addresses),
             hash_chain: Arc::clone(&self.hash_chain),
             validator: Arc::clone(&self.validator) as Arc<dyn ReplyValidator>,
             snapshots: SnapshotSender {
                 writer_thread: Arc::clone(writer_thread),
                 reply_cache: Arc::clone(&machine.reply_cache),
-                transfers: Arc::clone(&self.shell.snapshots.transfers),
-                counters: Arc::clone(&self.shell.counters),
+                transfers: Arc::clone(&self.host.snapshots.transfers),
+                counters: Arc::clone(&self.host.counters),
             },
-            heartbeat_interval: self.shell.options.heartbeat(),
-            lease: self.shell.options.election_timeout(),
+            heartbeat_interval: self.host.options.heartbeat(),
+            lease: self.host.options.election_timeout(),
             awaited: self.awaited.clone(),
             quorum: self.quorum.clone(),
             health: Arc::clone(&self.health),
         };
-        let config = Arc::new(raft_config(&self.shell.options)?);
+        let config = Arc::new(raft_config(&self.host.options)?);
         let raft = Raft::new(self.raft_id, config, network, log, machine).await;
         let raft = raft.map_err(|error| Error::Raft(error.to_string()))?;
         // Raft's metrics are empty until its core has served one request, and the validation of

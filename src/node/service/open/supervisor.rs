@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::{Opened, open_replica, recover_files, recover_when_space_available};
 use crate::api::counters::NodeCounter;
 use crate::api::error::Error;
-use crate::service::node::{Node, Shell};
+use crate::service::node::{Host, Node};
 use crate::service::slot::SlotState;
 use crate::store::disk_space::BlockedOperation;
 
@@ -18,18 +18,18 @@ impl Node {
     /// Extends the panic hook of the process, so that a panic on any thread fails the replica and
     /// shows in the node's health. A program that runs one node should call this once.
     pub fn watch_panics(&self) {
-        let (shell, previous) = (Arc::downgrade(&self.shell), std::panic::take_hook());
+        let (host, previous) = (Arc::downgrade(&self.host), std::panic::take_hook());
         std::panic::set_hook(Box::new(move |panic| {
-            if let Some(shell) = shell.upgrade() {
+            if let Some(host) = host.upgrade() {
                 // The message may contain data, so only the log gets it.
                 let thread = std::thread::current();
                 let name = thread.name().unwrap_or("unnamed");
                 let at = panic.location().map(|at| format!(" at {at}"));
                 let at = at.unwrap_or_default();
                 let cause = format!("the thread \"{name}\" has panicked{at}");
-                shell.health.incidents.record_panic(cause.clone());
+                host.health.incidents.record_panic(cause.clone());
                 // Any thread may have been changing the replica's state.
-                if let Some(replica) = shell.slot.get() {
+                if let Some(replica) = host.slot.get() {
                     replica.cluster.health.fail(cause);
                 }
             }
@@ -39,7 +39,7 @@ impl Node {
 }
 
 /// Reopens the replica whenever it fails, until the host fails.
-pub(super) async fn run(shell: Arc<Shell>, mut opened: Opened) {
+pub(super) async fn run(host: Arc<Host>, mut opened: Opened) {
     let mut backoff = Duration::ZERO;
     loop {
         let (health, since) = (Arc::clone(&opened.replica.cluster.health), Instant::now());
@@ -48,13 +48,13 @@ pub(super) async fn run(shell: Arc<Shell>, mut opened: Opened) {
         let Some(cause) = health.failure() else {
             return;
         };
-        backoff = next_backoff(backoff, since.elapsed(), shell.options.reopen_backoff_max);
-        opened = match reopen(&shell, opened, cause, backoff).await {
+        backoff = next_backoff(backoff, since.elapsed(), host.options.reopen_backoff_max);
+        opened = match reopen(&host, opened, cause, backoff).await {
             Ok(Some(reopened)) => reopened,
             Ok(None) => return,
             Err(error) => {
                 let reason = format!("cannot reopen the database: {error}");
-                return shell.health.fail(reason);
+                return host.health.fail(reason);
             }
         };
     }
@@ -62,7 +62,7 @@ pub(super) async fn run(shell: Arc<Shell>, mut opened: Opened) {
 
 /// Replaces the failed replica. Returns `None` if the failure is permanent.
 async fn reopen(
-    shell: &Shell,
+    host: &Host,
     failed: Opened,
     cause: String,
     backoff: Duration,
@@ -70,9 +70,9 @@ async fn reopen(
     let Opened { replica, log_files } = failed;
     let publish = |closing| {
         let cause = cause.clone();
-        shell.slot.set(SlotState::Failed { cause, closing });
+        host.slot.set(SlotState::Failed { cause, closing });
     };
-    if shell.health.failure().is_some() {
+    if host.health.failure().is_some() {
         return Ok(None);
     }
     publish(Some(Arc::clone(&replica)));
@@ -81,23 +81,23 @@ async fn reopen(
     drop(replica);
     publish(None);
     for operation in [BlockedOperation::Apply, BlockedOperation::Append] {
-        shell.disk_space.set_blocked(operation, None);
+        host.disk_space.set_blocked(operation, None);
     }
     tokio::time::sleep(backoff).await;
     // The replica may have found a permanent failure while it was closing.
-    let (None, Some(cluster)) = (shell.health.failure(), shell.membership.cluster()) else {
+    let (None, Some(cluster)) = (host.health.failure(), host.membership.cluster()) else {
         return Ok(None);
     };
     tracing::info!("reopening the database");
-    let recovered = match recover_files(shell, cluster, Some(&log_files)).await {
+    let recovered = match recover_files(host, cluster, Some(&log_files)).await {
         Err(error) if error.is_disk_full() => {
-            recover_when_space_available(shell, cluster, Some(&log_files)).await?
+            recover_when_space_available(host, cluster, Some(&log_files)).await?
         }
         recovered => recovered?,
     };
-    shell.health.incidents.record_reopening(cause);
-    shell.counters.count(NodeCounter::Reopenings);
-    let reopened = open_replica(shell, Some(recovered)).await?;
+    host.health.incidents.record_reopening(cause);
+    host.counters.count(NodeCounter::Reopenings);
+    let reopened = open_replica(host, Some(recovered)).await?;
     tracing::info!("the database is open again");
     Ok(Some(reopened))
 }

@@ -14,8 +14,8 @@ use crate::api::session::{TransactionHandle, TransactionId, TransactionState};
 use crate::api::{RequestError, SqlRequest};
 use crate::peers::forward::ReadPurpose;
 use crate::peers::session::{Continuation, SessionOperation, SessionReply};
-use crate::service::node::Inner;
-use crate::service::read_index::ReadIndexKey;
+use crate::replica::Replica;
+use crate::replica::reads::ReadIndexKey;
 use crate::service::routing::{NoLeaderPolicy, RequestKey};
 use crate::store::transaction::{Location, ReadTransaction, lost};
 use crate::store::transactions::ReaderSlot;
@@ -118,18 +118,19 @@ impl Runner {
         }
         let mut slot = None;
         loop {
-            let inner = &self.node.inner()?;
-            inner.check_readable()?;
-            let (reply, held) = inner
+            let replica = &self.node.replica()?;
+            replica.restore.check_readable()?;
+            let (reply, held) = replica
+                .reads
                 .read_on_pool(Cow::Borrowed(&self.segment), deadline)
                 .await?;
             let reply = SessionReply::from(reply);
             let Some(held) = held else {
                 return Ok((reply, None));
             };
-            let transactions = &inner.cluster.transactions;
+            let transactions = &replica.cluster.transactions;
             if let Some(slot) = slot.take().or_else(|| transactions.free_reader_slot()) {
-                return Ok((reply, Some(self.hold(inner, held, slot))));
+                return Ok((reply, Some(self.hold(replica, held, slot))));
             }
             // A waiting request holds no connection. Its steps have only read, and run again.
             drop((reply, held));
@@ -139,15 +140,15 @@ impl Runner {
     }
 
     /// Registers the connection that a read-only transaction or a suspended query keeps.
-    fn hold(&self, inner: &Inner, held: HeldReader, slot: ReaderSlot) -> TransactionHandle {
-        let cluster = &inner.cluster;
+    fn hold(&self, replica: &Replica, held: HeldReader, slot: ReaderSlot) -> TransactionHandle {
+        let cluster = &replica.cluster;
         let reader = Location::Reader(ReadTransaction {
             held: Some(held),
             slot: Some(slot),
             base: None,
             wal_bytes: cluster.watches.db_stats.borrow().wal_bytes,
         });
-        let id = TransactionId(inner.keys.generate(false).id);
+        let id = TransactionId(replica.router.keys.generate(false).id);
         let transaction = cluster.transactions.insert(id, self.owner.clone(), reader);
         cluster.transactions.limit_memory();
         transaction.show(self.segment.steps.last().map_or("", |it| &it.statement.sql));
@@ -180,10 +181,10 @@ impl Runner {
     /// Begins a transaction on the leader. If the reply is lost, a new transaction replaces the
     /// first one, which cannot commit without its handle.
     async fn begin(&self, deadline: Instant) -> Dispatched {
-        let retry_key = self.node.inner()?.keys.generate(false);
+        let retry_key = self.node.replica()?.router.keys.generate(false);
         let key = RequestKey::new((!self.may_commit).then_some(retry_key));
-        let attempt = |inner: Arc<Inner>, route, wait| async move {
-            let id = TransactionId(inner.keys.generate(false).id);
+        let attempt = |replica: Arc<Replica>, route, wait| async move {
+            let id = TransactionId(replica.router.keys.generate(false).id);
             let (owner, segment) = (self.owner.clone(), self.segment.clone());
             let work = SessionOperation::Begin {
                 id,
@@ -192,7 +193,7 @@ impl Runner {
                 wait,
             };
             let reply = send(
-                inner,
+                replica,
                 route,
                 work,
                 self.reply_timeout(),
@@ -224,10 +225,10 @@ impl Runner {
             }
         };
         let caller = || self.owner.caller.clone();
-        let inner = &self.node.inner()?;
+        let replica = &self.node.replica()?;
         let reply = if let Some(node) = handle.reader {
             let reply = send_to_member(
-                inner,
+                replica,
                 node,
                 work(self.timeout),
                 self.reply_timeout(),
@@ -239,8 +240,9 @@ impl Runner {
         } else {
             // A repeated page would be skipped silently; anything else is detected or resolved.
             let key = (!self.is_fetching).then(|| handle.id.commit_key());
-            let attempt =
-                |inner, route, wait| send(inner, route, work(wait), self.reply_timeout(), caller());
+            let attempt = |replica, route, wait| {
+                send(replica, route, work(wait), self.reply_timeout(), caller())
+            };
             let key = RequestKey::new(key);
             self.node
                 .route_to_leader(deadline, NoLeaderPolicy::Wait, &key, attempt)
@@ -266,17 +268,23 @@ impl Runner {
 
     /// Rolls a transaction back in the background. If that fails, its limits end it.
     pub(super) fn release(&self, handle: TransactionHandle) {
-        let Ok(inner) = self.node.inner() else {
+        let Ok(replica) = self.node.replica() else {
             return;
         };
         let (work, timeout) = (SessionOperation::Abort(handle.id), self.timeout);
-        inner.cluster.tasks.clone().spawn("roll back", async move {
-            match (handle.reader, inner.route()) {
-                (Some(node), _) => drop(send_to_member(&inner, node, work, timeout, None).await),
-                (None, Some(route)) => drop(send(inner, route, work, timeout, None).await),
-                (None, None) => {}
-            }
-        });
+        replica
+            .cluster
+            .tasks
+            .clone()
+            .spawn("roll back", async move {
+                match (handle.reader, replica.router.route()) {
+                    (Some(node), _) => {
+                        drop(send_to_member(&replica, node, work, timeout, None).await);
+                    }
+                    (None, Some(route)) => drop(send(replica, route, work, timeout, None).await),
+                    (None, None) => {}
+                }
+            });
     }
 
     /// Runs the first step as a request of its own, because VACUUM cannot be in a transaction.

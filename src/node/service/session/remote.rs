@@ -8,23 +8,23 @@ use crate::api::auth::Credentials;
 use crate::api::call::call;
 use crate::peers::forward::{ForwardedRequest, Operation, OperationResult};
 use crate::peers::session::{SessionOperation, SessionReply};
-use crate::service::node::Inner;
-use crate::service::routing::Route;
+use crate::replica::Replica;
+use crate::replica::router::Route;
 
 /// Performs `work` on the leader.
 pub(super) async fn send(
-    inner: Arc<Inner>,
+    replica: Arc<Replica>,
     route: Route,
     work: SessionOperation,
     timeout: Duration,
     caller: Option<Credentials>,
 ) -> Result<SessionReply, LeaderError> {
-    inner.check_readable()?;
+    replica.restore.check_readable()?;
     if matches!(route, Route::Local) {
-        return inner.serve_session(work, timeout).await;
+        return replica.holder.serve_session(work, timeout).await;
     }
     let forwarded = ForwardedRequest::new(Operation::Session(Box::new(work)), timeout, caller);
-    match inner.dispatch(route, forwarded).await? {
+    match replica.dispatch(route, forwarded).await? {
         OperationResult::Session(reply) => Ok(reply),
         other => Err(other.unexpected().into()),
     }
@@ -32,21 +32,24 @@ pub(super) async fn send(
 
 /// Performs `work` on the member with the Raft ID `node`. Returns `None` after any failure.
 pub(super) async fn send_to_member(
-    inner: &Inner,
+    replica: &Replica,
     node: u64,
     work: SessionOperation,
     timeout: Duration,
     caller: Option<Credentials>,
 ) -> Option<SessionReply> {
-    if node == inner.cluster.membership.raft_id() {
-        return inner.serve_session(work, timeout).await.ok();
+    if node == replica.cluster.membership.raft_id() {
+        return replica.holder.serve_session(work, timeout).await.ok();
     }
-    let mut members = inner.cluster.known_members().into_iter();
+    let mut members = replica.cluster.known_members().into_iter();
     let member = members.find(|member| member.raft_id == node)?;
-    let peer = inner.cluster.endpoint.peer(&member.raft_addr, Some(node));
+    let peer = replica.cluster.endpoint.peer(&member.raft_addr, Some(node));
     let forwarded = ForwardedRequest::new(Operation::Session(Box::new(work)), timeout, caller);
     let result = call(&peer, &forwarded, timeout).await.ok()?.ok()?;
-    match result.attach(&inner.large_results, &peer, false).await {
+    match result
+        .attach(&replica.router.large_results, &peer, false)
+        .await
+    {
         Ok(OperationResult::Session(reply)) => Some(reply),
         _ => None,
     }

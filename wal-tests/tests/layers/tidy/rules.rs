@@ -6,7 +6,7 @@ use super::source::Source;
 
 /// The modules of `wallaby-node`, lowest first. Each may use only those before it. Between crates,
 /// the compiler enforces the direction of dependencies.
-const NODE_LAYERS: [&str; 5] = ["api", "store", "peers", "cluster", "service"];
+const NODE_LAYERS: [&str; 6] = ["api", "store", "peers", "cluster", "replica", "service"];
 
 /// The largest allowed number of modules in a dependency cycle.
 const CYCLE_MODULES_MAX: usize = 4;
@@ -263,7 +263,9 @@ pub(crate) fn watches(source: &Source) -> Vec<String> {
         let value = value.and_then(|rest| rest.split_once(" = "));
         value.is_some_and(|(_, value)| value.ends_with(".borrow();") && !value.starts_with('*'))
     });
-    let in_node = source.path.starts_with("src/node/service/");
+    let in_node = ["service", "replica"]
+        .iter()
+        .any(|layer| source.path.starts_with(&format!("src/node/{layer}/")));
     let path = &source.path;
     let findings = kept.filter(|_| in_node);
     findings

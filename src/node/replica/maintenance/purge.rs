@@ -11,14 +11,14 @@ use std::time::{Duration, Instant};
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 
-use super::changes::retention::RetainedLog;
-use super::node::Inner;
+use super::Maintenance;
 use crate::api::timers::Timer;
-use mutants::{self, Bug};
+use crate::replica::changes::retention::{RetainedLog, TAIL_ENTRIES_MAX};
+use mutants::Bug;
 
 /// Purges after each checkpoint record, and when disk space is needed.
-pub(super) async fn run(inner: Arc<Inner>) {
-    let cluster = &inner.cluster;
+pub(crate) async fn run(maintenance: Arc<Maintenance>) {
+    let cluster = &maintenance.cluster;
     let (mut recorded, requests) = (
         cluster.watches.recorded.clone(),
         &cluster.disk_space.purge_requests,
@@ -26,7 +26,7 @@ pub(super) async fn run(inner: Arc<Inner>) {
     loop {
         let request = requests.take();
         if request.needed_bytes > 0 {
-            await_checkpoint(&inner).await;
+            await_checkpoint(&maintenance).await;
             cluster.poll_disk_space().await;
         }
         let mut upto = recorded
@@ -41,8 +41,8 @@ pub(super) async fn run(inner: Arc<Inner>) {
             cluster.disk_space.log_excess_bytes(request.needed_bytes),
         ) {
             (None, _) => {}
-            (Some(upto), 0) => purge_old_entries(&inner, upto).await,
-            (Some(upto), excess_bytes) => purge_for_space(&inner, upto, excess_bytes).await,
+            (Some(upto), 0) => purge_old_entries(&maintenance, upto).await,
+            (Some(upto), excess_bytes) => purge_for_space(&maintenance, upto, excess_bytes).await,
         }
         drop(request);
         tokio::select! {
@@ -57,8 +57,8 @@ pub(super) async fn run(inner: Arc<Inner>) {
 
 /// Gives a follower time to apply and checkpoint the previous transaction, which frees its space.
 /// The leader has done that before it executed the next one.
-async fn await_checkpoint(inner: &Inner) {
-    let (cluster, started) = (&inner.cluster, Instant::now());
+async fn await_checkpoint(maintenance: &Maintenance) {
+    let (cluster, started) = (&maintenance.cluster, Instant::now());
     let is_busy = || {
         let last = cluster.log.last().map_or(0, |last| last.index);
         let wal_bytes = cluster.watches.db_stats.borrow().wal_bytes;
@@ -73,37 +73,43 @@ async fn await_checkpoint(inner: &Inner) {
 
 /// The highest index that can be purged if the tail and the change feed may each take `bytes_max`.
 /// A restart needs no entry below the checkpoint record at index `recorded`.
-fn purgeable(inner: &Inner, recorded: u64, bytes_max: u64) -> u64 {
-    let tail_bytes = inner.cluster.options.log_tail_bytes.min(bytes_max);
-    let keep = inner.cluster.log.index_of_tail(tail_bytes);
+fn purgeable(maintenance: &Maintenance, recorded: u64, bytes_max: u64) -> u64 {
+    let tail_bytes = maintenance.cluster.options.log_tail_bytes.min(bytes_max);
+    let keep = maintenance.cluster.log.index_of_tail(tail_bytes);
     let keep = keep.max(recorded.saturating_sub(TAIL_ENTRIES_MAX));
-    let upto = recorded.min(keep.saturating_sub(1)).min(purge_limit(inner));
-    upto.min(RetainedLog::of(inner).consumer_purge_limit(bytes_max))
+    let upto = recorded
+        .min(keep.saturating_sub(1))
+        .min(purge_limit(maintenance));
+    upto.min(RetainedLog::of(&maintenance.changes).consumer_purge_limit(bytes_max))
 }
 
 /// Reports the checkpoint record to Raft as a snapshot, and purges the entries before the tail.
-async fn purge_old_entries(inner: &Inner, recorded: u64) {
-    let (log, options) = (&inner.cluster.log, &inner.cluster.options);
-    let upto = purgeable(inner, recorded, u64::MAX);
+async fn purge_old_entries(maintenance: &Maintenance, recorded: u64) {
+    let (log, options) = (&maintenance.cluster.log, &maintenance.cluster.options);
+    let upto = purgeable(maintenance, recorded, u64::MAX);
     let purged = log.purged().map_or(0, |purged| purged.index);
     // Purging only a few entries is not worthwhile unless they are large.
     let large = log.bytes() > options.log_tail_bytes + 2 * options.log_segment_bytes;
     if upto > purged + PURGE_ENTRIES_MIN || (large && upto > purged) {
         // These calls fail only if Raft has stopped, which takes the node out of service.
-        drop(inner.cluster.raft.trigger().snapshot().await);
+        drop(maintenance.cluster.raft.trigger().snapshot().await);
         // Raft's core learns of the snapshot slightly later, and a purge depends on it.
         tokio::time::sleep(SNAPSHOT_DELAY).await;
-        drop(inner.cluster.raft.trigger().purge_log(upto).await);
+        drop(maintenance.cluster.raft.trigger().purge_log(upto).await);
     }
 }
 
 /// Shortens the log by `excess_bytes` if possible, and waits until its files are deleted.
-async fn purge_for_space(inner: &Inner, recorded: u64, excess_bytes: u64) {
-    let (cluster, log) = (&inner.cluster, &inner.cluster.log);
+async fn purge_for_space(maintenance: &Maintenance, recorded: u64, excess_bytes: u64) {
+    let (cluster, log) = (&maintenance.cluster, &maintenance.cluster.log);
     // The files are larger than their entries, because they are allocated in advance.
     let entry_bytes = log.bytes_between(0, u64::MAX);
-    let upto = purgeable(inner, recorded, entry_bytes.saturating_sub(excess_bytes));
-    let has_purged = inner
+    let upto = purgeable(
+        maintenance,
+        recorded,
+        entry_bytes.saturating_sub(excess_bytes),
+    );
+    let has_purged = maintenance
         .purge_to(recorded, upto)
         .await
         .unwrap_or_else(|error| {
@@ -125,9 +131,10 @@ async fn purge_for_space(inner: &Inner, recorded: u64, excess_bytes: u64) {
 }
 
 /// The highest index that can be purged without affecting the readers of the log.
-pub(super) fn purge_limit(inner: &Inner) -> u64 {
-    let (log, options) = (&inner.cluster.log, &inner.cluster.options);
-    let space_bytes = i128::from(log.bytes()) + inner.cluster.disk_space.limits().log_slack_bytes();
+pub(super) fn purge_limit(maintenance: &Maintenance) -> u64 {
+    let (log, options) = (&maintenance.cluster.log, &maintenance.cluster.options);
+    let space_bytes =
+        i128::from(log.bytes()) + maintenance.cluster.disk_space.limits().log_slack_bytes();
     let space_bytes = u64::try_from(space_bytes.max(LAG_BYTES_MIN)).unwrap_or(u64::MAX);
     let bytes_max = options
         .log_tail_bytes
@@ -135,16 +142,19 @@ pub(super) fn purge_limit(inner: &Inner) -> u64 {
     let bytes_max = bytes_max.min(space_bytes);
     // A reader that is too far behind loses its entries, unless they are retained for the others.
     let is_served = |index: &u64| log.bytes_between(*index, u64::MAX) <= bytes_max;
-    let needed = needed_indexes(inner).into_iter().filter(is_served);
-    needed.fold(RetainedLog::of(inner).webhook_purge_limit(), u64::min)
+    let needed = needed_indexes(maintenance).into_iter().filter(is_served);
+    needed.fold(
+        RetainedLog::of(&maintenance.changes).webhook_purge_limit(),
+        u64::min,
+    )
 }
 
 /// The indexes after which snapshot receivers, reachable lagging followers and the archive need
 /// the log.
-fn needed_indexes(inner: &Inner) -> Vec<u64> {
-    let options = &inner.cluster.options;
-    let receivers = inner.snapshots.transfers.needed();
-    let metrics = inner.cluster.raft.metrics();
+fn needed_indexes(maintenance: &Maintenance) -> Vec<u64> {
+    let options = &maintenance.cluster.options;
+    let receivers = maintenance.cluster.transfers.needed();
+    let metrics = maintenance.cluster.raft.metrics();
     let metrics = metrics.borrow_watched();
     let (matched, heartbeats) = (metrics.replication.as_ref(), metrics.heartbeat.as_ref());
     let followers = matched.zip(heartbeats).and_then(|(matched, heartbeats)| {
@@ -158,7 +168,7 @@ fn needed_indexes(inner: &Inner) -> Vec<u64> {
             .filter_map(|(_, matched)| matched.map(|id| id.index))
             .min()
     });
-    let archive = inner.cluster.archive.as_ref();
+    let archive = maintenance.cluster.archive.as_ref();
     let archived = archive.map(|archive| archive.lock().index);
     receivers
         .into_iter()
@@ -175,7 +185,4 @@ const LAG_BYTES_MIN: i128 = 4 << 20;
 const NEW_SEGMENT_BYTES: u64 = 3 << 20;
 const CHECKPOINT_WAIT: Duration = Duration::from_secs(2);
 const PURGE_ENTRIES_MIN: u64 = 64;
-/// The log's index takes 64 bytes of memory per entry, and the default tail would hold millions of
-/// small entries.
-pub(super) const TAIL_ENTRIES_MAX: u64 = 100_000;
 const SNAPSHOT_DELAY: Duration = Duration::from_millis(100);

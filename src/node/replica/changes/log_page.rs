@@ -10,35 +10,35 @@ use futures_util::stream::FuturesUnordered;
 use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 
+use super::Changes;
 use crate::api::RequestError;
 use crate::api::blocking::blocking;
 use crate::api::call::{call, request};
-use crate::service::node::Inner;
 
 request!(LogPage, Bulk, PageRequest => LogPage);
 
 /// Asks for the entries after one index, up to and including another.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub(crate) struct PageRequest {
-    pub(super) after: u64,
-    pub(super) upto: u64,
+    pub(crate) after: u64,
+    pub(crate) upto: u64,
 }
 
 /// A contiguous range of applied entries.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct LogPage {
     /// The range starts after this index, which exceeds the requested one if entries were purged.
-    pub(super) after: u64,
+    pub(crate) after: u64,
     /// The last index of the range.
-    pub(super) last: u64,
+    pub(crate) last: u64,
     /// The encoded deltas with their indexes, including those that the fence rejected.
-    pub(super) deltas: Vec<(u64, Vec<u8>)>,
+    pub(crate) deltas: Vec<(u64, Vec<u8>)>,
     /// The name of a member that may have the purged entries, but did not respond.
     #[serde(skip)]
-    pub(super) unreachable: Option<String>,
+    pub(crate) unreachable: Option<String>,
 }
 
-impl Inner {
+impl Changes {
     /// Reads a page of this node's log. Blocks.
     pub(crate) fn read_log_page(&self, request: PageRequest) -> Result<LogPage, RequestError> {
         let (log, applied) = (&self.cluster.log, self.cluster.applied_state.positions());
@@ -72,12 +72,12 @@ impl Inner {
 
     /// Reads the page that starts closest to the requested index, from any member. The page has at
     /// least one entry or skips at least one, provided that this node has applied that index.
-    pub(super) async fn fetch_log_page(
+    pub(crate) async fn fetch_log_page(
         self: &Arc<Self>,
         request: PageRequest,
     ) -> Result<LogPage, RequestError> {
-        let inner = Arc::clone(self);
-        let mut best = blocking(move || inner.read_log_page(request)).await?;
+        let source = Arc::clone(self);
+        let mut best = blocking(move || source.read_log_page(request)).await?;
         if best.after == request.after {
             return Ok(best);
         }

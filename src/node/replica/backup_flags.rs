@@ -19,7 +19,7 @@ use crate::api::health_report::{BackupSetting, BackupSettings};
 
 /// The check of one backup flag.
 pub(crate) struct BackupFlag {
-    pub(super) check: Check,
+    pub(crate) check: Check,
     name: &'static str,
     select: fn(&BackupSettings) -> &BackupSetting,
     marker: PathBuf,
@@ -49,7 +49,7 @@ impl BackupFlag {
     }
 
     /// Compares this node's setting with its peers' and with the marker file.
-    pub(super) fn problem(
+    pub(crate) fn problem(
         &self,
         role: MemberRole,
         own: &BackupSettings,
@@ -99,7 +99,7 @@ impl BackupFlag {
     }
 
     /// The arguments of the first member that has the most common value.
-    pub(super) fn arguments<'s>(&self, members: &'s [BackupSettings]) -> &'s [String] {
+    pub(crate) fn arguments<'s>(&self, members: &'s [BackupSettings]) -> &'s [String] {
         let enabled = members
             .iter()
             .map(self.select)
@@ -113,7 +113,7 @@ impl BackupFlag {
 
     /// Updates the marker file. A node without the flag remembers the leader's value, so that the
     /// fact survives replacing all members one by one.
-    pub(super) async fn remember(&self, own: &BackupSettings, leader: Option<&BackupSettings>) {
+    pub(crate) async fn remember(&self, own: &BackupSettings, leader: Option<&BackupSettings>) {
         let remembered = self.remembered.lock().clone();
         let wanted = match (self.select)(own) {
             BackupSetting::Unset => {

@@ -12,18 +12,18 @@ use pages::{StartLock, reading_processes};
 /// What a status report needs from the disk.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DiskSample {
-    pub(super) usage: DiskUsage,
+    pub(crate) usage: DiskUsage,
     /// The other processes that read the database. Empty unless checkpoints are blocked.
-    pub(super) readers: Vec<u32>,
+    pub(crate) readers: Vec<u32>,
 }
 
 impl DiskSample {
     /// Measuring a few dozen files takes under a millisecond, but is not worth doing for every
     /// request.
-    pub(super) const AGE_MAX: Duration = Duration::from_secs(1);
+    pub(crate) const AGE_MAX: Duration = Duration::from_secs(1);
 
     /// Blocks.
-    pub(super) fn of(dir: &Path, is_checkpoint_blocked: bool) -> Self {
+    pub(crate) fn of(dir: &Path, is_checkpoint_blocked: bool) -> Self {
         let readers = is_checkpoint_blocked.then(|| reading_processes(dir));
         Self {
             usage: DiskUsage::of(dir),

@@ -6,21 +6,22 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::commits::CommitScanner;
-use super::events::CommitEvents;
 use crate::api::RequestError;
 use crate::api::auth::Permission;
 use crate::api::changes::{
-    ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Gone,
+    ChangeEvent, ChangeStatus, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Gone,
 };
 use crate::api::consumers::Registration;
 use crate::api::health::Health;
 use crate::peers::forward::ReadPurpose;
-use crate::service::node::{Inner, Node};
-use crate::service::read_index::ReadIndexKey;
+use crate::replica::Replica;
+use crate::replica::changes::commits::CommitScanner;
+use crate::replica::changes::events::CommitEvents;
+use crate::replica::changes::retention::RetainedLog;
+use crate::replica::reads::ReadIndexKey;
+use crate::service::node::Node;
 use crate::service::settings::request_webhook_start;
 use transport::BoxFuture;
-use wal::Position;
 
 /// The committed changes after a position, in commit order.
 pub struct ChangeFeed {
@@ -50,26 +51,26 @@ impl Node {
     /// See [`FeedError`]; `Overloaded` if too many feeds are open.
     pub fn changes(&self, request: FeedRequest) -> BoxFuture<'_, Result<ChangeFeed, FeedError>> {
         Box::pin(async move {
-            let inner = self.inner()?;
-            inner.check_restored()?;
+            let replica = self.replica()?;
+            replica.restore.check_restored()?;
             let registration = match request.consumer {
                 Consumer::Client(_) => {
                     // After a failure, capture is reported as disabled below.
-                    drop(request_webhook_start(&inner).await);
-                    Some(inner.consumers.register()?)
+                    drop(request_webhook_start(&replica).await);
+                    Some(replica.changes.consumers.register()?)
                 }
                 Consumer::Webhook => None,
             };
             let confirmed = self.confirm_feed(&request.consumer, request.timeout).await;
-            let applied = inner.cluster.applied_state.positions();
+            let applied = replica.cluster.applied_state.positions();
             // The setting becomes visible shortly before its entry counts as applied.
-            let enabled_index = inner.settings.get().capture_index;
+            let enabled_index = replica.settings.get().capture_index;
             let enabled_index = enabled_index.filter(|index| *index <= applied.index());
             let enabled_index = match (confirmed, enabled_index) {
                 (Ok(()), None) => return Err(FeedError::Disabled),
                 (confirmed, index) => confirmed.map(|()| index.unwrap_or(0))?,
             };
-            let now = inner.feed_position_after(applied.data);
+            let now = replica.changes.feed_position_after(applied.data);
             let position = match request.start {
                 FeedStart::Earliest => FeedPosition::after_index(enabled_index),
                 FeedStart::After(position) if position.index > applied.index() => {
@@ -80,7 +81,7 @@ impl Node {
             };
             let mut feed = ChangeFeed {
                 node: self.clone(),
-                health: Arc::clone(&inner.cluster.health),
+                health: Arc::clone(&replica.cluster.health),
                 scanner: CommitScanner::after(position.index),
                 current: None,
                 position,
@@ -91,8 +92,8 @@ impl Node {
                 failure: None,
                 registration,
             };
-            let _turn = inner.consumers.turn_to_read().await;
-            feed.check_start(&inner, now).await?;
+            let _turn = replica.changes.consumers.turn_to_read().await;
+            feed.check_start(&replica, now).await?;
             Ok(feed)
         })
     }
@@ -107,7 +108,7 @@ impl Node {
             Consumer::Client(caller) => (ReadPurpose::Changes, caller.clone()),
             Consumer::Webhook => (ReadPurpose::Readiness, None),
         };
-        check_permission(&*self.inner()?, consumer)?;
+        check_permission(&*self.replica()?, consumer)?;
         let key = ReadIndexKey { purpose, caller };
         self.catch_up_with_leader(&key, timeout, Instant::now() + timeout)
             .await
@@ -115,28 +116,12 @@ impl Node {
 }
 
 /// Checks the consumer's permission on this node.
-fn check_permission(inner: &Inner, consumer: &Consumer) -> Result<(), RequestError> {
+fn check_permission(replica: &Replica, consumer: &Consumer) -> Result<(), RequestError> {
     let is_denied = matches!(consumer, Consumer::Client(caller)
-        if !inner.authorizer.permits(caller.as_ref(), &[Permission::Changes]));
+        if !replica.authorizer.permits(caller.as_ref(), &[Permission::Changes]));
     match is_denied {
         true => Err(RequestError::NotPermitted("changes".to_owned())),
         false => Ok(()),
-    }
-}
-
-impl Inner {
-    /// The position after a commit that this node has applied recently.
-    fn feed_position_after(&self, commit: Option<Position>) -> FeedPosition {
-        let Some(commit) = commit else {
-            return FeedPosition::after_index(0);
-        };
-        match (
-            self.cluster.membership.cluster(),
-            self.hash_chain.hash_after(commit),
-        ) {
-            (Some(cluster), Some(hash)) => FeedPosition::at(cluster, commit.index, hash),
-            _ => FeedPosition::after_index(commit.index),
-        }
     }
 }
 
@@ -171,16 +156,16 @@ impl ChangeFeed {
             if self.position.index >= self.end_index {
                 return Ok(None);
             }
-            let inner = self.node.inner()?;
+            let replica = self.node.replica()?;
             if let Some(cause) = self.health.failure() {
                 return Err(RequestError::OutOfService(cause).into());
             }
             self.confirm().await?;
-            self.wait_for_commit(&inner).await?;
-            let _turn = inner.consumers.turn_to_read().await;
-            check_permission(&inner, &self.request.consumer)?;
+            self.wait_for_commit(&replica).await?;
+            let _turn = replica.changes.consumers.turn_to_read().await;
+            check_permission(&replica, &self.request.consumer)?;
             let mut events = Vec::new();
-            self.failure = self.read(&inner, &mut events).await.err();
+            self.failure = self.read(&replica, &mut events).await.err();
             if let Some(registration) = &self.registration {
                 registration.advance(self.position.index);
             }
@@ -191,11 +176,11 @@ impl ChangeFeed {
     /// Rejects a start position that cannot be served, or finds the earliest one that can.
     async fn check_start(
         &mut self,
-        inner: &Arc<Inner>,
+        replica: &Arc<Replica>,
         now: FeedPosition,
     ) -> Result<(), FeedError> {
         loop {
-            match self.open_next_commit(inner).await {
+            match self.open_next_commit(replica).await {
                 Err(FeedError::Gone(Gone::Purged { .. }))
                     if self.request.start == FeedStart::Earliest => {}
                 opened => break opened?,
@@ -225,9 +210,9 @@ impl ChangeFeed {
         Ok(())
     }
 
-    async fn open_next_commit(&mut self, inner: &Arc<Inner>) -> Result<(), FeedError> {
-        if let Some(commit) = self.scanner.next(inner).await? {
-            self.current = Some(CommitEvents::open(inner, commit, self.position).await?);
+    async fn open_next_commit(&mut self, replica: &Arc<Replica>) -> Result<(), FeedError> {
+        if let Some(commit) = self.scanner.next(&replica.changes).await? {
+            self.current = Some(CommitEvents::open(&replica.changes, commit, self.position).await?);
         }
         Ok(())
     }
@@ -260,12 +245,12 @@ impl ChangeFeed {
     }
 
     /// Waits briefly if the feed has returned everything that this node has applied.
-    async fn wait_for_commit(&self, inner: &Inner) -> Result<(), FeedError> {
-        let (mut applied, index) = (inner.cluster.applied_state.watch(), self.position.index);
+    async fn wait_for_commit(&self, replica: &Replica) -> Result<(), FeedError> {
+        let (mut applied, index) = (replica.cluster.applied_state.watch(), self.position.index);
         if applied.borrow().data.is_some_and(|data| data.index > index) {
             return Ok(());
         }
-        if inner.settings.get().capture_index.is_none() {
+        if replica.settings.get().capture_index.is_none() {
             return Err(FeedError::Disabled);
         }
         let committed = applied.wait_for(|it| it.data.is_some_and(|data| data.index > index));
@@ -275,7 +260,7 @@ impl ChangeFeed {
 
     async fn read(
         &mut self,
-        inner: &Arc<Inner>,
+        replica: &Arc<Replica>,
         events: &mut Vec<ChangeEvent>,
     ) -> Result<(), FeedError> {
         let mut budget_bytes = BATCH_BYTES;
@@ -285,14 +270,19 @@ impl ChangeFeed {
                 if budget_bytes < BATCH_BYTES && !self.scanner.has_commits() {
                     break;
                 }
-                self.open_next_commit(inner).await?;
+                self.open_next_commit(replica).await?;
             }
             let Some(commit) = &mut self.current else {
                 break;
             };
             let returned = events.len();
             let has_ended = commit
-                .read(inner, &self.request.tables, events, &mut budget_bytes)
+                .read(
+                    &replica.changes,
+                    &self.request.tables,
+                    events,
+                    &mut budget_bytes,
+                )
                 .await;
             if let Some(last) = events[returned..].last() {
                 self.position = last.position;
@@ -303,6 +293,18 @@ impl ChangeFeed {
             }
         }
         Ok(())
+    }
+}
+
+impl Node {
+    /// The state of change data capture on this node.
+    ///
+    /// # Errors
+    ///
+    /// `NotReady` or `OutOfService` if the node is not serving.
+    pub fn change_status(&self) -> Result<ChangeStatus, RequestError> {
+        self.replica()
+            .map(|replica| RetainedLog::of(&replica.changes).status())
     }
 }
 

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use super::Changes;
 use super::commits::{Commit, unreadable};
 use crate::api::changes::{ChangeEvent, FeedError, FeedPosition, Gone};
-use crate::service::node::Inner;
 use sql::{Change, ChangeDecoder, MalformedChanges};
 use wal::Delta;
 
 /// The events of one commit.
-pub(super) struct CommitEvents {
+pub(crate) struct CommitEvents {
     commit: Commit,
     decoder: ChangeDecoder,
     /// The position after the last decoded change.
@@ -26,12 +26,12 @@ pub(super) struct CommitEvents {
 
 impl CommitEvents {
     /// Starts at `position`, which must be the one before the commit or within it.
-    pub(super) async fn open(
-        inner: &Arc<Inner>,
+    pub(crate) async fn open(
+        source: &Arc<Changes>,
         mut commit: Commit,
         position: FeedPosition,
     ) -> Result<Self, FeedError> {
-        let first = commit.next_chunk(inner).await?;
+        let first = commit.next_chunk(source).await?;
         let first = first.ok_or_else(|| unreadable(commit.index, &MalformedChanges))?;
         let header = first.header();
         let before = FeedPosition::at(header.cluster, commit.base_index(), header.hash_before);
@@ -52,7 +52,7 @@ impl CommitEvents {
     }
 
     /// The position at which the events start.
-    pub(super) const fn start(&self) -> FeedPosition {
+    pub(crate) const fn start(&self) -> FeedPosition {
         FeedPosition {
             events: self.skipped,
             ..self.decoded
@@ -60,14 +60,14 @@ impl CommitEvents {
     }
 
     /// The position after the commit.
-    pub(super) fn end(&self) -> FeedPosition {
+    pub(crate) fn end(&self) -> FeedPosition {
         let header = &self.commit.header;
         FeedPosition::at(header.cluster, self.commit.index, header.hash_after)
     }
 
     /// The memory that the undelivered part of the commit occupies, including all of a row that
     /// has been read in part.
-    pub(super) fn buffered_bytes(&self) -> usize {
+    pub(crate) fn buffered_bytes(&self) -> usize {
         let held = self.held.as_ref().map_or(0, |it| it.change.values_bytes());
         self.commit.buffered_bytes() + self.decoder.capacity() + held
     }
@@ -82,9 +82,9 @@ impl CommitEvents {
     /// Appends the events of `tables` to `events`, and subtracts the encoded size of all decoded
     /// changes from `budget_bytes`. Returns `true` at the end of the commit, and `false` if the
     /// budget is used up first. A row that continues in the next chunk uses it up.
-    pub(super) async fn read(
+    pub(crate) async fn read(
         &mut self,
-        inner: &Arc<Inner>,
+        source: &Arc<Changes>,
         tables: &[String],
         events: &mut Vec<ChangeEvent>,
         budget_bytes: &mut usize,
@@ -117,7 +117,7 @@ impl CommitEvents {
                     self.decoder.skip_row();
                     self.count(transaction);
                 }
-            } else if let Some(chunk) = self.commit.next_chunk(inner).await? {
+            } else if let Some(chunk) = self.commit.next_chunk(source).await? {
                 self.push(&chunk)?;
             } else {
                 events.extend(self.finish()?);

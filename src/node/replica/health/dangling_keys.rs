@@ -3,19 +3,19 @@
 //! DROP TABLE is not blocked by such references, and libSQL's protocol cannot carry a warning. A
 //! rebuild leaves them for a moment, so only a schema that has stopped changing is checked.
 
+use super::HealthMonitor;
 use super::schema_read::read;
 use crate::api::checks::{Check, Problem};
 use crate::api::timers::Timer;
-use crate::service::node::Inner;
 use sql::Value;
 
-pub(super) async fn monitor(inner: &Inner) {
-    let cluster = &inner.cluster;
+pub(super) async fn monitor(monitor: &HealthMonitor) {
+    let cluster = &monitor.cluster;
     let (mut seen, mut checked) = (None, None);
     while cluster.health.failure().is_none() {
         Timer::DanglingKeys.wait().await;
         // The schema is the same everywhere, and `schema_read` reports failures.
-        let (Ok(readers), Some(_)) = (inner.readers(), cluster.leading()) else {
+        let (Ok(readers), Some(_)) = (monitor.cluster.watches.readers(), cluster.leading()) else {
             if checked.take().is_some() {
                 cluster.health.reported.set(Check::DanglingKeys, None);
             }

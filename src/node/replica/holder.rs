@@ -10,37 +10,40 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::node::Inner;
-use crate::api::active_requests;
 use crate::api::client::Client;
 use crate::api::disk_health::DiskHealth;
 use crate::api::session::{TransactionHandle, TransactionId, TransactionOwner};
 use crate::api::timers::Timer;
-use crate::api::{LeaderError, RequestError};
+use crate::api::{LeaderError, RequestError, active_requests};
+use crate::cluster::Cluster;
 use crate::cluster::resignation::is_acting_leader;
 use crate::peers::session::{Continuation, SessionOperation, SessionReply};
-use crate::store::reply_cache::CacheLookup;
+use crate::replica::reads::Reads;
+use crate::replica::restore::Restore;
+use crate::replica::router::Router;
+use crate::replica::settings_leader::SettingsLeader;
+use crate::store::reply_cache::{CacheLookup, ReplyCache};
 use crate::store::transaction::{
     Ending, Location, SegmentGuard, Transaction, TransactionJob, cancelled, lost,
 };
+use crate::store::write::WriteQueue;
 use crate::store::write::batch::Begin;
-use crate::store::writer_thread::Job;
-use mutants::{self, Bug};
+use crate::store::writer_thread::{Job, WriterHandle};
+use mutants::Bug;
 use sql::{ErrorCode, HeldReader, Program, ReadResult, Reply, Savepoints, StepError, Stop};
 use wal::Position;
 
 /// Enforces the limits that must interrupt a running statement, or that apply to readers.
-pub(super) async fn expire_transactions(inner: Arc<Inner>) {
-    let cluster = &inner.cluster;
+pub(crate) async fn expire_transactions(cluster: Arc<Cluster>, router: Arc<Router>) {
     loop {
         Timer::Transactions.wait().await;
         let wal_bytes = cluster.watches.db_stats.borrow().wal_bytes;
         let growth_bytes_max = cluster.options.snapshot_wal_bytes_max;
         cluster.transactions.expire(wal_bytes, growth_bytes_max);
         cluster.transactions.limit_memory();
-        inner.large_results.expire();
+        router.large_results.expire();
         if let Some(holder) = cluster.transactions.lock_holder()
-            && !is_acting_leader(cluster)
+            && !is_acting_leader(&cluster)
         {
             holder.abort(lost("the leader changed"));
         }
@@ -67,9 +70,40 @@ impl Drop for AbortOnDrop<'_> {
     }
 }
 
-impl Inner {
+/// Runs the interactive transactions that this node holds.
+pub(crate) struct Holder {
+    cluster: Arc<Cluster>,
+    restore: Arc<Restore>,
+    reads: Arc<Reads>,
+    settings_leader: Arc<SettingsLeader>,
+    reply_cache: Arc<ReplyCache>,
+    writer_thread: Arc<WriterHandle>,
+    writes: Arc<WriteQueue>,
+}
+
+impl Holder {
+    pub(crate) fn new(
+        cluster: &Arc<Cluster>,
+        restore: &Arc<Restore>,
+        reads: &Arc<Reads>,
+        settings_leader: &Arc<SettingsLeader>,
+        reply_cache: &Arc<ReplyCache>,
+        writer_thread: &Arc<WriterHandle>,
+        writes: &Arc<WriteQueue>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            cluster: Arc::clone(cluster),
+            restore: Arc::clone(restore),
+            reads: Arc::clone(reads),
+            settings_leader: Arc::clone(settings_leader),
+            reply_cache: Arc::clone(reply_cache),
+            writer_thread: Arc::clone(writer_thread),
+            writes: Arc::clone(writes),
+        })
+    }
+
     /// Performs an operation of a session on this node.
-    pub(super) async fn serve_session(
+    pub(crate) async fn serve_session(
         &self,
         work: SessionOperation,
         timeout: Duration,
@@ -112,9 +146,9 @@ impl Inner {
         if !segment.access.may_write {
             return Err(RequestError::NotPermitted("Execute".to_owned()).into());
         }
-        self.check_readable()?;
-        self.check_writable().await?;
-        self.confirmed().await?;
+        self.restore.check_readable()?;
+        self.settings_leader.check_writable().await?;
+        self.reads.confirmed().await?;
         self.cluster
             .transactions
             .insert(id, owner, Location::Queued);
@@ -227,7 +261,7 @@ impl Inner {
                 Location::Ended(_) => Target::Ended,
             });
         let limits = self.cluster.transactions.limits;
-        match (target, self.readers()) {
+        match (target, self.cluster.watches.readers()) {
             (Target::Writer, _) => self.writer_thread.submit(Job::Steps(Box::new(job))),
             (Target::Queue(resumed), _) => {
                 let client = job.guard.transaction.client.as_ref();
@@ -273,7 +307,9 @@ impl Inner {
                 return Ok(SessionReply::Failed(lost("its node has restarted")));
             }
             // Once a new entry is applied, an earlier proposal has been applied or never will be.
-            Some(Ending::Unknown) | None => self.commit_empty_entry(wait).await.map(|_| false)?,
+            Some(Ending::Unknown) | None => {
+                self.reads.commit_empty_entry(wait).await.map(|_| false)?
+            }
         };
         let lookup = |key| match self.reply_cache.lookup(key) {
             CacheLookup::Hit(reply, _) if !mutants::is(Bug::CommitRetryNotResolved) => Some(reply),

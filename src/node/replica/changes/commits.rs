@@ -10,18 +10,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mutants::Bug;
 
+use super::Changes;
 use super::log_page::PageRequest;
 use crate::api::RequestError;
 use crate::api::changes::{FeedError, Gone};
-use crate::service::node::Inner;
 use wal::{Delta, DeltaError, DeltaHeader};
 
 /// A transaction that took effect.
-pub(super) struct Commit {
+pub(crate) struct Commit {
     /// The index of its last chunk.
-    pub(super) index: u64,
+    pub(crate) index: u64,
     /// The header of its last chunk.
-    pub(super) header: DeltaHeader,
+    pub(crate) header: DeltaHeader,
     /// The chunks that have been read and not yet returned.
     chunks: VecDeque<Delta>,
     /// The index after which the remaining chunks are.
@@ -48,19 +48,19 @@ impl Commit {
     }
 
     /// The size of the chunks that have been read and not yet returned.
-    pub(super) fn buffered_bytes(&self) -> usize {
+    pub(crate) fn buffered_bytes(&self) -> usize {
         self.chunks.iter().map(|chunk| chunk.bytes().len()).sum()
     }
 
     /// The index of the previous commit.
-    pub(super) fn base_index(&self) -> u64 {
+    pub(crate) fn base_index(&self) -> u64 {
         self.header.base.map_or(0, |base| base.index)
     }
 
     /// Returns the chunks in order, and then `None`.
-    pub(super) async fn next_chunk(
+    pub(crate) async fn next_chunk(
         &mut self,
-        inner: &Arc<Inner>,
+        source: &Arc<Changes>,
     ) -> Result<Option<Delta>, FeedError> {
         let id = |header: &DeltaHeader| (header.origin, header.epoch, header.sequence);
         let mut unreachable = None;
@@ -69,7 +69,7 @@ impl Commit {
                 after: self.read_index,
                 upto: self.index,
             };
-            let page = inner.fetch_log_page(request).await?;
+            let page = source.fetch_log_page(request).await?;
             (self.read_index, unreachable) = (page.last, page.unreachable.or(unreachable));
             for (index, bytes) in page.deltas {
                 let delta = decode(index, bytes)?;
@@ -93,7 +93,7 @@ impl Commit {
 }
 
 /// Reads the log forward, and yields the commits after an index.
-pub(super) struct CommitScanner {
+pub(crate) struct CommitScanner {
     /// The entries up to this index have been read.
     read_index: u64,
     /// The commits up to this index have been found, or were not requested.
@@ -105,7 +105,7 @@ pub(super) struct CommitScanner {
 }
 
 impl CommitScanner {
-    pub(super) const fn after(index: u64) -> Self {
+    pub(crate) const fn after(index: u64) -> Self {
         Self {
             read_index: index,
             found_index: index,
@@ -117,12 +117,15 @@ impl CommitScanner {
 
     /// Returns the next commit, or `None` if this node has applied no further one. After
     /// [`Gone::Purged`], the next call returns the first commit after the gap.
-    pub(super) async fn next(&mut self, inner: &Arc<Inner>) -> Result<Option<Commit>, FeedError> {
+    pub(crate) async fn next(
+        &mut self,
+        source: &Arc<Changes>,
+    ) -> Result<Option<Commit>, FeedError> {
         loop {
             if let Some(commit) = self.commits.pop_front() {
                 return Ok(Some(commit?));
             }
-            let applied = inner.cluster.applied_state.positions();
+            let applied = source.cluster.applied_state.positions();
             let commit_index = applied.data.map_or(0, |data| data.index);
             if commit_index <= self.found_index {
                 return Ok(None);
@@ -135,7 +138,7 @@ impl CommitScanner {
                 after: self.read_index,
                 upto: commit_index,
             };
-            let page = inner.fetch_log_page(request).await?;
+            let page = source.fetch_log_page(request).await?;
             if page.after > self.read_index {
                 self.unreachable = page.unreachable;
             }
@@ -154,13 +157,13 @@ impl CommitScanner {
     }
 
     /// The size of the entries that have been read and not yet returned.
-    pub(super) fn buffered_bytes(&self) -> usize {
+    pub(crate) fn buffered_bytes(&self) -> usize {
         let commits = self.commits.iter().flatten().chain(&self.candidates);
         commits.map(Commit::buffered_bytes).sum()
     }
 
     /// Whether [`Self::next`] has a result without reading the log.
-    pub(super) fn has_commits(&self) -> bool {
+    pub(crate) fn has_commits(&self) -> bool {
         !self.commits.is_empty()
     }
 
@@ -194,6 +197,6 @@ fn decode(index: u64, bytes: Vec<u8>) -> Result<Delta, RequestError> {
 }
 
 /// The error for a log entry whose content is invalid.
-pub(super) fn unreadable(index: u64, error: &impl std::fmt::Display) -> RequestError {
+pub(crate) fn unreadable(index: u64, error: &impl std::fmt::Display) -> RequestError {
     RequestError::Corrupt(format!("cannot read the changes at index {index}: {error}"))
 }

@@ -6,9 +6,9 @@
 
 use std::time::{Duration, Instant};
 
+use super::HealthMonitor;
 use crate::api::active_requests::describe_client;
 use crate::api::checks::Problem;
-use crate::service::node::Inner;
 use crate::store::write::Executing;
 
 /// Evaluates the check from one sample to the next.
@@ -25,24 +25,24 @@ impl WriteWait {
     }
 
     /// Returns the problem, if any, and since when the oldest write has been waiting.
-    pub(super) fn sample(&mut self, inner: &Inner) -> Option<(Problem, Instant)> {
-        let cluster = &inner.cluster;
+    pub(super) fn sample(&mut self, monitor: &HealthMonitor) -> Option<(Problem, Instant)> {
+        let cluster = &monitor.cluster;
         let leader = cluster
             .leader()
             .map(|it| cluster.progress.health(it.raft_id));
         let leader = leader
             .filter(|it| !it.is_unreachable)
             .and_then(|it| it.report);
-        if is_writer_busy(inner) || leader.is_some_and(|it| it.is_writer_busy) {
+        if is_writer_busy(monitor) || leader.is_some_and(|it| it.is_writer_busy) {
             self.explained_at = Instant::now();
         }
         let is_long = |since: &Instant| since.elapsed() >= WAIT_MAX;
-        if let Some(since) = inner.writes.activity().waiting_since.filter(is_long) {
-            let (seconds, (holder, remedy)) = (since.elapsed().as_secs(), holder(inner));
+        if let Some(since) = monitor.writes.activity().waiting_since.filter(is_long) {
+            let (seconds, (holder, remedy)) = (since.elapsed().as_secs(), holder(monitor));
             let cause = format!("A write has been waiting for {seconds} s. {holder}.");
             return Some((Problem::critical(cause, remedy), since));
         }
-        let since = inner.active_requests.oldest_write()?;
+        let since = monitor.active_requests.oldest_write()?;
         let problem = || {
             let seconds = since.elapsed().as_secs();
             let cause = format!(
@@ -56,9 +56,13 @@ impl WriteWait {
 }
 
 /// Whether this node's writer runs a long statement or transaction, or has a backlog.
-pub(super) fn is_writer_busy(inner: &Inner) -> bool {
-    let activity = inner.writes.activity();
-    let transaction = inner.cluster.transactions.lock_holder().map(|it| it.since);
+pub(super) fn is_writer_busy(monitor: &HealthMonitor) -> bool {
+    let activity = monitor.writes.activity();
+    let transaction = monitor
+        .cluster
+        .transactions
+        .lock_holder()
+        .map(|it| it.since);
     let statement = activity.executing.map(|it| it.since);
     let mut starts = [statement, transaction, activity.waiting_since]
         .into_iter()
@@ -68,8 +72,8 @@ pub(super) fn is_writer_busy(inner: &Inner) -> bool {
 
 /// Says what the writer is doing, and what to do about it. It omits SQL, because reading the status
 /// does not need the permission to see the statements of other users.
-fn holder(inner: &Inner) -> (String, String) {
-    let (cluster, activity) = (&inner.cluster, inner.writes.activity());
+fn holder(monitor: &HealthMonitor) -> (String, String) {
+    let (cluster, activity) = (&monitor.cluster, monitor.writes.activity());
     let cancel = |id: &str| format!("Wait for it, or cancel it with DELETE /statements/{id}");
     if let Some(transaction) = cluster.transactions.lock_holder() {
         let (id, owner) = (transaction.public_id(), &transaction.owner);
@@ -81,7 +85,7 @@ fn holder(inner: &Inner) -> (String, String) {
     }
     if let Some(executing) = activity.executing {
         let seconds = executing.since.elapsed().as_secs();
-        let (name, remedy) = match find_request(inner, &executing) {
+        let (name, remedy) = match find_request(monitor, &executing) {
             Some((id, sender)) => (format!("request {id} {sender}"), cancel(&id)),
             None => (
                 "a queued write, a VACUUM or another long request".to_owned(),
@@ -93,7 +97,7 @@ fn holder(inner: &Inner) -> (String, String) {
             remedy,
         );
     }
-    let (holder, remedy) = if inner.loads.available_permits() == 0 {
+    let (holder, remedy) = if monitor.loads.is_running() {
         (
             "The write lock is held by a load",
             "Wait for the load, or end its client.",
@@ -113,9 +117,9 @@ fn holder(inner: &Inner) -> (String, String) {
 }
 
 /// The id and the sender of the request that is executing, from the node that received it.
-fn find_request(inner: &Inner, executing: &Executing) -> Option<(String, String)> {
-    let cluster = &inner.cluster;
-    if let Some((id, client)) = inner.active_requests.find_local(&executing.cancel_token) {
+fn find_request(monitor: &HealthMonitor, executing: &Executing) -> Option<(String, String)> {
+    let cluster = &monitor.cluster;
+    if let Some((id, client)) = monitor.active_requests.find_local(&executing.cancel_token) {
         return Some((id, format!("{client} on {}", cluster.member().name)));
     }
     let key = executing.key?;

@@ -1,39 +1,37 @@
 //! The checks that a node evaluates on itself and reports to its peers.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::failure_rate::FailureRate;
 use super::memory::MemoryMonitor;
 use super::write_wait::{WriteWait, is_writer_busy};
-use super::{dangling_keys, schema_read};
+use super::{HealthMonitor, dangling_keys, schema_read};
 use crate::api::checks::{Check, Problem};
 use crate::api::health_report::{ArchiveSummary, HealthReport};
 use crate::api::options::NodeOptions;
 use crate::api::outcomes::RequestClass;
 use crate::api::timers::Timer;
 use crate::api::{ArchiveStatus, MemberRole};
-use crate::service::changes::retention::RetainedLog;
-use crate::service::node::Inner;
+use crate::replica::changes::retention::RetainedLog;
 
 /// Evaluates the checks that need file access or several samples. It also makes sure that changes
 /// are logged when no client or peer asks.
-pub(crate) async fn monitor(inner: Arc<Inner>) {
+pub(crate) async fn monitor(monitor: Arc<HealthMonitor>) {
     // Separate loops, because a hung disk must not stop the one that needs only memory.
     tokio::join!(
-        monitor_storage(Arc::clone(&inner)),
-        schema_read::monitor(&inner),
-        dangling_keys::monitor(&inner),
-        monitor_requests(&inner),
+        monitor_storage(Arc::clone(&monitor)),
+        schema_read::monitor(&monitor),
+        dangling_keys::monitor(&monitor),
+        monitor_requests(&monitor),
     );
 }
 
-async fn monitor_requests(inner: &Inner) {
-    let (health, mut write_wait) = (&inner.cluster.health, WriteWait::new());
+async fn monitor_requests(monitor: &HealthMonitor) {
+    let (health, mut write_wait) = (&monitor.cluster.health, WriteWait::new());
     let [mut reads, mut writes] = [RequestClass::Read, RequestClass::Write].map(FailureRate::new);
     while health.failure().is_none() {
-        let (problem, waiting_since) = write_wait.sample(inner).unzip();
+        let (problem, waiting_since) = write_wait.sample(monitor).unzip();
         health.reported.set(Check::WriteWait, problem);
         if let Some(since) = waiting_since {
             writes.note_stall(since);
@@ -41,27 +39,31 @@ async fn monitor_requests(inner: &Inner) {
         let problems = [&mut reads, &mut writes].map(|rate| rate.sample(&health.outcomes));
         let worst = problems.into_iter().flatten().max_by_key(|it| it.severity);
         health.reported.set(Check::RequestFailures, worst);
-        let lag = RetainedLog::of(inner).lag_problem();
+        let lag = RetainedLog::of(&monitor.maintenance.changes).lag_problem();
         health.reported.set(Check::ChangeLag, lag);
         Timer::Health.wait().await;
     }
 }
 
-async fn monitor_storage(inner: Arc<Inner>) {
-    let cluster = &inner.cluster;
+async fn monitor_storage(monitor: Arc<HealthMonitor>) {
+    let cluster = &monitor.cluster;
     let reported = &cluster.health.reported;
     let (mut blocked_samples, mut stalled_samples, mut applied) = (0_u64, 0_u64, 0);
     let mut memory = MemoryMonitor::new(cluster.options.memory);
     while cluster.health.failure().is_none() {
-        let schema_bytes = inner.readers().map_or(0, sql::Readers::schema_bytes);
-        let problem = memory.sample(inner.reply_cache.is_crowded(), schema_bytes);
+        let schema_bytes = monitor
+            .cluster
+            .watches
+            .readers()
+            .map_or(0, sql::Readers::schema_bytes);
+        let problem = memory.sample(monitor.reply_cache.is_crowded(), schema_bytes);
         reported.set(Check::Memory, problem);
         let is_blocked = cluster.watches.blocked.borrow().is_some();
         blocked_samples = if is_blocked { blocked_samples + 1 } else { 0 };
         let mut blocker = None;
         if blocked_samples > BLOCKED_SAMPLES_MAX {
-            inner.sample_disk().await;
-            blocker = inner.checkpoint_blocked();
+            monitor.maintenance.sample_disk().await;
+            blocker = monitor.maintenance.checkpoint_blocked();
         }
         reported.set(Check::Checkpoint, blocker.as_deref().map(checkpoint));
 
@@ -74,11 +76,11 @@ async fn monitor_storage(inner: Arc<Inner>) {
             reported.set(Check::ReplicationLag, problem);
         }
 
-        inner.check_backup_flags();
+        monitor.check_backup_flags();
         let leader = cluster.leader();
         let leader = leader.and_then(|leader| cluster.progress.health(leader.raft_id).report);
         let leader = leader.map(|report| report.backups);
-        for flag in &inner.backup_flags {
+        for flag in &monitor.backup_flags {
             flag.remember(&cluster.options.backups, leader.as_ref())
                 .await;
         }
@@ -86,7 +88,7 @@ async fn monitor_storage(inner: Arc<Inner>) {
     }
 }
 
-impl Inner {
+impl HealthMonitor {
     /// This node's current health. Reads memory only, so it works while the disk hangs.
     pub(crate) fn health_report(&self) -> HealthReport {
         let cluster = &self.cluster;
@@ -100,8 +102,8 @@ impl Inner {
         let corrupt = cluster.repairs.status(&cluster.options).corrupt_pages;
         let snapshot = cluster.transfers.catch_up().map(|it| snapshot(it.percent));
         // Peers take `auto_restore` to mean that this node can perform the restore.
-        let restores = self.awaits_restore.load(Ordering::Acquire);
-        let awaits_peer = !restores && self.cluster_awaits_restore();
+        let restores = self.restore.is_own();
+        let awaits_peer = !restores && self.restore.cluster_awaits_restore();
         let mismatch = cluster.endpoint.version_mismatch();
         // These conditions are logged where they arise.
         let derived = [
@@ -258,7 +260,7 @@ fn corruption(pages: &[String]) -> Option<Problem> {
     ))
 }
 
-pub(super) fn disk_space(shortage: &str) -> Problem {
+pub(crate) fn disk_space(shortage: &str) -> Problem {
     Problem::critical(
         format!("The disk is almost full: {shortage}."),
         "Delete rows or drop a table, free disk space, or enlarge the disk. Writes resume without \

@@ -16,30 +16,30 @@ use crate::api::{LoadOptions, RequestError};
 use crate::store::scratch::{Scratch, check_space, free_bytes};
 use crate::store::upload::{Content, Upload, failed};
 use crate::store::writer_thread::{Load, LoadKind};
-use sql::{self, CancelToken, Extensions, Import, Script, Tables, ValidationError};
+use sql::{CancelToken, Extensions, Import, Script, Tables, ValidationError};
 
 /// An upload and the context needed to prepare it for loading.
-pub(super) struct Preparation {
-    pub(super) upload: Arc<Upload>,
-    pub(super) options: LoadOptions,
+pub(crate) struct Preparation {
+    pub(crate) upload: Arc<Upload>,
+    pub(crate) options: LoadOptions,
     /// Whether the cluster enforces foreign keys.
-    pub(super) foreign_keys: bool,
+    pub(crate) foreign_keys: bool,
     /// Whether the database has no user-defined objects that a load could replace.
-    pub(super) is_empty: bool,
-    pub(super) page_bytes: u32,
+    pub(crate) is_empty: bool,
+    pub(crate) page_bytes: u32,
     /// The maximum size of a transaction.
-    pub(super) bytes_max: u64,
+    pub(crate) bytes_max: u64,
     /// The disk space that must remain free for other uses.
-    pub(super) reserve_bytes: u64,
-    pub(super) extensions: Extensions,
-    pub(super) time_max: Duration,
+    pub(crate) reserve_bytes: u64,
+    pub(crate) extensions: Extensions,
+    pub(crate) time_max: Duration,
     /// Interrupts the SQL of the upload, here and on the writer.
-    pub(super) cancel_token: CancelToken,
+    pub(crate) cancel_token: CancelToken,
 }
 
 impl Preparation {
     /// Returns the job for the writer thread, and warnings about the loaded data. Blocks.
-    pub(super) fn run(
+    pub(crate) fn run(
         self,
         permit: OwnedSemaphorePermit,
     ) -> Result<(Load, Vec<String>), RequestError> {

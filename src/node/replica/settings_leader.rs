@@ -16,6 +16,7 @@ use crate::cluster::Cluster;
 use crate::peers::forward::{
     ForwardedRequest, Operation, OperationResult, SettingsReply, SettingsRequest,
 };
+use crate::replica::restore::Restore;
 use crate::store::settings::{Change, SettingsStore};
 use crate::store::write::{Leadership, WriteQueue};
 use sql::{Program, RequestKind};
@@ -25,33 +26,44 @@ use wal::SessionSecret;
 pub(crate) struct SettingsLeader {
     settings: Arc<SettingsStore>,
     cluster: Arc<Cluster>,
+    restore: Arc<Restore>,
     writes: Arc<WriteQueue>,
 }
 
 impl SettingsLeader {
-    pub(super) fn new(
+    pub(crate) fn new(
         settings: &Arc<SettingsStore>,
         cluster: &Arc<Cluster>,
+        restore: &Arc<Restore>,
         writes: &Arc<WriteQueue>,
-    ) -> Self {
-        Self {
+    ) -> Arc<Self> {
+        Arc::new(Self {
             settings: Arc::clone(settings),
             cluster: Arc::clone(cluster),
             writes: Arc::clone(writes),
-        }
+            restore: Arc::clone(restore),
+        })
     }
 
-    /// Serves a request of this node or of a peer. `restored` fails while a restore is pending,
-    /// which the archive recognizes only if it is the first commit.
-    pub(super) async fn serve(
+    /// Checks that this node is the leader, and that the database is ready for a client's write.
+    pub(crate) async fn check_writable(&self) -> Result<(), LeaderError> {
+        if self.cluster.leading().is_none() {
+            return Err(LeaderError::NotLeader);
+        }
+        self.restore.check_restored()?;
+        self.apply_flags().await
+    }
+
+    /// Serves a request of this node or of a peer. Changes fail while a restore is pending, which
+    /// the archive recognizes only if it is the first commit.
+    pub(crate) async fn serve(
         &self,
         request: SettingsRequest,
-        restored: Result<(), RequestError>,
         timeout: Duration,
     ) -> Result<SettingsReply, LeaderError> {
         if request != SettingsRequest::Report {
             self.cluster.leading().ok_or(LeaderError::NotLeader)?;
-            restored?;
+            self.restore.check_restored()?;
         }
         match request {
             SettingsRequest::Report => {}
@@ -76,7 +88,7 @@ impl SettingsLeader {
 
     /// Brings the settings in line with this node's flags. The leader calls this before each write,
     /// so that the first write after a restart is already captured and checked.
-    pub(super) async fn apply_flags(&self) -> Result<(), LeaderError> {
+    pub(crate) async fn apply_flags(&self) -> Result<(), LeaderError> {
         let starts_webhook = self.awaits_webhook();
         if !starts_webhook && !self.awaits_foreign_keys() {
             return Ok(());
@@ -98,12 +110,12 @@ impl SettingsLeader {
         })
     }
 
-    pub(super) fn awaits_webhook(&self) -> bool {
+    pub(crate) fn awaits_webhook(&self) -> bool {
         self.cluster.options.changes.has_webhook && !self.settings.includes(Change::StartWebhook)
     }
 
     /// Whether this node was started with `-fk` after enforcement was turned off.
-    pub(super) fn awaits_foreign_keys(&self) -> bool {
+    pub(crate) fn awaits_foreign_keys(&self) -> bool {
         self.settings.contradicts_flag() && !self.settings.has_seen_pragma()
     }
 
@@ -128,7 +140,7 @@ impl SettingsLeader {
         written.await.map(drop)
     }
 
-    pub(super) async fn acknowledge(&self, index: u64) {
+    pub(crate) async fn acknowledge(&self, index: u64) {
         if self.cluster.leading().is_none() {
             return;
         }
@@ -199,4 +211,4 @@ impl SettingsLeader {
 
 const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_millis(500);
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
-pub(super) const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -30,18 +30,18 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
 
-use super::peer_error::PeerError;
 use crate::api::call::{Call, CallError, open, receive as decode_response, request};
 use crate::api::client::ClientKey;
+use crate::replica::peer_error::PeerError;
 use transport::{FrameReader, FrameWriter, Peer, ProtocolVersion, TransportError};
 
 /// Opens the stream.
 #[derive(Debug, Deserialize, Serialize)]
-pub(super) struct ForwardStream;
+pub(crate) struct ForwardStream;
 request!(ForwardStream, Data, ForwardStream);
 
 /// A write's number and its request or reply body. An item without a body cancels the write.
-pub(super) type Item = (u64, Option<Bytes>);
+pub(crate) type Item = (u64, Option<Bytes>);
 type ReplySender = oneshot::Sender<Result<Bytes, TransportError>>;
 
 /// The lengths in a frame's table do not match the frame.
@@ -415,7 +415,7 @@ async fn reply(
     Ok(())
 }
 
-pub(super) fn encode(items: &[Item]) -> (Vec<u8>, Vec<Bytes>) {
+pub(crate) fn encode(items: &[Item]) -> (Vec<u8>, Vec<Bytes>) {
     let mut table = Vec::with_capacity(COUNT_BYTES + items.len() * ROW_BYTES);
     let count = u32::try_from(items.len()).expect("the item count fits in 32 bits");
     table.extend_from_slice(&count.to_le_bytes());
@@ -430,7 +430,7 @@ pub(super) fn encode(items: &[Item]) -> (Vec<u8>, Vec<Bytes>) {
     (table, bodies.collect())
 }
 
-pub(super) fn decode(frame: &Bytes) -> Result<Vec<Item>, MalformedFrame> {
+pub(crate) fn decode(frame: &Bytes) -> Result<Vec<Item>, MalformedFrame> {
     let mut rest = frame.clone();
     let count = rest.try_get_u32_le().map_err(|_| MalformedFrame)? as usize;
     let table_bytes = count

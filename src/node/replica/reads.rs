@@ -11,7 +11,7 @@
 //! that index is applied *and visible to readers*, and only then begins the SQLite read
 //! transaction. A pause of any node can therefore delay the read, but never make it stale. If the
 //! leader changes before the index is applied, the node requests a new one, as does every retry.
-//! See [`super::read_index`].
+//! See `service/read_index.rs`.
 //!
 //! A weak read checks the leader's lease again *after* reading. Otherwise a leader that was paused
 //! between the check and the read, and deposed in the meantime, would return stale data.
@@ -22,6 +22,7 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -29,45 +30,60 @@ use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::oneshot;
 
-use super::node::{Inner, Node};
-use super::read_index::ReadIndexKey;
-use crate::api::LeaderError;
-use crate::api::{Freshness, Level, RequestError, SqlRequest, SqlResponse};
-use crate::api::{active_requests, client};
+use super::restore::PENDING;
+use crate::api::auth::Credentials;
+use crate::api::{
+    Freshness, LeaderError, Level, RequestError, SqlRequest, SqlResponse, active_requests, client,
+};
+use crate::cluster::Cluster;
+use crate::cluster::monitor::LeaderView;
 use crate::cluster::resignation::is_acting_leader;
+use crate::cluster::rounds::{RoundRunner, Rounds};
 use crate::peers::forward::{ReadPurpose, Run};
+use crate::replica::restore::Restore;
 use crate::store::write::served;
-use mutants::{self, Bug};
+use mutants::Bug;
 use raft::{LeaderId, Payload, ProposalResponder};
-use sql::{CancelToken, HeldReader, Program, Readers, Reply, RequestKind};
+use sql::{CancelToken, HeldReader, Program, Reply};
+use wal::Position;
 
-impl Node {
-    /// Serves a linearizable read on this node, whether or not it is the leader.
-    pub(crate) async fn read_linearizable(
-        &self,
-        read: SqlRequest,
-        deadline: Instant,
-    ) -> Result<SqlResponse, RequestError> {
-        let purpose = match read.program.kind {
-            RequestKind::Unified => ReadPurpose::Request,
-            _ => ReadPurpose::Query,
-        };
-        let index_key = ReadIndexKey {
-            purpose,
-            caller: read.caller,
-        };
-        let confirm_timeout = read.confirm_timeout.unwrap_or(read.timeout);
-        self.catch_up_with_leader(&index_key, confirm_timeout, deadline)
-            .await?;
-        let inner = self.inner()?;
-        inner.check_readable()?;
-        inner.applied(read.index_min, deadline).await?;
-        let reply = inner.read(read.program, deadline).await?;
-        Ok(served(reply, None, &inner.cluster.options.http_adv_addr))
-    }
+/// Identifies the reads that can share one ReadIndex request.
+#[derive(Clone, Debug, Eq, Hash, PartialEq)]
+pub(crate) struct ReadIndexKey {
+    pub(crate) purpose: ReadPurpose,
+    pub(crate) caller: Option<Credentials>,
 }
 
-impl Inner {
+/// Batches this node's ReadIndex requests to the leader.
+pub(crate) type ReadIndexBatcher = Rounds<ReadIndexKey, Result<Position, LeaderError>>;
+
+pub(crate) type ReadIndexRunner = RoundRunner<ReadIndexKey, Result<Position, LeaderError>>;
+
+/// Runs reads on this replica, and establishes what their consistency level requires.
+pub(crate) struct Reads {
+    cluster: Arc<Cluster>,
+    restore: Arc<Restore>,
+    pub(crate) read_index_batcher: ReadIndexBatcher,
+    /// Whether the leader has said that a restore is pending.
+    was_restore_reported: AtomicBool,
+    is_restore_ruled_out: AtomicBool,
+}
+
+impl Reads {
+    pub(crate) fn new(
+        cluster: &Arc<Cluster>,
+        restore: &Arc<Restore>,
+        read_index_batcher: ReadIndexBatcher,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            read_index_batcher,
+            was_restore_reported: AtomicBool::new(false),
+            is_restore_ruled_out: AtomicBool::new(false),
+            cluster: Arc::clone(cluster),
+            restore: Arc::clone(restore),
+        })
+    }
+
     /// Runs statements on the local database, subject only to the request's staleness bounds.
     pub(crate) async fn read_local(
         &self,
@@ -107,7 +123,7 @@ impl Inner {
     /// Runs a program on a read connection, and returns that too if its session still needs it. The
     /// program is cancelled at the deadline, or when this future is dropped, as on a client
     /// disconnect. If it hits a corrupt page, it is retried after the page is repaired.
-    pub(super) async fn read_on_pool(
+    pub(crate) async fn read_on_pool(
         &self,
         program: Cow<'_, Program>,
         deadline: Instant,
@@ -115,7 +131,7 @@ impl Inner {
         let cancel_token = client::cancel_token();
         let _cancel_on_drop = cancel_token.drop_guard();
         active_requests::set_running_locally(&cancel_token);
-        let (readers, disk) = (self.readers()?, &self.cluster.health.disk);
+        let (readers, disk) = (self.cluster.watches.readers()?, &self.cluster.health.disk);
         if let Some(_inline) = disk.inline_read()
             && let Some(reply) = readers.try_fast_path(&program, &cancel_token)
         {
@@ -138,12 +154,12 @@ impl Inner {
     }
 
     /// Whether a program is read-only. Cancelled under the same conditions as [`Self::read`].
-    pub(super) async fn is_read_only(
+    pub(crate) async fn is_read_only(
         &self,
         program: &Program,
         deadline: Instant,
     ) -> Result<bool, RequestError> {
-        let readers = self.readers()?;
+        let readers = self.cluster.watches.readers()?;
         if program.has_write_keyword() {
             return Ok(false);
         }
@@ -159,13 +175,8 @@ impl Inner {
         disk.unless_hung(await_reader(deadline, receiver)).await?
     }
 
-    pub(super) fn readers(&self) -> Result<&Readers, RequestError> {
-        let missing = || RequestError::NotReady("the database does not exist yet".to_owned());
-        self.cluster.watches.readers.get().ok_or_else(missing)
-    }
-
     /// Serves a read on the leader. A strong read also returns the index of its log entry.
-    pub(super) async fn read_as_leader(
+    pub(crate) async fn read_as_leader(
         &self,
         Run {
             program,
@@ -176,7 +187,7 @@ impl Inner {
         timeout: Duration,
     ) -> Result<(Reply, Option<u64>), LeaderError> {
         let deadline = Instant::now() + timeout;
-        self.check_readable()?;
+        self.restore.check_readable()?;
         let mut leader = None;
         let raft_index = match level {
             Level::None => None,
@@ -233,7 +244,7 @@ impl Inner {
     }
 
     /// Commits an empty entry and returns its index once it is applied.
-    pub(super) async fn commit_empty_entry(&self, timeout: Duration) -> Result<u64, LeaderError> {
+    pub(crate) async fn commit_empty_entry(&self, timeout: Duration) -> Result<u64, LeaderError> {
         let Some(leader) = self.cluster.leading() else {
             return Err(LeaderError::NotLeader);
         };
@@ -292,6 +303,87 @@ impl Inner {
         let config = metrics.membership_config.membership();
         let followed = self.cluster.quorum.last_acknowledged(leader, config);
         followed.is_some_and(|followed| followed.elapsed() < lease)
+    }
+
+    /// Like [`Restore::check_readable`], for a read that does not otherwise involve the leader. The
+    /// leader is queried only while the local database is empty. Without a leader, its last reply
+    /// applies.
+    pub(crate) async fn check_locally_readable(
+        &self,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        if self.is_restore_ruled_out.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        self.restore.check_readable()?;
+        match self.restore.page_count() {
+            0 => {
+                return Err(RequestError::NotReady(
+                    "the database does not exist yet".to_owned(),
+                ));
+            }
+            1 if !self.cluster.raft.is_leader() => {
+                let index_key = ReadIndexKey {
+                    purpose: ReadPurpose::Readiness,
+                    caller: None,
+                };
+                let left = deadline.saturating_duration_since(Instant::now());
+                let timeout = self.cluster.options.election_timeout().min(left / 2);
+                match Box::pin(self.read_index_batcher.submit(index_key, timeout)).await {
+                    // The restore may be complete on the leader and not yet applied here.
+                    Some(Ok(position)) => self.applied(position.index, deadline).await?,
+                    Some(Err(LeaderError::Rejected(error @ RequestError::NotReady(_)))) => {
+                        self.was_restore_reported.store(true, Ordering::Release);
+                        return Err(error);
+                    }
+                    _ if self.was_restore_reported.load(Ordering::Acquire) => {
+                        return Err(RequestError::NotReady(PENDING.to_owned()));
+                    }
+                    _ => return Ok(()),
+                }
+            }
+            _ => {}
+        }
+        self.is_restore_ruled_out.store(true, Ordering::Release);
+        Ok(())
+    }
+
+    /// On the leader, confirms leadership with a quorum and returns the read index.
+    pub(crate) async fn confirmed(&self) -> Result<Position, LeaderError> {
+        if mutants::is(Bug::ReadIndexUnconfirmed) {
+            return self
+                .cluster
+                .applied_state
+                .positions()
+                .applied
+                .ok_or(LeaderError::NotLeader);
+        }
+        let timeout = self.cluster.options.election_timeout() * 2;
+        self.cluster
+            .confirmations
+            .confirm(timeout)
+            .await
+            .ok_or(LeaderError::NotLeader)
+    }
+
+    /// Waits until a confirmed position is applied and visible to readers on this node. Returns
+    /// `false` if the leader changed in the meantime: the new leader may never have that entry, so
+    /// the caller must get a new read index.
+    pub(crate) async fn reach(
+        &self,
+        confirmed: Position,
+        deadline: Instant,
+    ) -> Result<bool, RequestError> {
+        let leadership = (confirmed.term, confirmed.node);
+        let mut led = self.cluster.leader_view.subscribe();
+        let awaited = !mutants::is(Bug::ReadIndexNotAwaited);
+        if awaited && self.cluster.applied_state.positions().index() < confirmed.index {
+            tokio::select! {
+                applied = self.applied(confirmed.index, deadline) => applied?,
+                _ = led.wait_for(|led| led.vote > leadership) => return Ok(false),
+            }
+        }
+        Ok(LeaderView::now(&self.cluster.raft).vote <= leadership)
     }
 }
 

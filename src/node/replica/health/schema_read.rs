@@ -8,20 +8,20 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
+use super::HealthMonitor;
 use crate::api::checks::{Check, Problem};
 use crate::api::timers::Timer;
-use crate::service::node::Inner;
 use sql::{CancelToken, Program, Readers, RequestKind, StatementResult, Value};
 
-pub(super) async fn monitor(inner: &Inner) {
-    let (cluster, mut failures) = (&inner.cluster, 0_u32);
+pub(super) async fn monitor(monitor: &HealthMonitor) {
+    let (cluster, mut failures) = (&monitor.cluster, 0_u32);
     let report = |error: Option<&str>| {
         let problem = error.map(problem);
         cluster.health.reported.set(Check::SchemaRead, problem);
     };
     while cluster.health.failure().is_none() {
         // The check is pending until the database exists.
-        let Ok(readers) = inner.readers() else {
+        let Ok(readers) = monitor.cluster.watches.readers() else {
             tokio::time::sleep(Timer::Health.period() / 10).await;
             continue;
         };

@@ -5,26 +5,12 @@
 
 use std::time::UNIX_EPOCH;
 
-use wal::{CommitTime, Settings};
-
-use crate::api::RequestError;
+use super::Changes;
 use crate::api::changes::{ChangeStatus, LogSize, Retention};
 use crate::api::checks::Problem;
 use crate::cluster::Cluster;
-use crate::service::node::{Inner, Node};
-use crate::service::purge::TAIL_ENTRIES_MAX;
 use crate::store::disk_space::reserve;
-
-impl Node {
-    /// The state of change data capture on this node.
-    ///
-    /// # Errors
-    ///
-    /// `NotReady` or `OutOfService` if the node is not serving.
-    pub fn change_status(&self) -> Result<ChangeStatus, RequestError> {
-        self.inner().map(|inner| RetainedLog::of(&inner).status())
-    }
-}
+use wal::{CommitTime, Settings};
 
 /// A node's log, and the readers of its changes at one point in time.
 pub(crate) struct RetainedLog<'a> {
@@ -35,15 +21,15 @@ pub(crate) struct RetainedLog<'a> {
 }
 
 impl<'a> RetainedLog<'a> {
-    pub(crate) fn of(inner: &'a Inner) -> Self {
+    pub(crate) fn of(source: &'a Changes) -> Self {
         Self {
-            cluster: &inner.cluster,
-            settings: inner.settings.get(),
-            consumers: inner.consumers.indexes(),
+            cluster: &source.cluster,
+            settings: source.settings.get(),
+            consumers: source.consumers.indexes(),
         }
     }
 
-    fn status(&self) -> ChangeStatus {
+    pub(crate) fn status(&self) -> ChangeStatus {
         let (log, settings) = (&self.cluster.log, self.settings);
         let commit = self.cluster.applied_state.positions().data;
         let commit_index = commit.map_or(0, |commit| commit.index);
@@ -159,3 +145,6 @@ const BACKLOG_BYTES: u64 = 1 << 30;
 /// Retention by time takes at most this fraction of the space that the log could use. Spill files
 /// and backups cannot make the log give up its space.
 const SPACE_DIVISOR: u64 = 3;
+/// The log's index takes 64 bytes of memory per entry, and the default tail would hold millions of
+/// small entries.
+pub(crate) const TAIL_ENTRIES_MAX: u64 = 100_000;

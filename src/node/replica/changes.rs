@@ -1,0 +1,62 @@
+//! Change data capture: serves the captured changes from the Raft log, on any node.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `log_page` | reads a range of the log, from a peer if this node has purged it |
+//! | `commits` | finds the deltas that took effect |
+//! | `events` | turns the rows of one commit into events |
+//! | `retention` | how much of the log is kept, and how far the consumers are behind |
+//!
+//! Invariant: each commit names the commit before it, and a feed checks that link. A consumer
+//! therefore receives every change after its position, or an error.
+
+pub(crate) mod commits;
+pub(crate) mod events;
+pub(crate) mod log_page;
+pub(crate) mod retention;
+
+use std::sync::Arc;
+
+use crate::api::changes::FeedPosition;
+use crate::api::consumers::Consumers;
+use crate::cluster::Cluster;
+use crate::store::hash_chain::HashChain;
+use crate::store::settings::SettingsStore;
+use wal::Position;
+
+/// Serves this replica's log to the consumers of its changes.
+pub(crate) struct Changes {
+    cluster: Arc<Cluster>,
+    settings: Arc<SettingsStore>,
+    hash_chain: Arc<HashChain>,
+    pub(crate) consumers: Consumers,
+}
+
+impl Changes {
+    pub(crate) fn new(
+        cluster: &Arc<Cluster>,
+        settings: &Arc<SettingsStore>,
+        hash_chain: &Arc<HashChain>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            consumers: Consumers::new(cluster.options.memory.reading_feeds()),
+            cluster: Arc::clone(cluster),
+            settings: Arc::clone(settings),
+            hash_chain: Arc::clone(hash_chain),
+        })
+    }
+
+    /// The position after a commit that this node has applied recently.
+    pub(crate) fn feed_position_after(&self, commit: Option<Position>) -> FeedPosition {
+        let Some(commit) = commit else {
+            return FeedPosition::after_index(0);
+        };
+        match (
+            self.cluster.membership.cluster(),
+            self.hash_chain.hash_after(commit),
+        ) {
+            (Some(cluster), Some(hash)) => FeedPosition::at(cluster, commit.index, hash),
+            _ => FeedPosition::after_index(commit.index),
+        }
+    }
+}

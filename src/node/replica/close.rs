@@ -1,0 +1,109 @@
+//! Graceful shutdown of a replica, with one deadline for all steps.
+//!
+//! A step that waits for other nodes, such as a quorum or the next leader, gets only a share of the
+//! remaining time, usually half. That leaves time for closing the files, so the node shuts down
+//! even without a quorum. Writes that are still in flight at that point fail with an unknown
+//! outcome.
+//!
+//! A replica that has failed is *abandoned* instead: nothing waits for other nodes, and the files
+//! are left as a crash would leave them.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout, timeout_at};
+
+use crate::api::blocking::blocking;
+use crate::cluster::leadership_transfer::transfer_leadership_on_shutdown;
+use crate::replica::Replica;
+use crate::store::transaction::lost;
+use crate::store::writer_thread::Job;
+
+impl Replica {
+    pub(crate) async fn close(self: &Arc<Self>, deadline: Instant) {
+        self.cluster.is_closing.store(true, Ordering::Release);
+        // The in-flight batch completes if the quorum replies in time. Otherwise its outcome is
+        // unknown.
+        let respond_by = share(deadline, 2);
+        while self.cluster.in_flight.is_active() && Instant::now() < respond_by {
+            sleep(POLL_INTERVAL).await;
+        }
+        if self.cluster.options.transfers_leadership_on_close {
+            // If the transfer times out, the other nodes hold an election.
+            let transferred = transfer_leadership_on_shutdown(&self.cluster);
+            let _ = timeout_at(respond_by.into(), transferred).await;
+        }
+        self.stop_raft(SHUTDOWN_REASON).await;
+        // Let the current apply finish before the database is closed.
+        let _ = timeout_at(
+            share(deadline, 2).into(),
+            self.cluster.applied_state.wait_stopped(),
+        )
+        .await;
+        self.stop_threads(SHUTDOWN_REASON).await;
+    }
+
+    /// Closes a replica that has failed. May be called again if the future was dropped.
+    pub(crate) async fn abandon(&self) {
+        self.cluster.is_closing.store(true, Ordering::Release);
+        self.writes.close();
+        self.stop_raft(FAILURE_REASON).await;
+        self.stop_threads(FAILURE_REASON).await;
+    }
+
+    /// Waits until nothing of an abandoned replica uses the files. There is no deadline: a call
+    /// that hangs may still take effect, and recovery must not run beside it.
+    pub(crate) async fn wait_released(&self) {
+        self.cluster.applied_state.wait_stopped().await;
+        let page_check = self.cluster.repairs.page_check();
+        while page_check.is_some_and(|it| it.has_connections()) {
+            // A request that was already running may have begun another read transaction.
+            self.abort_transactions(FAILURE_REASON);
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn abort_transactions(&self, reason: &str) {
+        for transaction in self.cluster.transactions.all() {
+            transaction.abort(lost(reason));
+        }
+    }
+
+    async fn stop_raft(&self, reason: &str) {
+        self.abort_transactions(reason);
+        if let Err(error) = self.cluster.raft.shutdown().await {
+            tracing::warn!(%error, "Raft did not shut down cleanly");
+        }
+        drop(self.cluster.in_flight.discard_any(reason));
+    }
+
+    async fn stop_threads(&self, reason: &str) {
+        let (done, mut closed) = oneshot::channel();
+        self.writer_thread.submit(Job::Close { done });
+        // A writer thread that has already exited has nothing to close. A busy one may propose
+        // another batch, which would never be decided, so keep discarding proposals.
+        while timeout(POLL_INTERVAL, &mut closed).await.is_err() {
+            drop(self.cluster.in_flight.discard_any(reason));
+        }
+        let (writer_thread, log) = (Arc::clone(&self.writer_thread), self.cluster.log.clone());
+        blocking(move || {
+            writer_thread.join();
+            log.close();
+        })
+        .await;
+        self.writes.close();
+        self.cluster.tasks.close().await;
+    }
+}
+
+/// The deadline for a step that waits for other nodes: `quarters` / 4 of the remaining time.
+pub(crate) fn share(deadline: Instant, quarters: u32) -> Instant {
+    let now = Instant::now();
+    now + deadline.saturating_duration_since(now) * quarters / 4
+}
+
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const FAILURE_REASON: &str = "the database has failed on this node";
+const SHUTDOWN_REASON: &str = "this node is shutting down";
