@@ -33,7 +33,7 @@ use node::{Count, Counters, Node};
 
 pub use config::{WebhookConfigError, WebhookOptions};
 pub use endpoint::EndpointError;
-use progress::{Progress, Shared};
+use progress::{Progress, WebhookState};
 
 /// A node's webhook tasks. Dropping this stops them.
 #[derive(Debug)]
@@ -44,14 +44,14 @@ pub struct Webhook {
 
 /// A handle that reads the status and the counters of a [`Webhook`].
 #[derive(Clone)]
-pub struct WebhookStats(Arc<Shared>);
+pub struct WebhookStats(Arc<WebhookState>);
 
 impl Webhook {
     /// Starts delivering whenever `node` is the leader. The node must have been opened with
     /// `changes.has_webhook`. Requires a Tokio runtime.
     #[must_use]
     pub fn start(node: &Node, options: WebhookOptions) -> Self {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(WebhookState {
             node: node.clone(),
             node_id: node.status().name,
             options,
@@ -118,7 +118,7 @@ impl fmt::Debug for WebhookStats {
 }
 
 /// Delivers during each period of leadership.
-async fn run(shared: &Shared) {
+async fn run(shared: &WebhookState) {
     let node = &shared.node;
     loop {
         sleep(LEADERSHIP_POLL).await;
@@ -153,7 +153,7 @@ async fn leadership_lost(node: &Node) {
     }
 }
 
-async fn acknowledge_periodically(shared: &Shared) {
+async fn acknowledge_periodically(shared: &WebhookState) {
     loop {
         sleep(shared.options.acknowledge_interval).await;
         acknowledge(shared).await;
@@ -162,7 +162,7 @@ async fn acknowledge_periodically(shared: &Shared) {
 
 /// Replicates the delivered index. An acknowledgement is itself a commit, which delivery then
 /// passes. It is not acknowledged in turn, so that an idle cluster writes nothing.
-async fn acknowledge(shared: &Shared) {
+async fn acknowledge(shared: &WebhookState) {
     let node = &shared.node;
     let Some(acknowledged) = acknowledged_index(node) else {
         return;

@@ -11,11 +11,11 @@ use std::time::Duration;
 /// The cancellation token of a request. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct CancelToken {
-    shared: Arc<Shared>,
+    shared: Arc<CancelState>,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
+struct CancelState {
     state: AtomicU8,
     /// Used only for status reporting.
     has_started: AtomicBool,
@@ -42,9 +42,9 @@ impl CancelToken {
     /// statements have run for `time_limit`.
     #[must_use]
     pub fn with_time_limit(time_limit: Option<Duration>) -> Self {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(CancelState {
             time_limit,
-            ..Shared::default()
+            ..CancelState::default()
         });
         Self { shared }
     }

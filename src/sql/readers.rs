@@ -68,11 +68,11 @@ pub struct QueueFull;
 /// A handle to the reader pool. Clones share the pool.
 #[derive(Clone)]
 pub struct Readers {
-    shared: Arc<Shared>,
+    shared: Arc<Pool>,
     threads: Arc<Mutex<Vec<JoinHandle<()>>>>,
 }
 
-struct Shared {
+struct Pool {
     options: ReadersOptions,
     /// Verifies every page that is read against its hash.
     page_check: Option<Arc<PageCheck>>,
@@ -118,7 +118,7 @@ impl Readers {
         page_check: Option<Arc<PageCheck>>,
     ) -> io::Result<Self> {
         let count = options.threads.clamp(1, THREADS_MIN);
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(Pool {
             options,
             page_check,
             queue: Mutex::default(),
@@ -300,7 +300,7 @@ enum ExitReason {
 }
 
 /// The main loop of a worker thread.
-fn serve(shared: &Shared) -> ExitReason {
+fn serve(shared: &Pool) -> ExitReason {
     while let Some((job, limit)) = next_job(shared) {
         shared.run(job, limit);
         shared.queue.lock().finish(limit);
@@ -312,7 +312,7 @@ fn serve(shared: &Shared) -> ExitReason {
 }
 
 /// Waits for the next job. Returns `None` if the pool is closed or the thread is surplus.
-fn next_job(shared: &Shared) -> Option<(Job, TimeLimit)> {
+fn next_job(shared: &Pool) -> Option<(Job, TimeLimit)> {
     let mut queue = shared.queue.lock();
     queue.idle += 1;
     let mut is_spare = false;
@@ -338,7 +338,7 @@ fn next_job(shared: &Shared) -> Option<(Job, TimeLimit)> {
     job
 }
 
-impl Shared {
+impl Pool {
     /// Requeues a preempted query. No wakeup is needed: a thread checks the queue after each job.
     fn requeue_as_long(&self, job: Job) {
         let mut queue = self.queue.lock();

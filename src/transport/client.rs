@@ -25,7 +25,7 @@ use tokio::time::timeout;
 use super::dial::{
     Dialed, HANDSHAKE_INTERVAL, UDP_ADVICE, dial_any, no_handshake, resolve, unreachable,
 };
-use super::endpoint::Inner;
+use super::endpoint::EndpointState;
 use super::error::CloseCode;
 use super::frame::Role;
 use super::hello::{self, Hello};
@@ -40,13 +40,13 @@ use super::{PeerIdentity, TransportError};
 /// connection.
 #[derive(Clone)]
 pub struct Peer {
-    endpoint: Arc<Inner>,
+    endpoint: Arc<EndpointState>,
     link: Arc<Link>,
     header: StreamHeader,
 }
 
 impl Peer {
-    pub(super) fn new(endpoint: Arc<Inner>, link: Arc<Link>) -> Self {
+    pub(super) fn new(endpoint: Arc<EndpointState>, link: Arc<Link>) -> Self {
         let header = StreamHeader {
             database: DatabaseId::DEFAULT,
             from: endpoint.node,
@@ -341,7 +341,7 @@ impl Link {
 
     /// Makes the next request reconnect with the current TLS settings. Requests in flight on the
     /// old connection continue unless the peer is no longer trusted.
-    pub(super) fn renew(&self, endpoint: &Inner) {
+    pub(super) fn renew(&self, endpoint: &EndpointState) {
         let mut state = self.state.lock();
         if let LinkState::Up(live) = &*state {
             let name = endpoint.name_of(&self.addr);
@@ -378,7 +378,7 @@ struct Live {
 }
 
 /// Makes one connection attempt, and another if the node was assigned to a cluster meanwhile.
-async fn connect(endpoint: Arc<Inner>, link: Arc<Link>, sender: watch::Sender<Outcome>) {
+async fn connect(endpoint: Arc<EndpointState>, link: Arc<Link>, sender: watch::Sender<Outcome>) {
     loop {
         let hello = Hello {
             versions: endpoint.versions,
@@ -422,7 +422,11 @@ async fn connect(endpoint: Arc<Inner>, link: Arc<Link>, sender: watch::Sender<Ou
 }
 
 /// Resolves the peer's name and connects to one of its addresses.
-async fn attempt(endpoint: &Arc<Inner>, link: &Link, hello: Hello) -> Result<Live, TransportError> {
+async fn attempt(
+    endpoint: &Arc<EndpointState>,
+    link: &Link,
+    hello: Hello,
+) -> Result<Live, TransportError> {
     link.is_resolving.store(true, Ordering::Relaxed);
     let addresses = resolve(&endpoint.resolver, &link.addr, |it| endpoint.can_reach(it)).await;
     link.is_resolving.store(false, Ordering::Relaxed);
@@ -442,7 +446,7 @@ async fn attempt(endpoint: &Arc<Inner>, link: &Link, hello: Hello) -> Result<Liv
 
 /// Performs one handshake and the hello. Returns `None` if the peer does not reply at all.
 async fn dial(
-    endpoint: &Inner,
+    endpoint: &EndpointState,
     addr: &Arc<str>,
     found: SocketAddr,
     hello: Hello,

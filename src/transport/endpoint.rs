@@ -80,7 +80,7 @@ pub struct PeerIdentity {
 /// A node's QUIC endpoint. Clones are cheap and refer to the same endpoint.
 #[derive(Clone)]
 pub struct Endpoint {
-    inner: Arc<Inner>,
+    inner: Arc<EndpointState>,
 }
 
 impl Endpoint {
@@ -121,7 +121,7 @@ impl Endpoint {
                 reason: reason.to_string(),
             },
         };
-        let (inner, reload) = Inner::open(sockets, options).map_err(failed)?;
+        let (inner, reload) = EndpointState::open(sockets, options).map_err(failed)?;
         let inner = Arc::new(inner);
         if let Some(reload) = reload {
             inner.runtime.spawn(reload.run(Arc::downgrade(&inner)));
@@ -231,7 +231,7 @@ impl Endpoint {
 }
 
 /// State shared by an endpoint's handles and tasks.
-pub(super) struct Inner {
+pub(super) struct EndpointState {
     pub(super) runtime: Handle,
     pub(super) node: u64,
     pub(super) versions: VersionRange,
@@ -277,7 +277,7 @@ struct Registry {
 /// A request's part of the total size of all requests, released on drop.
 pub(super) struct CountedRequest<'a>(&'a AtomicUsize, usize);
 
-impl Inner {
+impl EndpointState {
     fn open(
         sockets: &dyn Sockets,
         options: &EndpointOptions,
@@ -516,7 +516,7 @@ impl Inner {
 
 /// An accepted connection's entry in the registry, removed when this is dropped.
 pub(super) struct Registration {
-    endpoint: Arc<Inner>,
+    endpoint: Arc<EndpointState>,
     number: u64,
 }
 

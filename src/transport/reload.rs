@@ -6,7 +6,7 @@
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
-use super::endpoint::Inner;
+use super::endpoint::EndpointState;
 use super::file_watcher::FileWatcher;
 use super::pki::CertificateOptions;
 use super::tls::Tls;
@@ -32,7 +32,7 @@ pub(super) enum Expiry {
 
 impl CertificateReloader {
     /// Runs until the endpoint is closed or dropped.
-    pub(super) async fn run(mut self, endpoint: Weak<Inner>) {
+    pub(super) async fn run(mut self, endpoint: Weak<EndpointState>) {
         self.report_expiry(SystemTime::now());
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -53,7 +53,7 @@ impl CertificateReloader {
 
     /// Keeps the old settings on error. Certificate and key often mismatch briefly while the two
     /// files are being replaced.
-    fn reload_if_changed(&mut self, endpoint: &Arc<Inner>) {
+    fn reload_if_changed(&mut self, endpoint: &Arc<EndpointState>) {
         if self.file_watcher.have_changed() {
             match Tls::from_files(&self.options, endpoint.node) {
                 Ok((tls, expires_at)) => {

@@ -9,7 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::endpoint::{Inner, Registration};
+use super::endpoint::{EndpointState, Registration};
 use super::error::CloseCode;
 use super::frame::{Header, Role};
 use super::hello::{self, HelloReply, HelloVerdict};
@@ -44,7 +44,7 @@ pub trait Handler: Send + Sync + 'static {
 }
 
 /// Accepts connections until the endpoint is closed.
-pub(super) async fn accept(endpoint: Arc<Inner>, handler: Arc<dyn Handler>) {
+pub(super) async fn accept(endpoint: Arc<EndpointState>, handler: Arc<dyn Handler>) {
     let Some(socket) = endpoint.socket() else {
         return;
     };
@@ -80,7 +80,7 @@ enum HandshakeError {
 
 /// Serves one accepted connection.
 struct Session {
-    endpoint: Arc<Inner>,
+    endpoint: Arc<EndpointState>,
     handler: Arc<dyn Handler>,
 }
 
@@ -203,7 +203,7 @@ impl Session {
 
 /// Serves one stream.
 struct Exchange {
-    endpoint: Arc<Inner>,
+    endpoint: Arc<EndpointState>,
     handler: Arc<dyn Handler>,
     peer: PeerIdentity,
     long_streams: Arc<Semaphore>,

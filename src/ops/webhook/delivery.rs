@@ -18,7 +18,7 @@ use node::{
 
 use super::batch::{Batch, Encoder, Message, Unsent, is_large};
 use super::body::Body;
-use super::progress::{Counter, RECEIVER_REMEDY, Shared, now_us};
+use super::progress::{Counter, RECEIVER_REMEDY, WebhookState, now_us};
 use super::sink::{SendError, Sink};
 
 /// Events from the feed, and the index up to which the feed has returned all commits.
@@ -33,7 +33,7 @@ enum ReadError {
 }
 
 struct Delivery<'a> {
-    shared: &'a Shared,
+    shared: &'a WebhookState,
     encoder: Encoder<'a>,
     sink: Sink,
     batch: Batch,
@@ -46,7 +46,7 @@ struct Delivery<'a> {
 }
 
 /// Delivers the changes after `index` until the future is dropped.
-pub(super) async fn deliver(shared: &Shared, index: u64) -> Infallible {
+pub(super) async fn deliver(shared: &WebhookState, index: u64) -> Infallible {
     let mut delivery = Delivery {
         shared,
         encoder: Encoder {
@@ -296,7 +296,7 @@ impl ReadError {
     }
 }
 
-async fn open(shared: &Shared, start: FeedStart) -> Result<ChangeFeed, FeedError> {
+async fn open(shared: &WebhookState, start: FeedStart) -> Result<ChangeFeed, FeedError> {
     let request = FeedRequest {
         start,
         tables: Vec::new(),

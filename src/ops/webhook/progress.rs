@@ -32,7 +32,7 @@ node::counted! {
 }
 
 /// What the webhook's tasks and its handle share.
-pub(super) struct Shared {
+pub(super) struct WebhookState {
     pub(super) node: Node,
     pub(super) node_id: String,
     pub(super) options: WebhookOptions,
@@ -57,7 +57,7 @@ pub(super) struct Progress {
     pub(super) reached_time_us: Option<u64>,
 }
 
-impl Shared {
+impl WebhookState {
     /// Records why delivery is blocked, and logs it unless it is already known.
     pub(super) fn fail(&self, problem: Problem) {
         let is_known = self.progress.lock().failure.as_ref() == Some(&problem);

@@ -43,7 +43,7 @@ use tokio::sync::watch;
 use wal::{ClusterId, CommitTime, Position};
 
 use crate::{Entry, log_id_of, position_of};
-use queue::Shared;
+use queue::LogQueue;
 use writer::WriterHandle;
 
 pub use error::{Corruption, LogError};
@@ -107,7 +107,7 @@ pub struct DurableWatermark {
 /// A handle to the Raft log. Clones are cheap and refer to the same log.
 #[derive(Clone)]
 pub struct Log {
-    shared: Arc<Shared>,
+    shared: Arc<LogQueue>,
     // When the last handle is dropped, the writer thread drains the queue and exits.
     writer: Arc<WriterHandle>,
 }

@@ -52,7 +52,7 @@ pub(super) struct Submission {
 }
 
 /// State shared by log handles and the writer thread.
-pub(super) struct Shared {
+pub(super) struct LogQueue {
     state: Mutex<QueueState>,
     /// Notified when there is something to write.
     pub(super) work: Condvar,
@@ -139,7 +139,7 @@ impl QueueState {
     }
 }
 
-impl Shared {
+impl LogQueue {
     pub(super) fn new(table: Table) -> Self {
         let durable_committed = table.metadata.committed;
         let mut state = QueueState {

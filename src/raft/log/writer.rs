@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::files::Files;
 use super::format::{BatchWriter, HEADER_BYTES, LogMetadata, Record, SegmentHeader};
-use super::queue::{Batch, Completion, Shared};
+use super::queue::{Batch, Completion, LogQueue};
 use super::recover::Recovered;
 use super::segment::{Segment, remove_purged};
 use super::table::Location;
@@ -28,7 +28,7 @@ const EARLY_ROLL_BYTES_MIN: u64 = 2 << 20;
 
 /// State owned by the writer thread, which is the only thread that modifies segments.
 struct Writer {
-    shared: Arc<Shared>,
+    shared: Arc<LogQueue>,
     files: Arc<dyn Files>,
     options: LogOptions,
     /// Oldest first; never empty.
@@ -45,10 +45,10 @@ pub(super) fn start(
     files: &Arc<dyn Files>,
     options: LogOptions,
     recovered: Recovered,
-) -> Result<(Arc<Shared>, WriterHandle), LogError> {
+) -> Result<(Arc<LogQueue>, WriterHandle), LogError> {
     let Recovered { table, segments } = recovered;
     let written = table.metadata;
-    let shared = Arc::new(Shared::new(table));
+    let shared = Arc::new(LogQueue::new(table));
     let mut writer = Writer {
         shared: Arc::clone(&shared),
         files: Arc::clone(files),
@@ -285,7 +285,7 @@ impl Drop for Writer {
 
 /// Stops the writer thread when the last log handle is dropped.
 pub(super) struct WriterHandle {
-    shared: Arc<Shared>,
+    shared: Arc<LogQueue>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 

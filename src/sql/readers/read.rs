@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::queue::{Job, TimeLimit, Work};
-use super::{QueueFull, Readers, Shared};
+use super::{Pool, QueueFull, Readers};
 use crate::cancellation::CancelToken;
 use crate::client_transaction::Savepoints;
 use crate::program::{Paging, Program};
@@ -131,7 +131,7 @@ impl Readers {
     }
 }
 
-impl Shared {
+impl Pool {
     /// Runs a job on the connection of its session, or else on one of the pool.
     pub(super) fn run(&self, mut job: Job, limit: TimeLimit) {
         let (program, cancel_token) = (&*job.program, &job.cancel_token);
