@@ -30,7 +30,8 @@ pub(crate) enum Unenforced {
     /// DROP TABLE, with the name in lower case.
     Drop(String),
     /// With `legacy_alter_table`, references keep the old name only while foreign keys are off.
-    Rename,
+    /// Holds the old and the new name, in lower case.
+    Rename(String, String),
 }
 
 impl Unenforced {
@@ -48,7 +49,33 @@ impl Unenforced {
             return Some(Self::Drop(table.to_ascii_lowercase()));
         }
         let is_rename = tokens.skip_word("RENAME") && tokens.skip_word("TO");
-        (verb.is_word("ALTER") && is_rename).then_some(Self::Rename)
+        let to = tokens
+            .name()
+            .filter(|_| verb.is_word("ALTER") && is_rename)?;
+        Some(Self::Rename(
+            table.to_ascii_lowercase(),
+            to.to_ascii_lowercase(),
+        ))
+    }
+
+    /// Whether a foreign key leads from or to the table. If none does, SQLite's count stays exact.
+    pub(crate) fn affects_keys(
+        &self,
+        connection: &Connection,
+        has_temp: bool,
+    ) -> Result<bool, Failure> {
+        let (Self::Drop(old @ new) | Self::Rename(old, new)) = self;
+        for schema in ["main"].into_iter().chain(has_temp.then_some("temp")) {
+            let sql = format!(
+                "SELECT 1 FROM {schema}.sqlite_schema, pragma_foreign_key_list(name, '{schema}') \
+                 WHERE type = 'table' AND instr(upper(sql), 'REFERENCES') \
+                 AND (lower(name) = ?1 OR lower(\"table\") IN (?1, ?2)) LIMIT 1"
+            );
+            if !strings(connection, &sql, &[old, new])?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }
 

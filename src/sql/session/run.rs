@@ -363,14 +363,11 @@ impl<'a> Run<'a> {
         let unenforced = is_candidate.then(|| Unenforced::of(sql)).flatten();
         if let Some(unenforced) = &unenforced {
             if may_write && executor.has_open_transaction() {
-                let keys = executor.transaction.deferred_keys.get_or_insert_default();
-                if let Unenforced::Drop(table) = unenforced {
-                    // Only statements that run on behalf of a client can be cancelled.
-                    executor.guard.set_running(Mode::Write);
-                    let noted = keys.before_drop(connection, executor.page_check.as_ref(), table);
-                    executor.guard.set_mode(Mode::Server);
-                    noted?;
-                }
+                // Only statements that run on behalf of a client can be cancelled.
+                executor.guard.set_running(Mode::Write);
+                let noted = note_unenforced(connection, executor, unenforced);
+                executor.guard.set_mode(Mode::Server);
+                noted?;
             }
             executor.settings.enforce_foreign_keys(connection, false)?;
         }
@@ -435,6 +432,26 @@ impl<'a> Run<'a> {
         } else {
             denied("execute")
         }
+    }
+}
+
+/// Replaces SQLite's count of deferred violations, before a statement that would make it wrong.
+fn note_unenforced(
+    connection: &Connection,
+    executor: &mut Executor,
+    statement: &Unenforced,
+) -> Result<(), Failure> {
+    let keys = &mut executor.transaction.deferred_keys;
+    let has_temp = executor.guard.has_used_temp.load(Ordering::Relaxed);
+    if keys.is_none() && !statement.affects_keys(connection, has_temp)? {
+        return Ok(());
+    }
+    let keys = keys.get_or_insert_default();
+    match statement {
+        Unenforced::Drop(table) => {
+            keys.before_drop(connection, executor.page_check.as_ref(), table)
+        }
+        Unenforced::Rename(..) => Ok(()),
     }
 }
 

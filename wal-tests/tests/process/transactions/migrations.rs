@@ -44,7 +44,17 @@ const RENAMED: &str = "ALTER TABLE d RENAME TO e; CREATE TABLE d(p)";
 const REPAIR_RENAMED: &str = "DELETE FROM e WHERE p = 9";
 
 /// What precedes a transaction, the transaction, and whether it is valid.
-const TRANSACTIONS: [(&str, &[&str], bool); 21] = [
+const TRANSACTIONS: [(&str, &[&str], bool); 22] = [
+    // Without a rebuild, writing an old orphan again is a violation, as in SQLite.
+    (
+        ORPHAN,
+        &[
+            "CREATE TABLE x(a); DROP TABLE x",
+            "DELETE FROM d WHERE p = 7",
+            "INSERT INTO d VALUES(7)",
+        ],
+        false,
+    ),
     (ORPHAN, &[REBUILD], true),
     (REBUILD, &[REBUILD], true),
     (LEGACY, &[RENAME_FIRST], true),
