@@ -79,7 +79,7 @@ pub(crate) async fn recover_from_peers_file(
         return Err(invalid(RecoveryError::NoData));
     };
     let (from, raft_id) = (options.clone(), identity.raft_id);
-    let recovered = blocking(move || recover(&from, cluster, raft_id)).await;
+    let recovered = blocking(move || recover(&from, cluster, raft_id, None)).await;
     let recovered = recovered.map_err(|error| {
         if rebuild::is_corruption(&error) {
             invalid(RecoveryError::Corrupt(rebuild::describe(&error)))

@@ -38,8 +38,6 @@ mod status;
 
 use std::sync::{Arc, OnceLock};
 
-use tokio::sync::Semaphore;
-
 use crate::api::active_requests::ActiveRequests;
 use crate::api::authorizer::Authorizer;
 use crate::api::status::SqliteInfo;
@@ -89,8 +87,6 @@ pub(crate) struct Replica {
     pub(crate) validator: Arc<MessageValidator>,
     /// The read indexes that followers are waiting for while this node is the leader.
     pub(crate) awaited: AwaitedIndex,
-    /// Limits the number of concurrent backups.
-    pub(crate) backups: Arc<Semaphore>,
     pub(crate) sqlite_info: OnceLock<SqliteInfo>,
     pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) active_requests: Arc<ActiveRequests>,

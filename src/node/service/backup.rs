@@ -166,7 +166,7 @@ impl Node {
         Box::pin(async move {
             let replica = self.replica()?;
             replica.restore.check_restored()?;
-            let permit = Arc::clone(&replica.backups).try_acquire_owned();
+            let permit = Arc::clone(&self.host.backups).try_acquire_owned();
             let permit = permit.map_err(|_| {
                 RequestError::Busy(format!(
                     "{BACKUPS_MAX} backups are already in progress; retry later"

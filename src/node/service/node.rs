@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use super::slot::{Slot, SlotState};
 use crate::api::active_requests::ActiveRequests;
@@ -49,6 +49,8 @@ pub(crate) struct Host {
     pub(crate) awaits_restore: Arc<AtomicBool>,
     /// The archiver's status, or `None` if archiving is not configured.
     pub(crate) archive: Option<Arc<parking_lot::Mutex<ArchiveStatus>>>,
+    /// Limits the number of concurrent backups. A download outlives its replica.
+    pub(crate) backups: Arc<Semaphore>,
     /// The tasks that outlive a replica, or precede it.
     pub(crate) tasks: Tasks,
 }

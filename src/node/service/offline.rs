@@ -45,7 +45,8 @@ pub fn recover_offline(options: &NodeOptions) -> BoxFuture<'_, Result<Option<Off
         let Some(cluster) = identity.cluster else {
             return Ok(None);
         };
-        let recovered = blocking(move || recover(&options, cluster, identity.raft_id)).await?;
+        let recovered =
+            blocking(move || recover(&options, cluster, identity.raft_id, None)).await?;
         let fence = recovered.fence;
         reconcile(recovered.log.clone(), fence.last_applied).await?;
         let corrupted = recovered.corrupted.iter().map(|page| page.number());

@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 
+use super::backup::BACKUPS_MAX;
 use super::handler::{PeerHandler, Peers};
 use super::node::{Host, Node};
 use super::slot::{Slot, SlotState};
@@ -135,6 +137,7 @@ async fn start(options: NodeOptions, health: Arc<Health>) -> Result<Arc<Host>, E
         snapshots: Arc::new(snapshots),
         tasks: Tasks::new(&health),
         awaits_restore: Arc::new(options.awaits_restore.into()),
+        backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
         archive: options.is_archived.then(Arc::default),
         options,
         health,
@@ -269,8 +272,8 @@ async fn recover_files(
     let (mut options, raft_id) = (host.options.clone(), host.membership.raft_id());
     // Manual cluster recovery has already been performed.
     options.recovery = None;
-    options.log_files = log_files.cloned().or(options.log_files);
-    blocking(move || recover(&options, cluster, raft_id)).await
+    let reopened = log_files.cloned();
+    blocking(move || recover(&options, cluster, raft_id, reopened)).await
 }
 
 /// Raft and QUIC. A third thread would mostly be woken to find no work, at each commit.

@@ -253,7 +253,14 @@ impl StateMachine {
         self.chunks = None;
         let pages = delta.len() + earlier.as_ref().map_or(0, StagedChunks::pages);
         let reservation = Reservation::of(pages as u64, delta.header().page_size);
-        self.disk_space.wait_to_apply(reservation).await;
+        // A failed replica cannot reopen while this waits, and nothing purges its log any more.
+        let mut failure = self.health.watch();
+        tokio::select! {
+            biased;
+            () = self.disk_space.wait_to_apply(reservation) => {}
+            _ = failure.wait_for(Option::is_some) => {}
+        }
+        self.check_not_failed()?;
         let origin = delta.header().origin;
         let (done, result) = oneshot::channel();
         self.writer_thread.submit(Job::Inject {

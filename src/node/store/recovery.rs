@@ -52,9 +52,14 @@ pub(crate) struct Recovered {
     pub(crate) was_closed: bool,
 }
 
-fn open_log(options: &NodeOptions, identity: LogIdentity) -> Result<(Log, Arc<dyn Files>), Error> {
-    let files = match &options.log_files {
-        Some(files) => Arc::clone(files),
+fn open_log(
+    options: &NodeOptions,
+    identity: LogIdentity,
+    reopened: Option<Arc<dyn Files>>,
+) -> Result<(Log, Arc<dyn Files>), Error> {
+    let is_first = reopened.is_none();
+    let files = match reopened.or_else(|| options.log_files.clone()) {
+        Some(files) => files,
         None => real_files(&options.data_dir.join("log"))?,
     };
     let sizes = LogOptions {
@@ -63,6 +68,10 @@ fn open_log(options: &NodeOptions, identity: LogIdentity) -> Result<(Log, Arc<dy
         ..LogOptions::default()
     };
     let log = Log::open(Watched::files(Arc::clone(&files)), identity, sizes)?;
+    // Uploads and backups outlive a replica. The log's lock shows that no other process has any.
+    if is_first {
+        super::spool::remove_scratch_files(&options.data_dir)?;
+    }
     Ok((log, files))
 }
 
@@ -81,13 +90,16 @@ fn real_files(dir: &Path) -> Result<Arc<dyn Files>, Error> {
 }
 
 /// Opens the log and brings the database up to date with it. Blocks.
+///
+/// `reopened` is the log's directory of a failed replica that this process is replacing.
 pub(crate) fn recover(
     options: &NodeOptions,
     cluster: ClusterId,
     node: u64,
+    reopened: Option<Arc<dyn Files>>,
 ) -> Result<Recovered, Error> {
     let dir = &options.data_dir;
-    let (log, log_files) = open_log(options, LogIdentity { cluster, node })?;
+    let (log, log_files) = open_log(options, LogIdentity { cluster, node }, reopened)?;
     let mut reply_cache = ReplyCache::open(dir)?;
     reply_cache.bytes_max = options.memory.reply_cache_bytes();
     let reply_cache = Arc::new(reply_cache);

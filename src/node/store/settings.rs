@@ -113,11 +113,18 @@ pub(crate) struct SettingsStore {
     dir: PathBuf,
     /// The value of `-fk`.
     foreign_keys_flag: bool,
+    /// The next replica of this process takes this over, because reopening is not a restart.
+    pub(crate) history: Mutex<PragmaHistory>,
+}
+
+/// Tells whether `PRAGMA foreign_keys` was set while this process was running.
+#[derive(Clone, Copy)]
+pub(crate) struct PragmaHistory {
     started: CommitTime,
     /// The time of the last pragma before the start, which a wrong clock may put after it.
     earlier_pragma: CommitTime,
     /// Whether this process has executed `PRAGMA foreign_keys=OFF`, which may yet commit.
-    has_turned_off: AtomicBool,
+    has_turned_off: bool,
 }
 
 /// Withdraws a change when it is dropped, so that a failed request has no effect later.
@@ -160,9 +167,11 @@ impl SettingsStore {
             saved: Mutex::default(),
             dir: dir.clone(),
             foreign_keys_flag: options.foreign_keys,
-            started: CommitClock::default().now(),
-            earlier_pragma: stored.foreign_keys_time,
-            has_turned_off: false.into(),
+            history: Mutex::new(PragmaHistory {
+                started: CommitClock::default().now(),
+                earlier_pragma: stored.foreign_keys_time,
+                has_turned_off: false,
+            }),
         };
         store.capture.set_enabled(stored.capture_index.is_some());
         store.install(0, stored);
@@ -213,7 +222,7 @@ impl SettingsStore {
     /// The change for a `PRAGMA foreign_keys` that this node has executed. A pragma that changes
     /// nothing is replicated once per process, for [`Self::has_seen_pragma`].
     pub(super) fn pragma(&self, is_on: bool) -> Option<Change> {
-        self.has_turned_off.fetch_or(!is_on, Ordering::AcqRel);
+        self.history.lock().has_turned_off |= !is_on;
         let is_known = self.get().foreign_keys == Some(is_on) && self.is_pragma_recent();
         (!is_known).then(|| Change::ForeignKeys(is_on, self.clock.now()))
     }
@@ -230,12 +239,13 @@ impl SettingsStore {
 
     /// Whether a client set `PRAGMA foreign_keys` while this process was running.
     pub(crate) fn has_seen_pragma(&self) -> bool {
-        self.has_turned_off.load(Ordering::Acquire) || self.is_pragma_recent()
+        let has_turned_off = self.history.lock().has_turned_off;
+        has_turned_off || self.is_pragma_recent()
     }
 
     fn is_pragma_recent(&self) -> bool {
-        let time = self.get().foreign_keys_time;
-        time >= self.started && time != self.earlier_pragma
+        let (time, history) = (self.get().foreign_keys_time, *self.history.lock());
+        time >= history.started && time != history.earlier_pragma
     }
 
     /// Applies the delta at `index`, which the fence has accepted.

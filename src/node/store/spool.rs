@@ -314,9 +314,8 @@ impl Spool {
         &self.pages.path
     }
 
-    /// Opens the spool of an interrupted installation, if any. Also deletes leftover scratch files.
+    /// Opens the spool of an interrupted installation, if any.
     pub(crate) fn pending(dir: &Path) -> Result<Option<Self>, Error> {
-        remove_scratch_files(dir)?;
         let path = dir.join(INSTALLING);
         let pages = match IncomingPages::read_only(&path) {
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
@@ -469,7 +468,7 @@ fn parse_head(record: &[u8]) -> (Option<PageNumber>, u32) {
 }
 
 /// Deletes the scratch files that a crash left behind.
-fn remove_scratch_files(dir: &Path) -> Result<(), Error> {
+pub(super) fn remove_scratch_files(dir: &Path) -> Result<(), Error> {
     let context = || format!("clean {}", dir.display());
     for entry in fs::read_dir(dir).map_err(Error::io(context()))? {
         let entry = entry.map_err(Error::io(context()))?;

@@ -200,8 +200,16 @@ impl WriteQueue {
             ticket,
             queue,
         });
-        self.wait(receiver, &cancel_token, deadline, timeout)
-            .await?
+        // Closing the queue does not reach a load, which would delay the reopening.
+        let cancel_on_failure = async {
+            drop(self.health.watch().wait_for(Option::is_some).await);
+            cancel_token.cancel();
+            std::future::pending().await
+        };
+        tokio::select! {
+            result = self.wait(receiver, &cancel_token, deadline, timeout) => result?,
+            never = cancel_on_failure => never,
+        }
     }
 
     /// Queues a transaction for the write lock, of which at most `waiters_max` may wait.

@@ -149,6 +149,20 @@ fn failing_database_reports_its_cause_and_can_be_stopped() {
 }
 
 #[test]
+fn reopening_keeps_the_files_of_running_transfers() {
+    let mut node = FaultyCluster::start(BINARY, 1, &[]);
+    let upload = node.cluster.data_dir(0).join("scratch-upload");
+    fs::write(&upload, "").unwrap();
+    let _ = node.write_with_fault(WAL_WRITE, 3, 3000);
+    node.write_ok(0);
+    assert!(upload.exists());
+    node.cluster.kill(0);
+    node.cluster.start_node(0);
+    node.cluster.wait_ready(0);
+    assert!(!upload.exists());
+}
+
+#[test]
 fn transactions_end_with_their_replica() {
     let mut node = FaultyCluster::start(BINARY, 1, &[]);
     let address = node.cluster.address(0).to_owned();

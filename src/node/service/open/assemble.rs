@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
 use crate::api::blocking::blocking;
 use crate::api::error::Error;
@@ -33,7 +33,6 @@ use crate::replica::requests::send_requests;
 use crate::replica::restore::Restore;
 use crate::replica::router::Router;
 use crate::replica::settings_leader::SettingsLeader;
-use crate::service::backup::BACKUPS_MAX;
 use crate::service::node::Host;
 use crate::service::tasks;
 use crate::store::Raft;
@@ -179,7 +178,6 @@ impl<'a> Assembly<'a> {
             snapshots: Arc::clone(&host.snapshots),
             validator: Arc::clone(&self.validator),
             awaited: self.awaited.clone(),
-            backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
             sqlite_info: OnceLock::new(),
             authorizer: Arc::clone(&host.authorizer),
             active_requests,

@@ -78,6 +78,7 @@ async fn reopen(
     publish(Some(Arc::clone(&replica)));
     replica.abandon().await;
     replica.wait_released().await;
+    let history = *replica.settings.history.lock();
     drop(replica);
     publish(None);
     for operation in [BlockedOperation::Apply, BlockedOperation::Append] {
@@ -95,6 +96,7 @@ async fn reopen(
         }
         recovered => recovered?,
     };
+    *recovered.settings.history.lock() = history;
     host.health.incidents.record_reopening(cause);
     host.counters.count(NodeCounter::Reopenings);
     let reopened = open_replica(host, Some(recovered)).await?;
