@@ -28,7 +28,7 @@ use super::manifest::Manifest;
 use super::reply_cache::legacy_settings;
 use crate::api::error::{Error, REBUILD};
 use crate::api::options::NodeOptions;
-use pages::{DiskTarget, disk_call};
+use pages::{CheckpointRecord, DiskTarget, disk_call};
 use sql::{Capture, CaptureLimits};
 use wal::{CommitTime, Delta, SessionSecret, Settings};
 
@@ -144,11 +144,20 @@ impl SettingsStore {
     ///
     /// # Errors
     ///
-    /// `Corrupt` if the file is corrupt, and `Io` if it cannot be read.
+    /// `Corrupt` if the file is corrupt or missing, and `Io` if it cannot be read.
     pub(crate) fn open(options: &NodeOptions) -> Result<Self, Error> {
         let dir = &options.data_dir;
         let saved = read(&dir.join(FILE))?;
         let stored = saved.map_or_else(|| legacy_settings::read(dir), Ok)?;
+        // Every checkpoint record follows the settings, and version 0.2 stored at least a time.
+        let has_record = dir.join(CheckpointRecord::FILE_NAME).exists();
+        if has_record && saved.is_none() && stored == Settings::default() {
+            return Err(Error::Corrupt {
+                what: "the replicated settings are missing".to_owned(),
+                file: dir.join(FILE),
+                advice: REBUILD,
+            });
+        }
         let limits = CaptureLimits {
             // An update has two images of its row.
             bytes_max: options.transaction_bytes_max.saturating_mul(2),

@@ -59,6 +59,18 @@ fn wait_archived(archive: &Archive, cluster: &mut ProcessCluster, expected: &Val
 }
 
 #[test]
+fn node_without_its_settings_file_does_not_start() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(1, &[]);
+    insert(&mut cluster, 1);
+    assert!(cluster.stop(0).success());
+    fs::remove_file(cluster.data_dir(0).join("settings")).unwrap();
+    cluster.start_node(0);
+    assert!(!cluster.wait_end(0).success());
+    assert_contains(&cluster.log_text(0), "settings are missing");
+}
+
+#[test]
 fn auto_restore_keeps_foreign_keys_and_capture() {
     let archive = Archive::new();
     let mut cluster = archive.start(1, &["-archive-pages-int=1s"]);
