@@ -214,6 +214,8 @@ pub(crate) fn batch_metadata<'a>(
 ) -> Vec<u8> {
     let mut metadata = Vec::new();
     for (key, is_atomic, reply) in writes {
+        // A lower ID would be read as settings. Only a faulty peer forwards one.
+        let key = key.filter(|key| key.id >= IdempotencyKey::ID_MIN);
         let (Some(key), None) = (key, &reply.error) else {
             continue;
         };

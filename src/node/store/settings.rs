@@ -223,7 +223,15 @@ impl SettingsStore {
         let changes = proposed.iter().chain(&own);
         let next = changes.fold(committed, |settings, change| change.applied_to(settings));
         if next != committed {
-            *metadata = next.to_metadata(metadata);
+            // Deltas are archived, so only the one that creates the secret carries it.
+            let session_secret = next
+                .session_secret
+                .filter(|_| committed.session_secret.is_none());
+            *metadata = Settings {
+                session_secret,
+                ..next
+            }
+            .to_metadata(metadata);
         }
         next != committed
     }
@@ -263,6 +271,10 @@ impl SettingsStore {
         self.clock.observe(time);
         // A malformed record is rejected before its entry is appended.
         let carried = Settings::from_metadata(metadata, index).ok().flatten();
+        let carried = carried.map(|it| Settings {
+            session_secret: it.session_secret.or(self.get().session_secret),
+            ..it
+        });
         let legacy = || legacy_settings::apply(self.get(), index, time, metadata);
         self.publish(index, carried.unwrap_or_else(legacy));
     }
