@@ -37,7 +37,12 @@ pub fn data_files(data: &[u8]) -> Verdict {
         "identity" => {
             let read = decoders::identity(&dir);
             if read.is_ok() {
-                assert_eq!(fs::read(&path).expect("the file was rewritten"), content);
+                // The version, and with it the checksum, may have been raised.
+                let written = fs::read(&path).expect("the file was rewritten");
+                assert_eq!(
+                    written[12..written.len() - 4],
+                    content[12..content.len() - 4]
+                );
             }
             Verdict::accepted(read.is_ok())
         }

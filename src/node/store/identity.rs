@@ -3,7 +3,7 @@
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | `8E 57 4C 42 49 44 0A 1A` |
-//! | 8 | 4 | version | 1 |
+//! | 8 | 4 | version | 2; version 1 has the same layout |
 //! | 12 | 4 | name length | bytes, at most 1024 |
 //! | 16 | 8 | Raft ID | random, never zero, never reused |
 //! | 24 | 16 | cluster ID | zero while the node belongs to no cluster |
@@ -14,6 +14,9 @@
 //! Integers are little-endian. The file is replaced atomically (write a temporary file, fsync,
 //! rename, fsync the directory). A crash therefore cannot corrupt it, and a corrupt file is an
 //! error.
+//!
+//! The version also stands for the whole directory. Opening raises it, so that an older release
+//! rejects the directory instead of overlooking its new files.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -75,7 +78,12 @@ impl Identity {
                         dir.display(),
                         identity.name
                     ))),
-                    _ => Ok(identity),
+                    _ if bytes == identity.encode() => Ok(identity),
+                    // A node must start on a full disk. The next start raises the version.
+                    _ => match identity.save(dir) {
+                        Err(error) if !error.is_disk_full() => Err(error),
+                        _ => Ok(identity),
+                    },
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -134,7 +142,7 @@ impl Identity {
         }
         let mut fields = &bytes[8..];
         let version = fields.get_u32_le();
-        if version != VERSION {
+        if !(1..=VERSION).contains(&version) {
             return Err(Error::Configuration(format!(
                 "{} has unsupported format version {version} (expected {VERSION}); use the \
                  Wallaby release that wrote it",
@@ -198,7 +206,7 @@ pub(crate) fn write_durably(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), 
 /// The name of the identity file in the data directory.
 pub const FILE: &str = "identity";
 const MAGIC: [u8; 8] = [0x8e, b'W', b'L', b'B', b'I', b'D', b'\n', 0x1a];
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 const HEAD_BYTES: usize = 44;
 
 /// Maximum length of a node name in bytes.
@@ -221,6 +229,17 @@ mod tests {
     fn identity_round_trips() {
         let read = Identity::decode(&example().encode(), Path::new("identity")).unwrap();
         assert_eq!(read, example());
+    }
+
+    #[test]
+    fn opening_raises_the_version() {
+        let (dir, current) = (tempfile::tempdir().unwrap(), example().encode());
+        let mut old = current[..current.len() - 4].to_vec();
+        old[8] = 1;
+        old.extend(crc32fast::hash(&old).to_le_bytes());
+        fs::write(dir.path().join(FILE), old).unwrap();
+        Identity::load_or_create(dir.path(), None, "other").unwrap();
+        assert_eq!(fs::read(dir.path().join(FILE)).unwrap(), current);
     }
 
     #[test]
