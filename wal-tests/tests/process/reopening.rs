@@ -163,6 +163,32 @@ fn reopening_keeps_the_files_of_running_transfers() {
 }
 
 #[test]
+fn reopening_waits_for_an_external_reader() {
+    let mut node = FaultyCluster::start(BINARY, 1, &[]);
+    node.write_ok(0);
+    let reader = rusqlite::Connection::open(node.cluster.data_dir(0).join("db.sqlite")).unwrap();
+    reader.execute_batch("BEGIN").unwrap();
+    reader
+        .query_row("SELECT count(*) FROM t", (), |_| Ok(()))
+        .unwrap();
+    node.arm(0, WAL_WRITE);
+    let _ = node.write(0, 3);
+    node.last_is_committed();
+    node.cluster
+        .wait("the status to name the reader", |cluster| {
+            let status = cluster.client().get(cluster.address(0), "/status").unwrap();
+            status
+                .body
+                .contains("is in use by")
+                .then_some(())
+                .ok_or(status.body)
+        });
+    drop(reader);
+    node.expect_reopening(0);
+    node.check_data(0);
+}
+
+#[test]
 fn transactions_end_with_their_replica() {
     let mut node = FaultyCluster::start(BINARY, 1, &[]);
     let address = node.cluster.address(0).to_owned();

@@ -90,11 +90,19 @@ async fn reopen(
         return Ok(None);
     };
     tracing::info!("reopening the database");
-    let recovered = match recover_files(host, cluster, Some(&log_files)).await {
-        Err(error) if error.is_disk_full() => {
-            recover_when_space_available(host, cluster, Some(&log_files)).await?
+    let recovered = loop {
+        match recover_files(host, cluster, Some(&log_files)).await {
+            Err(error) if error.is_disk_full() => {
+                break recover_when_space_available(host, cluster, Some(&log_files)).await?;
+            }
+            // A restart would meet the same reader, so exiting would not help.
+            Err(Error::Sqlite(error @ pages::Error::InUse { .. })) => {
+                let (cause, closing) = (format!("{cause}; {error}"), None);
+                host.slot.set(SlotState::Failed { cause, closing });
+                tokio::time::sleep(BACKOFF_MIN).await;
+            }
+            recovered => break recovered?,
         }
-        recovered => recovered?,
     };
     *recovered.settings.history.lock() = history;
     host.health.incidents.record_reopening(cause);
