@@ -8,7 +8,7 @@
 //! SQLite counts a transaction's deferred violations as rows come and go, and does not see those
 //! two statements. Its count can then be too high, or fall when a row finds the parent that it lost
 //! to the DROP. From then on the count only says whether a statement has left a violation. If one
-//! has, COMMIT searches the tables.
+//! has, COMMIT searches the tables. This applies only if a foreign key leads from or to the table.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,6 +1,7 @@
-//! Types shared by all modules of the node: options, requests, responses, errors and status.
+//! Types shared by all modules of the node: options, requests, responses, errors and status, and
+//! the owner and timers of background tasks.
 //!
-//! This module must not start tasks or depend on how the other modules are implemented.
+//! This module must not depend on how the other modules are implemented.
 
 pub(crate) mod active_requests;
 pub(crate) mod audit;

@@ -88,7 +88,7 @@ impl Tasks {
         CURRENT.scope(guard, async move {
             let closed = async {
                 if is_closed.wait_for(|is_closed| *is_closed).await.is_err() {
-                    // The last handle is gone, so nobody can close the set any more.
+                    // Every handle has been dropped, so the set can no longer be closed.
                     pending::<()>().await;
                 }
             };

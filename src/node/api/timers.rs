@@ -1,8 +1,7 @@
-//! The timers of all periodic work.
+//! The timers of a replica's periodic work with a fixed period.
 //!
 //! A timer fires at the multiples of its period since one common origin, and every period is a
-//! multiple of the shortest. All work that is due therefore shares one wake-up, however many
-//! replicas are open.
+//! multiple of the shortest. Work that is due at the same time therefore shares one wake-up.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};

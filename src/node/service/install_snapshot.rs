@@ -25,7 +25,7 @@ pub(super) async fn install(
         return Err(SnapshotReceiveError::LaterTerm);
     }
     let applied = log_id_of(applied);
-    // openraft terminates the process if a snapshot contradicts a locally committed entry, so check
+    // openraft stops with a panic if a snapshot contradicts a locally committed entry, so check
     // that first. Once Raft has accepted this vote, no other leader can advance the commit index
     // between the check and the installation.
     let heartbeat = AppendEntriesRequest {

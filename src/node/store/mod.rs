@@ -29,7 +29,7 @@
 //! * Only `apply` decides the outcome of a proposal, except when an append is definitely rejected
 //!   or the node shuts down.
 //! * Only the writer thread modifies the database.
-//! * Any failure after the quorum's decision terminates the process. The next start recovers from
+//! * Any failure after the quorum's decision fails the replica. Reopening recovers it from
 //!   the log.
 
 pub(crate) mod applied_state;

@@ -11,7 +11,7 @@ use crate::api::blocking::blocking;
 use crate::api::health::Health;
 use pages::{CorruptPage, PageCheck, PageLocation};
 
-/// Repairs corrupt pages as they are reported, for the lifetime of the node.
+/// Repairs corrupt pages as they are reported, while the replica is open.
 pub(crate) async fn run(
     repairs: Arc<Repairs>,
     writer_thread: Arc<WriterHandle>,

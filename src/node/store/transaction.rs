@@ -269,7 +269,7 @@ impl Drop for SegmentGuard {
         state.running = None;
         state.idle_since = Instant::now();
         if std::thread::panicking() && self.cancel_token.is_uncancellable() {
-            // The COMMIT may have been proposed, so nobody may report a rollback from now on.
+            // The COMMIT may have been proposed, so its outcome is unknown.
             self.transaction.end_locked(state, Ending::Unknown);
         } else if let Location::Queued | Location::Reader(ReadTransaction { held: None, .. }) =
             state.location

@@ -314,7 +314,7 @@ impl Log {
         self.shared.failed.borrow().clone()
     }
 
-    /// Subscribes to the error that latches the log. Once it is set, the node must stop serving.
+    /// Subscribes to the error that latches the log. Once it is set, the log must be reopened.
     pub fn failed(&self) -> watch::Receiver<Option<Arc<LogError>>> {
         self.shared.failed.subscribe()
     }
