@@ -296,7 +296,7 @@ pub(crate) fn reachable(sources: &[Source]) -> Vec<String> {
             continue;
         }
         let stem = path.trim_end_matches(".rs");
-        let is_root = ["lib", "main", "mod"]
+        let is_root = ["lib", "main"]
             .iter()
             .any(|name| stem.ends_with(&format!("/{name}")));
         let folder = if is_root {
@@ -306,7 +306,6 @@ pub(crate) fn reachable(sources: &[Source]) -> Vec<String> {
         };
         for module in source.modules() {
             open.push(format!("{folder}/{module}.rs"));
-            open.push(format!("{folder}/{module}/mod.rs"));
         }
     }
     let lost = by_path

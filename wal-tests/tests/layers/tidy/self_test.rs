@@ -30,8 +30,8 @@ fn detects_layer_violation_in_every_import_form() {
         assert_detects(rules::layers, "src/node/store/write.rs", bad, good);
     }
     assert_eq!(
-        rules::layers(&at("src/node/attic/mod.rs", "")),
-        ["layers: src/node/attic/mod.rs: attic is not a known layer"]
+        rules::layers(&at("src/node/attic.rs", "")),
+        ["layers: src/node/attic.rs: attic is not a known layer"]
     );
 }
 
@@ -126,11 +126,11 @@ fn detects_forbidden_constructs() {
         "unsafe { g() }",
         unfinished,
     ] {
-        assert_detects(rules::forbidden_constructs, "src/node/mod.rs", bad, good);
+        assert_detects(rules::forbidden_constructs, "src/node/lib.rs", bad, good);
     }
     assert_detects(
         rules::forbidden_constructs,
-        "src/cli/mod.rs",
+        "src/cli.rs",
         "dbg!(1)",
         "println!(1)",
     );
@@ -167,7 +167,7 @@ fn detects_undeclared_file() {
     let sources = [
         at("src/lib.rs", "pub use wal;\n// mod lost;"),
         at("src/main.rs", "mod cli;"),
-        at("src/cli/mod.rs", ""),
+        at("src/cli.rs", ""),
         at("src/wal/lib.rs", "mod page; mod tests { }"),
         at("src/wal/page.rs", "mod inner;"),
         at("src/wal/page/inner.rs", ""),

@@ -38,7 +38,7 @@ impl Source {
     pub(crate) fn module(&self) -> Option<Vec<String>> {
         let inside = self.path.strip_prefix("src/")?.strip_suffix(".rs")?;
         let mut names: Vec<String> = inside.split('/').map(str::to_owned).collect();
-        names.pop_if(|last| ["lib", "main", "mod"].contains(&last.as_str()));
+        names.pop_if(|last| ["lib", "main"].contains(&last.as_str()));
         Some(names)
     }
 

@@ -297,13 +297,10 @@ impl<'a> Exchange<'a> {
 pub(crate) fn tested_by(file: &str, name: &str) -> Result<(), String> {
     let programs = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
     let programs = std::fs::read_dir(programs).map_err(|error| error.to_string())?;
-    let paths = programs.flatten().flat_map(|program| {
-        let module = program.path().join(file);
-        [module.with_extension("rs"), module.join("mod.rs")]
-    });
-    let text = paths
-        .into_iter()
-        .find_map(|path| std::fs::read_to_string(path).ok());
+    let mut paths = programs
+        .flatten()
+        .map(|it| it.path().join(file).with_extension("rs"));
+    let text = paths.find_map(|path| std::fs::read_to_string(path).ok());
     let text = text.ok_or_else(|| format!("no test binary has a module {file}"))?;
     is_test_in(&text, name).map_err(|error| format!("{file}: {error}"))
 }

@@ -1,4 +1,4 @@
-//! The script parser. The format is described in `mod.rs`.
+//! The script parser. The format is described in `conformance.rs`.
 
 use crate::conformance::expectation::{Check, Expectation, Kind};
 use crate::conformance::pattern::Pattern;

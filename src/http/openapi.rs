@@ -8,7 +8,10 @@ use http::{HeaderValue, Response};
 
 use crate::server::body::{self, Body};
 
-const DOCUMENT: &str = concat!(include_str!("paths.yaml"), include_str!("components.yaml"));
+const DOCUMENT: &str = concat!(
+    include_str!("openapi/paths.yaml"),
+    include_str!("openapi/components.yaml")
+);
 
 pub(crate) fn handle() -> Response<Body> {
     let mut response = Response::new(body::full(DOCUMENT));

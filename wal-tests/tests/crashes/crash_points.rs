@@ -13,7 +13,7 @@
 //! Not covered here: loss or corruption of synced data, and data loss that involves several nodes
 //! (see `power_cuts`).
 
-#[path = "../../../src/interposed.rs"]
+#[path = "../../src/interposed.rs"]
 mod interposed;
 mod oracle;
 mod saved;
