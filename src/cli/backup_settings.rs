@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use archive::redact;
-use node::{BackupSetting, BackupSettings};
+use replica::{BackupSetting, BackupSettings};
 
 /// The value of `-archive` and `-auto-backup` that disables the backup deliberately.
 pub(crate) const OFF: &str = "off";

@@ -6,8 +6,8 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use node::NodeOptions;
 use ops::{DiscoveryOptions, MaintenanceOptions, WebhookOptions};
+use replica::NodeOptions;
 use wallaby_http::QueueOptions;
 
 use crate::cli::address::{check_host_port, has_scheme, with_default_ports};

@@ -1,7 +1,7 @@
 //! The peer discovery flags of `wallaby serve`, which are the same as rqlited's.
 
-use node::NodeOptions;
 use ops::DiscoveryOptions;
+use replica::NodeOptions;
 
 use crate::cli::config_error::{ConfigError, ValueError};
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use node::{CredentialStore as _, Credentials, Permission};
+use replica::{CredentialStore as _, Credentials, Permission};
 use wallaby_http::auth::users::{self, Users, UsersError};
 use wallaby_http::{HttpOptions, Tls, TlsError, TlsOptions};
 
@@ -48,7 +48,7 @@ pub(crate) enum HttpFileError {
     Tls(#[from] TlsError),
     /// The TLS files for the OpenTelemetry collector are unusable.
     #[error(transparent)]
-    OtlpTls(#[from] node::ClientTlsError),
+    OtlpTls(#[from] replica::ClientTlsError),
     #[error("-auth: {0}")]
     Users(#[from] UsersError),
 }
@@ -234,7 +234,7 @@ const TIMEOUT_LIMIT: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 const PASSWORD_BYTES_MAX: u64 = 4096;
 
 /// Returns the users file as the node's credential store.
-pub(crate) fn credential_store(options: &HttpOptions) -> Option<Arc<dyn node::CredentialStore>> {
+pub(crate) fn credential_store(options: &HttpOptions) -> Option<Arc<dyn replica::CredentialStore>> {
     let users = options.users.clone()?;
     Some(users)
 }

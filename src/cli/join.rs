@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use node::{Credentials, Discovery, DiscoveryResult, NodeOptions, blocking, has_joined};
+use replica::{Credentials, Discovery, DiscoveryResult, NodeOptions, blocking, has_joined};
 
 /// No `-join` target could be resolved to a Raft address. Holds each target with its error.
 #[derive(Clone, Debug, thiserror::Error)]

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use node::{Check, Count, Node, Problem};
+use replica::{Check, Count, Node, Problem};
 use wallaby_http::Report;
 
 /// The writer for the log. Each call of `write` must pass whole lines.

@@ -4,7 +4,7 @@
 use client::switch;
 use std::time::Duration;
 
-use node::NodeOptions;
+use replica::NodeOptions;
 
 use crate::cli::flag_values::parse_timeout;
 

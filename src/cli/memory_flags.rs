@@ -1,6 +1,6 @@
 //! The flags of `wallaby serve` that limit memory. `-memory-limit` sets the defaults of the others.
 
-use node::{MemoryLimit, NodeOptions};
+use replica::{MemoryLimit, NodeOptions};
 use wallaby_http::HttpOptions;
 
 use crate::cli::config_error::{ConfigError, ValueError, check_range};

@@ -7,12 +7,12 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout_at;
 
-use node::{Node, STACK_BYTES, take_data_dir};
 use ops::{
     Discovery, DiscoveryError, Maintenance, PeersFileError, Reporter, Webhook,
     mark_restore_pending, peers_file,
 };
 use platform::ServiceState;
+use replica::{Node, STACK_BYTES, take_data_dir};
 use wallaby_http::{HttpOptions, Report};
 
 use crate::cli::allocator;
@@ -50,7 +50,7 @@ pub(crate) enum ServeError {
     },
     /// The node cannot open or close.
     #[error(transparent)]
-    Node(#[from] node::Error),
+    Node(#[from] replica::Error),
     /// The node failed permanently while running.
     #[error("out of service: {0}")]
     OutOfService(String),

@@ -4,9 +4,9 @@
 use std::path::Path;
 
 use archive::{self, ArchiveKey, BackupStore, ClusterName, Store};
-use node::Node;
 use ops::{self, ArchiveOptions, AutoBackupOptions, BackgroundThread, RestoreSource};
 use pages::StartLock;
+use replica::Node;
 
 use crate::cli::backup_config::RestoreFrom;
 use crate::cli::store_flags::StoreConfig;

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::background::BackgroundThread;
-use node::{Node, RequestError, SnapshotReader};
+use replica::{Node, RequestError, SnapshotReader};
 
 /// The archiver's settings.
 #[derive(Clone, Debug, Eq, PartialEq)]

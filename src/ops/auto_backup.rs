@@ -14,10 +14,10 @@ use tokio::runtime::Handle;
 
 use super::background::{BackgroundThread, StopSignal};
 use super::idle_backoff::IdleBackoff;
-use node::{
+use ownership::{Decision, Label};
+use replica::{
     BackupFormat, BackupRequest, Check, Node, NodeCounter, Problem, RequestError, Watchdog,
 };
-use ownership::{Decision, Label};
 
 /// The settings of the `-auto-backup` file.
 #[derive(Clone, Debug, Eq, PartialEq)]

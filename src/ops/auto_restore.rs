@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 
 use super::auto_backup::ownership::Label;
 use super::background::{BackgroundThread, StopSignal};
-use node::{Check, Content, Node, Problem, RequestError, Watchdog};
+use replica::{Check, Content, Node, Problem, RequestError, Watchdog};
 
 /// Where the database comes from.
 pub enum RestoreSource {

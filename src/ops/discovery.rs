@@ -27,8 +27,8 @@ use serde_json::Value;
 
 use dns::{DnsDiscovery, RecordKind};
 pub use error::DiscoveryError;
-use node::{self, DiscoveryResult};
 use registry::{Registry, Store};
+use replica::{self, DiscoveryResult};
 pub use report::Reporter;
 
 /// The discovery settings of a node.
@@ -110,7 +110,7 @@ impl Discovery {
     }
 }
 
-impl node::Discovery for Discovery {
+impl replica::Discovery for Discovery {
     fn discover(
         &self,
         may_bootstrap: bool,

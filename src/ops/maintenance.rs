@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use node::{Node, NodeCounter, Program, RequestKind, SqlRequest};
+use replica::{Node, NodeCounter, Program, RequestKind, SqlRequest};
 
 /// The interval of each maintenance task; `None` disables the task.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -26,7 +26,7 @@ pub struct Maintenance(#[expect(dead_code, reason = "held for its drop")] JoinSe
 #[derive(Debug, thiserror::Error)]
 enum MaintenanceError {
     #[error(transparent)]
-    Request(#[from] node::RequestError),
+    Request(#[from] replica::RequestError),
     /// The statement failed. Carries the error message from its result.
     #[error("{0}")]
     Sql(String),

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use node::{Recovery, RecoveryMember};
+use replica::{Recovery, RecoveryMember};
 
 /// An unreadable or invalid `peers.json`.
 #[derive(Debug, thiserror::Error)]

@@ -29,7 +29,7 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use node::{Count, Counters, Node};
+use replica::{Count, Counters, Node};
 
 pub use config::{WebhookConfigError, WebhookOptions};
 pub use endpoint::EndpointError;

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use node::{Error, Level, Node, NodeOptions, NodeStatus};
+use replica::{Error, Level, Node, NodeOptions, NodeStatus};
 use tokio::runtime::Runtime;
 
 use crate::links::{Links, Rule};

@@ -1,7 +1,7 @@
 //! Fuzzes the request body parser, for every form of statements and parameters in rqlite's API: an
 //! accepted body survives a round trip through JSON.
 
-use node::{Parameter, Statement, Value};
+use replica::{Parameter, Statement, Value};
 use serde_json::{Value as Json, json};
 use wallaby_http::encoding::request::{parse_statements, plain_statement};
 

@@ -5,8 +5,8 @@
 
 use std::fs;
 
-use node::decoders;
 use pages::CheckpointRecord;
+use replica::decoders;
 
 use super::snapshot;
 use crate::memory::{Bound, bounded};

@@ -3,7 +3,7 @@
 //! Each step of an accepted request gets a made-up result that returns the step's arguments as
 //! rows. The response must be JSON, and must contain those values.
 
-use node::{
+use replica::{
     Column, Description, ErrorCode, Execution, Session, Step, StepAction, StepError, StepOutcome,
     StepResult, Term, Value,
 };

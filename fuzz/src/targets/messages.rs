@@ -3,8 +3,8 @@
 
 use std::sync::LazyLock;
 
-use node::decoders;
 use raft::codec;
+use replica::decoders;
 use transport::{Hello, HelloReply};
 
 use crate::memory::{Bound, bounded};

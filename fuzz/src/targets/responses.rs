@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use node::{Outcome, Reply, RequestKind, Rows, StatementResult, Value};
+use replica::{Outcome, Reply, RequestKind, Rows, StatementResult, Value};
 use serde_json::Value as Json;
 use wallaby_http::encoding::response::{Envelope, Format, render};
 

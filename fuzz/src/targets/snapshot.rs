@@ -4,8 +4,8 @@
 //! The first byte selects the page size, and whether checksums are recomputed before decoding.
 
 use bytes::Bytes;
-use node::decoders;
 use raft::{StoredMembership, codec};
+use replica::decoders;
 use wal::PageSize;
 
 use crate::memory::{Bound, bounded};

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use node::{CredentialStore as _, Credentials, Permission};
+use replica::{CredentialStore as _, Credentials, Permission};
 use serde_json::Value as Json;
 use wallaby_http::auth::users::Users;
 

@@ -1,6 +1,6 @@
 //! The reasons for a 401 response.
 
-use node::{Client, Permission};
+use replica::{Client, Permission};
 
 /// Why a request is not authorized. Both cases have the status 401, as in rqlite.
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]

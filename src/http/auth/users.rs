@@ -36,7 +36,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, error::Category};
 
-use node::{CredentialStore, Credentials, FileWatcher, PasswordCheck, Permission};
+use replica::{CredentialStore, Credentials, FileWatcher, PasswordCheck, Permission};
 
 use crate::auth::password::{Hash, PasswordError};
 use crate::encoding::duration;

@@ -18,7 +18,7 @@
 //! and a BLOB in a later row therefore keeps all bytes of the BLOB. `raw_values` turns the first
 //! three rules off.
 
-use node::{Rows, ValueRef};
+use replica::{Rows, ValueRef};
 
 use crate::encoding::date;
 use crate::encoding::json;

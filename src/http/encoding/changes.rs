@@ -12,7 +12,7 @@
 use std::fmt;
 use std::io::Write as _;
 
-use node::{Change, ChangeEvent, FeedPosition, RowImage, TableLayout, Value};
+use replica::{Change, ChangeEvent, FeedPosition, RowImage, TableLayout, Value};
 
 use crate::encoding::json;
 use crate::encoding::output::Output;

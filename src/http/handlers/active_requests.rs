@@ -21,7 +21,7 @@
 use http::{HeaderMap, HeaderName, Method, Response, StatusCode};
 use serde_json::{Value, json};
 
-use node::{
+use replica::{
     ActiveRequestReport, Credentials, Reply, RequestError, RequestInfo, RequestKind, SqlResponse,
 };
 

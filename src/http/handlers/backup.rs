@@ -27,7 +27,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{Duration, timeout};
 
-use node::{Backup, BackupFormat, BackupRequest, Credentials, RequestError, blocking};
+use replica::{Backup, BackupFormat, BackupRequest, Credentials, RequestError, blocking};
 
 use crate::handlers::statements::RAFT_INDEX;
 use crate::server::body::{Body, streamed};

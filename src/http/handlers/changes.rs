@@ -24,8 +24,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
 use serde_json::json;
 
 use archive::timestamp;
-use node::{ChangeEvent, ChangeFeed, Consumer, Credentials, FeedError, FeedPosition};
-use node::{FeedRequest, FeedStart, Node, RequestError};
+use replica::{ChangeEvent, ChangeFeed, Consumer, Credentials, FeedError, FeedPosition};
+use replica::{FeedRequest, FeedStart, Node, RequestError};
 
 use crate::encoding::changes::{FeedFormat, Notice};
 use crate::encoding::output::Output;

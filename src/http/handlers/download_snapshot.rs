@@ -17,7 +17,7 @@ use futures_util::stream;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderName, HeaderValue, Response, StatusCode};
 
-use node::{RequestKind, SnapshotReader};
+use replica::{RequestKind, SnapshotReader};
 
 use crate::encoding::response::{Envelope, Format};
 use crate::server::body::{self, Body};

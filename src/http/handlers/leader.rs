@@ -13,7 +13,7 @@ use http::header::CONTENT_TYPE;
 use http::{Method, Request, Response, StatusCode};
 use serde_json::{Value, error::Category};
 
-use node::{Credentials, RequestError};
+use replica::{Credentials, RequestError};
 
 use crate::encoding::json;
 use crate::handlers::nodes;

@@ -8,7 +8,9 @@ use http::header::CONTENT_TYPE;
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 
-use node::{Content, Credentials, IdempotencyKey, LoadOptions, RequestError, RequestKind, Upload};
+use replica::{
+    Content, Credentials, IdempotencyKey, LoadOptions, RequestError, RequestKind, Upload,
+};
 
 use crate::encoding::response::{self, Envelope, Format};
 use crate::handlers::idempotency_key;

@@ -32,7 +32,7 @@
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
-use node::{MemberRole, MemberStatus};
+use replica::{MemberRole, MemberStatus};
 
 use crate::encoding::date;
 use crate::encoding::duration;

@@ -10,7 +10,7 @@
 
 use http::{Request, Response, StatusCode};
 
-use node::Credentials;
+use replica::Credentials;
 
 use crate::handlers::leader::BODY_BYTES_MAX;
 use crate::handlers::removal;

@@ -24,7 +24,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use node::{
+use replica::{
     Client, IdempotencyKey, Node, Permission, Program, RequestError, RequestInfo, RequestKind,
     WriteSummary,
 };

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use node::{Client, IdempotencyKey, Program, RequestError};
+use replica::{Client, IdempotencyKey, Program, RequestError};
 
 use crate::encoding::duration;
 use crate::encoding::json;

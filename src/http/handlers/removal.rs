@@ -12,7 +12,7 @@
 use http::{Request, Response, StatusCode, Uri};
 use serde_json::Value;
 
-use node::{Credentials, RequestError};
+use replica::{Credentials, RequestError};
 
 use crate::handlers::leader::BODY_BYTES_MAX;
 use crate::server::audit;

@@ -12,8 +12,8 @@ use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request as HttpRequest, Response, StatusCode,
 };
 
-use node::blocking;
-use node::{
+use replica::blocking;
+use replica::{
     Client, Credentials, IdempotencyKey, Level, Program, RequestError, RequestInfo, RequestKind,
     SqlRequest, SqlResponse, Statement,
 };

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use http::{Method, Request, Response, StatusCode};
 
-use node::SyntaxChecker;
-use node::blocking;
+use replica::SyntaxChecker;
+use replica::blocking;
 
 use crate::encoding::json;
 use crate::encoding::request;

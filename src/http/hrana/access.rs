@@ -2,7 +2,7 @@
 
 use http::{Response, StatusCode};
 
-use node::Client;
+use replica::Client;
 
 use crate::hrana::error;
 use crate::server::body::Body;

@@ -2,7 +2,7 @@
 
 use http::Response;
 
-use node::{Cursor, StepError, StepResult};
+use replica::{Cursor, StepError, StepResult};
 
 use crate::encoding::output::Output;
 use crate::hrana::api::Api;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response, StatusCode};
 
-use node::{
+use replica::{
     Client, ErrorCode, Execution, Permission, RequestError, Session, SessionRequest,
     SessionResponse, StepError, StepOutcome, StepResult,
 };

@@ -17,7 +17,7 @@ use serde::Deserialize;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, Deserializer, MapAccess, Visitor};
 
-use node::{Value, ValueRef};
+use replica::{Value, ValueRef};
 
 use crate::encoding::json;
 use crate::encoding::rows::{ByteEncoding, LongValue};

@@ -30,7 +30,7 @@ use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use node::Client;
+use replica::Client;
 
 use crate::server::body::{Body, BoxError};
 use crate::server::budget::{Budget, ClientId, Exhausted, Holder, Lease, leased};

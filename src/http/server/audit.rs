@@ -2,7 +2,7 @@
 
 use http::{Method, Response, StatusCode};
 
-use node::{AuditEvent, AuditKind, Client};
+use replica::{AuditEvent, AuditKind, Client};
 
 use crate::handlers::statements::RAFT_INDEX;
 use crate::server::body::Body;

@@ -43,7 +43,7 @@ pub(crate) enum ClientId {
 impl ClientId {
     /// Identifies a client by address.
     pub(crate) fn at(address: IpAddr) -> Self {
-        Self::Address(node::address_group(address))
+        Self::Address(replica::address_group(address))
     }
 }
 

@@ -44,7 +44,7 @@ use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
 
-use node::{Freshness, Level};
+use replica::{Freshness, Level};
 
 use crate::encoding::duration;
 

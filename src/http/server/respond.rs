@@ -28,7 +28,7 @@ use bytes::Bytes;
 use http::header::{CONTENT_TYPE, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, Response, StatusCode};
 
-use node::{Reply, RequestError};
+use replica::{Reply, RequestError};
 
 use crate::encoding::response::{self, Envelope};
 use crate::server::body::{self, Body};
@@ -124,7 +124,7 @@ pub(crate) const EVICTED: &str = "the request was evicted because this node has 
 mod tests {
     use super::*;
     use crate::encoding::response::Format;
-    use node::RequestKind;
+    use replica::RequestKind;
     use std::time::Duration;
 
     #[test]

@@ -19,7 +19,7 @@ use http::header::{
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use http_body::Body as _;
 
-use node::{Client, ErrorCode, LoginError, RequestError, StepError};
+use replica::{Client, ErrorCode, LoginError, RequestError, StepError};
 
 use crate::auth::basic;
 use crate::auth::bearer;

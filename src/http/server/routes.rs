@@ -4,7 +4,7 @@
 //! As in rqlite, a prefix route matches any path that starts with it: `/db/execute/x` is handled as
 //! `/db/execute`.
 
-use node::{Client, Permission, RequestKind};
+use replica::{Client, Permission, RequestKind};
 
 use crate::hrana::api::Api;
 

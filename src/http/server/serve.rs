@@ -21,8 +21,8 @@ use crate::server::state::Server;
 use crate::telemetry::history::{self, History};
 use crate::telemetry::latency::RequestLatency;
 use crate::telemetry::otlp::{Exporter, RequestTracer};
-use node::{Check, Problem, blocking};
-use node::{Counters, Node};
+use replica::{Check, Problem, blocking};
+use replica::{Counters, Node};
 
 /// The delay after a failed accept, which usually means that file descriptors are exhausted.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);

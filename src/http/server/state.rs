@@ -14,7 +14,7 @@ use crate::telemetry::counters::HttpCounter;
 use crate::telemetry::history::History;
 use crate::telemetry::latency::RequestLatency;
 use crate::telemetry::otlp::RequestTracer;
-use node::{Client, Count, Counters, Node, NodeStatus};
+use replica::{Client, Count, Counters, Node, NodeStatus};
 
 /// The state that every handler can access.
 pub(crate) struct Server {

@@ -14,7 +14,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 
-use node::{CommonNameClientVerifier, FileWatcher, pem};
+use replica::{CommonNameClientVerifier, FileWatcher, pem};
 
 /// The certificate files and the requirements for client certificates.
 #[derive(Clone, Debug, Default)]

@@ -5,7 +5,7 @@ use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 
 use archive::timestamp;
-use node::{ChangeStatus, Retention};
+use replica::{ChangeStatus, Retention};
 
 /// The `changes` section of `/status`.
 pub(crate) fn section(status: &ChangeStatus) -> Value {

@@ -14,7 +14,7 @@ use crate::encoding::date::timestamp;
 use crate::server::body::Body;
 use crate::server::routes::{self, Endpoint};
 use crate::server::state::Server;
-use node::{ArchiveSummary, ClusterHealth, RequestClass, RequestKind, Severity};
+use replica::{ArchiveSummary, ClusterHealth, RequestClass, RequestKind, Severity};
 
 /// Marks the response to a failed request whose outcome the node has counted.
 #[derive(Clone)]

@@ -17,7 +17,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use node::NodeStatus;
+use replica::NodeStatus;
 
 /// The sampling interval.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(10);

@@ -13,7 +13,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
-use node::{ArchiveVerification, MemberStatus, NodeStatus, TransactionStats};
+use replica::{ArchiveVerification, MemberStatus, NodeStatus, TransactionStats};
 
 use crate::server::body::{self, Body};
 use crate::server::state::Server;
@@ -327,7 +327,7 @@ fn members(registry: &mut Registry, status: &NodeStatus) {
 }
 
 /// Disk space and memory use.
-fn machine(status: &NodeStatus, memory: node::MemoryLimit) -> Vec<GaugeValue> {
+fn machine(status: &NodeStatus, memory: replica::MemoryLimit) -> Vec<GaugeValue> {
     let mut gauges = Vec::new();
     if let Some((free, size)) = status.disk_usage.free_and_total_bytes {
         let (free, size) = (free as f64, size as f64);
@@ -339,7 +339,7 @@ fn machine(status: &NodeStatus, memory: node::MemoryLimit) -> Vec<GaugeValue> {
             size,
         ));
     }
-    let usage = node::MemoryUsage::now();
+    let usage = replica::MemoryUsage::now();
     gauges.extend([
         (
             "memory_limit_bytes",

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use node::{RequestError, RequestInfo, SqlResponse, StatementResult};
+use replica::{RequestError, RequestInfo, SqlResponse, StatementResult};
 
 use crate::server::state::Server;
 

@@ -20,7 +20,7 @@ use std::time::{Duration, SystemTime};
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
-use node::{ArchiveStatus, MemberStatus, NodeOptions, NodeStatus, RepairStatus, SqliteInfo};
+use replica::{ArchiveStatus, MemberStatus, NodeOptions, NodeStatus, RepairStatus, SqliteInfo};
 
 use crate::encoding::date::timestamp;
 use crate::encoding::duration;
@@ -108,7 +108,7 @@ fn tls(server: &Server) -> Value {
 
 /// The interactive transactions that this node holds.
 fn memory(server: &Server) -> Value {
-    let usage = node::MemoryUsage::now();
+    let usage = replica::MemoryUsage::now();
     json!({
         "limit_bytes": server.node.options().memory.bytes(),
         "resident_bytes": usage.resident_bytes,

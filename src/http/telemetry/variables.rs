@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use http::{Response, StatusCode};
 
-use node::Count;
+use replica::Count;
 
 use crate::encoding::json;
 use crate::server::body::Body;

@@ -5,7 +5,7 @@ use archive::{Branch, Catalog, Reason, Record, State, TagKind, TimelineId, times
 use super::history::{self, Common, Match};
 use super::session::Session;
 use super::{ArchiveError, Context};
-use node::{NodeCounter, SnapshotReader};
+use replica::{NodeCounter, SnapshotReader};
 
 /// What happened to this leader's previous session.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]

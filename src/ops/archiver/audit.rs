@@ -13,7 +13,7 @@ use archive::{
 use super::{ArchiveError, Context, Progress};
 use crate::background::StopSignal;
 use crate::idle_backoff::IdleBackoff;
-use node::{ArchiveVerification, Check, NodeCounter, Problem};
+use replica::{ArchiveVerification, Check, NodeCounter, Problem};
 
 pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     let Context { node, options, .. } = context;

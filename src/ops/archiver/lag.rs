@@ -8,7 +8,7 @@ use archive::timestamp;
 
 use super::Context;
 use crate::background::StopSignal;
-use node::{AppliedState, Check, Problem};
+use replica::{AppliedState, Check, Problem};
 
 pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     let Context {

@@ -14,8 +14,8 @@ use archive::{Name, PageFile, State, Tag, TagKind};
 
 use super::session::Session;
 use super::{ArchiveError, Context};
-use node::files::Manifest;
-use node::{NodeCounter, Scratch, SnapshotReader, Watchdog};
+use replica::files::Manifest;
+use replica::{NodeCounter, Scratch, SnapshotReader, Watchdog};
 
 /// The page file upload in progress, and the outcome of the previous one. Outlives sessions.
 #[derive(Default)]

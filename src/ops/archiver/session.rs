@@ -9,7 +9,7 @@ use archive::{
 };
 
 use super::{ArchiveError, ArchiveOptions, Context, history};
-use node::{Deltas, NodeCounter, Watchdog};
+use replica::{Deltas, NodeCounter, Watchdog};
 
 /// The end of the timeline that this node writes.
 pub(super) struct Session {

@@ -11,7 +11,7 @@ use super::session::Session;
 use super::{ArchiveError, Context, Progress, history};
 use crate::background::StopSignal;
 use crate::idle_backoff::IdleBackoff;
-use node::{Check, NodeCounter, Problem, Watchdog};
+use replica::{Check, NodeCounter, Problem, Watchdog};
 
 pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     let url = context.store.url();

@@ -20,8 +20,8 @@ use serde_json::{Value, json};
 
 use super::DiscoveryOptions;
 use super::error::StoreError;
-use node::DiscoveryResult;
-use node::blocking;
+use replica::DiscoveryResult;
+use replica::blocking;
 
 /// The value of the leader key.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]

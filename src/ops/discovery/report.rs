@@ -8,8 +8,8 @@ use tokio::task::JoinHandle;
 
 use super::Discovery;
 use super::registry::{RETRY_INTERVAL, Registry};
-use node::Node;
-use node::blocking;
+use replica::Node;
+use replica::blocking;
 
 /// A background task that keeps the leader key up to date. Stops when dropped.
 #[derive(Debug)]

@@ -20,7 +20,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use node::{Change, ChangeEvent, SpooledBytes, Value};
+use replica::{Change, ChangeEvent, SpooledBytes, Value};
 
 use super::body::{self, Body};
 use super::config::WebhookOptions;
@@ -205,7 +205,7 @@ impl Batch {
             row(&mut out, &change, ids_only)?;
             io::Result::Ok(out.into_inner()?)
         };
-        self.spool = node::blocking(spill).await?;
+        self.spool = replica::blocking(spill).await?;
         Ok(())
     }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 
-use node::SpooledBytes;
+use replica::SpooledBytes;
 
 /// A complete body. Cloning it is cheap.
 #[derive(Clone)]
@@ -47,7 +47,7 @@ impl Body {
         let (spool, end) = (self.spool, self.range.end);
         let spooled = stream::iter(offsets).then(move |offset| {
             let spool = Arc::clone(&spool);
-            node::blocking(move || chunk(&spool, offset, end))
+            replica::blocking(move || chunk(&spool, offset, end))
         });
         let envelope = stream::iter([Ok(self.envelope)]);
         envelope.chain(spooled).chain(stream::iter(rest.map(Ok)))

@@ -11,7 +11,7 @@ use http::StatusCode;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use node::{
+use replica::{
     ChangeEvent, ChangeFeed, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Gone,
     Problem,
 };

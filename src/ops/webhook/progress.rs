@@ -5,11 +5,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use node::{ChangeStatus, Check, Counters, Node, Problem};
+use replica::{ChangeStatus, Check, Counters, Node, Problem};
 
 use super::config::WebhookOptions;
 
-node::counted! {
+replica::counted! {
     /// The counters of the webhook. rqlite has all of them except `gaps`.
     pub(super) enum Counter {
         /// Webhook requests that the receiver accepted.

@@ -5,10 +5,10 @@ use std::borrow::Cow;
 use std::path::Path;
 
 use bytes::Bytes;
-use node::files::{Identity, IncomingPages, Manifest};
 use pages::{CheckpointRecord, PageHashes};
 use raft::StoredMembership;
 use raft::codec::decode_membership;
+use replica::files::{Identity, IncomingPages, Manifest};
 use wal::{CommitTime, Delta, PageHash, PageNumber, Position, Stored};
 use wallaby_http::encoding::date;
 

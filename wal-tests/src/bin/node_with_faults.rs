@@ -27,8 +27,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use archive::{Retention, Store};
-use node::{Node, NodeOptions};
 use ops::ArchiveOptions;
+use replica::{Node, NodeOptions};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::filter::Targets;
@@ -209,7 +209,7 @@ const ARCHIVE_OPTIONS: ArchiveOptions = ArchiveOptions {
 /// The log filter. Every step of a commit or a snapshot transfer is logged, so that tests can halt
 /// or panic there.
 const LOG_FILTER: &str = "info,openraft=off,quinn=warn,quinn_proto=warn,rustls=warn,\
-    wallaby_node::peers::snapshot_receiver=trace,wallaby_node::peers::snapshot_sender=trace,\
-    wallaby_node::store::writer_thread=trace,wallaby_node::store::recovery=debug,\
-    wallaby_node::store::gate=trace,wallaby_node::store::proposer=trace,\
-    wallaby_node::store::spool=trace";
+    wallaby_replica::peers::snapshot_receiver=trace,wallaby_replica::peers::snapshot_sender=trace,\
+    wallaby_replica::store::writer_thread=trace,wallaby_replica::store::recovery=debug,\
+    wallaby_replica::store::gate=trace,wallaby_replica::store::proposer=trace,\
+    wallaby_replica::store::spool=trace";

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use node::{Change, ObjectKind, RowImage, TableLayout, Value};
+use replica::{Change, ObjectKind, RowImage, TableLayout, Value};
 use serde_json::Value as Json;
 
 use super::{Checked, Restores, Subscriber};

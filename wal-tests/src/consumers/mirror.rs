@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use node::{Change, RowImage, TableLayout, Value};
+use replica::{Change, RowImage, TableLayout, Value};
 use rusqlite::config::DbConfig;
 use rusqlite::types::Value as Sqlite;
 use rusqlite::{Connection, MAIN_DB, params_from_iter};

@@ -1,6 +1,6 @@
 //! The logic of a consumer that mirrors the database from the change feed, without its transport.
 
-use node::{Change, FeedPosition};
+use replica::{Change, FeedPosition};
 
 use super::{Checked, Mirror};
 
@@ -115,7 +115,7 @@ mod tests {
     use std::panic::catch_unwind;
     use std::sync::Arc;
 
-    use node::{RowImage, TableLayout, Value};
+    use replica::{RowImage, TableLayout, Value};
     use rusqlite::{Connection, MAIN_DB};
 
     use super::*;

@@ -3,7 +3,7 @@
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use node::{
+use replica::{
     Level, Node, Program, RequestError, RequestInfo, RequestKind, Session, SessionRequest,
     SqlRequest, SqlResponse, Statement, Step,
 };
@@ -66,7 +66,7 @@ impl InProcessCluster {
             response.unwrap_or_else(|rejection| panic!("{sql:?} was rejected: {rejection}"));
         assert_eq!(response.reply.error, None);
         for outcome in &response.reply.outcomes {
-            if let node::StatementResult::Failed(why) = &outcome.result {
+            if let replica::StatementResult::Failed(why) = &outcome.result {
                 panic!("{sql:?} failed: {why}");
             }
         }

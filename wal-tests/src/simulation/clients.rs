@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use node::{
+use replica::{
     IdempotencyKey, Level, Parameter, Program, RequestError, RequestKind, SqlRequest, SqlResponse,
     Statement, StatementResult, Value,
 };

@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use archive::{Retention, Store};
-use node::{
+use ops::ArchiveOptions;
+use replica::{
     ChangeEvent, ClusterKey, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Node,
     NodeCounter, NodeOptions, NodeStatus, RequestError, SessionRequest, SessionResponse,
     SqlRequest, SqlResponse, StaleSession,
 };
-use ops::ArchiveOptions;
 use tokio::sync::{mpsc, oneshot};
 
 use super::disk::Disk;
@@ -95,7 +95,7 @@ impl Counts {
         };
         let counters = node.counters().all();
         let installs = NodeCounter::SnapshotsInstalled;
-        self.installs += counters[node::Counted::index(installs)].value;
+        self.installs += counters[replica::Counted::index(installs)].value;
         self.cut_off += status.log_cut_off;
         self.discarded += stage("Executed").saturating_sub(stage("Applied"));
     }
@@ -193,7 +193,7 @@ impl Cluster {
         options.log_segment_bytes = 256 << 10;
         options.log_tail_bytes = 64 << 10;
         options.log_catch_up_bytes = 256 << 10;
-        options.changes.retention = node::Retention::Bytes(256 << 10);
+        options.changes.retention = replica::Retention::Bytes(256 << 10);
         options.is_archived = self.is_archived;
         options.checkpoint_wal_bytes = 128 << 10;
         options.checkpoint_entries = 200;

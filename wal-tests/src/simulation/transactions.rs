@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use node::{ErrorCode, Session, Step, StepOutcome, StepResult, Value};
+use replica::{ErrorCode, Session, Step, StepOutcome, StepResult, Value};
 
 use super::cluster::Cluster;
 use super::threads;

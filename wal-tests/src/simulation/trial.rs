@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use node::{Level, RequestError, RequestKind, SqlRequest, SqlResponse};
+use replica::{Level, RequestError, RequestKind, SqlRequest, SqlResponse};
 
 use super::clients::{Client, Counters, Ledger, MARKS};
 use super::cluster::{Cluster, Counts};

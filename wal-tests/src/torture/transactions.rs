@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use node::{Step, Term};
+use replica::{Step, Term};
 use serde_json::{Value, json};
 
 use crate::checker::transactions::Anomaly;

@@ -5,8 +5,8 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use archive::{Retention, Store};
-use node::{Check, NodeOptions};
 use ops::ArchiveOptions;
+use replica::{Check, NodeOptions};
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::scratch;
 use wal_tests::subprocess::simulated;

@@ -8,7 +8,7 @@ mod workload;
 
 use std::time::Duration;
 
-use node::{
+use replica::{
     FeedError, FeedPosition, FeedStart, Gone, Recovery, RecoveryMember, RequestKind, SqlRequest,
 };
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};

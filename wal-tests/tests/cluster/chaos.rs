@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use node::NodeOptions;
+use replica::NodeOptions;
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::links::Rule;
 use wal_tests::seed::{Random, seed};

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use node::{NodeOptions, RequestError, SqlResponse};
+use replica::{NodeOptions, RequestError, SqlResponse};
 use wal_tests::in_process::{InProcessCluster, Pending, WAIT_TIMEOUT};
 use wal_tests::seed::{Random, seed};
 use wal_tests::subprocess::simulated;

@@ -11,11 +11,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use node::{Level, NodeOptions};
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use raft::log::{Log, LogIdentity, LogOptions, RealFiles};
 use raft::{Entry, Member, Payload, log_id_of, position_of};
+use replica::{Level, NodeOptions};
 use wal::{
     Chunk, ClusterId, CommitTime, DatabaseHash, Delta, DeltaHeader, DeltaWriter, Encoding,
     PageCount, PageNumber, PageSize, Position,

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use node::{
+use replica::{
     CredentialStore, Credentials, Level, PasswordCheck, Permission, RequestError, RequestKind,
     Value,
 };
@@ -141,7 +141,7 @@ fn batched_writes_are_independent_and_ordered() {
             let response = cluster
                 .query(leader, Level::Strong, select, TIMEOUT)
                 .unwrap();
-            let node::StatementResult::Rows(rows) = &response.reply.outcomes[0].result else {
+            let replica::StatementResult::Rows(rows) = &response.reply.outcomes[0].result else {
                 panic!("{response:?}");
             };
             assert_eq!(rows.values, [[Value::Text(b"abd".to_vec())]]);

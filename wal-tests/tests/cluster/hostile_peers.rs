@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use node::files::Manifest;
 use raft::{Member, Membership, StoredMembership, log_id_of};
+use replica::files::Manifest;
 use transport::{Endpoint, EndpointOptions, Priority, Security, VersionRange};
 use wal::{ClusterId, DatabaseHash, PageCount, PageSize, Position};
 use wal_tests::in_process::InProcessCluster;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use node::{IdempotencyKey, RequestError, RequestKind, SqlRequest, SqlResponse};
+use replica::{IdempotencyKey, RequestError, RequestKind, SqlRequest, SqlResponse};
 use wal_tests::in_process::{InProcessCluster, Pending, WAIT_TIMEOUT, request};
 use wal_tests::seed::{Random, seed};
 use wal_tests::subprocess::simulated;
@@ -212,7 +212,7 @@ fn leader_crashes_neither_lose_nor_duplicate_writes() {
 #[test]
 fn snapshot_includes_cached_replies() {
     simulated(|| {
-        let tune = |options: &mut node::NodeOptions| {
+        let tune = |options: &mut replica::NodeOptions| {
             options.log_tail_bytes = 0;
             options.log_segment_bytes = 64 << 10;
             options.checkpoint_wal_bytes = 64 << 10;

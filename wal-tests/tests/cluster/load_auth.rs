@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use node::{
+use replica::{
     BackupFormat, BackupRequest, CredentialStore, Credentials, Node, PasswordCheck, Permission,
     RequestError, SqlResponse,
 };

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use node::{CredentialStore, Credentials, LoginError, Node, PasswordCheck, Permission};
+use replica::{CredentialStore, Credentials, LoginError, Node, PasswordCheck, Permission};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use wal_tests::in_process::InProcessCluster;
@@ -65,7 +65,7 @@ where
     let store = Arc::new(Store::default());
     let cluster = InProcessCluster::start(1, 0, |options| {
         options.credential_store = Some(store.clone());
-        options.memory = node::MemoryLimit::new(memory_bytes);
+        options.memory = replica::MemoryLimit::new(memory_bytes);
     });
     cluster.join(cluster.spawn(test(cluster.node(0), store)));
 }

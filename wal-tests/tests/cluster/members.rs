@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use node::{Level, MemberRole, RequestError};
+use replica::{Level, MemberRole, RequestError};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::subprocess::simulated;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use node::{Level, MemberRole, NodeOptions, RequestError};
+use replica::{Level, MemberRole, NodeOptions, RequestError};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;

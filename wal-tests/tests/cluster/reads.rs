@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use node::{
+use replica::{
     Level, RequestError, RequestKind, SqlRequest, SqlResponse, StatementResult, Value as Cell,
 };
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};

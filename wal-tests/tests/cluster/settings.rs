@@ -1,6 +1,6 @@
 //! Cluster-wide settings that a client changes with a pragma.
 
-use node::StatementResult;
+use replica::StatementResult;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::subprocess::simulated;
 

@@ -5,7 +5,7 @@ pub(crate) mod fixture;
 mod limits;
 mod snapshots;
 
-use node::ErrorCode;
+use replica::ErrorCode;
 use wal_tests::in_process::WAIT_TIMEOUT;
 use wal_tests::subprocess::simulated;
 

@@ -3,8 +3,8 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use node::{Check, NodeOptions, Problem, Retention, Severity};
 use ops::{Webhook, WebhookOptions};
+use replica::{Check, NodeOptions, Problem, Retention, Severity};
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::subprocess::simulated;
 use wal_tests::webhook::{Mode, Receiver};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use node::{Level, NodeOptions};
+use replica::{Level, NodeOptions};
 use transport::{Resolver, Sockets, SystemSockets};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::{Path, Rule};
@@ -85,8 +85,9 @@ fn cluster_works_across_continents() {
         cluster.start_node(3);
         cluster.wait_ready();
         cluster.wait_converged();
-        let transfer =
-            |node: node::Node| async move { node.step_down(None, true, WAIT_TIMEOUT, None).await };
+        let transfer = |node: replica::Node| async move {
+            node.step_down(None, true, WAIT_TIMEOUT, None).await
+        };
         cluster
             .join(cluster.at(cluster.wait_leader(), transfer))
             .unwrap();

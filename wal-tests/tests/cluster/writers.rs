@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use node::{
+use replica::{
     Parameter, Program, RequestError, RequestKind, SqlRequest, SqlResponse, Statement, Value,
 };
 use tokio::task::JoinHandle;

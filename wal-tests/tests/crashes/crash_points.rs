@@ -140,8 +140,8 @@ impl Checker {
         let dir = self.write(image);
         let recording = recorder::watch(&dir, fault);
         let options = node_trace.options(dir.clone());
-        let recover = || self.runtime.block_on(node::recover_offline(&options));
-        let close = |offline: Option<node::Offline>| {
+        let recover = || self.runtime.block_on(replica::recover_offline(&options));
+        let close = |offline: Option<replica::Offline>| {
             offline.iter().for_each(|offline| offline.log.close());
         };
         let recovered = catch_unwind(AssertUnwindSafe(|| recover().map(close)));

@@ -12,9 +12,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use node::{
-    Level, Node, NodeOptions, Program, RequestKind, SqlRequest, Statement, StatementResult, Value,
-};
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
@@ -22,6 +19,9 @@ use pages::CheckpointRecord;
 use raft::codec::decode_membership;
 use raft::log::{Log, LogIdentity, LogOptions, RealFiles};
 use raft::{Entry, LeaderId, LogId, Member, Membership, Payload, TypeConfig, Vote, position_of};
+use replica::{
+    Level, Node, NodeOptions, Program, RequestKind, SqlRequest, Statement, StatementResult, Value,
+};
 use tokio::runtime::Runtime;
 use wal::{
     Chunk, ClusterId, DatabaseHash, Delta, DeltaError, DeltaHeader, DeltaWriter, Encoding,

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use node::{Level, Parameter, Statement, Value};
+use replica::{Level, Parameter, Statement, Value};
 use wal_tests::seed::{Random, seed};
 use wallaby_http::encoding::duration;
 use wallaby_http::encoding::request::{

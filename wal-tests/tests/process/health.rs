@@ -4,7 +4,7 @@
 use std::net::TcpListener;
 use std::path::Path;
 
-use node::Check;
+use replica::Check;
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::run;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use node::ClientTls;
+use replica::ClientTls;
 
 /// The settings of the OpenTelemetry exporter.
 #[derive(Clone, Debug)]

@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use node::files::Manifest;
 use raft::StoredMembership;
+use replica::files::Manifest;
 use rusqlite::Connection;
 use serde_json::json;
 use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize, Position};

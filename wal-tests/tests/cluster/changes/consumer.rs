@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use node::{
+use replica::{
     BackupFormat, BackupRequest, Change, ChangeEvent, FeedError, FeedPosition, FeedStart, Gone,
     Node, ResetReason,
 };

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use node::{LoadOptions, Node, RequestError};
+use replica::{LoadOptions, Node, RequestError};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::seed::{Random, seed};

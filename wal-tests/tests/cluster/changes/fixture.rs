@@ -1,6 +1,6 @@
 //! Shared setup and feed readers for the tests of change data capture.
 
-use node::{
+use replica::{
     Change, ChangeEvent, ChangeFeed, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart,
     Gone, NodeOptions, Value,
 };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use node::{FeedPosition, FeedStart, Gone, NodeOptions, Retention};
+use replica::{FeedPosition, FeedStart, Gone, NodeOptions, Retention};
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::subprocess::simulated;
 

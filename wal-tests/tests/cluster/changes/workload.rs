@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use node::{RequestKind, Session, SqlRequest};
+use replica::{RequestKind, Session, SqlRequest};
 use wal_tests::in_process::{Incarnation, SharedNode, current, request, session_request, step};
 use wal_tests::seed::Random;
 

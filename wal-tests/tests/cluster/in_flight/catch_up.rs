@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use node::{NodeOptions, RequestKind, SqlRequest};
+use replica::{NodeOptions, RequestKind, SqlRequest};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
 use wal_tests::links::{Path, Rule};
 use wal_tests::subprocess::simulated;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use node::{Level, NodeOptions, RequestError, SqlResponse, StatementResult, Value};
+use replica::{Level, NodeOptions, RequestError, SqlResponse, StatementResult, Value};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 
 /// Sets an election timeout, and therefore a lease, long enough to execute a batch after the links

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use node::{Level, RequestError, SqlResponse, StatementResult};
+use replica::{Level, RequestError, SqlResponse, StatementResult};
 use wal_tests::in_process::{InProcessCluster, Pending, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::subprocess::simulated;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use node::{ErrorCode, NodeOptions, Session, StepOutcome, Value};
+use replica::{ErrorCode, NodeOptions, Session, StepOutcome, Value};
 use tokio::task::JoinHandle;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, session_request, step};
 

@@ -3,7 +3,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use node::{ErrorCode, TransactionLimits};
+use replica::{ErrorCode, TransactionLimits};
 use wal_tests::in_process::WAIT_TIMEOUT;
 use wal_tests::subprocess::simulated;
 

@@ -3,7 +3,7 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use node::ErrorCode;
+use replica::ErrorCode;
 use wal_tests::subprocess::simulated;
 
 use super::fixture::{

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use node::{NodeOptions, Offline, recover_offline};
 use openraft::EntryPayload;
 use pages::CheckpointRecord;
 use raft::codec::decode_membership;
 use raft::{Membership, position_of};
+use replica::{NodeOptions, Offline, recover_offline};
 use rusqlite::{Connection, OpenFlags};
 use wal::{DatabaseHash, Delta, DeltaError, PageHash, PageNumber, PageSize, Position};
 

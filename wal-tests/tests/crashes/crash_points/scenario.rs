@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use node::NodeOptions;
+use replica::NodeOptions;
 use rusqlite::Connection;
 use wal::DatabaseHash;
 use wal_tests::client::{Client, Outcome, Response};

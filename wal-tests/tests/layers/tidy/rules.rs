@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::source::Source;
 
-/// The modules of `wallaby-node`, lowest first. Each may use only those before it. Between crates,
+/// The modules of `wallaby-replica`, lowest first. Each may use only those before it. Between crates,
 /// the compiler enforces the direction of dependencies.
-const NODE_LAYERS: [&str; 6] = ["api", "store", "peers", "cluster", "replica", "service"];
+const REPLICA_LAYERS: [&str; 7] = [
+    "api", "store", "peers", "cluster", "parts", "replica", "database",
+];
 
 /// The largest allowed number of modules in a dependency cycle.
 const CYCLE_MODULES_MAX: usize = 4;
@@ -50,11 +52,11 @@ const LINE_COLUMNS_MAX: usize = 100;
 
 pub(crate) fn layers(source: &Source) -> Vec<String> {
     let module = source.module().unwrap_or_default();
-    let (Some("node"), Some(layer)) = (source.layer(), module.get(1)) else {
+    let (Some("replica"), Some(layer)) = (source.layer(), module.get(1)) else {
         return Vec::new();
     };
     let file = &source.path;
-    let rank = |name: &String| NODE_LAYERS.iter().position(|layer| layer == name);
+    let rank = |name: &String| REPLICA_LAYERS.iter().position(|layer| layer == name);
     let Some(own_rank) = rank(layer) else {
         return vec![format!("layers: {file}: {layer} is not a known layer")];
     };
@@ -64,7 +66,7 @@ pub(crate) fn layers(source: &Source) -> Vec<String> {
         let [root, target, ..] = &resolved[..] else {
             continue;
         };
-        if root == "node" && rank(target).is_some_and(|rank| rank > own_rank) {
+        if root == "replica" && rank(target).is_some_and(|rank| rank > own_rank) {
             findings.insert(format!("layers: {file}:{line}: {layer} uses {target}"));
         }
     }
@@ -263,9 +265,9 @@ pub(crate) fn watches(source: &Source) -> Vec<String> {
         let value = value.and_then(|rest| rest.split_once(" = "));
         value.is_some_and(|(_, value)| value.ends_with(".borrow();") && !value.starts_with('*'))
     });
-    let in_node = ["service", "replica"]
+    let in_node = ["parts", "replica", "database"]
         .iter()
-        .any(|layer| source.path.starts_with(&format!("src/node/{layer}/")));
+        .any(|layer| source.path.starts_with(&format!("src/replica/{layer}/")));
     let path = &source.path;
     let findings = kept.filter(|_| in_node);
     findings

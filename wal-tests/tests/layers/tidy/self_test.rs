@@ -27,11 +27,11 @@ fn detects_layer_violation_in_every_import_form() {
         "impl From<crate::peers::Error> for E {}",
     ];
     for bad in forms {
-        assert_detects(rules::layers, "src/node/store/write.rs", bad, good);
+        assert_detects(rules::layers, "src/replica/store/write.rs", bad, good);
     }
     assert_eq!(
-        rules::layers(&at("src/node/attic.rs", "")),
-        ["layers: src/node/attic.rs: attic is not a known layer"]
+        rules::layers(&at("src/replica/attic.rs", "")),
+        ["layers: src/replica/attic.rs: attic is not a known layer"]
     );
 }
 
@@ -41,7 +41,7 @@ fn detects_large_dependency_cycle() {
         let module = |number: usize| {
             let next = (number + 1) % count;
             at(
-                &format!("src/node/m{number}.rs"),
+                &format!("src/replica/m{number}.rs"),
                 &format!("use super::m{next}::Name;"),
             )
         };
@@ -50,7 +50,7 @@ fn detects_large_dependency_cycle() {
     assert_eq!(rules::cycles(&ring(4)), [""; 0]);
     assert_eq!(
         rules::cycles(&ring(5)),
-        ["dependency cycle: node::m0, node::m1, node::m2, node::m3, node::m4"]
+        ["dependency cycle: replica::m0, replica::m1, replica::m2, replica::m3, replica::m4"]
     );
 }
 
@@ -58,7 +58,7 @@ fn detects_large_dependency_cycle() {
 fn detects_held_watch_borrow() {
     assert_detects(
         rules::watches,
-        "src/node/service/write.rs",
+        "src/replica/database/write.rs",
         "let seen = self.watch.borrow();",
         "let seen = *self.watch.borrow();\nlet other = self.watch.borrow().clone();",
     );
@@ -126,7 +126,7 @@ fn detects_forbidden_constructs() {
         "unsafe { g() }",
         unfinished,
     ] {
-        assert_detects(rules::forbidden_constructs, "src/node/lib.rs", bad, good);
+        assert_detects(rules::forbidden_constructs, "src/replica/lib.rs", bad, good);
     }
     assert_detects(
         rules::forbidden_constructs,

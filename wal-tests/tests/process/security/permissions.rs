@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use node::Permission;
+use replica::Permission;
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wallaby_http::server::routes::{ROUTES, Route};

@@ -13,7 +13,7 @@ use super::values::{SAMPLED, attribute, number, unix_ns};
 use crate::server::body::Body;
 use crate::server::options::HttpOptions;
 use crate::server::routes::{self, Endpoint};
-use node::{BoundedQueue, RequestKind};
+use replica::{BoundedQueue, RequestKind};
 
 /// Samples requests, and queues their spans for export.
 #[derive(Debug)]

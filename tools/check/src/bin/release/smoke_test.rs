@@ -69,6 +69,6 @@ fn watch(node: &mut Child, socket: &UnixDatagram) -> Result<(), BoxError> {
 }
 
 /// A crate name with its length in front, as it occurs only in mangled symbols.
-const MANGLED: &[u8] = b"12wallaby_node";
+const MANGLED: &[u8] = b"15wallaby_replica";
 const START_MAX: Duration = Duration::from_secs(60);
 const STOP_MAX: Duration = Duration::from_secs(5);

@@ -1,0 +1,282 @@
+//! Backups of the database, served by any node.
+//!
+//! A follower gets a read index from the leader, waits until it has applied that index, and sends
+//! its own pages, which are identical to the leader's. The backup therefore contains every write
+//! acknowledged before the request, without using the leader's disk or network.
+//!
+//! The database is frozen only while its pages are copied to a temporary file in the data
+//! directory, so a slow client never delays checkpoints. Format conversions work on that file.
+
+use std::fs::File;
+use std::io;
+use std::io::Write;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::node::Node;
+use crate::api::RequestError;
+use crate::api::auth::Credentials;
+use crate::api::blocking::blocking;
+use crate::api::changes::FeedPosition;
+use crate::parts::reads::ReadIndexKey;
+use crate::peers::forward::ReadPurpose;
+use crate::store::scratch::{Scratch, check_space};
+use crate::store::snapshot::PinnedSnapshot;
+use sql::{Extensions, JournalMode};
+use transport::BoxFuture;
+use wal::ClusterId;
+
+/// The format of a backup.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub enum BackupFormat {
+    /// A SQLite file in rollback mode (`PRAGMA journal_mode=DELETE`).
+    Delete,
+    /// A SQL dump of the listed tables, or of the whole database if the list is empty.
+    Sql(Vec<String>),
+    /// A compacted SQLite file in rollback mode.
+    Vacuumed,
+    /// A SQLite file in WAL mode, identical to the node's database.
+    Wal,
+}
+
+/// The parameters of a backup.
+#[derive(Clone, Debug)]
+pub struct BackupRequest {
+    /// The output format.
+    pub format: BackupFormat,
+    /// Whether to compress the output with gzip.
+    pub is_compressed: bool,
+    /// Whether to back up the local database, however stale, without contacting the leader.
+    pub is_local: bool,
+    /// How long to wait for catching up with the leader.
+    pub timeout: Duration,
+    /// The client's credentials. The leader authorizes them again.
+    pub caller: Option<Credentials>,
+}
+
+/// A backup that is ready to be sent. It uses disk space until it is dropped.
+#[derive(Debug)]
+pub struct Backup {
+    file: Scratch,
+    format: BackupFormat,
+    is_compressed: bool,
+    bytes: u64,
+    position: FeedPosition,
+    extensions: Extensions,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Backup {
+    /// The position at which the change feed continues the backup. Its index is that of the last
+    /// commit in the backup.
+    #[must_use]
+    pub const fn position(&self) -> FeedPosition {
+        self.position
+    }
+
+    /// The size of the output, if it is known in advance.
+    #[must_use]
+    pub fn bytes(&self) -> Option<u64> {
+        let is_file = !matches!(self.format, BackupFormat::Sql(_));
+        (is_file && !self.is_compressed).then_some(self.bytes)
+    }
+
+    /// The exact size of the output. Generates and discards it if necessary, so this blocks.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::write_to`].
+    pub fn measure(&self) -> io::Result<u64> {
+        if let Some(bytes) = self.bytes() {
+            return Ok(bytes);
+        }
+        let mut counter = ByteCounter(0);
+        self.write_to(&mut counter)?;
+        Ok(counter.0)
+    }
+
+    /// Writes the backup to `out`. Memory use is bounded by the longest row. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Reading the temporary file or writing to `out` failed. The output is then incomplete.
+    pub fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
+        if !self.is_compressed {
+            return self.write_plain(out);
+        }
+        let mut gzip = GzEncoder::new(out, Compression::default());
+        self.write_plain(&mut gzip)?;
+        gzip.finish().map(|_| ())
+    }
+
+    fn write_plain(&self, out: &mut dyn Write) -> io::Result<()> {
+        if let BackupFormat::Sql(tables) = &self.format {
+            return sql::dump(self.file.path(), tables, &self.extensions, out)
+                .map_err(io::Error::other);
+        }
+        let copied = io::copy(&mut File::open(self.file.path())?, out)?;
+        if copied == self.bytes {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::UnexpectedEof.into())
+        }
+    }
+}
+
+struct ByteCounter(u64);
+
+impl Write for ByteCounter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Node {
+    /// The cluster id, the applied index, and whether the cluster created its database empty and
+    /// has never loaded data. If so, it cannot be the continuation of another cluster's backup.
+    pub fn provenance(&self) -> Result<(ClusterId, u64, bool), RequestError> {
+        let replica = self.replica()?;
+        let reached = replica.cluster.applied_state.positions();
+        let cluster = replica
+            .cluster
+            .membership
+            .cluster()
+            .ok_or(RequestError::LeaderNotFound)?;
+        let started_empty = reached.data.is_none() || replica.settings.get().started_empty(cluster);
+        Ok((cluster, reached.index(), started_empty))
+    }
+
+    /// Creates a backup.
+    ///
+    /// # Errors
+    ///
+    /// See [`RequestError`]; `Busy` if too many backups are in progress or disk space is
+    /// insufficient.
+    pub fn backup(&self, request: BackupRequest) -> BoxFuture<'_, Result<Backup, RequestError>> {
+        Box::pin(async move {
+            let replica = self.replica()?;
+            replica.restore.check_restored()?;
+            let permit = Arc::clone(&self.host.backups).try_acquire_owned();
+            let permit = permit.map_err(|_| {
+                RequestError::Busy(format!(
+                    "{BACKUPS_MAX} backups are already in progress; retry later"
+                ))
+            })?;
+            let deadline = Instant::now() + request.timeout;
+            if request.is_local {
+                replica.reads.check_locally_readable(deadline).await?;
+            } else {
+                let index_key = ReadIndexKey {
+                    purpose: ReadPurpose::Backup,
+                    caller: request.caller.clone(),
+                };
+                self.catch_up_with_leader(&index_key, request.timeout, deadline)
+                    .await?;
+            }
+            let missing = || RequestError::NotReady("the database does not exist yet".to_owned());
+            if replica.cluster.applied_state.positions().data.is_none() {
+                return Err(missing());
+            }
+            let pinned = replica
+                .writer_thread
+                .pin_snapshot()
+                .await
+                .ok_or_else(missing)?;
+            let (cluster, manifest) = (replica.cluster.membership.cluster(), pinned.manifest());
+            let (cluster, manifest) = cluster.zip(manifest).ok_or_else(missing)?;
+            let index = manifest.data.map_or(0, |commit| commit.index);
+            let position = FeedPosition::at(cluster, index, manifest.hash);
+            let dir = replica.cluster.options.data_dir.clone();
+            let extensions = replica.cluster.options.extensions.clone();
+            let BackupRequest {
+                format,
+                is_compressed,
+                ..
+            } = request;
+            blocking(move || {
+                let (file, bytes) = create_file(&dir, pinned, &format, &extensions)?;
+                Ok(Backup {
+                    file,
+                    format,
+                    is_compressed,
+                    bytes,
+                    position,
+                    extensions,
+                    _permit: permit,
+                })
+            })
+            .await
+        })
+    }
+}
+
+/// Copies the frozen pages to a file, releases the snapshot, and converts the file to `format`.
+fn create_file(
+    dir: &Path,
+    pinned: PinnedSnapshot,
+    format: &BackupFormat,
+    extensions: &Extensions,
+) -> Result<(Scratch, u64), RequestError> {
+    let failed =
+        |error: &dyn std::fmt::Display| RequestError::Failed(format!("backup failed: {error}"));
+    let manifest = pinned.manifest().ok_or_else(|| failed(&"no database"))?;
+    let page_bytes = manifest.page_size.bytes();
+    let bytes = u64::from(manifest.page_count.0) * u64::from(page_bytes);
+    let copies = if *format == BackupFormat::Vacuumed {
+        2
+    } else {
+        1
+    };
+    check_space(dir, bytes * copies)?;
+    let file = Scratch::name(dir).map_err(|error| failed(&error))?;
+    copy_pages(&pinned, u64::from(manifest.page_count.0), &file).map_err(|error| failed(&error))?;
+    // Releasing the snapshot lets checkpoints run again.
+    drop(pinned);
+    if *format == BackupFormat::Wal {
+        return Ok((file, bytes));
+    }
+    sql::set_journal_mode(file.path(), JournalMode::Delete).map_err(|error| failed(&error))?;
+    if let BackupFormat::Sql(tables) = format {
+        let missing = sql::missing_table(file.path(), tables, extensions);
+        if let Some(name) = missing.map_err(|error| failed(&error))? {
+            return Err(RequestError::InvalidInput(format!("no such table: {name}")));
+        }
+    }
+    if *format != BackupFormat::Vacuumed {
+        return Ok((file, bytes));
+    }
+    let compacted = Scratch::name(dir).map_err(|error| failed(&error))?;
+    // Created here with restrictive permissions, before SQLite writes to it.
+    compacted.create().map_err(|error| failed(&error))?;
+    let (from, into) = (file.path(), compacted.path());
+    sql::compact(from, into, page_bytes, extensions, VACUUM_TIMEOUT)
+        .map_err(|error| failed(&error))?;
+    let metadata = std::fs::metadata(compacted.path()).map_err(|error| failed(&error))?;
+    Ok((compacted, metadata.len()))
+}
+
+fn copy_pages(pinned: &PinnedSnapshot, page_count: u64, file: &Scratch) -> io::Result<()> {
+    let mut out = file.create()?;
+    let mut next = 1;
+    while next <= page_count {
+        let run = pinned.run(next)?;
+        next += pinned.pages_in(&run);
+        out.write_all(&run)?;
+    }
+    Ok(())
+}
+
+/// The maximum number of concurrent backups. Each keeps a copy of the database on disk.
+pub(crate) const BACKUPS_MAX: usize = 4;
+/// Far longer than the largest database needs.
+const VACUUM_TIMEOUT: Duration = Duration::from_secs(60 * 60);

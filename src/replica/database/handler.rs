@@ -1,0 +1,630 @@
+//! Serves the requests and streams that this node receives from its peers.
+
+use std::future::ready;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::{FutureExt as _, StreamExt as _, pin_mut, stream};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, TransferLeaderRequest,
+    VoteRequest,
+};
+use tokio::sync::mpsc;
+
+use super::install_snapshot::install;
+use super::slot::Slot;
+use crate::api::RequestError;
+use crate::api::auth::Permission;
+use crate::api::blocking::blocking;
+use crate::api::call::{Call as _, Incoming, Kind, Rejection};
+use crate::api::counters::{Counters, NodeCounter};
+use crate::api::health_report::HealthReport;
+use crate::cluster::join_auth::JoinAuthorizer;
+use crate::cluster::membership::Membership;
+use crate::cluster::progress::{ProgressReport, ProgressRequest};
+use crate::parts::changes::log_page::{LogPage, PageRequest};
+use crate::parts::forward_stream;
+use crate::parts::forward_stream::ForwardStream;
+use crate::parts::peer_error::PeerError;
+use crate::peers::forward::{
+    ForwardedReply, ForwardedRequest, LoadStream, Operation, encode_reply,
+};
+use crate::peers::snapshot_error::SnapshotReceiveError;
+use crate::peers::snapshot_frame::ReceiverFrame;
+use crate::peers::snapshot_receiver::SnapshotReceiver;
+use crate::peers::transfers::Transfer;
+use crate::peers::wire::{
+    AdoptRequest, AppendReply, AppendStream, Greeting, GreetingReply, Heartbeat, JoinReply,
+    JoinRequest, PreVote, SnapshotStream, TransferMessage, VoteMessage, VoteResult, WireVote,
+};
+use crate::peers::{append_frame, wire};
+use crate::replica::Replica;
+use crate::store::hash_chain::HashConflict;
+use crate::store::manifest::Manifest;
+use crate::store::members::leader_addr;
+use crate::store::repair::{AppliedIndexRequest, Repairs};
+use raft::{TypeConfig, Vote, log_id_of};
+use sql::RequestKind;
+use transport::{BoxFuture, FRAME_BYTES_MAX, FrameReader, FrameWriter, Handler, PeerReplica};
+
+/// The state behind the transport's handler. It is created before Raft starts.
+pub(crate) struct Peers {
+    pub(crate) gate: JoinAuthorizer,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) counters: Arc<Counters<NodeCounter>>,
+    pub(crate) snapshots: Arc<SnapshotReceiver>,
+    pub(crate) slot: Arc<Slot>,
+}
+
+impl Handler for PeerHandler {
+    fn request(&self, peer: PeerReplica, kind: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
+        let peers = Arc::clone(&self.0);
+        Box::pin(async move {
+            let served = async { peers.serve_call(&peer, admit(&peer, kind, body)?).await };
+            Bytes::from(respond(&peer, kind, served.await))
+        })
+    }
+
+    fn stream(
+        &self,
+        peer: PeerReplica,
+        kind: u8,
+        first: Bytes,
+        frames: FrameReader,
+        replies: FrameWriter,
+    ) -> BoxFuture<'static, ()> {
+        let peers = Arc::clone(&self.0);
+        let replica = peers.replica();
+        let tasks = replica.as_ref().ok().map(|it| it.cluster.tasks.clone());
+        let serve = async move {
+            let served = async {
+                let request = admit(&peer, kind, first)?;
+                serve_stream(&peers, replica?, peer, request, frames, replies).await
+            };
+            if let Err(error) = served.await {
+                let peer = peer.host.addr;
+                tracing::debug!(%peer, kind, %error, "a peer's stream ended early");
+            }
+        };
+        // The stream must end with its replica, so that the peer reaches the next one.
+        match tasks {
+            Some(tasks) => Box::pin(tasks.adopt("serve a stream", serve).map(drop)),
+            None => Box::pin(serve),
+        }
+    }
+}
+
+/// Implements the transport's [`Handler`], whose futures must own their state.
+pub(crate) struct PeerHandler(pub(crate) Arc<Peers>);
+
+/// Rejects a request of an unknown kind, or of one that the peer may not send yet.
+fn admit(peer: &PeerReplica, kind: u8, body: Bytes) -> Result<Incoming, Rejection> {
+    let kind = Kind::from_byte(kind).ok_or(Rejection::UnknownKind)?;
+    if peer.host.cluster.is_none() && !kind.is_served_without_cluster() {
+        return Err(Rejection::NoCluster);
+    }
+    let version = peer.host.version;
+    Ok(Incoming {
+        kind,
+        version,
+        body,
+    })
+}
+
+/// Returns the encoded response to a call, and logs a rejection.
+fn respond(peer: &PeerReplica, kind: u8, served: Result<Vec<u8>, Rejection>) -> Vec<u8> {
+    served.unwrap_or_else(|error| {
+        // A peer that has just started sends requests too early, and retries them.
+        let is_routine = peer.host.cluster.is_none()
+            || matches!(error, Rejection::NotRunning | Rejection::Declined(_));
+        let peer = peer.host.addr;
+        if is_routine {
+            tracing::debug!(%peer, kind, %error, "rejected a peer's request");
+        } else {
+            tracing::warn!(%peer, kind, %error, "rejected a peer's request");
+        }
+        error.encode()
+    })
+}
+
+async fn serve_stream(
+    peers: &Arc<Peers>,
+    replica: Arc<Replica>,
+    peer: PeerReplica,
+    request: Incoming,
+    frames: FrameReader,
+    replies: FrameWriter,
+) -> Result<(), PeerError> {
+    match request.kind {
+        Kind::Append => {
+            let AppendStream = request.decode()?;
+            append(&replica, peer, frames, replies).await
+        }
+        Kind::Snapshot => {
+            receive_snapshot(&replica, &peer, request.decode()?, frames, replies).await
+        }
+        Kind::Load => receive_load(&replica, request.decode()?, frames, replies).await,
+        Kind::ForwardStream => {
+            let (kind, version) = (Kind::Forward, request.version);
+            let (ForwardStream, peer) = (request.decode()?, &peer);
+            let serve = move |body| async move {
+                let served = peers.serve_forwarded(Incoming {
+                    kind,
+                    version,
+                    body,
+                });
+                respond(peer, kind as u8, served.await)
+            };
+            forward_stream::serve(frames, replies, serve).await
+        }
+        _ => Err(Rejection::UnknownKind.into()),
+    }
+}
+
+impl Peers {
+    fn replica(&self) -> Result<Arc<Replica>, Rejection> {
+        self.slot.get().ok_or(Rejection::NotRunning)
+    }
+
+    /// Serves a call. The parameter of each handler determines the request's type.
+    async fn serve_call(&self, peer: &PeerReplica, call: Incoming) -> Result<Vec<u8>, Rejection> {
+        match call.kind {
+            Kind::Greeting => call.serve(|it| self.handle_greeting(it)).await,
+            Kind::Adopt => call.serve(|it| self.adopt(peer, it)).await,
+            Kind::Join => call.serve(|it| self.join(peer, it)).await,
+            Kind::Vote => call.serve(|it| self.vote(peer, it, false)).await,
+            Kind::PreVote => call.serve(|PreVote(it)| self.vote(peer, it, true)).await,
+            Kind::Transfer => call.serve(|it| self.transfer(peer, it)).await,
+            Kind::Heartbeat => call.serve(|it| self.heartbeat(peer, it)).await,
+            Kind::Forward => self.serve_forwarded(call).await,
+            Kind::Progress => call.serve(|it| progress(self.replica(), it)).await,
+            Kind::LogPage => call.serve(|it| log_page(self.replica(), it)).await,
+            Kind::MatchIndex => {
+                let node = self.replica()?;
+                call.serve(|it| ready(Ok(Repairs::match_index(&node.cluster.raft, it))))
+                    .await
+            }
+            Kind::MissingPages => {
+                call.serve(|it| self.repair(Repairs::missing_pages, it))
+                    .await
+            }
+            Kind::Pages => {
+                call.serve(|it| self.repair(Repairs::matching_pages, it))
+                    .await
+            }
+            Kind::AppliedIndex => {
+                let applied = self.replica()?.cluster.applied_state.positions().index();
+                call.serve(|AppliedIndexRequest| ready(Ok(applied))).await
+            }
+            Kind::ResultRows => {
+                let node = self.replica()?;
+                call.serve(|it| node.router.large_results.serve(it).map(Ok))
+                    .await
+            }
+            Kind::ActiveRequests => {
+                let node = self.replica()?;
+                call.serve(|it| super::active_requests::report_active_requests(&node, it).map(Ok))
+                    .await
+            }
+            Kind::Append | Kind::Snapshot | Kind::Load | Kind::ForwardStream => {
+                Err(Rejection::UnknownKind)
+            }
+        }
+    }
+
+    /// Serves a request of page repair, which may block.
+    async fn repair<Q: Send + 'static, A: Send + 'static>(
+        &self,
+        serve: fn(&Repairs, Q) -> A,
+        request: Q,
+    ) -> Result<A, Rejection> {
+        let repairs = Arc::clone(&self.replica()?.cluster.repairs);
+        Ok(blocking(move || serve(&repairs, request)).await)
+    }
+
+    /// Serves a forwarded request and encodes the reply, or an error if the reply exceeds a frame.
+    async fn serve_forwarded(&self, call: Incoming) -> Result<Vec<u8>, Rejection> {
+        let version = call.version;
+        let forwarded: ForwardedRequest = call.decode()?;
+        let is_idempotent = forwarded.work.is_idempotent();
+        if let Operation::Run(run) = &forwarded.work
+            && !run.program.is_session
+        {
+            self.counters.count(received(run.program.kind));
+        }
+        let result: ForwardedReply = self.replica()?.serve_forwarded(forwarded).await;
+        let reply = encode_reply(result, version).await;
+        if reply.len() <= FRAME_BYTES_MAX as usize - forward_stream::OVERHEAD_BYTES {
+            return Ok(reply);
+        }
+        let reason = "too many results to forward; send the request to the leader".to_owned();
+        let error = if is_idempotent {
+            RequestError::Overloaded(reason)
+        } else {
+            RequestError::Unknown(reason)
+        };
+        Ok(ForwardedRequest::encode_response(
+            &Err(error.into()),
+            version,
+        ))
+    }
+
+    async fn adopt(&self, peer: &PeerReplica, request: AdoptRequest) -> Result<(), Rejection> {
+        let (addr, caller) = (peer.host.addr.to_string(), request.caller.as_ref());
+        let admitted = self.gate.admit(&addr, caller, &[Permission::Join]).await;
+        admitted.map_err(Rejection::declined)?;
+        self.membership
+            .adopt(request.cluster)
+            .map_err(Rejection::declined)
+    }
+
+    async fn join(&self, peer: &PeerReplica, joining: JoinRequest) -> Result<JoinReply, Rejection> {
+        self.counters.count(NodeCounter::JoinsReceived);
+        if joining.raft_id != peer.raft_id {
+            return Err(Rejection::WrongSender);
+        }
+        Ok(self.handle_join(joining).await)
+    }
+
+    /// Replies to a greeting. A peer needs the `join` permission only if it wants to bootstrap a
+    /// cluster with this node.
+    async fn handle_greeting(&self, greeting: Greeting) -> Result<GreetingReply, Rejection> {
+        self.counters.count(NodeCounter::GreetingsReceived);
+        let rejected = if greeting.bootstrap_expect > 0 {
+            let addr = &greeting.member.raft_addr;
+            let caller = greeting.caller.as_ref();
+            let admitted = self.gate.admit(addr, caller, &[Permission::Join]).await;
+            let checked = to_wire(admitted).and_then(|()| to_wire(greeting.member.check()));
+            checked.err()
+        } else {
+            None
+        };
+        Ok(GreetingReply {
+            leader: self.slot.get().and_then(|it| leader_addr(&it.cluster.raft)),
+            catch_up: self.snapshots.transfers.catch_up(),
+            ..self.membership.handle_greeting(&greeting, rejected)
+        })
+    }
+
+    /// Handles a join request. Only the leader adds members, and only its credential store applies.
+    async fn handle_join(&self, joining: JoinRequest) -> JoinReply {
+        if let Err(reason) = joining.member.check() {
+            return JoinReply::Rejected(reason.to_string());
+        }
+        let Some(replica) = self.slot.get() else {
+            return JoinReply::NotLeader(None);
+        };
+        let member_changes = &replica.cluster.member_changes;
+        if let Some(addr) = member_changes.find_original(&joining).await {
+            // Only the leader's membership is current enough to stop a node.
+            let elsewhere = member_changes.redirect_to_leader();
+            return elsewhere.unwrap_or(JoinReply::Duplicate(addr));
+        }
+        replica
+            .cluster
+            .addresses
+            .record(joining.raft_id, &joining.member.raft_addr);
+        if let Some(elsewhere) = member_changes.redirect_to_leader() {
+            return elsewhere;
+        }
+        // An existing member was authorized when it joined, and is already trusted with votes and
+        // the log. It needs no permission to update its address or check its membership.
+        if !joining.is_returning && !member_changes.is_member(joining.raft_id) {
+            let addr = &joining.member.raft_addr;
+            let caller = joining.caller.as_ref();
+            let one_of: &[Permission] = if joining.member.replica {
+                &[Permission::JoinReadOnly, Permission::Join]
+            } else {
+                &[Permission::Join]
+            };
+            if let Err(reason) = self.gate.admit(addr, caller, one_of).await {
+                return JoinReply::Unauthorized(reason.to_string());
+            }
+        }
+        Arc::clone(member_changes).handle_join(joining).await
+    }
+
+    async fn vote(
+        &self,
+        peer: &PeerReplica,
+        message: VoteMessage,
+        is_pre_vote: bool,
+    ) -> Result<VoteResult, Rejection> {
+        let (vote, last) = (message.vote.into(), message.last_log_id.map(Into::into));
+        let replica = self.replica()?;
+        let validated = replica
+            .validator
+            .candidate(&replica.cluster, peer, &vote, last);
+        validated.map_err(Rejection::declined)?;
+        let raft = &replica.cluster.raft;
+        // A pre-vote would promise a vote that this node cannot store.
+        if replica.cluster.health.disk.is_log_hung() {
+            return Err(Rejection::declined("the node's disk is hung"));
+        }
+        let mut request: VoteRequest<TypeConfig> = VoteRequest::new(vote, last);
+        request.leadership_transfer = message.leadership_transfer;
+        let result = if is_pre_vote {
+            raft.pre_vote(request).await
+        } else {
+            raft.vote(request).await
+        };
+        let result = result.map_err(|_| Rejection::NotRunning)?;
+        Ok(VoteResult {
+            vote: result.vote.into(),
+            granted: result.vote_granted,
+            last_log_id: result.last_log_id.map(Into::into),
+        })
+    }
+
+    async fn transfer(
+        &self,
+        peer: &PeerReplica,
+        message: TransferMessage,
+    ) -> Result<(), Rejection> {
+        let replica = self.replica()?;
+        let validated = replica
+            .validator
+            .leader(&replica.cluster, peer, &message.from.into());
+        validated.map_err(Rejection::declined)?;
+        replica.cluster.contact.record_transfer();
+        if let Some(reason) = replica.cluster.health.disk.describe() {
+            return Err(Rejection::Declined(reason));
+        }
+        let last = message.last_log_id.map(Into::into);
+        let request = TransferLeaderRequest::new(message.from.into(), message.to, last);
+        let transferred = replica.cluster.raft.handle_transfer_leader(request).await;
+        transferred
+            .map_err(Rejection::declined)?
+            .map_err(Rejection::declined)
+    }
+
+    /// Decodes and validates an append or heartbeat frame. Returns the reply to send instead if the
+    /// request must not reach openraft.
+    async fn validate_append(
+        replica: &Replica,
+        peer: &PeerReplica,
+        frame: &Bytes,
+    ) -> Result<AppendEntriesRequest<TypeConfig>, AppendReply> {
+        let mut request = append_frame::decode(frame).map_err(|error| {
+            tracing::warn!(peer = %peer.host.addr, %error, "rejected a malformed append frame");
+            AppendReply::Rejected
+        })?;
+        let cluster = &replica.cluster;
+        let validated = replica.validator.append(cluster, peer, &mut request);
+        validated.map_err(|_| AppendReply::Rejected)?;
+        if let Some(HashConflict { entry, base }) = replica.hash_chain.find_conflict(&request) {
+            return Err(AppendReply::BaseMismatch {
+                entry: log_id_of(entry).into(),
+                base: log_id_of(base).into(),
+            });
+        }
+        // Raft could not reply, and the leader's repeated requests would pile up in its queue.
+        if cluster.health.disk.is_log_hung() {
+            let leader = request.vote.leader_id;
+            cluster.contact.record_contact(Instant::now(), leader);
+            return Err(AppendReply::Rejected);
+        }
+        if !cluster.reserve_disk_space(&request.entries).await {
+            return Err(AppendReply::Rejected);
+        }
+        Ok(request)
+    }
+
+    async fn heartbeat(
+        &self,
+        peer: &PeerReplica,
+        Heartbeat(frame): Heartbeat,
+    ) -> Result<AppendReply, Rejection> {
+        let Some(replica) = self.slot.get() else {
+            return Ok(AppendReply::Stopped);
+        };
+        let request = match Self::validate_append(&replica, peer, &frame.0.into()).await {
+            Ok(request) => request,
+            Err(reply) => return Ok(reply),
+        };
+        let (last, prev) = (append_frame::last(&request), request.prev_log_id);
+        let message = LeaderMessage::now(&request, &replica);
+        let Ok(response) = replica.cluster.raft.append_entries(request).await else {
+            return Ok(AppendReply::Stopped);
+        };
+        let reply = match response {
+            AppendEntriesResponse::Success => AppendReply::Matching(last.map(Into::into)),
+            AppendEntriesResponse::PartialSuccess(upto) => {
+                AppendReply::Matching(upto.map(Into::into))
+            }
+            AppendEntriesResponse::Conflict => {
+                let invalid = || Rejection::declined("log conflict without a previous log id");
+                AppendReply::Conflict(prev.ok_or_else(invalid)?.into())
+            }
+            AppendEntriesResponse::HigherVote(vote) => AppendReply::HigherVote(vote.into()),
+        };
+        message.accepted(&replica, reply);
+        Ok(reply)
+    }
+}
+
+async fn progress(
+    node: Result<Arc<Replica>, Rejection>,
+    request: ProgressRequest,
+) -> Result<(ProgressReport, HealthReport), Rejection> {
+    let node = node?;
+    if let Some(needed_bytes) = request.purge_bytes {
+        node.cluster.disk_space.purge_for(needed_bytes).await;
+    }
+    node.cluster.disk_space.refresh().await;
+    Ok((node.cluster.progress_report(), node.monitor.health_report()))
+}
+
+async fn log_page(
+    node: Result<Arc<Replica>, Rejection>,
+    request: PageRequest,
+) -> Result<LogPage, Rejection> {
+    blocking(move || {
+        node?
+            .changes
+            .read_log_page(request)
+            .map_err(Rejection::declined)
+    })
+    .await
+}
+
+/// The arrival time of a leader's message and the commit index that it carries.
+#[derive(Clone, Copy)]
+struct LeaderMessage {
+    at: Instant,
+    committed: u64,
+}
+
+impl LeaderMessage {
+    fn now(request: &AppendEntriesRequest<TypeConfig>, replica: &Replica) -> Self {
+        let at = Instant::now();
+        replica
+            .cluster
+            .contact
+            .record_contact(at, request.vote.leader_id);
+        Self {
+            at,
+            committed: request.leader_commit.map_or(0, |id| id.index),
+        }
+    }
+
+    /// Records contact with the leader, unless Raft rejected the sender as leader.
+    fn accepted(self, replica: &Replica, reply: AppendReply) {
+        let from_leader = matches!(reply, AppendReply::Conflict(_) | AppendReply::Matching(_));
+        if from_leader {
+            let applied = replica.cluster.applied_state.positions().index();
+            replica
+                .cluster
+                .contact
+                .record_accepted(self.at, self.committed, applied);
+        }
+    }
+}
+
+/// The counter for a forwarded request of this kind.
+fn received(kind: RequestKind) -> NodeCounter {
+    match kind {
+        RequestKind::Execute => NodeCounter::ExecutesReceived,
+        RequestKind::Query => NodeCounter::QueriesReceived,
+        RequestKind::Unified => NodeCounter::RequestsReceived,
+    }
+}
+
+/// Serves one append stream until either side closes it.
+async fn append(
+    replica: &Arc<Replica>,
+    peer: PeerReplica,
+    frames: FrameReader,
+    mut replies: FrameWriter,
+) -> Result<(), PeerError> {
+    let arriving = Arc::clone(replica);
+    // The reply to a rejected frame. It ends the stream, after the replies to all earlier frames.
+    let rejected = Arc::<OnceLock<AppendReply>>::default();
+    let rejecting = Arc::clone(&rejected);
+    // Holds one item per outstanding request. Raft replies in request order.
+    let (note, mut messages) = mpsc::unbounded_channel();
+    let requests = stream::unfold(
+        (frames, note, arriving, rejecting),
+        move |state| async move {
+            let (mut frames, note, arriving, rejecting) = state;
+            let frame = frames.next().await.ok().flatten()?;
+            match Peers::validate_append(&arriving, &peer, &frame).await {
+                Ok(request) => {
+                    // If the receiver is gone, no more replies are sent.
+                    let _ = note.send(LeaderMessage::now(&request, &arriving));
+                    Some((request, (frames, note, arriving, rejecting)))
+                }
+                Err(reply) => {
+                    rejecting.get_or_init(|| reply);
+                    None
+                }
+            }
+        },
+    );
+    let results = replica.cluster.raft.stream_append(requests);
+    pin_mut!(results);
+    while let Some(result) = results.next().await {
+        let reply = match result {
+            Ok(Ok(upto)) => AppendReply::Matching(upto.map(Into::into)),
+            Ok(Err(StreamAppendError::Conflict(id))) => AppendReply::Conflict(id.into()),
+            Ok(Err(StreamAppendError::HigherVote(vote))) => AppendReply::HigherVote(vote.into()),
+            Err(_fatal) => AppendReply::Stopped,
+        };
+        if let Ok(message) = messages.try_recv() {
+            message.accepted(replica, reply);
+        }
+        replies.send(&wire::encode(&reply), &[]).await?;
+    }
+    if let Some(reply) = rejected.get() {
+        replies.send(&wire::encode(reply), &[]).await?;
+    }
+    replies.finish();
+    Ok(())
+}
+
+/// Receives the pages of a snapshot that differ from the local database, installs the snapshot
+/// through Raft, and sends the result to the leader.
+async fn receive_snapshot(
+    replica: &Replica,
+    peer: &PeerReplica,
+    SnapshotStream(vote): SnapshotStream,
+    mut frames: FrameReader,
+    mut replies: FrameWriter,
+) -> Result<(), PeerError> {
+    let transfer = replica.snapshots.transfers.begin(peer.raft_id, false);
+    let vote = vote.into();
+    let reply =
+        receive_and_install(replica, peer, vote, &transfer, &mut frames, &mut replies).await;
+    match &reply {
+        Ok(_) => {
+            let bytes = transfer.bytes();
+            tracing::info!(bytes, "finished receiving and installing a snapshot");
+            // The spool is left over if Raft already had everything that the snapshot contains.
+            replica.snapshots.remove_stale_spool(Duration::ZERO).await;
+        }
+        Err(what) => tracing::warn!(%what, "failed to receive or install a snapshot"),
+    }
+    let result = ReceiverFrame::Result(to_wire(reply)).encode();
+    replies.send(&result, &[]).await?;
+    replies.finish();
+    Ok(())
+}
+
+async fn receive_and_install(
+    replica: &Replica,
+    peer: &PeerReplica,
+    vote: Vote,
+    transfer: &Transfer,
+    frames: &mut FrameReader,
+    replies: &mut FrameWriter,
+) -> Result<WireVote, SnapshotReceiveError> {
+    replica.validator.leader(&replica.cluster, peer, &vote)?;
+    let validate = |manifest: &Manifest| replica.validator.snapshot(peer, &vote, manifest);
+    let arriving = replica.snapshots.receive(
+        (&replica.writer_thread, &replica.reply_cache),
+        transfer,
+        frames,
+        replies,
+        validate,
+    );
+    install(&replica.cluster.raft, vote, arriving.await?).await
+}
+
+/// Serves a load that another node forwards on behalf of its client.
+async fn receive_load(
+    replica: &Arc<Replica>,
+    LoadStream(forwarded): LoadStream,
+    frames: FrameReader,
+    mut replies: FrameWriter,
+) -> Result<(), PeerError> {
+    let reply = Arc::clone(replica).receive_load(forwarded, frames).await?;
+    replies.send(&wire::encode(&reply), &[]).await?;
+    replies.finish();
+    Ok(())
+}
+
+/// Converts an error to the text that a reply carries on the wire.
+fn to_wire<T>(result: Result<T, impl std::error::Error>) -> Result<T, String> {
+    result.map_err(|error| error.to_string())
+}

@@ -1,0 +1,403 @@
+//! Builds the components of a node once its cluster is known and recovery is complete.
+
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, OnceLock};
+
+use tokio::sync::watch;
+
+use crate::api::blocking::blocking;
+use crate::api::error::Error;
+use crate::api::health::Health;
+use crate::api::idempotency_key::KeyGenerator;
+use crate::api::tasks::Tasks;
+use crate::cluster::Cluster;
+use crate::cluster::add_member::MemberChanges;
+use crate::cluster::leader_contact::LeaderContact;
+use crate::cluster::progress::MembersProgress;
+use crate::cluster::raft_config::raft_config;
+use crate::cluster::rounds::Confirmations;
+use crate::cluster::validation::MessageValidator;
+use crate::database::node::Host;
+use crate::database::tasks;
+use crate::parts::changes::Changes;
+use crate::parts::health::HealthMonitor;
+use crate::parts::holder::Holder;
+use crate::parts::loads::Loads;
+use crate::parts::maintenance::Maintenance;
+use crate::parts::reads::{ReadIndexBatcher, Reads};
+use crate::parts::restore::Restore;
+use crate::parts::router::Router;
+use crate::parts::settings_leader::SettingsLeader;
+use crate::peers::addresses::Addresses;
+use crate::peers::append_feed::AwaitedIndex;
+use crate::peers::network::{Network, ReplyValidator};
+use crate::peers::quorum::Quorum;
+use crate::peers::snapshot_sender::SnapshotSender;
+use crate::replica::Replica;
+use crate::replica::requests::send_requests;
+use crate::store::Raft;
+use crate::store::applied_state::AppliedStateTracker;
+use crate::store::apply::StateMachine;
+use crate::store::gate::{GateState, Origin};
+use crate::store::hash_chain::HashChain;
+use crate::store::identity::random_u64;
+use crate::store::members::MembershipView;
+use crate::store::proposer::Proposer;
+use crate::store::recovery::{Recovered, reconcile};
+use crate::store::repair::Repairs;
+use crate::store::reply_cache::ReplyCache;
+use crate::store::settings::SettingsStore;
+use crate::store::stages::Stages;
+use crate::store::transactions::Transactions;
+use crate::store::watches::{DurableCheckpoint, WatchSenders, Watches};
+use crate::store::write::{Leadership, WriteQueue};
+use crate::store::writer_thread::{WriterContext, WriterHandle};
+use pages::{DatabaseOptions, StartLock, limit_heap};
+use raft::log::Log;
+use sql::{Limits, ReadersOptions, WriterOptions};
+use wal::ClusterId;
+
+/// The parts of a replica that precede Raft, because its network or its state machine uses them.
+pub(super) struct Assembly<'a> {
+    host: &'a Host,
+    health: Arc<Health>,
+    tasks: Tasks,
+    view: MembershipView,
+    addresses: Arc<Addresses>,
+    hash_chain: Arc<HashChain>,
+    validator: Arc<MessageValidator>,
+    awaited: AwaitedIndex,
+    quorum: Quorum,
+    raft_id: u64,
+}
+
+impl<'a> Assembly<'a> {
+    pub(super) fn new(host: &'a Host) -> Self {
+        let (view, raft_id) = (MembershipView::default(), host.membership.raft_id());
+        let health = Arc::new(Health::of_replica(&host.health));
+        Self {
+            host,
+            tasks: Tasks::new(&health),
+            addresses: Addresses::new(&view),
+            hash_chain: HashChain::new(&host.options.data_dir, &health, &view),
+            validator: MessageValidator::new(raft_id, &view),
+            awaited: AwaitedIndex::default(),
+            quorum: Quorum::default(),
+            health,
+            view,
+            raft_id,
+        }
+    }
+
+    /// Starts the writer thread, Raft and the background tasks on top of the recovered state.
+    pub(super) async fn assemble(
+        &self,
+        cluster: ClusterId,
+        from: Recovered,
+    ) -> Result<Arc<Replica>, Error> {
+        if let (Some(data), Some(hashes)) = (from.fence.last_data, &from.hashes) {
+            self.hash_chain.record(data, hashes.sum());
+        }
+        let stages = Arc::new(Stages::new(self.host.options.traces));
+        let clock = Arc::clone(&from.settings.clock);
+        let applied_state = AppliedStateTracker::new(from.fence, from.membership.clone(), clock);
+        let applied_state = Arc::new(applied_state);
+        let origin = Origin {
+            cluster,
+            node: self.raft_id,
+            epoch: random_u64()?,
+        };
+        let gate = self.gate_state(origin, &applied_state, &stages, &from.settings);
+        let (log, reply_cache) = (from.log.clone(), Arc::clone(&from.reply_cache));
+        let was_closed = from.was_closed;
+        let repairs = self.repairs(&applied_state, &log);
+        reconcile(log.clone(), from.fence.last_applied).await?;
+        let (writer, watches) = self
+            .start_writer_thread(Arc::clone(&gate), from, Arc::clone(&repairs))
+            .await?;
+        let machine = self.machine(&gate, &writer, &log, &reply_cache, &watches, &repairs);
+        let raft = self.start_raft(&writer, log.clone(), machine).await?;
+        let cluster = self.build_cluster(raft, log, &gate, watches, repairs);
+        let replica = self.build_replica(cluster, &gate, writer, reply_cache)?;
+        tasks::start(&replica, origin, was_closed);
+        Ok(replica)
+    }
+
+    /// Builds the parts that serve requests, each from those before it.
+    fn build_replica(
+        &self,
+        cluster: Arc<Cluster>,
+        gate: &GateState,
+        writer: Arc<WriterHandle>,
+        cache: Arc<ReplyCache>,
+    ) -> Result<Arc<Replica>, Error> {
+        let (host, settings, stages) = (self.host, &gate.settings, &gate.stages);
+        let leadership = Arc::clone(&cluster) as Arc<dyn Leadership>;
+        let writes = WriteQueue::new(&writer, leadership, &host.options, stages, &self.health);
+        let restore = Restore::new(&cluster, settings, &host.awaits_restore);
+        let router = Router::new(&cluster, KeyGenerator::new(random_u64()?, random_u64()?));
+        let (read_index_batcher, read_index_runner) = ReadIndexBatcher::new();
+        let reads = Reads::new(&cluster, &restore, read_index_batcher);
+        let leader = SettingsLeader::new(settings, &cluster, &restore, &writes);
+        let holder = Holder::new(
+            &cluster, &restore, &reads, &leader, &cache, &writer, &writes,
+        );
+        let loads = Loads::new(
+            &cluster, &restore, &reads, settings, &leader, &cache, &writes,
+        );
+        let changes = Changes::new(&cluster, settings, &self.hash_chain);
+        let maintenance = Maintenance::new(&cluster, &changes, &writer);
+        let active_requests = Arc::clone(&host.active_requests);
+        let monitor = HealthMonitor::new(
+            &cluster,
+            &restore,
+            &maintenance,
+            &loads,
+            &cache,
+            &writes,
+            &active_requests,
+        );
+        let replica = Arc::new(Replica {
+            cluster,
+            restore,
+            router,
+            reads,
+            settings_leader: leader,
+            holder,
+            loads,
+            changes,
+            maintenance,
+            monitor,
+            writes,
+            writer_thread: writer,
+            reply_cache: cache,
+            settings: Arc::clone(settings),
+            stages: Arc::clone(stages),
+            hash_chain: Arc::clone(&self.hash_chain),
+            pinned_snapshots: Arc::clone(&gate.pinned_snapshots),
+            snapshots: Arc::clone(&host.snapshots),
+            validator: Arc::clone(&self.validator),
+            awaited: self.awaited.clone(),
+            sqlite_info: OnceLock::new(),
+            authorizer: Arc::clone(&host.authorizer),
+            active_requests,
+        });
+        let requests = send_requests(Arc::clone(&replica), read_index_runner);
+        self.tasks.spawn("request read index", requests);
+        Ok(replica)
+    }
+
+    fn build_cluster(
+        &self,
+        raft: Raft,
+        log: Log,
+        gate_state: &GateState,
+        watches: Watches,
+        repairs: Arc<Repairs>,
+    ) -> Arc<Cluster> {
+        let (endpoint, counters) = (&self.host.endpoint, &self.host.counters);
+        let member_changes = MemberChanges::new(
+            &raft,
+            &self.tasks,
+            &self.quorum,
+            endpoint,
+            self.raft_id,
+            counters,
+        );
+        let confirmations = Confirmations::of(
+            &self.tasks,
+            raft.clone(),
+            self.quorum.clone(),
+            self.host.options.election_timeout() * 2,
+            Arc::clone(counters),
+        );
+        Arc::new(Cluster {
+            options: self.host.options.clone(),
+            membership: Arc::clone(&self.host.membership),
+            health: Arc::clone(&self.health),
+            endpoint: self.host.endpoint.clone(),
+            tasks: self.tasks.clone(),
+            raft,
+            view: self.view.clone(),
+            log,
+            in_flight: Arc::clone(&gate_state.in_flight),
+            transactions: Transactions::new(self.host.options.transactions, &self.host.counters),
+            applied_state: Arc::clone(&gate_state.applied_state),
+            counters: Arc::clone(&self.host.counters),
+            confirmations,
+            leader_view: watch::Sender::default(),
+            quorum: self.quorum.clone(),
+            watches,
+            member_changes,
+            addresses: Arc::clone(&self.addresses),
+            contact: LeaderContact::default(),
+            disk_space: Arc::clone(&self.host.disk_space),
+            progress: MembersProgress::default(),
+            transfer_term: AtomicU64::new(0),
+            archive: self.host.archive.clone(),
+            repairs,
+            transfers: Arc::clone(&self.host.snapshots.transfers),
+            is_closing: AtomicBool::new(false),
+        })
+    }
+
+    fn gate_state(
+        &self,
+        origin: Origin,
+        applied_state: &Arc<AppliedStateTracker>,
+        stages: &Arc<Stages>,
+        settings: &Arc<SettingsStore>,
+    ) -> Arc<GateState> {
+        GateState::new(
+            origin,
+            Arc::clone(applied_state),
+            Proposer::new(self.tasks.clone(), Arc::default(), Arc::clone(stages)),
+            Arc::clone(&self.hash_chain),
+            self.host.options.entry_bytes_max,
+            Arc::clone(settings),
+        )
+    }
+
+    fn machine(
+        &self,
+        gate_state: &GateState,
+        writer_thread: &Arc<WriterHandle>,
+        log: &Log,
+        reply_cache: &Arc<ReplyCache>,
+        watches: &Watches,
+        repairs: &Arc<Repairs>,
+    ) -> StateMachine {
+        StateMachine {
+            writer_thread: Arc::clone(writer_thread),
+            in_flight: Arc::clone(&gate_state.in_flight),
+            applied_state: Arc::clone(&gate_state.applied_state),
+            log: log.clone(),
+            health: Arc::clone(&self.health),
+            origin: gate_state.origin,
+            hash_chain: Arc::clone(&self.hash_chain),
+            reply_cache: Arc::clone(reply_cache),
+            settings: Arc::clone(&gate_state.settings),
+            stages: Arc::clone(&gate_state.stages),
+            disk_space: Arc::clone(&self.host.disk_space),
+            recorded: watches.recorded.clone(),
+            dir: self.host.options.data_dir.clone(),
+            repairs: Arc::clone(repairs),
+            spool_bytes_max: self.host.options.spool_bytes_max,
+            chunks: None,
+            counters: Arc::clone(&self.host.counters),
+            admitted_flag: self.host.membership.admitted_flag(),
+            last_at_startup: log.last(),
+        }
+    }
+
+    fn repairs(&self, applied_state: &Arc<AppliedStateTracker>, log: &Log) -> Arc<Repairs> {
+        Repairs::new(
+            self.host.endpoint.clone(),
+            self.raft_id,
+            self.view.clone(),
+            Arc::clone(applied_state),
+            log.clone(),
+        )
+    }
+
+    async fn start_writer_thread(
+        &self,
+        gate_state: Arc<GateState>,
+        from: Recovered,
+        repairs: Arc<Repairs>,
+    ) -> Result<(Arc<WriterHandle>, Watches), Error> {
+        let options = &self.host.options;
+        let recorded = from.recorded.map(|applied| DurableCheckpoint {
+            applied,
+            membership: from.membership,
+        });
+        let (watch_senders, watches) = WatchSenders::new(recorded);
+        let limits = Limits {
+            result_bytes_max: options.result_bytes_max,
+            row_bytes_max: options.memory.row_bytes(),
+            cache_bytes_max: usize::try_from(options.heap_bytes_max / CACHES_PER_HEAP)
+                .unwrap_or(usize::MAX),
+            ..Limits::default()
+        };
+        limit_heap(options.heap_bytes_max);
+        let foreign_keys = &from.settings.foreign_keys;
+        let context = WriterContext {
+            database: DatabaseOptions {
+                spool_bytes_max: usize::try_from(options.spool_bytes_max).unwrap_or(usize::MAX),
+                transaction_bytes_max: options.transaction_bytes_max,
+            },
+            writer: WriterOptions {
+                foreign_keys: Arc::clone(foreign_keys),
+                limits,
+                extensions: options.extensions.clone(),
+                capture: Arc::clone(&from.settings.capture),
+                ..WriterOptions::default()
+            },
+            readers: ReadersOptions {
+                foreign_keys: Arc::clone(foreign_keys),
+                threads: options.readers,
+                path: options.data_dir.join(StartLock::FILE_NAME),
+                queue_max: READS_WAITING_MAX,
+                limits,
+                extensions: options.extensions.clone(),
+            },
+            gate_state,
+            log: from.log,
+            reply_cache: from.reply_cache,
+            health: Arc::clone(&self.health),
+            disk_space: Arc::clone(&self.host.disk_space),
+            counters: Arc::clone(&self.host.counters),
+            checkpoint_wal_bytes: options.checkpoint_wal_bytes,
+            checkpoint_entries: options.checkpoint_entries,
+            dir: options.data_dir.clone(),
+            snapshot_wal_bytes_max: options.snapshot_wal_bytes_max,
+            checkpoint_interval: options.checkpoint_interval,
+            watch_senders,
+            repairs,
+            open_timeout: options.open_timeout,
+        };
+        let (lock, hashes, corrupted) = (from.lock, from.hashes, from.corrupted);
+        let writer_thread =
+            blocking(move || WriterHandle::start(context, lock, hashes, corrupted)).await?;
+        Ok((writer_thread, watches))
+    }
+
+    async fn start_raft(
+        &self,
+        writer_thread: &Arc<WriterHandle>,
+        log: Log,
+        machine: StateMachine,
+    ) -> Result<Raft, Error> {
+        let network = Network {
+            endpoint: self.host.endpoint.clone(),
+            addresses: Arc::clone(&self.addresses),
+            hash_chain: Arc::clone(&self.hash_chain),
+            validator: Arc::clone(&self.validator) as Arc<dyn ReplyValidator>,
+            snapshots: SnapshotSender {
+                writer_thread: Arc::clone(writer_thread),
+                reply_cache: Arc::clone(&machine.reply_cache),
+                transfers: Arc::clone(&self.host.snapshots.transfers),
+                counters: Arc::clone(&self.host.counters),
+            },
+            heartbeat_interval: self.host.options.heartbeat(),
+            lease: self.host.options.election_timeout(),
+            awaited: self.awaited.clone(),
+            quorum: self.quorum.clone(),
+            health: Arc::clone(&self.health),
+        };
+        let config = Arc::new(raft_config(&self.host.options)?);
+        let raft = Raft::new(self.raft_id, config, network, log, machine).await;
+        let raft = raft.map_err(|error| Error::Raft(error.to_string()))?;
+        // Raft's metrics are empty until its core has served one request, and the validation of
+        // peer messages depends on them.
+        let started = raft.with_raft_state(|_| ()).await;
+        started.map_err(|error| Error::Raft(error.to_string()))?;
+        self.view.update(&raft);
+        Ok(raft)
+    }
+}
+
+/// The maximum length of the read queue. Further reads are rejected as overloaded.
+const READS_WAITING_MAX: usize = 16 << 10;
+/// The two caches of about 24 idle connections take a quarter of a small heap.
+const CACHES_PER_HEAP: u64 = 2 * 24 * 4;

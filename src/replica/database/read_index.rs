@@ -1,0 +1,103 @@
+//! ReadIndex: finds the log index that a node must apply before it serves a linearizable read.
+//!
+//! A follower sends a request to the leader. The leader confirms its leadership with a quorum and
+//! replies with an index that covers every write acknowledged so far. Concurrent reads on the
+//! follower share one request, and concurrent requests on the leader share one confirmation round,
+//! so a read costs the leader very little. A request carries the caller's credentials, because the
+//! leader also authorizes it; only reads with equal credentials share a request.
+
+use std::time::{Duration, Instant};
+
+use super::node::Node;
+use super::routing::{NoLeaderPolicy, RequestKey};
+use crate::api::{LeaderError, RequestError, SqlRequest, SqlResponse};
+use crate::parts::reads::ReadIndexKey;
+use crate::parts::router::Route;
+use crate::peers::forward::ReadPurpose;
+use crate::store::write::served;
+use mutants::Bug;
+use sql::RequestKind;
+use wal::Position;
+
+impl Node {
+    /// Waits until this node has applied every write that was acknowledged before the call.
+    ///
+    /// # Errors
+    ///
+    /// [`RequestError::LeaderNotFound`] if no leader confirms a read index within
+    /// `confirm_timeout`, [`RequestError::TimedOut`] if the index is not applied by the deadline,
+    /// and [`RequestError::NotPermitted`] if the leader rejects the caller.
+    pub(crate) async fn catch_up_with_leader(
+        &self,
+        index_key: &ReadIndexKey,
+        confirm_timeout: Duration,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        loop {
+            let confirmed_by = deadline.min(Instant::now() + confirm_timeout);
+            let confirmed = self.read_index(index_key, confirmed_by).await?;
+            if self.replica()?.reads.reach(confirmed, deadline).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns a log position that covers every write acknowledged before the call.
+    pub(super) async fn read_index(
+        &self,
+        index_key: &ReadIndexKey,
+        deadline: Instant,
+    ) -> Result<Position, RequestError> {
+        let policy = match index_key.purpose {
+            ReadPurpose::Readiness => NoLeaderPolicy::Wait,
+            _ => NoLeaderPolicy::WaitBriefly,
+        };
+        let key = &RequestKey::new(None);
+        self.route_to_leader(deadline, policy, key, |replica, route, left| async move {
+            match route {
+                Route::Local => replica.reads.confirmed().await,
+                Route::Remote { .. } if mutants::is(Bug::LocalReadIndex) => replica
+                    .cluster
+                    .applied_state
+                    .positions()
+                    .applied
+                    .ok_or(LeaderError::NotLeader),
+                Route::Remote { .. } => {
+                    let result = replica
+                        .reads
+                        .read_index_batcher
+                        .submit(index_key.clone(), left)
+                        .await;
+                    result.unwrap_or(Err(LeaderError::NotLeader))
+                }
+            }
+        })
+        .await
+    }
+}
+
+impl Node {
+    /// Serves a linearizable read on this node, whether or not it is the leader.
+    pub(crate) async fn read_linearizable(
+        &self,
+        read: SqlRequest,
+        deadline: Instant,
+    ) -> Result<SqlResponse, RequestError> {
+        let purpose = match read.program.kind {
+            RequestKind::Unified => ReadPurpose::Request,
+            _ => ReadPurpose::Query,
+        };
+        let index_key = ReadIndexKey {
+            purpose,
+            caller: read.caller,
+        };
+        let confirm_timeout = read.confirm_timeout.unwrap_or(read.timeout);
+        self.catch_up_with_leader(&index_key, confirm_timeout, deadline)
+            .await?;
+        let replica = self.replica()?;
+        replica.restore.check_readable()?;
+        replica.reads.applied(read.index_min, deadline).await?;
+        let reply = replica.reads.read(read.program, deadline).await?;
+        Ok(served(reply, None, &replica.cluster.options.http_adv_addr))
+    }
+}

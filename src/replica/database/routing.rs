@@ -1,0 +1,153 @@
+//! Routes a request to the leader, and retries it while that is safe: if the request is known to
+//! have had no effect, or has an idempotency key.
+
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use super::node::Node;
+use crate::api::idempotency_key::{IdempotencyKey, KeyGenerator};
+use crate::api::{LeaderError, RequestError, active_requests};
+use crate::cluster::monitor::LeaderView;
+use crate::parts::router::Route;
+use crate::replica::Replica;
+
+/// How a request behaves while no leader is known.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum NoLeaderPolicy {
+    /// Wait until the deadline.
+    Wait,
+    /// Wait for one election. For reads, which the client can safely retry on any node.
+    WaitBriefly,
+    /// Wait while the leader may only be stalled, or is transferring its leadership, and otherwise
+    /// reject the request. The request may be a client's retry of a write that the previous leader
+    /// committed just before it failed; holding it until the next election would execute it twice.
+    /// A request that the previous leader had already accepted waits instead.
+    Reject,
+}
+
+/// The idempotency key of a write that is being routed. It is stable across retries.
+#[derive(Debug)]
+pub(crate) struct RequestKey(OnceLock<IdempotencyKey>);
+
+impl RequestKey {
+    /// Starts with the client's key, if there is one.
+    pub(crate) fn new(key: Option<IdempotencyKey>) -> Self {
+        Self(key.map_or_else(OnceLock::new, OnceLock::from))
+    }
+
+    /// The key, if the client supplied one or one has been generated.
+    pub(crate) fn known(&self) -> Option<IdempotencyKey> {
+        self.0.get().copied()
+    }
+
+    /// Chooses the error for the client. An unknown outcome of an earlier attempt takes precedence
+    /// over the last error. A client that supplied its own key is told to retry with it.
+    fn end(&self, unknown_outcome: Option<&RequestError>, error: RequestError) -> RequestError {
+        match unknown_outcome {
+            None => error,
+            Some(unknown_outcome) if self.known().is_some_and(|key| !key.is_generated()) => {
+                let what =
+                    format!("{unknown_outcome}; send it again with the same Idempotency-Key");
+                RequestError::TimedOut(what)
+            }
+            Some(unknown_outcome) => unknown_outcome.clone(),
+        }
+    }
+
+    /// Returns the key, generating one if necessary.
+    pub(crate) fn get_or_generate(&self, keys: &KeyGenerator) -> IdempotencyKey {
+        *self
+            .0
+            .get_or_init(|| keys.generate(active_requests::is_traced()))
+    }
+}
+
+impl Node {
+    /// Calls `attempt` with the route to the leader. Retries on [`LeaderError::NotLeader`] until
+    /// the deadline, or as `policy` allows. A request with an idempotency key is also retried after
+    /// an unknown outcome, which the next leader resolves from its reply cache.
+    ///
+    /// # Errors
+    ///
+    /// The error of the attempt, or [`RequestError::LeaderNotFound`] if no leader was found in
+    /// time.
+    pub(crate) async fn route_to_leader<T, F>(
+        &self,
+        deadline: Instant,
+        policy: NoLeaderPolicy,
+        key: &RequestKey,
+        attempt: impl Fn(Arc<Replica>, Route, Duration) -> F,
+    ) -> Result<T, RequestError>
+    where
+        F: Future<Output = Result<T, LeaderError>>,
+    {
+        let (mut leaderless_since, mut was_accepted) = (None, false);
+        // Set once an attempt may have committed.
+        let mut unknown_outcome = None;
+        // The vote for the silent leader that the request is waiting for.
+        let mut awaited_vote = None;
+        loop {
+            let replica = self.replica();
+            let replica = replica.map_err(|error| key.end(unknown_outcome.as_ref(), error))?;
+            let left = deadline.saturating_duration_since(Instant::now());
+            if left.is_zero() {
+                return Err(key.end(unknown_outcome.as_ref(), RequestError::LeaderNotFound));
+            }
+            let route = replica.router.route();
+            if awaited_vote.is_some_and(|vote| vote != LeaderView::now(&replica.cluster.raft).vote)
+            {
+                return Err(RequestError::LeaderNotFound);
+            }
+            let attempted = match route {
+                Some(route) => {
+                    was_accepted |= matches!(route, Route::Local);
+                    attempt(Arc::clone(&replica), route, left).await
+                }
+                None => Err(LeaderError::NotLeader),
+            };
+            match attempted {
+                Ok(done) => return Ok(done),
+                Err(LeaderError::Rejected(error @ RequestError::Unknown(_)))
+                    if key.known().is_some() =>
+                {
+                    unknown_outcome = Some(error);
+                }
+                Err(LeaderError::Rejected(error @ RequestError::ReplyNotCached(_))) => {
+                    return Err(error);
+                }
+                // No later attempt could learn the outcome either.
+                Err(LeaderError::Rejected(error @ RequestError::NotPermitted(_))) => {
+                    return Err(key.end(unknown_outcome.as_ref(), error));
+                }
+                // After an unknown outcome, a rejection does not prove that the write did not
+                // commit.
+                Err(LeaderError::Rejected(error)) if unknown_outcome.is_none() => {
+                    return Err(error);
+                }
+                Err(_) => {}
+            }
+            // A leader whose disk hangs returns the requests that it has held when it resigns.
+            let took = left.saturating_sub(deadline.saturating_duration_since(Instant::now()));
+            was_accepted |= took > replica.cluster.options.election_timeout();
+            let since = *leaderless_since.get_or_insert_with(Instant::now);
+            awaited_vote = None;
+            let is_over = match policy {
+                _ if unknown_outcome.is_some() => false,
+                NoLeaderPolicy::Wait => false,
+                NoLeaderPolicy::WaitBriefly => since.elapsed() > ELECTION_WAIT,
+                NoLeaderPolicy::Reject if was_accepted || replica.router.expects_leader() => false,
+                NoLeaderPolicy::Reject => {
+                    awaited_vote = replica.router.stalled_leader_vote();
+                    awaited_vote.is_none()
+                }
+            };
+            if is_over {
+                return Err(RequestError::LeaderNotFound);
+            }
+            Box::pin(replica.router.wait_before_retry(left)).await;
+        }
+    }
+}
+
+/// Long enough for an election if a quorum is available.
+const ELECTION_WAIT: Duration = Duration::from_secs(1);

@@ -1,0 +1,309 @@
+//! Sends the next segment of a session to the connection that must run it.
+
+use std::borrow::Cow;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use super::Runner;
+use super::remote::{send, send_to_member};
+use crate::api::auth::Permission;
+use crate::api::outcomes::{Attempt, RequestClass, first_fault};
+use crate::api::session::{TransactionHandle, TransactionId, TransactionState};
+use crate::api::{RequestError, SqlRequest};
+use crate::database::routing::{NoLeaderPolicy, RequestKey};
+use crate::parts::reads::ReadIndexKey;
+use crate::peers::forward::ReadPurpose;
+use crate::peers::session::{Continuation, SessionOperation, SessionReply};
+use crate::replica::Replica;
+use crate::store::transaction::{Location, ReadTransaction, lost};
+use crate::store::transactions::ReaderSlot;
+use sql::{
+    ErrorCode, Execution, HeldReader, Plan, Program, Progress, Reply, RequestKind, StepError,
+    StepOutcome, StepResult, Stop,
+};
+
+/// The reply to a segment, with the handle of the connection that the session may now hold.
+type Dispatched = Result<(SessionReply, Option<TransactionHandle>), RequestError>;
+
+impl Runner {
+    pub(super) async fn dispatch(&mut self) -> Dispatched {
+        let deadline = Instant::now() + self.timeout;
+        let held = match self.transaction {
+            TransactionState::Open(handle) => Some(handle),
+            _ => self.cursor,
+        };
+        let plan = match held {
+            Some(handle) if handle.reader.is_some() => Plan::Read,
+            Some(_) => Plan::Interactive,
+            None => self.segment.plan(self.stop),
+        };
+        let (permission, may_commit) = match plan {
+            Plan::Read => (Permission::Query, false),
+            Plan::Interactive => (Permission::Execute, self.segment.may_commit()),
+            Plan::Batch | Plan::Vacuum => (Permission::Execute, true),
+        };
+        self.may_commit = may_commit;
+        // `Node::run` counts the others.
+        let attempt = matches!(plan, Plan::Read | Plan::Interactive).then(|| {
+            let is_write = may_commit || (held.is_none() && plan == Plan::Interactive);
+            let class = if is_write {
+                RequestClass::Write
+            } else {
+                RequestClass::Read
+            };
+            self.node.outcomes().begin(class, self.timeout)
+        });
+        // Rare paths are boxed, to keep the future of every request small.
+        let work = pin!(async {
+            match (held, plan) {
+                (Some(handle), _) => Box::pin(self.resume(handle, deadline)).await,
+                (None, Plan::Read) => self.read(deadline).await,
+                (None, Plan::Batch) => self.write().await,
+                (None, Plan::Interactive) => Box::pin(self.begin(deadline)).await,
+                (None, Plan::Vacuum) => Box::pin(self.vacuum()).await,
+            }
+        });
+        let dispatched = match self.client.serve(&[permission], work).await {
+            Ok(dispatched) => dispatched,
+            Err(revoked) if may_commit => Err(RequestError::Unknown(revoked.to_string())),
+            Err(revoked) => {
+                let error = StepError::new(ErrorCode::DENIED, revoked.to_string());
+                Ok((SessionReply::Failed(error), None))
+            }
+        };
+        if let Some(attempt) = attempt {
+            self.count(attempt, &dispatched);
+        }
+        dispatched
+    }
+
+    /// Counts the outcome of a segment for the health checks.
+    fn count(&self, attempt: Attempt<'_>, dispatched: &Dispatched) {
+        let error = match dispatched {
+            Err(error) => return attempt.fail(error),
+            Ok((SessionReply::Failed(error), _)) => first_fault([error].into_iter()),
+            Ok((SessionReply::Ran(progress), _)) => {
+                first_fault(progress.results.iter().filter_map(|it| match &it.outcome {
+                    StepOutcome::Failed(error) => Some(error),
+                    _ => None,
+                }))
+            }
+            Ok(_) => None,
+        };
+        // A transaction that could begin may still be unable to commit.
+        if error.is_none() && attempt.class() == RequestClass::Write && !self.may_commit {
+            return attempt.skip();
+        }
+        attempt.end(error);
+    }
+
+    /// Runs steps on a reader of this node, once it has caught up with the leader.
+    async fn read(&self, deadline: Instant) -> Dispatched {
+        let index_key = ReadIndexKey {
+            purpose: ReadPurpose::Query,
+            caller: self.owner.caller.clone(),
+        };
+        // libSQL's clients do not try another node, so the read waits until a leader is elected.
+        loop {
+            match self
+                .node
+                .catch_up_with_leader(&index_key, self.timeout, deadline)
+                .await
+            {
+                Err(RequestError::LeaderNotFound) if Instant::now() < deadline => {}
+                caught_up => break caught_up?,
+            }
+        }
+        let mut slot = None;
+        loop {
+            let replica = &self.node.replica()?;
+            replica.restore.check_readable()?;
+            let (reply, held) = replica
+                .reads
+                .read_on_pool(Cow::Borrowed(&self.segment), deadline)
+                .await?;
+            let reply = SessionReply::from(reply);
+            let Some(held) = held else {
+                return Ok((reply, None));
+            };
+            let transactions = &replica.cluster.transactions;
+            if let Some(slot) = slot.take().or_else(|| transactions.free_reader_slot()) {
+                return Ok((reply, Some(self.hold(replica, held, slot))));
+            }
+            // A waiting request holds no connection. Its steps have only read, and run again.
+            drop((reply, held));
+            slot =
+                Some(Box::pin(transactions.wait_reader_slot(self.client.key(), deadline)).await?);
+        }
+    }
+
+    /// Registers the connection that a read-only transaction or a suspended query keeps.
+    fn hold(&self, replica: &Replica, held: HeldReader, slot: ReaderSlot) -> TransactionHandle {
+        let cluster = &replica.cluster;
+        let reader = Location::Reader(ReadTransaction {
+            held: Some(held),
+            slot: Some(slot),
+            base: None,
+            wal_bytes: cluster.watches.db_stats.borrow().wal_bytes,
+        });
+        let id = TransactionId(replica.router.keys.generate(false).id);
+        let transaction = cluster.transactions.insert(id, self.owner.clone(), reader);
+        cluster.transactions.limit_memory();
+        transaction.show(self.segment.steps.last().map_or("", |it| &it.statement.sql));
+        TransactionHandle::new(id, Some(cluster.membership.raft_id()), 0)
+    }
+
+    /// Runs steps in a batch on the leader.
+    async fn write(&self) -> Dispatched {
+        let mut reply = self.run_as_write(self.segment.clone()).await?;
+        // Clients see a specific code for a batch only if their own steps have failed it.
+        if let Some(error) = &mut reply.error
+            && !matches!(
+                error.code,
+                ErrorCode::CANCELLED | ErrorCode::TemporaryObjectLost
+            )
+        {
+            error.code = ErrorCode::OTHER;
+        }
+        Ok((reply.into(), None))
+    }
+
+    async fn run_as_write(&self, program: Program) -> Result<Reply, RequestError> {
+        let request = SqlRequest {
+            caller: self.owner.caller.clone(),
+            ..SqlRequest::new(program, self.timeout)
+        };
+        Ok(self.node.run(request).await?.reply)
+    }
+
+    /// Begins a transaction on the leader. If the reply is lost, a new transaction replaces the
+    /// first one, which cannot commit without its handle.
+    async fn begin(&self, deadline: Instant) -> Dispatched {
+        let retry_key = self.node.replica()?.router.keys.generate(false);
+        let key = RequestKey::new((!self.may_commit).then_some(retry_key));
+        let attempt = |replica: Arc<Replica>, route, wait| async move {
+            let id = TransactionId(replica.router.keys.generate(false).id);
+            let (owner, segment) = (self.owner.clone(), self.segment.clone());
+            let work = SessionOperation::Begin {
+                id,
+                owner,
+                segment,
+                wait,
+            };
+            let reply = send(
+                replica,
+                route,
+                work,
+                self.reply_timeout(),
+                self.owner.caller.clone(),
+            );
+            Ok((reply.await?, Some(TransactionHandle::new(id, None, 1))))
+        };
+        self.node
+            .route_to_leader(deadline, NoLeaderPolicy::Wait, &key, attempt)
+            .await
+    }
+
+    /// Runs steps in the session's transaction.
+    async fn resume(&self, handle: TransactionHandle, deadline: Instant) -> Dispatched {
+        let continuation = match self.stop {
+            _ if self.is_fetching => Continuation::Fetch,
+            Stop::NeedsWriter => Continuation::Write,
+            _ => Continuation::Run,
+        };
+        let attempts = AtomicUsize::new(0);
+        let work = |wait| {
+            attempts.fetch_add(1, Ordering::Relaxed);
+            let segment = self.segment.clone();
+            SessionOperation::Continue {
+                handle,
+                segment,
+                continuation,
+                wait,
+            }
+        };
+        let caller = || self.owner.caller.clone();
+        let replica = &self.node.replica()?;
+        let reply = if let Some(node) = handle.reader {
+            let reply = send_to_member(
+                replica,
+                node,
+                work(self.timeout),
+                self.reply_timeout(),
+                caller(),
+            );
+            let unavailable =
+                || SessionReply::Failed(lost("the node that holds it is unavailable"));
+            reply.await.unwrap_or_else(unavailable)
+        } else {
+            // A repeated page would be skipped silently; anything else is detected or resolved.
+            let key = (!self.is_fetching).then(|| handle.id.commit_key());
+            let attempt = |replica, route, wait| {
+                send(replica, route, work(wait), self.reply_timeout(), caller())
+            };
+            let key = RequestKey::new(key);
+            self.node
+                .route_to_leader(deadline, NoLeaderPolicy::Wait, &key, attempt)
+                .await?
+        };
+        if matches!(reply, SessionReply::Stale) && attempts.into_inner() > 1 {
+            return Ok((
+                SessionReply::Failed(lost("a reply from the leader was lost")),
+                None,
+            ));
+        }
+        let sequence = handle.sequence + u64::from(!self.is_fetching);
+        Ok((
+            reply,
+            Some(TransactionHandle::new(handle.id, handle.reader, sequence)),
+        ))
+    }
+
+    /// How long another node may take for a segment of a transaction. That node enforces limits.
+    fn reply_timeout(&self) -> Duration {
+        self.timeout + self.node.options().transactions.age_max
+    }
+
+    /// Rolls a transaction back in the background. If that fails, its limits end it.
+    pub(super) fn release(&self, handle: TransactionHandle) {
+        let Ok(replica) = self.node.replica() else {
+            return;
+        };
+        let (work, timeout) = (SessionOperation::Abort(handle.id), self.timeout);
+        replica
+            .cluster
+            .tasks
+            .clone()
+            .spawn("roll back", async move {
+                match (handle.reader, replica.router.route()) {
+                    (Some(node), _) => {
+                        drop(send_to_member(&replica, node, work, timeout, None).await);
+                    }
+                    (None, Some(route)) => drop(send(replica, route, work, timeout, None).await),
+                    (None, None) => {}
+                }
+            });
+    }
+
+    /// Runs the first step as a request of its own, because VACUUM cannot be in a transaction.
+    async fn vacuum(&self) -> Dispatched {
+        let first = self.segment.statements().take(1).cloned();
+        let program = Program::new(RequestKind::Execute, first);
+        let outcome = match self.run_as_write(program).await?.errors().next() {
+            Some(error) => StepOutcome::Failed(error.message.clone().into()),
+            None => StepOutcome::Executed(Execution::default()),
+        };
+        let progress = Progress {
+            results: vec![StepResult {
+                outcome,
+                is_autocommit: true,
+            }],
+            state: self.segment.state,
+            result_bytes: 0,
+            stop: Stop::Finished,
+        };
+        Ok((SessionReply::Ran(progress), None))
+    }
+}

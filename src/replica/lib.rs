@@ -1,0 +1,92 @@
+//! One Wallaby node: the replicated database, its peers and the cluster membership.
+//!
+//! The modules of this crate share openraft's types. Each uses only those listed before it:
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `api` | request, response and status types |
+//! | `store` | the local database: write path, applying entries, recovery |
+//! | `peers` | messages and snapshot transfer between nodes |
+//! | `cluster` | membership and leadership |
+//! | `parts` | the parts of a replica that serve requests |
+//! | `replica` | one opening of a database, composed of all the above |
+//! | `database` | [`Node`]: the operations of clients and operators |
+
+mod api;
+mod cluster;
+mod database;
+mod parts;
+mod peers;
+mod replica;
+mod store;
+
+pub use api::active_requests::{ActiveRequest, ActiveRequestReport, ActiveRequests, RequestInfo};
+pub use api::audit::{AUDIT_TARGET, AuditEvent, AuditKind};
+pub use api::auth::{PasswordCheck, address_group};
+pub use api::blocking::blocking;
+pub use api::bounded_queue::BoundedQueue;
+pub use api::changes::{
+    ChangeEvent, ChangeOptions, ChangeStatus, Consumer, FeedError, FeedPosition, FeedRequest,
+    FeedStart, Gone, InvalidPosition, LogSize, Retention,
+};
+pub use api::checks::{Check, Problem, Severity};
+pub use api::client::{Client, Revoked};
+pub use api::counters::{Count, Counted, Counters, NodeCounter};
+pub use api::health_report::{
+    ArchiveSummary, BackupSetting, BackupSettings, ClusterHealth, Finding, PendingCheck,
+};
+pub use api::idempotency_key::IdempotencyKey;
+pub use api::logins::LoginError;
+pub use api::memory::{MemoryLimit, MemoryUsage};
+pub use api::outcomes::{Outcomes, RequestClass};
+pub use api::reported::Watchdog;
+pub use api::session::{
+    Session, SessionRequest, StaleSession, TransactionLimits, TransactionStats,
+};
+pub use api::status::SqliteInfo;
+pub use api::{
+    ArchiveStatus, ArchiveVerification, CatchUp, CheckpointResult, CredentialStore, Credentials,
+    Discovery, DiscoveryResult, DiskUsage, Error, Freshness, Level, LoadOptions, MemberRole,
+    MemberStatus, NodeOptions, NodeStatus, Permission, Progress, Recovery, RecoveryMember,
+    RepairStatus, RequestError, SqlRequest, SqlResponse, TransferStatus, WriteSummary,
+};
+pub use database::archiving::{AppliedState, Deltas};
+pub use database::backup::{Backup, BackupFormat, BackupRequest};
+#[doc(hidden)]
+pub use database::decoders;
+pub use database::feed::ChangeFeed;
+pub use database::load::SingleNodeError;
+pub use database::node::Node;
+pub use database::offline::{Offline, recover_offline};
+pub use database::session::{Cursor, SessionResponse};
+pub use database::status::LeaderProbeError;
+pub use parts::maintenance::MaintenanceError;
+pub use store::data_dir::take_data_dir;
+pub use store::member_list::has_joined;
+pub use store::scratch::Scratch;
+pub use store::snapshot::SnapshotReader;
+pub use store::stages::Stage;
+pub use store::traced::TracedStage;
+pub use store::upload::{Content, Upload};
+pub use store::writer_thread::CheckpointError;
+
+/// Read-only access to the files of a data directory, for inspection tools. The directory may be in
+/// use by a running node.
+pub mod files {
+    pub use crate::store::identity::{FILE as IDENTITY, Identity};
+    pub use crate::store::manifest::{Manifest, ManifestError};
+    pub use crate::store::spool::{INCOMING, INSTALLING, IncomingPages, TrailerError};
+}
+
+pub use pages::SpooledBytes;
+pub use sql::{
+    Change, Column, Condition, Description, ErrorCode, Execution, ExtensionError, Extensions,
+    ObjectKind, Outcome, PackedRows, Parameter, Program, Reply, RequestKind, ResetReason, RowImage,
+    Rows, STACK_BYTES, Statement, StatementResult, Step, StepAction, StepError, StepOutcome,
+    StepResult, StepStatus, SyntaxChecker, TableLayout, Term, Value, ValueRef, decode_row,
+    split_statements,
+};
+pub use transport::{
+    CertificateOptions, ClientTls, ClientTlsError, ClusterKey, CommonNameClientVerifier,
+    FileWatcher, pem,
+};

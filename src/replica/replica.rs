@@ -1,0 +1,64 @@
+//! One database on one machine, from its opening until it is closed or fails.
+//!
+//! A [`Replica`] passes each request to one of its parts (`requests`), reports its `status`, and
+//! stops its tasks and threads (`close`).
+
+pub(crate) mod close;
+pub(crate) mod requests;
+mod status;
+
+use std::sync::{Arc, OnceLock};
+
+use crate::api::active_requests::ActiveRequests;
+use crate::api::authorizer::Authorizer;
+use crate::api::status::SqliteInfo;
+use crate::cluster::Cluster;
+use crate::cluster::validation::MessageValidator;
+use crate::parts::changes::Changes;
+use crate::parts::health::HealthMonitor;
+use crate::parts::holder::Holder;
+use crate::parts::loads::Loads;
+use crate::parts::maintenance::Maintenance;
+use crate::parts::reads::Reads;
+use crate::parts::restore::Restore;
+use crate::parts::router::Router;
+use crate::parts::settings_leader::SettingsLeader;
+use crate::peers::append_feed::AwaitedIndex;
+use crate::peers::snapshot_receiver::SnapshotReceiver;
+use crate::store::hash_chain::HashChain;
+use crate::store::reply_cache::ReplyCache;
+use crate::store::settings::SettingsStore;
+use crate::store::snapshot::SnapshotRegistry;
+use crate::store::stages::Stages;
+use crate::store::write::WriteQueue;
+use crate::store::writer_thread::WriterHandle;
+
+/// An open database: its storage, its Raft group, and the parts that serve requests.
+pub(crate) struct Replica {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) restore: Arc<Restore>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) settings_leader: Arc<SettingsLeader>,
+    pub(crate) holder: Arc<Holder>,
+    pub(crate) loads: Arc<Loads>,
+    pub(crate) changes: Arc<Changes>,
+    pub(crate) maintenance: Arc<Maintenance>,
+    pub(crate) monitor: Arc<HealthMonitor>,
+    pub(crate) writes: Arc<WriteQueue>,
+    pub(crate) writer_thread: Arc<WriterHandle>,
+    /// The cached replies to writes that have an idempotency key.
+    pub(crate) reply_cache: Arc<ReplyCache>,
+    pub(crate) settings: Arc<SettingsStore>,
+    pub(crate) stages: Arc<Stages>,
+    pub(crate) hash_chain: Arc<HashChain>,
+    pub(crate) pinned_snapshots: Arc<SnapshotRegistry>,
+    /// Receives snapshots from the leader.
+    pub(crate) snapshots: Arc<SnapshotReceiver>,
+    pub(crate) validator: Arc<MessageValidator>,
+    /// The read indexes that followers are waiting for while this node is the leader.
+    pub(crate) awaited: AwaitedIndex,
+    pub(crate) sqlite_info: OnceLock<SqliteInfo>,
+    pub(crate) authorizer: Arc<Authorizer>,
+    pub(crate) active_requests: Arc<ActiveRequests>,
+}

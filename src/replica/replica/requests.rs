@@ -1,0 +1,297 @@
+//! Forwards requests that only the leader can serve, and serves them on the leader.
+//!
+//! Every such request goes through [`Replica::dispatch`] on the node that received it. On the
+//! leader, forwarded requests enter through [`Replica::serve_forwarded`], which authorizes them
+//! against the leader's own credential store.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::api::auth::Permission;
+use crate::api::client::Client;
+use crate::api::counters::NodeCounter;
+use crate::api::idempotency_key::IdempotencyKey;
+use crate::api::logins::LoginError;
+use crate::api::{LeaderError, Level, RequestError, SqlResponse, WriteSummary};
+use crate::cluster::leadership_transfer::step_down;
+use crate::cluster::promote_member::promote;
+use crate::cluster::remove_member::remove_member;
+use crate::parts::peer_error::PeerError;
+use crate::parts::reads::{ReadIndexKey, ReadIndexRunner};
+use crate::parts::router::Route;
+use crate::peers::forward::{ForwardedReply, ForwardedRequest, Operation, OperationResult, Run};
+use crate::peers::large_results::Ticket;
+use crate::replica::Replica;
+use crate::store::write::served;
+use raft::{log_id_of, position_of};
+use sql::{Program, Reply, RequestKind};
+use transport::FrameReader;
+use wal::Position;
+
+/// Sends the requests that a [`ReadIndexBatcher`] has collected.
+pub(crate) async fn send_requests(replica: Arc<Replica>, runner: ReadIndexRunner) {
+    runner.run(|key| replica.request_read_index(key)).await;
+}
+
+impl Replica {
+    /// Runs a program on the leader.
+    pub(crate) async fn serve(
+        &self,
+        run: Run,
+        mut timeout: Duration,
+    ) -> Result<SqlResponse, LeaderError> {
+        let mut is_read = run.program.kind == RequestKind::Query;
+        if run.program.kind == RequestKind::Unified {
+            self.cluster.leading().ok_or(LeaderError::NotLeader)?;
+            let deadline = Instant::now() + timeout;
+            // rqlite runs a strong request on its write connection, where the pragma persists.
+            let persists = run.level == Level::Strong && run.program.sets_foreign_keys();
+            is_read = self.reads.is_read_only(&run.program, deadline).await? && !persists;
+            timeout = deadline.saturating_duration_since(Instant::now());
+        }
+        let (reply, raft_index) = if is_read {
+            self.reads.read_as_leader(run, timeout).await?
+        } else {
+            self.settings_leader.check_writable().await?;
+            self.writes.write(run.program, run.key, timeout).await?
+        };
+        Ok(served(
+            reply,
+            raft_index,
+            &self.cluster.options.http_adv_addr,
+        ))
+    }
+
+    /// Performs a request locally or forwards it, according to `route`.
+    pub(crate) async fn dispatch(
+        self: &Arc<Self>,
+        route: Route,
+        forwarded: ForwardedRequest,
+    ) -> ForwardedReply {
+        let (node, addr) = match route {
+            Route::Local => {
+                let timeout = forwarded.timeout();
+                return self.lead(forwarded.work, timeout).await;
+            }
+            Route::Remote { node, addr } => (node, addr),
+        };
+        // Boxed so that the future of a local request is not as large as that of a forwarded one.
+        let result = Box::pin(self.router.forward(node, &addr, &forwarded)).await;
+        if let Operation::Run(run) = &forwarded.work
+            && !run.program.is_session
+        {
+            self.router
+                .count_forwarded(run.program.kind, result.is_ok());
+        }
+        match result? {
+            OperationResult::Sql(served) => Ok(OperationResult::Sql(SqlResponse {
+                served_by: addr,
+                ..served
+            })),
+            done => Ok(done),
+        }
+    }
+
+    /// Authorizes and serves a request that another node forwarded.
+    pub(crate) async fn serve_forwarded(
+        self: &Arc<Self>,
+        mut forwarded: ForwardedRequest,
+    ) -> ForwardedReply {
+        let client = self.admit(&mut forwarded).await?;
+        forwarded
+            .work
+            .restrict(|| self.authorizer.access(client.caller()));
+        let timeout = forwarded.timeout();
+        let (permissions, what) = forwarded.work.permissions();
+        let is_idempotent = forwarded.work.is_idempotent();
+        let leading = pin!(self.lead(forwarded.work, timeout));
+        let ticket = || Ticket(self.router.keys.generate(false).id);
+        match client.serve(permissions, leading).await {
+            Ok(reply) => Ok(reply?.detach(&self.router.large_results, ticket)),
+            Err(_) if is_idempotent => Err(RequestError::NotPermitted(what.to_owned()).into()),
+            Err(revoked) => Err(RequestError::Unknown(revoked.to_string()).into()),
+        }
+    }
+
+    /// Takes the caller's credentials, and checks them against this node's credential store.
+    pub(crate) async fn admit(
+        &self,
+        forwarded: &mut ForwardedRequest,
+    ) -> Result<Client, LeaderError> {
+        let (permissions, what) = forwarded.work.permissions();
+        let (caller, address) = (forwarded.caller.take(), forwarded.address);
+        let mut client = self.authorizer.log_in(caller, address).await;
+        client.limit_time(forwarded.time_limit);
+        let error = match client.login_error() {
+            Some(error @ LoginError::Overloaded) => RequestError::Overloaded(error.to_string()),
+            _ if client.permits(permissions) => return Ok(client),
+            _ => RequestError::NotPermitted(what.to_owned()),
+        };
+        Err(error.into())
+    }
+
+    /// Performs `work` if this node is the leader. A membership change continues even if the
+    /// request is cancelled.
+    async fn lead(self: &Arc<Self>, work: Operation, timeout: Duration) -> ForwardedReply {
+        // Rare operations are boxed, to keep the future of every write small.
+        match work {
+            Operation::Run(run) => self.serve(*run, timeout).await.map(OperationResult::Sql),
+            Operation::ReadIndex(_) => {
+                self.restore.check_readable()?;
+                let position = self.reads.confirmed().await?;
+                self.awaited.record(position.index);
+                Ok(OperationResult::Index(log_id_of(position).into()))
+            }
+            Operation::ExecuteAll(requests) => {
+                let written = Box::pin(self.execute_all_as_leader(requests, timeout)).await;
+                written.map(OperationResult::Written)
+            }
+            Operation::Remove { name, force } => {
+                let removed = Box::pin(remove_member(&self.cluster, name, force, timeout)).await;
+                removed
+                    .map(|()| OperationResult::Change)
+                    .map_err(LeaderError::from)
+            }
+            Operation::StepDown { to, wait } => {
+                let left = Box::pin(step_down(&self.cluster, to, wait, timeout)).await;
+                left.map(|()| OperationResult::Change)
+                    .map_err(LeaderError::from)
+            }
+            Operation::Promote { name } => {
+                let promoted = Box::pin(promote(&self.cluster, name)).await;
+                promoted
+                    .map(|()| OperationResult::Change)
+                    .map_err(LeaderError::from)
+            }
+            Operation::Session(work) => {
+                let served = Box::pin(self.holder.serve_session(*work, timeout)).await;
+                served.map(OperationResult::Session)
+            }
+            Operation::Settings(request) => {
+                let served = Box::pin(self.settings_leader.serve(request, timeout)).await;
+                served.map(OperationResult::Settings)
+            }
+            Operation::Load { .. } => {
+                let what = "the load request has no data stream".to_owned();
+                Err(LeaderError::Rejected(RequestError::InvalidInput(what)))
+            }
+        }
+    }
+
+    /// Runs independent writes in order on the leader.
+    async fn execute_all_as_leader(
+        &self,
+        requests: Vec<(Program, Option<IdempotencyKey>)>,
+        timeout: Duration,
+    ) -> Result<Vec<Result<WriteSummary, RequestError>>, LeaderError> {
+        self.restore.check_restored()?;
+        self.settings_leader.apply_flags().await?;
+        let deadline = Instant::now() + timeout;
+        let mut summaries = Vec::with_capacity(requests.len());
+        let mut requests = requests.into_iter().peekable();
+        let mut failed = false;
+        while let Some(first) = requests.next() {
+            // A write that cannot share a transaction completes before the next one starts.
+            let alone = first.0.runs_alone();
+            let mut run = vec![first];
+            while let Some(next) = requests.next_if(|next| !alone && !next.0.runs_alone()) {
+                run.push(next);
+            }
+            if failed {
+                let skipped = || {
+                    Err(RequestError::NotCommitted(
+                        "an earlier write failed".to_owned(),
+                    ))
+                };
+                summaries.extend(run.iter().map(|_| skipped()));
+                continue;
+            }
+            let left = deadline.saturating_duration_since(Instant::now());
+            let written = if self.cluster.leading().is_none() {
+                Err(LeaderError::NotLeader)
+            } else {
+                self.writes.write_all(run.clone(), left).await
+            };
+            let written = match written {
+                Ok(written) => written,
+                Err(error) if summaries.is_empty() => return Err(error),
+                Err(error) => run.iter().map(|_| Err(error.clone())).collect(),
+            };
+            // The writes of one run have the same outcome, up to the first that did not commit.
+            if summaries.is_empty()
+                && written
+                    .iter()
+                    .all(|one| matches!(one, Err(LeaderError::NotLeader)))
+            {
+                return Err(LeaderError::NotLeader);
+            }
+            summaries.extend(written.into_iter().map(|one| match one {
+                Ok((reply, _)) => Ok(summarize(&reply)),
+                Err(LeaderError::Rejected(error)) => Err(error),
+                Err(LeaderError::NotLeader) => {
+                    Err(RequestError::NotCommitted("leadership was lost".to_owned()))
+                }
+            }));
+            failed = summaries.iter().any(Result::is_err);
+        }
+        Ok(summaries)
+    }
+
+    /// Serves a forwarded load. The outer error means that the stream failed, so no reply is sent.
+    pub(crate) async fn receive_load(
+        self: Arc<Self>,
+        mut forwarded: ForwardedRequest,
+        frames: FrameReader,
+    ) -> Result<ForwardedReply, PeerError> {
+        let timeout = forwarded.timeout();
+        let client = match self.admit(&mut forwarded).await {
+            Ok(client) => client,
+            Err(rejected) => return Ok(Err(rejected)),
+        };
+        let Operation::Load {
+            bytes,
+            options,
+            key,
+        } = forwarded.work
+        else {
+            return Err(PeerError::NotALoad);
+        };
+        if self.cluster.leading().is_none() {
+            return Ok(Err(LeaderError::NotLeader));
+        }
+        let upload = match self.loads.receive(frames, bytes).await? {
+            Ok(upload) => Arc::new(upload),
+            Err(error) => return Ok(Err(LeaderError::Rejected(error))),
+        };
+        let loading = self.loads.load_as_leader(&upload, &options, key, timeout);
+        let served = client.serve(&[Permission::Load], Box::pin(loading)).await;
+        let served = served.unwrap_or_else(|it| Err(RequestError::Unknown(it.to_string()).into()));
+        Ok(served.map(OperationResult::Sql))
+    }
+
+    /// Sends one ReadIndex request to the current leader, without retrying.
+    async fn request_read_index(
+        self: &Arc<Self>,
+        index_key: ReadIndexKey,
+    ) -> Result<Position, LeaderError> {
+        let route = self.router.route().ok_or(LeaderError::NotLeader)?;
+        self.cluster.counters.count(NodeCounter::ReadIndexRequests);
+        let ReadIndexKey { purpose, caller } = index_key;
+        let timeout = self.cluster.options.election_timeout() * 4;
+        let forwarded = ForwardedRequest::new(Operation::ReadIndex(purpose), timeout, caller);
+        match self.dispatch(route, forwarded).await? {
+            OperationResult::Index(index) => Ok(position_of(&index.into())),
+            other => Err(LeaderError::Rejected(other.unexpected())),
+        }
+    }
+}
+
+fn summarize(reply: &Reply) -> WriteSummary {
+    let rejected = reply.error.is_some();
+    WriteSummary {
+        rejected,
+        failed: reply.errors().skip(rejected.into()).count() as u64,
+        error: reply.errors().next().cloned(),
+    }
+}
