@@ -65,7 +65,7 @@ pub(crate) fn start(options: LogOptions) {
     std::panic::set_hook(Box::new(|panic| {
         let backtrace = std::backtrace::Backtrace::force_capture();
         tracing::error!(%panic, %backtrace, "a thread panicked");
-        // A panic that would unwind into SQLite aborts the process right after this.
+        // A panic in SQLite's allocator aborts the process right after this.
         log_output::flush();
     }));
 }

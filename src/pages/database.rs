@@ -11,6 +11,7 @@ use wal::format::frame_offset;
 use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize, Position};
 
 use super::backfill;
+use super::callback_panic::resume_callback_panic;
 use super::capture::{Frames, Limits};
 use super::checkpoint::{self, Backfill, Checkpoint};
 use super::checkpoint_record::CheckpointRecord;
@@ -316,7 +317,9 @@ impl Database {
         } else {
             kind
         };
-        checkpoint::run(&self.connection, self.shim.main, kind)
+        let backfill = checkpoint::run(&self.connection, self.shim.main, kind);
+        resume_callback_panic();
+        backfill
     }
 
     /// Returns the number of WAL frames that the durable checkpoint record's overlay covers.

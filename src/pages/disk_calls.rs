@@ -115,10 +115,17 @@ impl DiskCalls {
 /// Runs `call`, which must wait for nothing but the disk, and must not compute for long. On a
 /// thread that is attached to no [`DiskCalls`], nothing is recorded.
 pub fn disk_call<T>(target: DiskTarget, call: impl FnOnce() -> T) -> T {
-    let outer = with_slot(|slot| slot.enter(target as u64));
-    let result = call();
-    with_slot(|slot| slot.enter(outer.unwrap_or(0)));
-    result
+    let _outer = OuterTarget(with_slot(|slot| slot.enter(target as u64)).unwrap_or(0));
+    call()
+}
+
+/// Records the end of a call when dropped, so that a call that panics does not look hung.
+struct OuterTarget(u64);
+
+impl Drop for OuterTarget {
+    fn drop(&mut self) {
+        with_slot(|slot| slot.enter(self.0));
+    }
 }
 
 /// Like [`disk_call`], for a sync that may have to write back up to `bytes`.

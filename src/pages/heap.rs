@@ -156,6 +156,10 @@ impl HeapAccount {
 
 impl Drop for HeapAccount {
     fn drop(&mut self) {
+        // After a panic, the statement has not ended, and its thread goes on to other work.
+        if self.is_running() {
+            self.end_statement();
+        }
         let account = HEAP.account(self.0);
         account.is_running.store(false, Relaxed);
         account.is_open.store(false, Relaxed);

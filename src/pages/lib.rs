@@ -21,6 +21,7 @@
 //! open database while bypassing SQLite.
 
 mod backfill;
+mod callback_panic;
 mod capture;
 mod checkpoint;
 mod checkpoint_record;
@@ -55,6 +56,7 @@ mod unreadable_schema;
 mod vfs;
 mod wal_index;
 
+pub use callback_panic::{catch_callback_panic, resume_callback_panic};
 pub use capture::{Captured, CapturedImages, FullReason};
 pub use checkpoint::{Backfill, Checkpoint};
 pub use checkpoint_record::{CheckpointRecord, FileStamp};

@@ -27,6 +27,7 @@ use mutants::Bug;
 use wal::format::{frame_bytes, frame_offset};
 use wal::{PageCount, PageHash, PageNumber, PageSize, index};
 
+use super::callback_panic::is_callback_panic_pending;
 use super::capture::{Captured, CommitFrame, Frames, FullReason, LastImages};
 use super::corruption::{CorruptPage, PageLocation};
 use super::disk_calls::{DiskTarget, disk_call};
@@ -380,6 +381,10 @@ impl Shim {
     /// Other syncs, such as those of a checkpoint, do nothing. The Raft log provides durability,
     /// and frames in an overlay are synced when the checkpoint record is saved.
     pub(super) fn sync_wal(&self) -> Result<(), ResultCode> {
+        if is_callback_panic_pending() && self.is_writer() {
+            self.latch("one of SQLite's callbacks has panicked on the writer thread");
+            return Err(ResultCode::IOERR_FSYNC);
+        }
         // A panic must not unwind through SQLite. The latch keeps its leftovers from being used.
         let cause = match catch_unwind(AssertUnwindSafe(|| self.commit())) {
             Ok(Ok(())) => return Ok(()),

@@ -11,6 +11,7 @@ use std::{io, ptr, slice};
 
 use libsqlite3_sys as sqlite;
 
+use super::callback_panic::catch_callback_panic;
 use super::spill::SpillFile;
 
 /// The object that SQLite allocates for a temporary file.
@@ -79,12 +80,14 @@ unsafe fn content<'a>(file: *mut sqlite::sqlite3_file) -> &'a SpillFile {
 }
 
 unsafe extern "C" fn close(file: *mut sqlite::sqlite3_file) -> c_int {
-    // SAFETY: SQLite passes an open file, and does not use it again.
-    unsafe {
-        ptr::drop_in_place(file.cast::<TemporaryFile>());
-        (*file).pMethods = ptr::null();
-    }
-    sqlite::SQLITE_OK
+    catch_callback_panic(sqlite::SQLITE_IOERR_CLOSE, || {
+        // SAFETY: SQLite passes an open file, and does not use it again.
+        unsafe {
+            ptr::drop_in_place(file.cast::<TemporaryFile>());
+            (*file).pMethods = ptr::null();
+        }
+        sqlite::SQLITE_OK
+    })
 }
 
 unsafe extern "C" fn read(
@@ -93,21 +96,23 @@ unsafe extern "C" fn read(
     count: c_int,
     offset: i64,
 ) -> c_int {
-    let (Ok(length), Ok(offset)) = (usize::try_from(count), u64::try_from(offset)) else {
-        return sqlite::SQLITE_IOERR_READ;
-    };
-    // SAFETY: SQLite passes an open file and a buffer of `count` bytes. The buffer may be
-    // uninitialized, so it is zeroed before it is borrowed.
-    let (content, buffer) = unsafe {
-        ptr::write_bytes(bytes.cast::<u8>(), 0, length);
-        let buffer = slice::from_raw_parts_mut(bytes.cast::<u8>(), length);
-        (content(file), buffer)
-    };
-    match content.read_at(buffer, offset) {
-        Err(_) => sqlite::SQLITE_IOERR_READ,
-        Ok(()) if offset + length as u64 > content.bytes() => sqlite::SQLITE_IOERR_SHORT_READ,
-        Ok(()) => sqlite::SQLITE_OK,
-    }
+    catch_callback_panic(sqlite::SQLITE_IOERR_READ, || {
+        let (Ok(length), Ok(offset)) = (usize::try_from(count), u64::try_from(offset)) else {
+            return sqlite::SQLITE_IOERR_READ;
+        };
+        // SAFETY: SQLite passes an open file and a buffer of `count` bytes. The buffer may be
+        // uninitialized, so it is zeroed before it is borrowed.
+        let (content, buffer) = unsafe {
+            ptr::write_bytes(bytes.cast::<u8>(), 0, length);
+            let buffer = slice::from_raw_parts_mut(bytes.cast::<u8>(), length);
+            (content(file), buffer)
+        };
+        match content.read_at(buffer, offset) {
+            Err(_) => sqlite::SQLITE_IOERR_READ,
+            Ok(()) if offset + length as u64 > content.bytes() => sqlite::SQLITE_IOERR_SHORT_READ,
+            Ok(()) => sqlite::SQLITE_OK,
+        }
+    })
 }
 
 unsafe extern "C" fn write(
@@ -116,33 +121,40 @@ unsafe extern "C" fn write(
     count: c_int,
     offset: i64,
 ) -> c_int {
-    let (Ok(length), Ok(offset)) = (usize::try_from(count), u64::try_from(offset)) else {
-        return sqlite::SQLITE_IOERR_WRITE;
-    };
-    // SAFETY: SQLite passes an open file and `count` readable bytes.
-    let (content, buffer) = unsafe { (content(file), slice::from_raw_parts(bytes.cast(), length)) };
-    match content.write_at(buffer, offset) {
-        Ok(()) => sqlite::SQLITE_OK,
-        Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-            LAST_ERROR.set(Some(error));
-            sqlite::SQLITE_FULL
+    catch_callback_panic(sqlite::SQLITE_IOERR_WRITE, || {
+        let (Ok(length), Ok(offset)) = (usize::try_from(count), u64::try_from(offset)) else {
+            return sqlite::SQLITE_IOERR_WRITE;
+        };
+        // SAFETY: SQLite passes an open file and `count` readable bytes.
+        let (content, buffer) =
+            unsafe { (content(file), slice::from_raw_parts(bytes.cast(), length)) };
+        match content.write_at(buffer, offset) {
+            Ok(()) => sqlite::SQLITE_OK,
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                LAST_ERROR.set(Some(error));
+                sqlite::SQLITE_FULL
+            }
+            Err(_) => sqlite::SQLITE_IOERR_WRITE,
         }
-        Err(_) => sqlite::SQLITE_IOERR_WRITE,
-    }
+    })
 }
 
 unsafe extern "C" fn truncate(file: *mut sqlite::sqlite3_file, size: i64) -> c_int {
-    // SAFETY: SQLite passes an open file.
-    match unsafe { content(file) }.truncate(u64::try_from(size).unwrap_or(0)) {
-        Ok(()) => sqlite::SQLITE_OK,
-        Err(_) => sqlite::SQLITE_IOERR_TRUNCATE,
-    }
+    catch_callback_panic(sqlite::SQLITE_IOERR_TRUNCATE, || {
+        // SAFETY: SQLite passes an open file.
+        match unsafe { content(file) }.truncate(u64::try_from(size).unwrap_or(0)) {
+            Ok(()) => sqlite::SQLITE_OK,
+            Err(_) => sqlite::SQLITE_IOERR_TRUNCATE,
+        }
+    })
 }
 
 unsafe extern "C" fn file_size(file: *mut sqlite::sqlite3_file, size: *mut i64) -> c_int {
-    // SAFETY: SQLite passes an open file and a valid out-pointer.
-    unsafe { *size = i64::try_from(content(file).bytes()).unwrap_or(i64::MAX) };
-    sqlite::SQLITE_OK
+    catch_callback_panic(sqlite::SQLITE_IOERR_FSTAT, || {
+        // SAFETY: SQLite passes an open file and a valid out-pointer.
+        unsafe { *size = i64::try_from(content(file).bytes()).unwrap_or(i64::MAX) };
+        sqlite::SQLITE_OK
+    })
 }
 
 unsafe extern "C" fn check_reserved_lock(

@@ -4,7 +4,7 @@
 //! [`PageCheck`], and the shim of a read connection rejects WAL writes. Temporary files are
 //! replaced by `temporary_file`, and rollback journals pass through to the underlying VFS. The
 //! logic is in `shim`; this module only adapts it to the C interface ("The OS Backend (VFS) To
-//! SQLite", sqlite3_io_methods).
+//! SQLite", sqlite3_io_methods). A method catches panics unless it only forwards its arguments.
 
 #![allow(unsafe_code)]
 
@@ -19,6 +19,7 @@ use libsqlite3_sys as sqlite;
 use rusqlite::Connection;
 use wal::index;
 
+use super::callback_panic::catch_callback_panic;
 use super::capture::FullReason;
 use super::corruption::CorruptPage;
 use super::error::Error;
@@ -202,6 +203,20 @@ unsafe extern "C" fn open(
     flags: c_int,
     flags_out: *mut c_int,
 ) -> c_int {
+    // SAFETY: these are the arguments of xOpen.
+    let open = || unsafe { open_file(name, file, flags, flags_out) };
+    catch_callback_panic(sqlite::SQLITE_CANTOPEN, open)
+}
+
+/// # Safety
+///
+/// The arguments must be those of a running call to xOpen.
+unsafe fn open_file(
+    name: sqlite::sqlite3_filename,
+    file: *mut sqlite::sqlite3_file,
+    flags: c_int,
+    flags_out: *mut c_int,
+) -> c_int {
     if name.is_null() {
         // SAFETY: `file` has space for a ShimFile, which is larger. The out-pointer is null or
         // valid.
@@ -294,22 +309,24 @@ fn close_real(real: ffi::File, code: c_int) -> c_int {
 }
 
 unsafe extern "C" fn close(file: *mut sqlite::sqlite3_file) -> c_int {
-    // SAFETY: SQLite passes an open file of this VFS.
-    let (kind, shim, real) = unsafe { parts(file) };
-    if kind == Kind::Wal {
-        shim.wal.set(None);
-    }
-    let code = match real.methods().xClose {
-        // SAFETY: the file is open; its last use is this one.
-        Some(close) => unsafe { close(real.as_ptr()) },
-        None => sqlite::SQLITE_OK,
-    };
-    // SAFETY: SQLite does not use the file again, so the counted reference is dropped once.
-    unsafe {
-        (*file.cast::<ShimFile>()).shim.assume_init_drop();
-        (*file).pMethods = ptr::null();
-    }
-    code
+    catch_callback_panic(sqlite::SQLITE_IOERR_CLOSE, || {
+        // SAFETY: SQLite passes an open file of this VFS.
+        let (kind, shim, real) = unsafe { parts(file) };
+        if kind == Kind::Wal {
+            shim.wal.set(None);
+        }
+        let code = match real.methods().xClose {
+            // SAFETY: the file is open; its last use is this one.
+            Some(close) => unsafe { close(real.as_ptr()) },
+            None => sqlite::SQLITE_OK,
+        };
+        // SAFETY: SQLite does not use the file again, so the counted reference is dropped once.
+        unsafe {
+            (*file.cast::<ShimFile>()).shim.assume_init_drop();
+            (*file).pMethods = ptr::null();
+        }
+        code
+    })
 }
 
 unsafe extern "C" fn read(
@@ -318,33 +335,35 @@ unsafe extern "C" fn read(
     count: c_int,
     offset: i64,
 ) -> c_int {
-    // SAFETY: SQLite passes an open file of this VFS.
-    let (kind, shim, real) = unsafe { parts(file) };
-    let is_wal = kind == Kind::Wal;
-    if let (Ok(length), Ok(position)) = (usize::try_from(count), u64::try_from(offset)) {
-        let location = shim.location(is_wal, position, length);
-        if is_wal || location.is_some() {
-            // SAFETY: SQLite provides a buffer of `count` bytes. It may be uninitialized, so it is
-            // zeroed before it is borrowed.
-            let buffer = unsafe {
-                ptr::write_bytes(bytes.cast::<u8>(), 0, length);
-                slice::from_raw_parts_mut(bytes.cast::<u8>(), length)
-            };
-            if is_wal && let Some(result) = shim.read_wal(buffer, position) {
-                return ResultCode::of(result);
-            }
-            if let Some(location) = location {
-                return ResultCode::of(shim.read_verified(real, location, position, buffer));
+    catch_callback_panic(sqlite::SQLITE_IOERR_READ, || {
+        // SAFETY: SQLite passes an open file of this VFS.
+        let (kind, shim, real) = unsafe { parts(file) };
+        let is_wal = kind == Kind::Wal;
+        if let (Ok(length), Ok(position)) = (usize::try_from(count), u64::try_from(offset)) {
+            let location = shim.location(is_wal, position, length);
+            if is_wal || location.is_some() {
+                // SAFETY: SQLite provides a buffer of `count` bytes. It may be uninitialized, so it
+                // is zeroed before it is borrowed.
+                let buffer = unsafe {
+                    ptr::write_bytes(bytes.cast::<u8>(), 0, length);
+                    slice::from_raw_parts_mut(bytes.cast::<u8>(), length)
+                };
+                if is_wal && let Some(result) = shim.read_wal(buffer, position) {
+                    return ResultCode::of(result);
+                }
+                if let Some(location) = location {
+                    return ResultCode::of(shim.read_verified(real, location, position, buffer));
+                }
             }
         }
-    }
-    match real.methods().xRead {
-        Some(read) => shim.disk_call(|| {
-            // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
-            unsafe { read(real.as_ptr(), bytes, count, offset) }
-        }),
-        None => sqlite::SQLITE_IOERR_READ,
-    }
+        match real.methods().xRead {
+            Some(read) => shim.disk_call(|| {
+                // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
+                unsafe { read(real.as_ptr(), bytes, count, offset) }
+            }),
+            None => sqlite::SQLITE_IOERR_READ,
+        }
+    })
 }
 
 unsafe extern "C" fn write(
@@ -353,76 +372,86 @@ unsafe extern "C" fn write(
     count: c_int,
     offset: i64,
 ) -> c_int {
-    // SAFETY: SQLite passes an open file of this VFS.
-    let (kind, shim, _) = unsafe { parts(file) };
-    let (Ok(length), Ok(position)) = (usize::try_from(count), u64::try_from(offset)) else {
-        return sqlite::SQLITE_IOERR_WRITE;
-    };
-    // SAFETY: SQLite provides `count` readable bytes.
-    let buffer = unsafe { slice::from_raw_parts(bytes.cast::<u8>(), length) };
-    ResultCode::of(match kind {
-        Kind::Main => shim.write_main(buffer, position),
-        Kind::Wal => shim.write_wal(buffer, position),
+    catch_callback_panic(sqlite::SQLITE_IOERR_WRITE, || {
+        // SAFETY: SQLite passes an open file of this VFS.
+        let (kind, shim, _) = unsafe { parts(file) };
+        let (Ok(length), Ok(position)) = (usize::try_from(count), u64::try_from(offset)) else {
+            return sqlite::SQLITE_IOERR_WRITE;
+        };
+        // SAFETY: SQLite provides `count` readable bytes.
+        let buffer = unsafe { slice::from_raw_parts(bytes.cast::<u8>(), length) };
+        ResultCode::of(match kind {
+            Kind::Main => shim.write_main(buffer, position),
+            Kind::Wal => shim.write_wal(buffer, position),
+        })
     })
 }
 
 unsafe extern "C" fn truncate(file: *mut sqlite::sqlite3_file, size: i64) -> c_int {
-    // SAFETY: SQLite passes an open file of this VFS.
-    let (kind, shim, real) = unsafe { parts(file) };
-    let bytes = u64::try_from(size).unwrap_or(0);
-    match kind {
-        Kind::Main => shim.main_truncated(bytes),
-        Kind::Wal => shim.wal_truncated(bytes),
-    }
-    match real.methods().xTruncate {
-        Some(truncate) => shim.disk_call(|| {
-            // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
-            unsafe { truncate(real.as_ptr(), size) }
-        }),
-        None => sqlite::SQLITE_IOERR_TRUNCATE,
-    }
+    catch_callback_panic(sqlite::SQLITE_IOERR_TRUNCATE, || {
+        // SAFETY: SQLite passes an open file of this VFS.
+        let (kind, shim, real) = unsafe { parts(file) };
+        let bytes = u64::try_from(size).unwrap_or(0);
+        match kind {
+            Kind::Main => shim.main_truncated(bytes),
+            Kind::Wal => shim.wal_truncated(bytes),
+        }
+        match real.methods().xTruncate {
+            Some(truncate) => shim.disk_call(|| {
+                // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
+                unsafe { truncate(real.as_ptr(), size) }
+            }),
+            None => sqlite::SQLITE_IOERR_TRUNCATE,
+        }
+    })
 }
 
 /// Syncing the main file is a no-op, so that the writer thread does not wait for the disk. A
 /// checkpoint takes effect only with its record, and saving the record syncs the file first through
 /// a separate descriptor.
 unsafe extern "C" fn sync(file: *mut sqlite::sqlite3_file, _flags: c_int) -> c_int {
-    // SAFETY: SQLite passes an open file of this VFS.
-    let (kind, shim, _) = unsafe { parts(file) };
-    ResultCode::of(match kind {
-        Kind::Main => Ok(()),
-        Kind::Wal => shim.sync_wal(),
+    catch_callback_panic(sqlite::SQLITE_IOERR_FSYNC, || {
+        // SAFETY: SQLite passes an open file of this VFS.
+        let (kind, shim, _) = unsafe { parts(file) };
+        ResultCode::of(match kind {
+            Kind::Main => Ok(()),
+            Kind::Wal => shim.sync_wal(),
+        })
     })
 }
 
 unsafe extern "C" fn file_size(file: *mut sqlite::sqlite3_file, size: *mut i64) -> c_int {
-    // SAFETY: SQLite passes an open file of this VFS.
-    let (kind, shim, real) = unsafe { parts(file) };
-    let bytes = match real.size() {
-        Ok(bytes) if kind == Kind::Wal => shim.wal_size(bytes),
-        Ok(bytes) => bytes,
-        Err(code) => return code.0,
-    };
-    // SAFETY: SQLite provides a valid out-pointer.
-    unsafe { *size = i64::try_from(bytes).unwrap_or(i64::MAX) };
-    sqlite::SQLITE_OK
+    catch_callback_panic(sqlite::SQLITE_IOERR_FSTAT, || {
+        // SAFETY: SQLite passes an open file of this VFS.
+        let (kind, shim, real) = unsafe { parts(file) };
+        let bytes = match real.size() {
+            Ok(bytes) if kind == Kind::Wal => shim.wal_size(bytes),
+            Ok(bytes) => bytes,
+            Err(code) => return code.0,
+        };
+        // SAFETY: SQLite provides a valid out-pointer.
+        unsafe { *size = i64::try_from(bytes).unwrap_or(i64::MAX) };
+        sqlite::SQLITE_OK
+    })
 }
 
 /// Denies locks above SHARED, which would let the connection leave WAL mode, or checkpoint and
 /// delete the WAL on close.
 unsafe extern "C" fn lock(file: *mut sqlite::sqlite3_file, level: c_int) -> c_int {
-    // SAFETY: SQLite passes an open file of this VFS.
-    let (kind, shim, real) = unsafe { parts(file) };
-    if kind == Kind::Main && level > sqlite::SQLITE_LOCK_SHARED {
-        return sqlite::SQLITE_BUSY;
-    }
-    match real.methods().xLock {
-        Some(lock) => shim.disk_call(|| {
-            // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
-            unsafe { lock(real.as_ptr(), level) }
-        }),
-        None => sqlite::SQLITE_IOERR_LOCK,
-    }
+    catch_callback_panic(sqlite::SQLITE_IOERR_LOCK, || {
+        // SAFETY: SQLite passes an open file of this VFS.
+        let (kind, shim, real) = unsafe { parts(file) };
+        if kind == Kind::Main && level > sqlite::SQLITE_LOCK_SHARED {
+            return sqlite::SQLITE_BUSY;
+        }
+        match real.methods().xLock {
+            Some(lock) => shim.disk_call(|| {
+                // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
+                unsafe { lock(real.as_ptr(), level) }
+            }),
+            None => sqlite::SQLITE_IOERR_LOCK,
+        }
+    })
 }
 
 unsafe extern "C" fn unlock(file: *mut sqlite::sqlite3_file, level: c_int) -> c_int {
@@ -453,15 +482,17 @@ unsafe extern "C" fn file_control(
     operation: c_int,
     argument: *mut c_void,
 ) -> c_int {
-    // SAFETY: SQLite passes an open file of this VFS.
-    let (_, shim, real) = unsafe { parts(file) };
-    match real.methods().xFileControl {
-        Some(control) => shim.disk_call(|| {
-            // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
-            unsafe { control(real.as_ptr(), operation, argument) }
-        }),
-        None => sqlite::SQLITE_NOTFOUND,
-    }
+    catch_callback_panic(sqlite::SQLITE_IOERR, || {
+        // SAFETY: SQLite passes an open file of this VFS.
+        let (_, shim, real) = unsafe { parts(file) };
+        match real.methods().xFileControl {
+            Some(control) => shim.disk_call(|| {
+                // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
+                unsafe { control(real.as_ptr(), operation, argument) }
+            }),
+            None => sqlite::SQLITE_NOTFOUND,
+        }
+    })
 }
 
 unsafe extern "C" fn sector_size(file: *mut sqlite::sqlite3_file) -> c_int {
@@ -496,15 +527,17 @@ unsafe extern "C" fn shm_map(
     extend: c_int,
     address: *mut *mut c_void,
 ) -> c_int {
-    // SAFETY: SQLite passes an open file of this VFS.
-    let (_, shim, real) = unsafe { parts(file) };
-    match real.methods().xShmMap {
-        Some(map) => shim.disk_call(|| {
-            // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
-            unsafe { map(real.as_ptr(), region, bytes, extend, address) }
-        }),
-        None => sqlite::SQLITE_IOERR_SHMMAP,
-    }
+    catch_callback_panic(sqlite::SQLITE_IOERR_SHMMAP, || {
+        // SAFETY: SQLite passes an open file of this VFS.
+        let (_, shim, real) = unsafe { parts(file) };
+        match real.methods().xShmMap {
+            Some(map) => shim.disk_call(|| {
+                // SAFETY: SQLite's arguments are forwarded unchanged to the underlying file.
+                unsafe { map(real.as_ptr(), region, bytes, extend, address) }
+            }),
+            None => sqlite::SQLITE_IOERR_SHMMAP,
+        }
+    })
 }
 
 /// The write connection holds WRITE and CHECKPOINT for its lifetime, so those two locks are removed
@@ -515,40 +548,43 @@ unsafe extern "C" fn shm_lock(
     count: c_int,
     flags: c_int,
 ) -> c_int {
-    // SAFETY: SQLite passes an open file of this VFS.
-    let (_, shim, real) = unsafe { parts(file) };
-    let (mut first, mut count) = (first, count);
-    if shim.is_writer() {
-        if first <= c_int::from(index::LOCK_WRITE) {
-            shim.write_lock_changed();
+    catch_callback_panic(sqlite::SQLITE_IOERR_SHMLOCK, || {
+        // SAFETY: SQLite passes an open file of this VFS.
+        let (_, shim, real) = unsafe { parts(file) };
+        let (mut first, mut count) = (first, count);
+        if shim.is_writer() {
+            if first <= c_int::from(index::LOCK_WRITE) {
+                shim.write_lock_changed();
+            }
+            let held = (c_int::from(index::LOCK_CHECKPOINT) + 1 - first).clamp(0, count);
+            first += held;
+            count -= held;
         }
-        let held = (c_int::from(index::LOCK_CHECKPOINT) + 1 - first).clamp(0, count);
-        first += held;
-        count -= held;
-    }
-    // Locking out all WAL readers precedes a restart (`walRestartLog`). On SQLITE_BUSY, SQLite
-    // keeps appending to the current WAL instead.
-    let is_exclusive = flags == sqlite::SQLITE_SHM_LOCK | sqlite::SQLITE_SHM_EXCLUSIVE;
-    let is_restart = first == c_int::from(index::LOCK_READ_0) + 1 && count == 4;
-    if is_exclusive && is_restart && shim.needs_wal() {
-        return sqlite::SQLITE_BUSY;
-    }
-    if count == 0 {
-        return sqlite::SQLITE_OK;
-    }
-    match real.methods().xShmLock {
-        Some(lock) => shim.disk_call(|| {
-            // SAFETY: the range is SQLite's or a subrange of it, applied to the underlying file.
-            unsafe { lock(real.as_ptr(), first, count, flags) }
-        }),
-        None => sqlite::SQLITE_IOERR_SHMLOCK,
-    }
+        // Locking out all WAL readers precedes a restart (`walRestartLog`). On SQLITE_BUSY, SQLite
+        // keeps appending to the current WAL instead.
+        let is_exclusive = flags == sqlite::SQLITE_SHM_LOCK | sqlite::SQLITE_SHM_EXCLUSIVE;
+        let is_restart = first == c_int::from(index::LOCK_READ_0) + 1 && count == 4;
+        if is_exclusive && is_restart && shim.needs_wal() {
+            return sqlite::SQLITE_BUSY;
+        }
+        if count == 0 {
+            return sqlite::SQLITE_OK;
+        }
+        match real.methods().xShmLock {
+            Some(lock) => shim.disk_call(|| {
+                // SAFETY: the range is SQLite's or a subrange of it, applied to the underlying
+                // file.
+                unsafe { lock(real.as_ptr(), first, count, flags) }
+            }),
+            None => sqlite::SQLITE_IOERR_SHMLOCK,
+        }
+    })
 }
 
 unsafe extern "C" fn shm_barrier(file: *mut sqlite::sqlite3_file) {
     // SAFETY: SQLite passes an open file of this VFS.
     let (_, shim, real) = unsafe { parts(file) };
-    shim.barrier();
+    catch_callback_panic((), || shim.barrier());
     real.barrier();
 }
 

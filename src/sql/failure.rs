@@ -33,6 +33,8 @@ impl Failure {
 
 impl From<rusqlite::Error> for Failure {
     fn from(error: rusqlite::Error) -> Self {
+        // The error may stand for a panic in one of SQLite's callbacks.
+        pages::resume_callback_panic();
         match error {
             rusqlite::Error::SqliteFailure(error, Some(message)) => {
                 Self::new(error.extended_code, message)

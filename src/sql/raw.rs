@@ -3,6 +3,8 @@
 //! These are prepared statements whose names and text need not be UTF-8 (rusqlite panics on them,
 //! and a loaded database can contain them), an authorizer shared between threads, function
 //! replacement, extension loading, change capture, and connection counters.
+//!
+//! A callback catches its panics. Compiling or stepping a statement resumes them.
 #![allow(unsafe_code)]
 
 mod callbacks;
@@ -14,6 +16,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::ptr::{self, NonNull};
 
+use pages::{catch_callback_panic, resume_callback_panic};
 use rusqlite::{Connection, ffi};
 
 use super::functions::Delegate;
@@ -27,6 +30,7 @@ pub(crate) use capture::{start_capture, stop_capture};
 /// # Safety
 /// `database` is open, and no other thread is using it.
 unsafe fn last_failure(database: *mut ffi::sqlite3, code: c_int) -> Failure {
+    resume_callback_panic();
     // SAFETY: guaranteed by the caller. The message is NUL-terminated and valid until the next
     // call.
     let message = unsafe { CStr::from_ptr(ffi::sqlite3_errmsg(database)) };
@@ -176,7 +180,9 @@ impl Prepared {
     /// Advances to the next row. Returns `false` when the statement has completed.
     pub(crate) fn step(&mut self) -> Result<bool, Failure> {
         // SAFETY: the statement is live.
-        match unsafe { ffi::sqlite3_step(self.statement.as_ptr()) } {
+        let code = unsafe { ffi::sqlite3_step(self.statement.as_ptr()) };
+        resume_callback_panic();
+        match code {
             ffi::SQLITE_ROW => Ok(true),
             ffi::SQLITE_DONE => Ok(false),
             code => Err(self.failure(code)),
@@ -455,8 +461,10 @@ pub(crate) fn install_function(
 }
 
 unsafe extern "C" fn release_delegate(context: *mut c_void) {
-    // SAFETY: the pointer came from `Box::into_raw` above; SQLite calls this once.
-    drop(unsafe { Box::from_raw(context.cast::<Delegate>()) });
+    catch_callback_panic((), || {
+        // SAFETY: the pointer came from `Box::into_raw` above; SQLite calls this once.
+        drop(unsafe { Box::from_raw(context.cast::<Delegate>()) });
+    });
 }
 
 unsafe extern "C" fn delegated(
@@ -487,7 +495,7 @@ unsafe extern "C" fn delegated(
         }
     };
     let is_json = delegate.is_json();
-    let result = match delegate.check_cost(length(0), length(1)) {
+    let body = || match delegate.check_cost(length(0), length(1)) {
         Some(failure) => Err(failure),
         None => delegate.statement().and_then(|prepared| {
             // SAFETY: as above; the statement is live.
@@ -496,7 +504,25 @@ unsafe extern "C" fn delegated(
             result
         }),
     };
-    if let Err(failure) = result {
+    // SAFETY: this is the running call.
+    unsafe { call_function(context, body) };
+}
+
+/// Runs the body of a SQL function, and makes its failure or panic the function's error.
+///
+/// # Safety
+/// `context` belongs to a function call that is still in progress.
+unsafe fn call_function(
+    context: *mut ffi::sqlite3_context,
+    body: impl FnOnce() -> Result<(), Failure>,
+) {
+    let panicked = || {
+        Err(Failure::new(
+            ffi::SQLITE_INTERNAL,
+            "a function has panicked",
+        ))
+    };
+    if let Err(failure) = catch_callback_panic(None, || Some(body())).unwrap_or_else(panicked) {
         let length = c_int::try_from(failure.message.len()).unwrap_or(c_int::MAX);
         // SAFETY: SQLite copies the text.
         unsafe {

@@ -83,6 +83,7 @@ impl Reader {
         } else {
             self.run(program)
         };
+        pages::resume_callback_panic();
         let was_preempted = self.executor.preempt_at(None);
         self.executor.set_cancel_token(None);
         if let Some(page) = pages::take_corruption(&self.connection) {

@@ -3,9 +3,10 @@
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::sync::Arc;
 
+use pages::catch_callback_panic;
 use rusqlite::{Connection, ffi};
 
-use super::last_failure;
+use super::{call_function, last_failure};
 use crate::action::Action;
 use crate::authorizer::{Decision, Guard};
 use crate::counters::Changes;
@@ -59,8 +60,10 @@ pub(crate) fn install(connection: &Connection, guard: &Arc<Guard>) -> Result<(),
 }
 
 unsafe extern "C" fn release_guard(context: *mut c_void) {
-    // SAFETY: the pointer came from `Arc::into_raw` in `install`; SQLite calls this once.
-    drop(unsafe { Arc::from_raw(context.cast_const().cast::<Guard>()) });
+    catch_callback_panic((), || {
+        // SAFETY: the pointer came from `Arc::into_raw` in `install`; SQLite calls this once.
+        drop(unsafe { Arc::from_raw(context.cast_const().cast::<Guard>()) });
+    });
 }
 
 unsafe extern "C" fn authorize(
@@ -81,13 +84,14 @@ unsafe extern "C" fn authorize(
             name(database),
         )
     };
-    match guard.authorize(&Action {
+    let action = Action {
         code,
         first,
         second,
         database,
         is_in_trigger: !accessor.is_null(),
-    }) {
+    };
+    match catch_callback_panic(Decision::Deny, || guard.authorize(&action)) {
         Decision::Allow => ffi::SQLITE_OK,
         Decision::Deny => ffi::SQLITE_DENY,
         Decision::Ignore => ffi::SQLITE_IGNORE,
@@ -107,7 +111,7 @@ unsafe fn name<'t>(text: *const c_char) -> Option<&'t [u8]> {
 unsafe extern "C" fn progress(context: *mut c_void) -> c_int {
     // SAFETY: the context is the guard that the connection keeps alive.
     let guard = unsafe { &*context.cast_const().cast::<Guard>() };
-    c_int::from(guard.interrupts())
+    c_int::from(catch_callback_panic(true, || guard.interrupts()))
 }
 
 type Arguments = *mut *mut ffi::sqlite3_value;
@@ -115,24 +119,28 @@ type Function = unsafe extern "C" fn(*mut ffi::sqlite3_context, c_int, Arguments
 
 unsafe extern "C" fn changes(context: *mut ffi::sqlite3_context, _: c_int, _: Arguments) {
     // SAFETY: SQLite passes the context of a call to a function that `install` registered.
-    unsafe { ffi::sqlite3_result_int64(context, visible_changes(context).last) };
+    unsafe { return_changes(context, |changes| changes.last) };
 }
 
 unsafe extern "C" fn total_changes(context: *mut ffi::sqlite3_context, _: c_int, _: Arguments) {
     // SAFETY: as above.
-    unsafe { ffi::sqlite3_result_int64(context, visible_changes(context).total) };
+    unsafe { return_changes(context, |changes| changes.total) };
 }
 
 /// # Safety
 /// `context` belongs to a running call of a function whose user data is the connection's guard.
-unsafe fn visible_changes(context: *mut ffi::sqlite3_context) -> Changes {
+unsafe fn return_changes(context: *mut ffi::sqlite3_context, select: fn(Changes) -> i64) {
     // SAFETY: guaranteed by the caller.
     unsafe {
         let database = ffi::sqlite3_context_db_handle(context);
         let guard = &*ffi::sqlite3_user_data(context).cast_const().cast::<Guard>();
-        guard.visible_changes(Changes {
-            last: ffi::sqlite3_changes64(database),
-            total: ffi::sqlite3_total_changes64(database),
-        })
+        call_function(context, || {
+            let changes = guard.visible_changes(Changes {
+                last: ffi::sqlite3_changes64(database),
+                total: ffi::sqlite3_total_changes64(database),
+            });
+            ffi::sqlite3_result_int64(context, select(changes));
+            Ok(())
+        });
     }
 }

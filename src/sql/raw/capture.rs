@@ -4,7 +4,7 @@ use std::ffi::{CStr, c_char, c_int, c_void};
 use std::ptr;
 use std::sync::Arc;
 
-use pages::HeapLimitExemption;
+use pages::{HeapLimitExemption, catch_callback_panic};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ffi};
 
@@ -47,8 +47,10 @@ pub(crate) fn stop_capture(connection: &Connection) {
 }
 
 unsafe extern "C" fn release(context: *mut c_void) {
-    // SAFETY: the pointer came from `Arc::into_raw` in `start_capture`; SQLite calls this once.
-    drop(unsafe { Arc::from_raw(context.cast_const().cast::<Capture>()) });
+    catch_callback_panic((), || {
+        // SAFETY: the pointer came from `Arc::into_raw` in `start_capture`; SQLite calls this once.
+        drop(unsafe { Arc::from_raw(context.cast_const().cast::<Capture>()) });
+    });
 }
 
 unsafe extern "C" fn preupdate(
@@ -80,11 +82,13 @@ unsafe extern "C" fn preupdate(
     // SAFETY: as above.
     let new = |column| unsafe { read(database, ffi::sqlite3_preupdate_new, column) };
     let (old, new): (Image<'_, '_>, Image<'_, '_>) = ((old_rowid, &old), (new_rowid, &new));
-    capture.recorder().row(
-        &table.to_string_lossy(),
-        (operation != ffi::SQLITE_INSERT).then_some(old),
-        (operation != ffi::SQLITE_DELETE).then_some(new),
-    );
+    catch_callback_panic((), || {
+        capture.recorder().row(
+            &table.to_string_lossy(),
+            (operation != ffi::SQLITE_INSERT).then_some(old),
+            (operation != ffi::SQLITE_DELETE).then_some(new),
+        );
+    });
 }
 
 type Reader = unsafe extern "C" fn(*mut ffi::sqlite3, c_int, *mut *mut ffi::sqlite3_value) -> c_int;
@@ -200,8 +204,10 @@ extern "C" fn update(_: Table, _: c_int, _: Arguments, _: *mut i64) -> c_int {
 unsafe fn notify(table: Table, event: impl FnOnce(&mut Recorder)) -> c_int {
     // SAFETY: guaranteed by the caller. A table keeps its module, and so the capture, alive.
     let capture = unsafe { &*(*table.cast::<Observer>()).capture };
-    event(&mut capture.recorder());
-    ffi::SQLITE_OK
+    catch_callback_panic(ffi::SQLITE_INTERNAL, || {
+        event(&mut capture.recorder());
+        ffi::SQLITE_OK
+    })
 }
 
 unsafe extern "C" fn begin(table: Table) -> c_int {
