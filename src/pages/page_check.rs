@@ -110,6 +110,12 @@ impl PageCheck {
         Arc::strong_count(&self.connections) > 1
     }
 
+    /// Records the calling thread's later disk calls as this database's. A thread that serves
+    /// several databases must call this whenever it turns to one.
+    pub fn attach_thread(&self) {
+        self.disk_calls.attach_thread();
+    }
+
     /// Runs a call on the database's files, from any thread.
     pub(super) fn disk_call<T>(&self, call: impl FnOnce() -> T) -> T {
         self.disk_calls.call(DiskTarget::Database, call)

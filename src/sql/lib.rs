@@ -2,7 +2,8 @@
 //!
 //! * The [`Writer`] runs a batch of write requests as one SQLite transaction (group commit). Each
 //!   request behaves as if it ran alone.
-//! * The [`Readers`] pool runs queries on read-only connections.
+//! * The [`Readers`] pool runs queries on read-only connections, and on [`ReaderThreads`] that all
+//!   databases share.
 //! * A session keeps its pragmas, counters and transaction between requests. Its [`Step`]s run in a
 //!   batch, on a reader, or alone on the writer; see [`Program`].
 //! * [`Limits`] bound the size of statements, values and results, and an authorizer restricts what
@@ -100,7 +101,8 @@ pub use packed_rows::{PackedRows, ValueRef, decode_row};
 pub use private::{JournalMode, compact, set_journal_mode};
 pub use program::{Access, Paging, Plan, Program};
 pub use readers::{
-    HeldReader, QueueFull, ReadResult, Readers, ReadersLoad, ReadersOptions, STACK_BYTES,
+    HeldReader, QueueFull, ReadResult, ReaderThreads, Readers, ReadersLoad, ReadersOptions,
+    STACK_BYTES,
 };
 pub use rebuild::build;
 pub use schema_log::{SchemaChange, SchemaChanges};

@@ -1,21 +1,32 @@
-//! The queue of the reader pool, which reserves some threads for short queries.
+//! The queue of the reader threads. Each database has a lane in it, and the lanes take turns.
+//!
+//! Unbounded queries could occupy the maximum number of threads, so some threads are reserved. Once
+//! the others are busy, a reserved thread runs each query for one time slice. Most queries complete
+//! within it. A longer query is preempted and waits for an unreserved thread. Short queries
+//! therefore never wait for long ones to finish.
+//!
+//! A query that hangs on its disk cannot be preempted, so one database can hold even the reserved
+//! threads. A database that has no running job may therefore exceed the maximum by one time slice.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use super::{HeldReader, ReadResult};
+use super::{HeldReader, ReadResult, ReadersLoad, Source};
 use crate::cancellation::CancelToken;
 use crate::program::Program;
 
 #[derive(Default)]
 pub(super) struct Queue {
-    pub(super) jobs: VecDeque<Job>,
-    /// Queries that were preempted after their time slice.
-    pub(super) long: VecDeque<Job>,
-    /// The number of running jobs, and the number of those without a time slice.
-    pub(super) running: usize,
-    unlimited: usize,
+    threads_max: usize,
+    lanes: BTreeMap<LaneId, Lane>,
+    last_lane: LaneId,
+    /// The lanes that have waiting jobs. The one that was served last is at the back.
+    turns: VecDeque<LaneId>,
+    /// The number of waiting jobs of all lanes.
+    pub(super) waiting: usize,
+    running: Running,
     pub(super) is_closed: bool,
     /// The total number of threads, and the number of idle ones.
     pub(super) threads: usize,
@@ -24,6 +35,27 @@ pub(super) struct Queue {
     pub(super) taken: u64,
     /// When the supervisor last added a thread.
     pub(super) grown_at: Option<Instant>,
+}
+
+/// Identifies the lane of one open database. It is never reused.
+#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) struct LaneId(u64);
+
+#[derive(Default)]
+struct Lane {
+    jobs: VecDeque<Job>,
+    /// Queries that were preempted after their time slice.
+    long: VecDeque<Job>,
+    running: Running,
+    /// Interrupts the running statements, and rejects further jobs.
+    shutdown: Arc<AtomicBool>,
+}
+
+/// The number of running jobs, and the number of those without a time slice.
+#[derive(Clone, Copy, Default)]
+struct Running {
+    all: usize,
+    unlimited: usize,
 }
 
 /// How long a job may run.
@@ -36,6 +68,7 @@ pub(super) enum TimeLimit {
 }
 
 pub(super) struct Job {
+    pub(super) source: Arc<Source>,
     pub(super) program: Arc<Program>,
     pub(super) cancel_token: CancelToken,
     pub(super) work: Work,
@@ -49,38 +82,173 @@ pub(super) enum Work {
 }
 
 impl Queue {
-    pub(super) fn waiting(&self) -> usize {
-        self.jobs.len() + self.long.len()
+    pub(super) fn new(threads_max: usize) -> Self {
+        Self {
+            threads_max: threads_max.max(1),
+            ..Self::default()
+        }
     }
 
-    /// Dequeues a job that may run now, if at most `threads_max` may run at a time.
-    pub(super) fn take(&mut self, threads_max: usize) -> Option<(Job, TimeLimit)> {
-        if self.running >= threads_max {
-            return None;
-        }
-        let unlimited_max = threads_max
-            - threads_max
-                .div_ceil(RESERVED_THREAD_RATIO)
-                .min(threads_max - 1);
-        let (job, limit) = if self.unlimited < unlimited_max {
-            let long = self.long.pop_front();
-            (
-                long.or_else(|| self.jobs.pop_front())?,
-                TimeLimit::Unlimited,
-            )
-        } else {
-            (self.jobs.pop_front()?, TimeLimit::TimeSlice)
+    pub(super) fn add_lane(&mut self, shutdown: &Arc<AtomicBool>) -> LaneId {
+        self.last_lane.0 += 1;
+        self.lanes.entry(self.last_lane).or_default().shutdown = Arc::clone(shutdown);
+        self.last_lane
+    }
+
+    /// Interrupts the running jobs of a lane, and returns its waiting ones.
+    pub(super) fn close_lane(&mut self, id: LaneId) -> Vec<Job> {
+        let close = |lane: &mut Lane| {
+            lane.shutdown.store(true, Ordering::Relaxed);
+            lane.jobs.drain(..).chain(lane.long.drain(..)).collect()
         };
-        self.unlimited += usize::from(limit == TimeLimit::Unlimited);
-        self.running += 1;
+        self.change_lane(id, close).unwrap_or_default()
+    }
+
+    /// Removes a closed lane. Returns `false` if one of its jobs is still running.
+    pub(super) fn try_remove_lane(&mut self, id: LaneId) -> bool {
+        let is_idle = self.lanes.get(&id).is_none_or(|it| it.running.all == 0);
+        if is_idle {
+            self.lanes.remove(&id);
+        }
+        is_idle
+    }
+
+    /// Closes all lanes, and returns their waiting jobs.
+    pub(super) fn close(&mut self) -> Vec<Job> {
+        self.is_closed = true;
+        let (ids, mut waiting): (Vec<_>, _) = (self.lanes.keys().copied().collect(), Vec::new());
+        for id in ids {
+            waiting.append(&mut self.close_lane(id));
+        }
+        waiting
+    }
+
+    /// Returns whether the lane of `job` accepts it. A full lane drops its cancelled jobs first.
+    pub(super) fn make_room_for(&mut self, job: &Job) -> bool {
+        let queue_max = job.source.options.queue_max;
+        let has_room = self.change_lane(job.source.lane, |lane| {
+            if lane.waiting() >= queue_max {
+                lane.jobs.retain(|job| !job.cancel_token.is_cancelled());
+                lane.long.retain(|job| !job.cancel_token.is_cancelled());
+            }
+            lane.waiting() < queue_max && !lane.shutdown.load(Ordering::Relaxed)
+        });
+        has_room == Some(true)
+    }
+
+    /// Queues a job that `needs` at least this much time. Its lane must be open.
+    pub(super) fn push(&mut self, job: Job, needs: TimeLimit) {
+        self.change_lane(job.source.lane, |lane| match needs {
+            TimeLimit::TimeSlice => lane.jobs.push_back(job),
+            TimeLimit::Unlimited => {
+                // A cancelled request no longer counts against its client's budget.
+                lane.long.retain(|job| !job.cancel_token.is_cancelled());
+                lane.long.push_back(job);
+            }
+        });
+    }
+
+    /// Dequeues a job that may run now.
+    pub(super) fn take(&mut self) -> Option<(Job, TimeLimit)> {
+        let (turn, limit) = self.next_turn()?;
+        let id = self.turns.remove(turn)?;
+        let lane = self.lanes.get_mut(&id)?;
+        let long = (limit == TimeLimit::Unlimited).then(|| lane.long.pop_front());
+        let job = long.flatten().or_else(|| lane.jobs.pop_front())?;
+        if lane.waiting() > 0 {
+            self.turns.push_back(id);
+        }
+        lane.running.start(limit);
+        self.running.start(limit);
+        self.waiting -= 1;
         self.taken += 1;
         Some((job, limit))
     }
 
     /// Notes the end of a job that [`Self::take`] returned with `limit`.
-    pub(super) fn finish(&mut self, limit: TimeLimit) {
+    pub(super) fn finish(&mut self, id: LaneId, limit: TimeLimit) {
+        self.running.finish(limit);
+        self.change_lane(id, |lane| lane.running.finish(limit));
+    }
+
+    /// Whether a job may start now.
+    pub(super) fn has_turn(&self) -> bool {
+        self.next_turn().is_some()
+    }
+
+    /// Whether a stalled queue gets another thread. If a thread is idle, only long queries are
+    /// waiting, and a new thread would not run them.
+    pub(super) fn may_grow(&self) -> bool {
+        let extra = usize::from(self.has_turn()) * EXTRA_THREADS_MAX;
+        self.idle == 0 && self.threads < self.threads_max.saturating_add(extra)
+    }
+
+    pub(super) fn load(&self, id: LaneId) -> ReadersLoad {
+        let lane = self.lanes.get(&id);
+        ReadersLoad {
+            threads: self.threads,
+            busy: lane.map_or(0, |lane| lane.running.all),
+            waiting: lane.map_or(0, Lane::waiting),
+        }
+    }
+
+    /// Finds the first of the turns whose lane may start a job.
+    fn next_turn(&self) -> Option<(usize, TimeLimit)> {
+        let mut turns = self.turns.iter().enumerate();
+        turns.find_map(|(turn, id)| Some((turn, self.limit_for(self.lanes.get(id)?)?)))
+    }
+
+    /// How long the next job of `lane` may run, if it may start now.
+    fn limit_for(&self, lane: &Lane) -> Option<TimeLimit> {
+        let next = lane.jobs.front().or(lane.long.front())?;
+        let own_max = self.threads_max.min(next.source.connections.capacity());
+        let own = lane.running.limit_within(own_max)?;
+        let extra = (lane.running.all == 0).then_some(TimeLimit::TimeSlice);
+        match self.running.limit_within(self.threads_max).or(extra)? {
+            TimeLimit::Unlimited if own == TimeLimit::Unlimited => Some(own),
+            _ => (!lane.jobs.is_empty()).then_some(TimeLimit::TimeSlice),
+        }
+    }
+
+    /// Changes a lane, unless it has been removed, and updates the totals of waiting jobs.
+    fn change_lane<T>(&mut self, id: LaneId, change: impl FnOnce(&mut Lane) -> T) -> Option<T> {
+        let lane = self.lanes.get_mut(&id)?;
+        let before = lane.waiting();
+        let result = change(lane);
+        self.waiting = self.waiting + lane.waiting() - before;
+        match (before, lane.waiting()) {
+            (0, 1..) => self.turns.push_back(id),
+            (1.., 0) => self.turns.retain(|turn| *turn != id),
+            _ => {}
+        }
+        Some(result)
+    }
+}
+
+impl Lane {
+    fn waiting(&self) -> usize {
+        self.jobs.len() + self.long.len()
+    }
+}
+
+impl Running {
+    /// How long another job may run, if at most `jobs_max` may run at a time.
+    fn limit_within(self, jobs_max: usize) -> Option<TimeLimit> {
+        let reserved = jobs_max.div_ceil(RESERVED_THREAD_RATIO).min(jobs_max - 1);
+        (self.all < jobs_max).then_some(match self.unlimited < jobs_max - reserved {
+            true => TimeLimit::Unlimited,
+            false => TimeLimit::TimeSlice,
+        })
+    }
+
+    fn start(&mut self, limit: TimeLimit) {
+        self.unlimited += usize::from(limit == TimeLimit::Unlimited);
+        self.all += 1;
+    }
+
+    fn finish(&mut self, limit: TimeLimit) {
         self.unlimited -= usize::from(limit == TimeLimit::Unlimited);
-        self.running -= 1;
+        self.all -= 1;
     }
 }
 
@@ -94,5 +262,7 @@ impl TimeLimit {
 /// One in this many threads, rounded up, is reserved for time-sliced queries, unless the pool has a
 /// single thread.
 const RESERVED_THREAD_RATIO: usize = 8;
+/// The threads beyond the maximum. If more databases than this hang, their disk is probably shared.
+const EXTRA_THREADS_MAX: usize = 16;
 /// Long enough for almost all queries, and short enough that preemption wastes little work.
 const TIME_SLICE: Duration = Duration::from_millis(100);

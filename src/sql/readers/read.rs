@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::queue::{Job, TimeLimit, Work};
-use super::{Pool, QueueFull, Readers};
+use super::{QueueFull, Readers};
 use crate::cancellation::CancelToken;
 use crate::client_transaction::Savepoints;
 use crate::program::{Paging, Program};
@@ -49,7 +49,8 @@ pub type ReadResult = Result<(Reply, Option<HeldReader>), CorruptPage>;
 impl Readers {
     /// Queues a program, on `held` if its session has a connection, and calls `done` on a pool
     /// thread. The program cannot write, regardless of its kind. If it is cancelled, `done` is
-    /// dropped or receives a reply with an interrupt error.
+    /// dropped or receives a reply with an interrupt error. If the job panics, its connection is
+    /// closed, and `done` is dropped while the thread unwinds.
     ///
     /// # Errors
     ///
@@ -88,14 +89,14 @@ impl Readers {
     /// eligible or did not complete, so that the caller must submit it.
     #[must_use]
     pub fn try_fast_path(&self, program: &Program, cancel_token: &CancelToken) -> Option<Reply> {
-        let shared = &self.shared;
+        let source = &self.source;
         let read = |reader: &mut Reader, time_slice| {
             let reply = reader.read(program, cancel_token, Some(time_slice)).ok()?;
             reply.filter(|reply| is_complete(program, reply) && reader.is_autocommit())
         };
-        shared
+        source
             .fast_path
-            .run(program.statements(), &shared.connections, read)
+            .run(program.statements(), &source.connections, read)
     }
 
     /// Calls `done` on a pool thread with whether all statements are known to be read-only
@@ -124,68 +125,73 @@ impl Readers {
         savepoints: Savepoints,
         state: &SessionState,
     ) -> Result<HeldReader, SetupError> {
-        let mut reader = self.shared.take_reader()?;
+        let mut reader = self.source.take_reader()?;
         reader.adopt(savepoints, state)?;
         reader.shrink();
         Ok(HeldReader(Box::new(reader)))
     }
 }
 
-impl Pool {
-    /// Runs a job on the connection of its session, or else on one of the pool.
-    pub(super) fn run(&self, mut job: Job, limit: TimeLimit) {
-        let (program, cancel_token) = (&*job.program, &job.cancel_token);
-        let (held, done) = match job.work {
-            Work::Read(None, _) | Work::Classify(_) if cancel_token.is_cancelled() => return,
-            Work::Read(held, done) => (held, done),
-            // Without a connection, the program counts as a write, which reports the error.
-            Work::Classify(done) => {
-                return done(self.take_reader().is_ok_and(|reader| {
-                    let is_read_only = reader.is_read_only(program, cancel_token);
-                    self.connections.put_back(reader);
-                    is_read_only
-                }));
-            }
-        };
-        let was_held = held.is_some();
-        let mut reader = match held.map_or_else(|| self.take_reader(), |held| Ok(*held.0)) {
-            Ok(reader) => reader,
-            // The open may have failed on a corrupt page, such as a schema page.
-            Err(error) => {
-                let check = self.page_check.as_ref();
-                let page = check.and_then(|it| it.corrupt_pages().first().copied());
-                return done(
-                    page.map_or_else(|| Ok((Reply::failed(error.to_string()), None)), Err),
-                );
-            }
-        };
-        // A suspended query would lose its position if it were preempted.
-        let time_slice = limit
-            .time_slice()
-            .filter(|_| program.paging != Paging::Resume);
-        let started = Instant::now();
-        let read = reader.read(program, cancel_token, time_slice);
-        let reply = read.as_ref().ok().and_then(Option::as_ref);
-        if reply.is_some_and(|it| is_complete(program, it)) && !was_held && reader.is_autocommit() {
-            self.fast_path
-                .record(program.statements(), started.elapsed());
-        }
-        let has_failed = read.is_err() || reply.is_some_and(|it| it.error.is_some());
-        let mut held = None;
-        if !program.is_session || (!has_failed && reader.is_autocommit()) {
-            self.connections.put_back(reader);
-        } else if has_failed {
-            drop(reader);
-        } else {
-            reader.shrink();
-            held = Some(HeldReader(Box::new(reader)));
-        }
-        let Some(read) = read.transpose() else {
-            job.work = Work::Read(held, done);
-            return self.requeue_as_long(job);
-        };
-        done(read.map(|reply| (reply, held)));
+/// Runs a job on the connection of its session, or else on one of the pool. Returns the job
+/// if it was preempted.
+pub(super) fn run(mut job: Job, limit: TimeLimit) -> Option<Job> {
+    let source = &*job.source;
+    if let Some(page_check) = &source.page_check {
+        page_check.attach_thread();
     }
+    let (program, cancel_token) = (&*job.program, &job.cancel_token);
+    let (held, done) = match job.work {
+        Work::Read(None, _) | Work::Classify(_) if cancel_token.is_cancelled() => return None,
+        Work::Read(held, done) => (held, done),
+        // Without a connection, the program counts as a write, which reports the error.
+        Work::Classify(done) => {
+            done(source.take_reader().is_ok_and(|reader| {
+                let is_read_only = reader.is_read_only(program, cancel_token);
+                source.connections.put_back(reader);
+                is_read_only
+            }));
+            return None;
+        }
+    };
+    let was_held = held.is_some();
+    let mut reader = match held.map_or_else(|| source.take_reader(), |held| Ok(*held.0)) {
+        Ok(reader) => reader,
+        // The open may have failed on a corrupt page, such as a schema page.
+        Err(error) => {
+            let check = source.page_check.as_ref();
+            let page = check.and_then(|it| it.corrupt_pages().first().copied());
+            done(page.map_or_else(|| Ok((Reply::failed(error.to_string()), None)), Err));
+            return None;
+        }
+    };
+    // A suspended query would lose its position if it were preempted.
+    let time_slice = limit
+        .time_slice()
+        .filter(|_| program.paging != Paging::Resume);
+    let started = Instant::now();
+    let read = reader.read(program, cancel_token, time_slice);
+    let reply = read.as_ref().ok().and_then(Option::as_ref);
+    if reply.is_some_and(|it| is_complete(program, it)) && !was_held && reader.is_autocommit() {
+        source
+            .fast_path
+            .record(program.statements(), started.elapsed());
+    }
+    let has_failed = read.is_err() || reply.is_some_and(|it| it.error.is_some());
+    let mut held = None;
+    if !program.is_session || (!has_failed && reader.is_autocommit()) {
+        source.connections.put_back(reader);
+    } else if has_failed {
+        drop(reader);
+    } else {
+        reader.shrink();
+        held = Some(HeldReader(Box::new(reader)));
+    }
+    let Some(read) = read.transpose() else {
+        job.work = Work::Read(held, done);
+        return Some(job);
+    };
+    done(read.map(|reply| (reply, held)));
+    None
 }
 
 /// Whether a connection has run all the steps that it can run.

@@ -9,8 +9,8 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use pages::{SpillFile, SpillOptions, SpillUsage, limit_heap};
 use rusqlite::Connection;
 use sql::{
-    CancelToken, Extensions, Limits, Outcome, Program, Readers, ReadersOptions, Reply, RequestKind,
-    Rows, Statement, StatementResult, Value, Writer, WriterOptions,
+    CancelToken, Extensions, Limits, Outcome, Program, ReaderThreads, Readers, ReadersOptions,
+    Reply, RequestKind, Rows, Statement, StatementResult, Value, Writer, WriterOptions,
 };
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
@@ -47,7 +47,7 @@ impl Fixture {
         let writer = Writer::new(&connection, &options).unwrap();
         let readers = Readers::open(ReadersOptions {
             path,
-            threads: 2,
+            threads: ReaderThreads::start(2, || ()).unwrap(),
             queue_max: 10,
             foreign_keys: Arc::default(),
             limits,

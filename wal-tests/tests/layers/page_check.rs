@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use pages::{AutoVacuum, Checkpoint, DatabaseOptions, Error, PageCheck, PageLocation};
 use sql::{
-    CancelToken, Extensions, Limits, Program, Readers, ReadersOptions, Reply, RequestKind,
-    Statement,
+    CancelToken, Extensions, Limits, Program, ReaderThreads, Readers, ReadersOptions, Reply,
+    RequestKind, Statement,
 };
 use wal::{PageNumber, PageSize, Stored};
 use wal_tests::scratch;
@@ -52,7 +52,7 @@ fn truncate_wal(node: &mut TestDatabase) {
 fn readers(path: &Path, page_check: Option<&Arc<PageCheck>>) -> Readers {
     let options = ReadersOptions {
         path: path.to_owned(),
-        threads: 1,
+        threads: ReaderThreads::start(1, || ()).unwrap(),
         queue_max: 10,
         foreign_keys: Arc::default(),
         limits: Limits::default(),

@@ -1,6 +1,8 @@
 //! The reader pool, which runs read-only queries concurrently on committed data.
 
 mod fast_path;
+mod panics;
+mod shared_threads;
 mod slow;
 
 use std::sync::{Arc, mpsc};
@@ -8,8 +10,8 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 use sql::{
-    CancelToken, Extensions, Limits, Parameter, Program, QueueFull, Readers, ReadersOptions, Reply,
-    RequestKind, Statement, StatementResult, Value,
+    CancelToken, Extensions, Limits, Parameter, Program, QueueFull, ReaderThreads, Readers,
+    ReadersOptions, Reply, RequestKind, Statement, StatementResult, Value,
 };
 use wal_tests::replies::{failed, without_code};
 
@@ -26,6 +28,10 @@ struct Fixture {
 }
 
 fn fixture(threads: usize, queue_max: usize) -> Fixture {
+    fixture_on(ReaderThreads::start(threads, || ()).unwrap(), queue_max)
+}
+
+fn fixture_on(threads: ReaderThreads, queue_max: usize) -> Fixture {
     let directory = wal_tests::scratch::on_disk();
     let path = directory.path().join("db");
     let readers = Readers::open(ReadersOptions {
@@ -341,7 +347,7 @@ fn missing_database_fails_until_created() {
     let path = directory.path().join("db");
     let readers = Readers::open(ReadersOptions {
         path: path.clone(),
-        threads: 2,
+        threads: ReaderThreads::start(2, || ()).unwrap(),
         queue_max: 10,
         foreign_keys: Arc::default(),
         limits: Limits::default(),

@@ -335,7 +335,8 @@ impl<'a> Assembly<'a> {
             },
             readers: ReadersOptions {
                 foreign_keys: Arc::clone(foreign_keys),
-                threads: options.readers,
+                threads: sql::ReaderThreads::start(options.readers, || ())
+                    .map_err(Error::io("start the read threads"))?,
                 path: options.data_dir.join(StartLock::FILE_NAME),
                 queue_max: READS_WAITING_MAX,
                 limits,

@@ -9,14 +9,14 @@ use wal_tests::replies::without_code;
 use super::{ENDLESS, Fixture, counting, failed, fixture, query, single};
 
 /// Waits until a thread has started the query, which can take arbitrarily long on a busy machine.
-fn wait_started(cancel_token: &CancelToken) {
+pub(super) fn wait_started(cancel_token: &CancelToken) {
     while !cancel_token.has_started() {
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
 /// Submits one endless request per token and ignores the replies.
-fn submit_endless(fixture: &Fixture, cancel_tokens: &[CancelToken]) {
+pub(super) fn submit_endless(fixture: &Fixture, cancel_tokens: &[CancelToken]) {
     for cancel_token in cancel_tokens {
         let done = Box::new(|_| ());
         fixture
