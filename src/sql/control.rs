@@ -8,6 +8,7 @@ use rusqlite::{Connection, ffi};
 use super::authorizer::{Guard, Mode};
 use super::failure::Failure;
 use super::raw::Prepared;
+use super::schema::strings;
 use super::schema_log::SchemaLog;
 use pages::HeapLimitExemption;
 
@@ -57,6 +58,15 @@ impl Control {
     /// new table would return no rows.
     pub(crate) fn refresh_schema(&mut self) -> Result<(), Failure> {
         run(&self.guard, &mut self.read_schema)
+    }
+
+    /// Makes the next statement load the schema. A write transaction must be open.
+    pub(crate) fn expire_schema(&self, connection: &Connection) -> Result<(), Failure> {
+        self.guard.set_mode(Mode::Server);
+        let version = strings(connection, "PRAGMA main.schema_version", &[])?.concat();
+        // Any assignment has that effect. Unlike `writable_schema=RESET`, it does not make SQLite
+        // forget that a rollback must discard the schema again.
+        Ok(connection.execute_batch(&format!("PRAGMA main.schema_version={version}"))?)
     }
 
     /// Begins the transaction of a batch.

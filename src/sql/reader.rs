@@ -15,9 +15,9 @@ use super::read_only;
 use super::readers::ReadersOptions;
 use super::session::progress::{SessionState, Stop};
 use super::session::run::{ConnectionKind, Run};
-use super::statement::Executor;
+use super::statement::{Executor, inspection};
 use super::values::{Reply, RequestKind};
-use super::writer::{SetupError, reject_request, scope_of, set_up};
+use super::writer::{SetupError, reject_request, run_texts, set_up};
 use pages::{CorruptPage, PageCheck};
 
 /// A connection and its executor. The executor is declared first so that its prepared statements
@@ -152,8 +152,8 @@ impl Reader {
     pub(crate) fn is_read_only(&self, request: &Program, cancel_token: &CancelToken) -> bool {
         self.executor.set_cancel_token(Some(cancel_token));
         let mut statements = request.statements();
-        let is_read_only =
-            statements.all(|statement| self.executor.is_read_only(&self.connection, statement));
+        let is_read_only = statements
+            .all(|statement| inspection::is_read_only(&self.executor, &self.connection, statement));
         self.executor.set_cancel_token(None);
         is_read_only
     }
@@ -183,22 +183,12 @@ impl Reader {
         if let Err(failure) = begin_result {
             return Reply::failed(failure);
         }
-        let mut scope = scope_of(request);
-        scope.kind = RequestKind::Query;
-        let mut reply = Reply::default();
-        let mut space = self.executor.result_space();
-        for statement in request
-            .statements()
-            .filter(|statement| !statement.sql.is_empty())
-        {
-            let (outcome, failure) =
-                self.executor
-                    .run(&self.connection, statement, scope, &mut space);
-            reply.outcomes.push(outcome);
-            if (request.transaction && failure.is_some()) || self.executor.is_cancelled() {
-                break;
-            }
-        }
+        let (mut reply, _) = run_texts(
+            &mut self.executor,
+            &self.connection,
+            request,
+            RequestKind::Query,
+        );
         let outcomes = if request.transaction {
             &mut []
         } else {

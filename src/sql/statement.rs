@@ -4,10 +4,10 @@
 
 mod alteration;
 mod capture;
-mod inspection;
+pub(crate) mod inspection;
 pub(crate) mod protection;
 mod schema_check;
-mod suspension;
+pub(crate) mod suspension;
 mod transactions;
 
 use std::ffi::{CStr, CString};
@@ -19,6 +19,7 @@ use pages::PageCheck;
 use rusqlite::{Connection, ffi};
 
 use self::protection::ProtectionUpdater;
+use self::schema_check::SchemaCheck;
 use super::alter_column::AlterColumn;
 use super::authorizer::{Guard, Mode};
 use super::cancellation::CancelToken;
@@ -75,10 +76,7 @@ pub(crate) struct Executor {
     /// Verifies the pages that the writer reads through a second connection.
     pub(crate) page_check: Option<Arc<PageCheck>>,
     protection: ProtectionUpdater,
-    /// Whether the schema must be checked before the open transaction commits.
-    is_schema_unchecked: bool,
-    /// Whether a statement was retried with a higher limit on values since the flag was cleared.
-    has_used_longer_values: bool,
+    schema_check: SchemaCheck,
     /// The query that has returned a page, and has more rows.
     suspended: Option<Prepared>,
     pub(crate) settings: Settings,
@@ -138,8 +136,7 @@ impl Executor {
             tracker: Tracker::default(),
             page_check: None,
             protection: ProtectionUpdater::default(),
-            is_schema_unchecked: false,
-            has_used_longer_values: false,
+            schema_check: SchemaCheck::default(),
             suspended: None,
             guard,
             settings,
@@ -176,6 +173,24 @@ impl Executor {
     /// Returns whether the current request was cancelled, or has exceeded its time limit.
     pub(crate) fn is_cancelled(&self) -> bool {
         self.guard.is_cancelled()
+    }
+
+    /// Returns whether a query has more rows.
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.suspended.is_some()
+    }
+
+    /// Discards the remaining rows of the suspended query, if any.
+    pub(crate) fn discard_suspended(&mut self) {
+        self.suspended = None;
+    }
+
+    /// Lets the authorizer protect the shadow tables of the current schema.
+    pub(crate) fn update_protection(&mut self, connection: &Connection) -> Result<(), Failure> {
+        if self.protection.update(connection, &self.guard)? {
+            self.cache.clear();
+        }
+        Ok(())
     }
 
     /// Returns whether `sql` contains a pragma that causes the whole request to be rejected. Cached
@@ -486,7 +501,7 @@ impl Executor {
             && !self.guard.calls_functions()
         {
             result = patterns::with_longer_values(connection, &self.limits, &mut again);
-            self.has_used_longer_values = true;
+            self.schema_check.has_used_longer_values = true;
         }
         let has_run = result.is_ok()
             || !single.is_cached

@@ -20,7 +20,6 @@ mod request;
 mod skips;
 mod standalone;
 mod steps;
-mod touch;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -44,8 +43,9 @@ use super::schema_log::SchemaChanges;
 use super::session::step::Step;
 use super::statement::{Executor, Scope};
 use super::temporary::{self, Loss};
-use super::values::Reply;
+use super::values::{Reply, RequestKind};
 pub use import::Import;
+use request::RequestRun;
 use skips::{Skip, Skips};
 
 /// The configuration of the write connection.
@@ -103,6 +103,20 @@ pub struct BatchResult {
     pub replies: Vec<Reply>,
     /// The outcome of the commit, which determines whether the replies are valid.
     pub sql_commit: SqlCommit,
+}
+
+impl BatchResult {
+    fn single(reply: Reply, sql_commit: SqlCommit) -> Self {
+        Self {
+            replies: vec![reply],
+            sql_commit,
+        }
+    }
+
+    /// The result of one request that has failed as a whole.
+    fn failed(failure: Failure) -> Self {
+        Self::single(Reply::failed(failure), SqlCommit::Done)
+    }
 }
 
 /// The outcome of a SQLite commit.
@@ -167,7 +181,7 @@ impl Batch<'_> {
 /// SQLite does not close a connection that still has prepared statements.
 #[derive(Debug)]
 pub struct Writer {
-    pub(super) executor: Executor,
+    executor: Executor,
     batch_time_max: Duration,
     ran_out_of_space: bool,
     foreign_keys_requested: Option<bool>,
@@ -304,20 +318,6 @@ impl Writer {
         Ok(())
     }
 
-    /// Applies [`temporary::check_discard`] at the end of a request or transaction.
-    fn temporary_loss(
-        &self,
-        connection: &Connection,
-        later: &[Step],
-    ) -> Result<Option<Loss>, Failure> {
-        let guard = &self.executor.guard;
-        if !guard.has_used_temp.load(Ordering::Relaxed) || self.keeps_temporary_objects {
-            return Ok(None);
-        }
-        guard.set_mode(Mode::Server);
-        temporary::check_discard(connection, later)
-    }
-
     fn run_batch(&mut self, connection: &Connection, batch: Batch<'_>) -> BatchResult {
         let end = self.run_attempts(connection, batch);
         if !self.ran_out_of_space || !self.executor.tracker.is_large_delete() {
@@ -370,12 +370,7 @@ impl Writer {
                 Attempt::Overrun(request) => batch = batch.head(request),
                 // One request may have made the transaction too large for all of them.
                 Attempt::Failed(_) if batch.requests.len() > 1 => batch = batch.head(1),
-                Attempt::Failed(failure) => {
-                    return BatchResult {
-                        replies: vec![Reply::failed(failure)],
-                        sql_commit: SqlCommit::Done,
-                    };
-                }
+                Attempt::Failed(failure) => return BatchResult::failed(failure),
             }
         }
     }
@@ -440,10 +435,19 @@ impl Writer {
             self.executor.preempt_at(has_run.then_some(overrun));
             let result = match skips.requests.get(&number) {
                 Some(reply) => Ok(Ok(reply.clone())),
-                None if request.is_session => {
-                    self.run_in_batch(connection, request, skips.steps.get(&number))
+                None if request.is_session => steps::run(
+                    &mut self.executor,
+                    connection,
+                    request,
+                    skips.steps.get(&number),
+                ),
+                None => RequestRun {
+                    executor: &mut self.executor,
+                    connection,
+                    request,
+                    keeps_temporary_objects: self.keeps_temporary_objects,
                 }
-                None => self.run_request(connection, request, number, skips),
+                .run(number, skips),
             };
             self.executor.set_cancel_token(None);
             if self.executor.preempt_at(None) {
@@ -510,6 +514,19 @@ impl Writer {
     }
 }
 
+/// Applies [`temporary::check_discard`] at the end of a request or transaction.
+fn temporary_loss(
+    guard: &Guard,
+    connection: &Connection,
+    later: &[Step],
+) -> Result<Option<Loss>, Failure> {
+    if !guard.has_used_temp.load(Ordering::Relaxed) {
+        return Ok(None);
+    }
+    guard.set_mode(Mode::Server);
+    temporary::check_discard(connection, later)
+}
+
 /// The reply to a cancelled request.
 fn cancelled_reply() -> Reply {
     Reply::failed(Failure::new(ffi::SQLITE_INTERRUPT, "request cancelled"))
@@ -551,8 +568,30 @@ pub(crate) fn reject_request(executor: &Executor, request: &Program) -> Option<R
     Some(Reply::failed(error))
 }
 
+/// Runs the texts of a request as `kind`, until it is cancelled or its `transaction` fails. Returns
+/// the failure of the text at which it has stopped, if any.
+pub(crate) fn run_texts(
+    executor: &mut Executor,
+    connection: &Connection,
+    request: &Program,
+    kind: RequestKind,
+) -> (Reply, Option<Failure>) {
+    let (mut scope, mut space) = (scope_of(request), executor.result_space());
+    scope.kind = kind;
+    let mut reply = Reply::default();
+    for statement in request.statements().filter(|it| !it.sql.is_empty()) {
+        let (outcome, failure) = executor.run(connection, statement, scope, &mut space);
+        reply.outcomes.push(outcome);
+        let has_ended = request.transaction && (failure.is_some() || connection.is_autocommit());
+        if has_ended || executor.is_cancelled() {
+            return (reply, failure);
+        }
+    }
+    (reply, None)
+}
+
 /// Returns the options under which a request's statements run.
-pub(crate) fn scope_of(request: &Program) -> Scope {
+fn scope_of(request: &Program) -> Scope {
     Scope {
         kind: request.kind,
         timeout: request.statement_timeout,

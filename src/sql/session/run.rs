@@ -17,7 +17,7 @@ use crate::pragmas::Flags;
 use crate::program::{Paging, Program};
 use crate::result_rows::RowFormat;
 use crate::result_space::ResultSpace;
-use crate::statement::{Executor, Scope, no_statement};
+use crate::statement::{Executor, Scope, inspection, no_statement, suspension};
 use crate::tokens::{self, Keyword};
 use crate::values::{Outcome, RequestKind, Statement, StatementResult};
 
@@ -272,7 +272,7 @@ impl<'a> Run<'a> {
             if !may_read {
                 return Err(denied("query"));
             }
-            let description = self.executor.describe(self.connection, &statement.sql)?;
+            let description = inspection::describe(self.executor, self.connection, &statement.sql)?;
             self.space.reserve_text(description.weight())?;
             return Ok(StepOutcome::Described(description));
         }
@@ -321,9 +321,7 @@ impl<'a> Run<'a> {
             ConnectionKind::Reader | ConnectionKind::Batch => READER_PAGE_BYTES,
         };
         if offset == 0 && self.segment.paging == Paging::Resume {
-            return self
-                .executor
-                .resume(self.connection, page_bytes, &mut self.space);
+            return suspension::resume(self.executor, self.connection, page_bytes, &mut self.space);
         }
         let scope = Scope {
             kind: match self.connection_kind != ConnectionKind::Reader && self.may_write() {

@@ -2,12 +2,13 @@
 
 use rusqlite::{Connection, ffi};
 
-use super::{Executor, Scope, SubStatement};
+use super::{Executor, Scope, SubStatement, schema_check};
 use crate::authorizer::Mode;
 use crate::failure::{Failure, NO_SPACE};
 use crate::raw::Prepared;
 use crate::result_space::ResultSpace;
 use crate::schema::strings;
+use crate::schema_size;
 use crate::shadow_dependents;
 use crate::tokens::{Keyword, Token, Tokens};
 use crate::values::{RequestKind, Statement, StatementResult};
@@ -17,7 +18,7 @@ impl Executor {
     pub(crate) fn configure_capture(&mut self, connection: &Connection) -> Result<(), Failure> {
         self.guard.set_mode(Mode::Server);
         self.protection.begin();
-        self.is_schema_unchecked = false;
+        self.schema_check.is_due = false;
         self.tracker.configure(connection, &mut self.cache)
     }
 
@@ -47,7 +48,11 @@ impl Executor {
     pub(crate) fn commit_write(&mut self, connection: &Connection) -> Result<(), Failure> {
         let mut commit = || {
             self.tracker.check()?;
-            self.check_schema_before_commit(connection)?;
+            // If this fails, a batch runs its requests one by one.
+            if self.schema_check.is_due {
+                self.settings.reset_like(connection)?;
+                schema_check::load(connection, &mut self.control)?;
+            }
             self.control.commit()?;
             if self.tracker.has_changes() {
                 self.control.begin_immediate()?;
@@ -89,17 +94,22 @@ impl Executor {
         if is_checked {
             self.control.open_savepoint()?;
         }
-        self.has_used_longer_values = false;
+        self.schema_check.has_used_longer_values = false;
         let result = self.run_captured(connection, prepared, single, text, space);
         self.protection.note_definition(single.keyword);
         let has_changed =
             result.is_ok() && (before.is_none() || self.schema_version(connection) != before);
-        self.is_schema_unchecked |= has_changed && !is_create;
+        self.schema_check.is_due |= has_changed && !is_create;
         if is_checked && !connection.is_autocommit() {
-            let mut checked = match has_changed {
-                true => self.check_schema(connection, may_grow.then_some(&sql), commits_alone),
-                false => Ok(()),
-            };
+            let mut checked = Ok(());
+            if has_changed {
+                let (check, control) = (&self.schema_check, &mut self.control);
+                checked =
+                    check.after_statement(connection, control, self.default_limits, commits_alone);
+            }
+            if has_changed && may_grow {
+                checked = checked.and_then(|()| check_growth(connection, &sql));
+            }
             if single.keyword == Keyword::DefineVirtual {
                 checked = checked.and_then(|()| self.control.enlist_virtual_tables());
             }
@@ -162,4 +172,10 @@ impl Executor {
             failure
         })
     }
+}
+
+/// Checks the main schema after `sql`, which is a CREATE or an ALTER.
+fn check_growth(connection: &Connection, sql: &str) -> Result<(), Failure> {
+    schema_size::check(connection)?;
+    shadow_dependents::check_after(connection, "main", sql)
 }

@@ -12,84 +12,88 @@ use crate::session::step::{Column, Description};
 use crate::tokens;
 use crate::values::{RequestKind, Statement};
 
-impl Executor {
-    /// Returns whether SQLite reports every statement of a text as read-only. A statement that does
-    /// not compile counts as a write, because the local database may be older than the one on which
-    /// the text will run.
-    pub(crate) fn is_read_only(&self, connection: &Connection, statement: &Statement) -> bool {
-        let sql = statement.sql.as_str();
-        let Ok(terminated) = CString::new(sql) else {
-            return true;
+/// Returns whether SQLite reports every statement of a text as read-only. A statement that does
+/// not compile counts as a write, because the local database may be older than the one on which
+/// the text will run.
+pub(crate) fn is_read_only(
+    executor: &Executor,
+    connection: &Connection,
+    statement: &Statement,
+) -> bool {
+    let sql = statement.sql.as_str();
+    let Ok(terminated) = CString::new(sql) else {
+        return true;
+    };
+    executor.guard.start(None);
+    let mut offset = 0;
+    let mut is_read_only = true;
+    while offset < sql.len() && is_read_only {
+        let keyword = tokens::keyword(sql.get(offset..).unwrap_or_default());
+        executor
+            .guard
+            .set_mode(prepare_mode(keyword, RequestKind::Unified));
+        let Ok((prepared, end)) = Prepared::new(connection, &terminated, offset) else {
+            is_read_only = false;
+            break;
         };
-        self.guard.start(None);
-        let mut offset = 0;
-        let mut is_read_only = true;
-        while offset < sql.len() && is_read_only {
-            let keyword = tokens::keyword(sql.get(offset..).unwrap_or_default());
-            self.guard
-                .set_mode(prepare_mode(keyword, RequestKind::Unified));
-            let Ok((prepared, end)) = Prepared::new(connection, &terminated, offset) else {
-                is_read_only = false;
-                break;
-            };
-            offset = end.max(offset + 1);
-            is_read_only =
-                prepared.is_none_or(|prepared| prepared.is_read_only() || prepared.is_explain());
-            is_read_only &= !self.guard.is_change();
-        }
-        self.guard.stop();
-        self.settings.reset_pragmas(connection).is_ok() && is_read_only
+        offset = end.max(offset + 1);
+        is_read_only =
+            prepared.is_none_or(|prepared| prepared.is_read_only() || prepared.is_explain());
+        is_read_only &= !executor.guard.is_change();
     }
+    executor.guard.stop();
+    executor.settings.reset_pragmas(connection).is_ok() && is_read_only
+}
 
-    /// Describes the only statement of `sql`, under the schema that the connection currently sees.
-    pub(crate) fn describe(
-        &mut self,
-        connection: &Connection,
-        sql: &str,
-    ) -> Result<Description, Failure> {
-        self.guard.start(None);
-        let described = self.compile_description(connection, sql);
-        self.guard.stop();
-        self.guard.set_mode(Mode::Server);
-        self.restore_limits(connection)
-            .and(described)
-            .map_err(|failure| self.translate_error(connection, failure, RequestKind::Unified))
-    }
+/// Describes the only statement of `sql`, under the schema that the connection currently sees.
+pub(crate) fn describe(
+    executor: &mut Executor,
+    connection: &Connection,
+    sql: &str,
+) -> Result<Description, Failure> {
+    executor.guard.start(None);
+    let described = compile_description(executor, connection, sql);
+    executor.guard.stop();
+    executor.guard.set_mode(Mode::Server);
+    executor
+        .restore_limits(connection)
+        .and(described)
+        .map_err(|failure| executor.translate_error(connection, failure, RequestKind::Unified))
+}
 
-    fn compile_description(
-        &mut self,
-        connection: &Connection,
-        sql: &str,
-    ) -> Result<Description, Failure> {
-        self.control.refresh_schema()?;
-        let keyword = tokens::keyword(sql);
-        let mode = match keyword.is_control() {
-            true => Mode::Server,
-            false => Mode::Describe,
-        };
-        if alter_column(keyword, sql, 0).is_some() {
-            return Ok(Description {
-                parameters: Vec::new(),
-                columns: Vec::new(),
-                is_explain: false,
-                is_read_only: false,
-            });
-        }
-        let (prepared, end) = self.compile(connection, &terminate(sql)?, 0, (keyword, mode))?;
-        let prepared = prepared.ok_or_else(no_statement)?;
-        if !tokens::is_blank(sql.get(end..).unwrap_or_default()) {
-            return Err(many_statements());
-        }
-        let column = |column| Column {
-            name: prepared.column_name(column),
-            declared_type: prepared.column_declared_type(column),
-        };
-        let parameters = 1..=prepared.parameter_count();
-        Ok(Description {
-            parameters: parameters.map(|it| prepared.parameter_name(it)).collect(),
-            columns: (0..prepared.column_count()).map(column).collect(),
-            is_explain: prepared.is_explain(),
-            is_read_only: prepared.is_read_only() && !self.guard.is_change(),
-        })
+fn compile_description(
+    executor: &mut Executor,
+    connection: &Connection,
+    sql: &str,
+) -> Result<Description, Failure> {
+    executor.control.refresh_schema()?;
+    let keyword = tokens::keyword(sql);
+    let mode = match keyword.is_control() {
+        true => Mode::Server,
+        false => Mode::Describe,
+    };
+    if alter_column(keyword, sql, 0).is_some() {
+        return Ok(Description {
+            parameters: Vec::new(),
+            columns: Vec::new(),
+            is_explain: false,
+            is_read_only: false,
+        });
     }
+    let (prepared, end) = executor.compile(connection, &terminate(sql)?, 0, (keyword, mode))?;
+    let prepared = prepared.ok_or_else(no_statement)?;
+    if !tokens::is_blank(sql.get(end..).unwrap_or_default()) {
+        return Err(many_statements());
+    }
+    let column = |column| Column {
+        name: prepared.column_name(column),
+        declared_type: prepared.column_declared_type(column),
+    };
+    let parameters = 1..=prepared.parameter_count();
+    Ok(Description {
+        parameters: parameters.map(|it| prepared.parameter_name(it)).collect(),
+        columns: (0..prepared.column_count()).map(column).collect(),
+        is_explain: prepared.is_explain(),
+        is_read_only: prepared.is_read_only() && !executor.guard.is_change(),
+    })
 }

@@ -6,65 +6,45 @@
 
 use rusqlite::{Connection, ffi};
 
-use super::Executor;
-use crate::authorizer::Mode;
+use crate::control::Control;
 use crate::failure::Failure;
-use crate::schema::strings;
-use crate::schema_size::{self, SchemaTooLarge};
-use crate::shadow_dependents;
+use crate::limits::Limits;
+use crate::schema_size::SchemaTooLarge;
 
-impl Executor {
-    /// Lets the authorizer protect the shadow tables of the current schema.
-    pub(crate) fn update_protection(&mut self, connection: &Connection) -> Result<(), Failure> {
-        if self.protection.update(connection, &self.guard)? {
-            self.cache.clear();
-        }
-        Ok(())
-    }
+/// The reasons why the schema has to be loaded.
+#[derive(Debug, Default)]
+pub(super) struct SchemaCheck {
+    /// Whether it must be loaded before the open transaction commits.
+    pub(super) is_due: bool,
+    /// Whether a statement was retried with a higher limit on values since the flag was cleared.
+    pub(super) has_used_longer_values: bool,
+}
 
-    /// Checks the schema that the last statement has left, unless that can wait for the commit.
-    /// `growth` is that statement, if it is a CREATE or an ALTER.
-    pub(super) fn check_schema(
-        &mut self,
+impl SchemaCheck {
+    /// Loads the schema that the last statement has left, unless that can wait for the commit.
+    /// `default_limits` is set if the statement ran under other limits.
+    pub(super) fn after_statement(
+        &self,
         connection: &Connection,
-        growth: Option<&str>,
+        control: &mut Control,
+        default_limits: Option<Limits>,
         commits_alone: bool,
     ) -> Result<(), Failure> {
-        if let Some(limits) = self.default_limits {
+        if let Some(limits) = default_limits {
             limits.set_all(connection)?;
-            let loaded = self.load_schema(connection);
+            let loaded = load(connection, control);
             limits.for_many_arguments(connection).and(loaded)?;
-        } else if self.has_used_longer_values || (commits_alone && self.is_schema_unchecked) {
-            self.load_schema(connection)?;
-        }
-        if let Some(sql) = growth {
-            schema_size::check(connection)?;
-            shadow_dependents::check_after(connection, "main", sql)?;
+        } else if self.has_used_longer_values || (commits_alone && self.is_due) {
+            load(connection, control)?;
         }
         Ok(())
     }
+}
 
-    /// Fails if the transaction must not commit. A batch then runs its requests one by one.
-    pub(super) fn check_schema_before_commit(
-        &mut self,
-        connection: &Connection,
-    ) -> Result<(), Failure> {
-        if !self.is_schema_unchecked {
-            return Ok(());
-        }
-        self.settings.reset_like(connection)?;
-        self.load_schema(connection)
-    }
-
-    /// Loads the schema as a new connection would. A write transaction must be open.
-    fn load_schema(&mut self, connection: &Connection) -> Result<(), Failure> {
-        self.guard.set_mode(Mode::Server);
-        let version = strings(connection, "PRAGMA main.schema_version", &[])?.concat();
-        // Any assignment makes the next statement load the schema. Unlike `writable_schema=RESET`,
-        // it does not make SQLite forget that a rollback must discard the schema again.
-        connection.execute_batch(&format!("PRAGMA main.schema_version={version}"))?;
-        self.control.refresh_schema().map_err(unloadable)
-    }
+/// Loads the schema as a new connection would. A write transaction must be open.
+pub(super) fn load(connection: &Connection, control: &mut Control) -> Result<(), Failure> {
+    control.expire_schema(connection)?;
+    control.refresh_schema().map_err(unloadable)
 }
 
 fn unloadable(failure: Failure) -> Failure {

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use rusqlite::Connection;
 
-use super::{Attempt, SqlCommit, Writer};
+use super::{Attempt, SqlCommit, Writer, temporary_loss};
 use crate::cancellation::CancelToken;
 use crate::client_transaction::Savepoints;
 use crate::failure::Failure;
@@ -68,7 +68,7 @@ impl Writer {
         self.executor.set_cancel_token(None);
         let progress = self.executor.time_limit_failure().map_or(result, Err)?;
         if progress.stop == Stop::Commit
-            && let Some(loss) = self.temporary_loss(connection, &[])?
+            && let Some(loss) = temporary_loss(&self.executor.guard, connection, &[])?
         {
             return Err(Failure::from(loss).into());
         }

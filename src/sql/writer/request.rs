@@ -3,30 +3,34 @@
 use rusqlite::Connection;
 
 use super::skips::{Skip, SkippedStatement, Skips};
-use super::{Writer, reject_request, scope_of};
+use super::{reject_request, run_texts, scope_of, temporary_loss};
 use crate::failure::{Failure, check_space};
 use crate::program::Program;
+use crate::statement::Executor;
 use crate::values::{Reply, StatementResult};
 
-impl Writer {
+/// One run of a request of rqlite's API.
+pub(super) struct RequestRun<'a> {
+    pub(super) executor: &'a mut Executor,
+    pub(super) connection: &'a Connection,
+    pub(super) request: &'a Program,
+    pub(super) keeps_temporary_objects: bool,
+}
+
+impl RequestRun<'_> {
     /// Runs one request inside the batch transaction. The inner error means that the request
     /// aborted the transaction. The outer error means that a server statement failed or the disk is
     /// full.
-    pub(super) fn run_request(
-        &mut self,
-        connection: &Connection,
-        request: &Program,
-        number: usize,
-        skips: &Skips,
-    ) -> Result<Result<Reply, Skip>, Failure> {
+    pub(super) fn run(self, number: usize, skips: &Skips) -> Result<Result<Reply, Skip>, Failure> {
+        let (connection, request) = (self.connection, self.request);
         self.executor.settings.restore(connection)?;
-        if let Some(reply) = reject_request(&self.executor, request) {
+        if let Some(reply) = reject_request(self.executor, request) {
             return Ok(Ok(reply));
         }
         // The texts of the open explicit transaction, which must all be skipped if it is aborted.
         let mut open = Vec::new();
         if request.transaction {
-            return self.run_transaction(connection, request);
+            return self.run_transaction();
         }
         let mut space = self.executor.result_space();
         let mut reply = Reply::default();
@@ -70,17 +74,16 @@ impl Writer {
         }
         self.executor.settings.persist_foreign_keys();
         self.executor.end_request(connection, &mut reply.outcomes)?;
-        self.check_temporary_objects(connection, reply)
+        self.check_temporary_objects(reply)
     }
 
     /// Fails every statement of a request that ends with a temporary object that must not be lost.
     /// Some clients ignore the error of a whole request.
-    fn check_temporary_objects(
-        &self,
-        connection: &Connection,
-        mut reply: Reply,
-    ) -> Result<Result<Reply, Skip>, Failure> {
-        let Some(loss) = self.temporary_loss(connection, &[])? else {
+    fn check_temporary_objects(&self, mut reply: Reply) -> Result<Result<Reply, Skip>, Failure> {
+        if self.keeps_temporary_objects {
+            return Ok(Ok(reply));
+        }
+        let Some(loss) = temporary_loss(&self.executor.guard, self.connection, &[])? else {
             return Ok(Ok(reply));
         };
         let failed = StatementResult::Failed(Failure::from(loss).into());
@@ -93,33 +96,17 @@ impl Writer {
     }
 
     /// Runs a request with `transaction` atomically, inside a savepoint.
-    fn run_transaction(
-        &mut self,
-        connection: &Connection,
-        request: &Program,
-    ) -> Result<Result<Reply, Skip>, Failure> {
+    fn run_transaction(self) -> Result<Result<Reply, Skip>, Failure> {
+        let (connection, request) = (self.connection, self.request);
         let before = self.executor.counters.current();
-        let mut space = self.executor.result_space();
-        let mut reply = Reply::default();
-        let mut has_failed = false;
         self.executor.tracker.divide();
         self.executor.control.open_savepoint()?;
-        for statement in request
-            .statements()
-            .filter(|statement| !statement.sql.is_empty())
-        {
-            let scope = scope_of(request);
-            let (outcome, failure) = self.executor.run(connection, statement, scope, &mut space);
-            check_space(failure.as_ref())?;
-            reply.outcomes.push(outcome);
-            if connection.is_autocommit() {
-                return Ok(Err(Skip::Request(reply)));
-            }
-            if failure.is_some() || self.executor.is_cancelled() {
-                has_failed = true;
-                break;
-            }
+        let (mut reply, failure) = run_texts(self.executor, connection, request, request.kind);
+        check_space(failure.as_ref())?;
+        if connection.is_autocommit() {
+            return Ok(Err(Skip::Request(reply)));
         }
+        let mut has_failed = failure.is_some() || self.executor.is_cancelled();
         if !has_failed && let Err(failure) = self.executor.settings.check_foreign_keys(connection) {
             has_failed = true;
             reply = Reply::failed(failure);
@@ -136,6 +123,6 @@ impl Writer {
             self.executor.end_request(connection, &mut [])?;
             self.executor.control.release_savepoint()?;
         }
-        self.check_temporary_objects(connection, reply)
+        self.check_temporary_objects(reply)
     }
 }

@@ -1,21 +1,125 @@
-//! Runs requests that contain a VACUUM and therefore cannot share a transaction.
+//! The writer's work that cannot share a batch: loads, requests with a VACUUM, and bare commits.
 
+use std::path::Path;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, ffi};
 
 use super::{
-    Batch, BatchResult, Member, SqlCommit, Writer, cancelled_reply, reject_request, scope_of,
+    Attempt, Batch, BatchResult, Import, Member, SqlCommit, Writer, cancelled_reply, import,
+    reject_request, scope_of, temporary_loss,
 };
+use crate::authorizer::Mode;
 use crate::cancellation::{CancelToken, Transition};
+use crate::counters::CounterTracker;
+use crate::failure::{Failure, NO_SPACE, explain_full};
+use crate::load;
 use crate::program::Program;
 use crate::run_time::time_limit_exceeded;
 use crate::session::step::Step;
+use crate::temporary;
 use crate::tokens;
-use crate::values::{Reply, Statement};
+use crate::values::{Outcome, Reply, Statement, StatementResult};
 
 impl Writer {
+    /// Commits a transaction that changes no data, so that the caller can replicate metadata with
+    /// it.
+    pub fn touch(&mut self, connection: &Connection) -> SqlCommit {
+        let begin_result = self.executor.begin_write(connection);
+        let attempt = match begin_result.and_then(|()| self.executor.control.touch(connection)) {
+            Ok(()) => self.commit(connection, Vec::new()),
+            Err(failure) => self.abandon(connection, failure),
+        };
+        match attempt {
+            Attempt::Committed(_) => SqlCommit::Done,
+            _ => SqlCommit::Rejected { partial: false },
+        }
+    }
+
+    /// Atomically replaces the whole database with the one at `source`, which must have passed
+    /// [`validate`](crate::validate()). Readers see either the old or the new database. Memory use
+    /// is a few bytes per page. The change counters are reset to zero. With `only_if_empty`, the
+    /// load fails if the database has a schema.
+    pub fn replace(
+        &mut self,
+        connection: &mut Connection,
+        source: &Path,
+        only_if_empty: bool,
+    ) -> BatchResult {
+        self.executor.tracker.record_load(&[]);
+        let copied = load::copy(source, connection, only_if_empty);
+        self.executor.tracker.discard();
+        match copied {
+            Ok(()) => {
+                self.executor.counters = CounterTracker::new();
+                BatchResult::single(Reply::default(), SqlCommit::Done)
+            }
+            Err(failure) if failure.code == ffi::SQLITE_IOERR_FSYNC => {
+                BatchResult::single(Reply::default(), SqlCommit::Rejected { partial: false })
+            }
+            Err(failure) => BatchResult::failed(explain_full(connection, failure)),
+        }
+    }
+
+    /// Applies all of `import` or none of it. `before_commit` receives the reply before the COMMIT.
+    pub fn import(
+        &mut self,
+        connection: &Connection,
+        import: &Import,
+        cancel_token: &CancelToken,
+        before_commit: &dyn Fn(&[Reply]),
+    ) -> BatchResult {
+        self.ran_out_of_space = false;
+        let counters = self.executor.counters.current();
+        let mut reply = Reply::default();
+        let attempt = if matches!(import, Import::Script(it) if it.has_disallowed_pragma) {
+            Attempt::Failed(Failure::new(ffi::SQLITE_AUTH, "disallowed pragma"))
+        } else {
+            self.executor.set_cancel_token(Some(cancel_token));
+            let applied = import::apply_checked(&mut self.executor, connection, import);
+            self.executor.set_cancel_token(None);
+            self.executor.guard.set_mode(Mode::Server);
+            let applied = self.executor.time_limit_failure().map_or(applied, Err);
+            match applied.map_err(|failure| explain_full(connection, failure)) {
+                Ok(_) if cancel_token.make_uncancellable() == Transition::Cancelled => {
+                    self.abandon(connection, import::cancelled())
+                }
+                Ok(reply) => {
+                    let replies = vec![reply];
+                    before_commit(&replies);
+                    self.commit(connection, replies)
+                }
+                Err(failure) if failure.code == NO_SPACE => self.abandon(connection, failure),
+                Err(failure) => {
+                    // rqlite reports a failed load as the result of its only statement.
+                    let result = StatementResult::Failed(failure.clone().into());
+                    let elapsed = Duration::ZERO;
+                    reply.outcomes.push(Outcome { result, elapsed });
+                    self.roll_back(connection, Attempt::Failed(failure))
+                }
+            }
+        };
+        // After a failure, the next transaction discards the temporary objects of a script.
+        let _ = temporary::discard_objects(connection);
+        let mut sql_commit = SqlCommit::Done;
+        match attempt {
+            Attempt::Committed(replies) => {
+                return BatchResult {
+                    replies,
+                    sql_commit,
+                };
+            }
+            Attempt::Rejected => sql_commit = SqlCommit::Rejected { partial: false },
+            Attempt::Failed(failure) if reply.outcomes.is_empty() => {
+                reply.error = Some(failure.into());
+            }
+            _ => {}
+        }
+        self.executor.counters.restore(counters);
+        BatchResult::single(reply, sql_commit)
+    }
+
     /// Runs a request whose temporary objects last through all of its transactions.
     pub(super) fn run_standalone(
         &mut self,
@@ -23,15 +127,12 @@ impl Writer {
         batch: Batch<'_>,
     ) -> BatchResult {
         if let Err(failure) = self.reset_connection(connection) {
-            return BatchResult {
-                replies: vec![Reply::failed(failure)],
-                sql_commit: SqlCommit::Done,
-            };
+            return BatchResult::failed(failure);
         }
         self.keeps_temporary_objects = true;
-        let mut end = self.run_texts(connection, batch);
+        let mut end = self.run_in_parts(connection, batch);
         self.keeps_temporary_objects = false;
-        let error = match self.temporary_loss(connection, &[]) {
+        let error = match temporary_loss(&self.executor.guard, connection, &[]) {
             Ok(loss) => {
                 loss.map(|loss| format!("the statements were committed, but {loss}").into())
             }
@@ -46,7 +147,7 @@ impl Writer {
     /// Runs each text that contains a VACUUM in autocommit mode, and the texts between them as
     /// batches. The request commits in steps, so it is uncancellable from the start. A cancellation
     /// still skips the texts that have not started.
-    fn run_texts(&mut self, connection: &Connection, batch: Batch<'_>) -> BatchResult {
+    fn run_in_parts(&mut self, connection: &Connection, batch: Batch<'_>) -> BatchResult {
         let member = batch.requests[0];
         let (request, cancel_token) = (member.program, member.cancel_token);
         let mut reply = Reply::default();
@@ -54,10 +155,7 @@ impl Writer {
         let is_cancelled =
             cancel_token.is_some_and(|it| it.make_uncancellable() == Transition::Cancelled);
         if let Some(rejected) = rejected.or_else(|| is_cancelled.then(cancelled_reply)) {
-            return BatchResult {
-                replies: vec![rejected],
-                sql_commit: SqlCommit::Done,
-            };
+            return BatchResult::single(rejected, SqlCommit::Done);
         }
         let (mut is_first, started) = (true, Instant::now());
         let limit = cancel_token.and_then(CancelToken::time_limit);
@@ -93,10 +191,7 @@ impl Writer {
             if is_rejected {
                 self.executor.counters.restore(before);
                 let sql_commit = SqlCommit::Rejected { partial: !is_first };
-                return BatchResult {
-                    replies: vec![Reply::default()],
-                    sql_commit,
-                };
+                return BatchResult::single(Reply::default(), sql_commit);
             }
             is_first = false;
             reply.error = reply.error.or(step_reply.error);
@@ -106,10 +201,7 @@ impl Writer {
                 break;
             }
         }
-        BatchResult {
-            replies: vec![reply],
-            sql_commit: SqlCommit::Done,
-        }
+        BatchResult::single(reply, SqlCommit::Done)
     }
 
     /// Runs a text that contains a VACUUM. Returns the reply and whether a commit was rejected.

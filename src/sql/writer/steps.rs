@@ -2,46 +2,40 @@
 
 use rusqlite::Connection;
 
-use super::Writer;
 use super::skips::Skip;
+use super::temporary_loss;
 use crate::failure::Failure;
 use crate::program::Program;
 use crate::session::progress::Stop;
 use crate::session::run::{AbortedSteps, ConnectionKind, Run};
+use crate::statement::Executor;
 use crate::values::Reply;
 
-impl Writer {
-    /// Like [`Self::run_request`]. If the steps aborted an earlier run of the batch, only those
-    /// before `aborted` run again.
-    pub(super) fn run_in_batch(
-        &mut self,
-        connection: &Connection,
-        segment: &Program,
-        aborted: Option<&AbortedSteps>,
-    ) -> Result<Result<Reply, Skip>, Failure> {
-        let mut run = Run::new(
-            &mut self.executor,
-            connection,
-            segment,
-            ConnectionKind::Batch,
-        );
-        run.steps(aborted.map_or(usize::MAX, |aborted| aborted.first))?;
-        if connection.is_autocommit() {
-            return Ok(Err(Skip::Steps(run.into_aborted())));
-        }
-        let mut progress = run.into_progress();
-        if let Some(aborted) = aborted.filter(|it| it.first == progress.results.len()) {
-            progress.results.extend_from_slice(&aborted.results);
-            progress.state = aborted.state;
-            progress.stop = Stop::Finished;
-        }
-        let later = segment
-            .steps
-            .get(progress.results.len()..)
-            .unwrap_or_default();
-        Ok(match self.temporary_loss(connection, later)? {
-            Some(loss) => Err(Skip::Request(Reply::failed(Failure::from(loss)))),
-            None => Ok(progress.into()),
-        })
+/// Like [`super::RequestRun::run`]. If the steps aborted an earlier run of the batch, only those
+/// before `aborted` run again.
+pub(super) fn run(
+    executor: &mut Executor,
+    connection: &Connection,
+    segment: &Program,
+    aborted: Option<&AbortedSteps>,
+) -> Result<Result<Reply, Skip>, Failure> {
+    let mut run = Run::new(executor, connection, segment, ConnectionKind::Batch);
+    run.steps(aborted.map_or(usize::MAX, |aborted| aborted.first))?;
+    if connection.is_autocommit() {
+        return Ok(Err(Skip::Steps(run.into_aborted())));
     }
+    let mut progress = run.into_progress();
+    if let Some(aborted) = aborted.filter(|it| it.first == progress.results.len()) {
+        progress.results.extend_from_slice(&aborted.results);
+        progress.state = aborted.state;
+        progress.stop = Stop::Finished;
+    }
+    let later = segment
+        .steps
+        .get(progress.results.len()..)
+        .unwrap_or_default();
+    Ok(match temporary_loss(&executor.guard, connection, later)? {
+        Some(loss) => Err(Skip::Request(Reply::failed(Failure::from(loss)))),
+        None => Ok(progress.into()),
+    })
 }
