@@ -133,7 +133,7 @@ impl WriterHandle {
         let (jobs, queue) = mpsc::channel();
         let gate_state = Arc::clone(&context.gate_state);
         let (opened, result) = mpsc::channel();
-        let recorder = Recorder::start(&context).map_err(Error::io("start the recorder thread"))?;
+        let recorder = Recorder::new(&context);
         let thread = std::thread::Builder::new()
             .name("writer".to_owned())
             .stack_size(STACK_BYTES)

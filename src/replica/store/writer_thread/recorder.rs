@@ -1,13 +1,14 @@
 //! The recorder thread, which syncs the main file and saves checkpoint records so that the writer
-//! thread does not wait for the disk.
+//! thread does not wait for the disk. It exists only while it has work.
 
-use std::io;
+use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
+use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 use super::super::reply_cache::ReplyCache;
@@ -36,94 +37,22 @@ pub(super) type Requester = oneshot::Sender<Result<CheckpointResult, CheckpointE
 enum Work {
     Flush(Flusher),
     Save(Box<Save>),
-    /// Signals that all earlier work is done.
-    Barrier(mpsc::Sender<()>),
 }
 
-/// A handle to the recorder thread.
+/// Runs syncs and saves in the order of their submission.
 pub(super) struct Recorder {
-    work: Option<mpsc::Sender<Work>>,
-    pending: Arc<Pending>,
+    worker: Arc<Worker>,
+    /// The latest thread, which may have exited. The earlier ones have been joined.
     thread: Option<JoinHandle<()>>,
 }
 
-/// Counts of queued or running work.
-#[derive(Default)]
-struct Pending {
+/// The work, and what the thread needs to do it.
+struct Worker {
+    queue: Mutex<Queue>,
+    /// The number of queued or running syncs.
     flushes: AtomicUsize,
+    /// The number of queued or running saves.
     saves: AtomicUsize,
-}
-
-impl Recorder {
-    pub(super) fn start(context: &WriterContext) -> io::Result<Self> {
-        let (work, queue) = mpsc::channel();
-        let pending = Arc::new(Pending::default());
-        let thread = RecorderThread {
-            pending: Arc::clone(&pending),
-            health: Arc::clone(&context.health),
-            reply_cache: Arc::clone(&context.reply_cache),
-            settings: Arc::clone(&context.gate_state.settings),
-            counters: Arc::clone(&context.counters),
-            recorded: context.watch_senders.recorded.clone(),
-        };
-        let thread = std::thread::Builder::new()
-            .name("recorder".to_owned())
-            .spawn(move || thread.run(&queue))?;
-        Ok(Self {
-            work: Some(work),
-            pending,
-            thread: Some(thread),
-        })
-    }
-
-    /// Whether a sync of the main file is queued or running.
-    pub(super) fn is_flushing(&self) -> bool {
-        self.pending.flushes.load(Ordering::Acquire) > 0
-    }
-
-    /// Whether a checkpoint record is not durable yet.
-    pub(super) fn is_saving(&self) -> bool {
-        self.pending.saves.load(Ordering::Acquire) > 0
-    }
-
-    pub(super) fn flush(&self, flusher: Flusher) {
-        self.pending.flushes.fetch_add(1, Ordering::AcqRel);
-        self.submit(Work::Flush(flusher));
-    }
-
-    pub(super) fn save(&self, save: Save) {
-        self.pending.saves.fetch_add(1, Ordering::AcqRel);
-        self.submit(Work::Save(Box::new(save)));
-    }
-
-    /// Blocks until all submitted work is done and has dropped its references to the database.
-    pub(super) fn wait(&self) {
-        let (done, is_done) = mpsc::channel();
-        self.submit(Work::Barrier(done));
-        // If the thread has exited, no work is left.
-        let _ = is_done.recv();
-    }
-
-    fn submit(&self, work: Work) {
-        if let Some(queue) = &self.work {
-            // The thread exits only when the queue closes.
-            let _ = queue.send(work);
-        }
-    }
-}
-
-impl Drop for Recorder {
-    fn drop(&mut self) {
-        drop(self.work.take());
-        if let Some(thread) = self.thread.take() {
-            // The thread catches its panics.
-            drop(thread.join());
-        }
-    }
-}
-
-struct RecorderThread {
-    pending: Arc<Pending>,
     health: Arc<Health>,
     reply_cache: Arc<ReplyCache>,
     settings: Arc<SettingsStore>,
@@ -131,17 +60,105 @@ struct RecorderThread {
     recorded: watch::Sender<Option<DurableCheckpoint>>,
 }
 
-impl RecorderThread {
-    fn run(self, queue: &mpsc::Receiver<Work>) {
+#[derive(Default)]
+struct Queue {
+    work: VecDeque<Work>,
+    /// Whether a thread will look at the queue again before it exits.
+    is_served: bool,
+}
+
+impl Recorder {
+    pub(super) fn new(context: &WriterContext) -> Self {
+        let worker = Arc::new(Worker {
+            queue: Mutex::default(),
+            flushes: AtomicUsize::new(0),
+            saves: AtomicUsize::new(0),
+            health: Arc::clone(&context.health),
+            reply_cache: Arc::clone(&context.reply_cache),
+            settings: Arc::clone(&context.gate_state.settings),
+            counters: Arc::clone(&context.counters),
+            recorded: context.watch_senders.recorded.clone(),
+        });
+        Self {
+            worker,
+            thread: None,
+        }
+    }
+
+    /// Whether a sync of the main file is queued or running.
+    pub(super) fn is_flushing(&self) -> bool {
+        self.worker.flushes.load(Ordering::Acquire) > 0
+    }
+
+    /// Whether a checkpoint record is not durable yet.
+    pub(super) fn is_saving(&self) -> bool {
+        self.worker.saves.load(Ordering::Acquire) > 0
+    }
+
+    pub(super) fn flush(&mut self, flusher: Flusher) {
+        self.worker.flushes.fetch_add(1, Ordering::AcqRel);
+        self.submit(Work::Flush(flusher));
+    }
+
+    pub(super) fn save(&mut self, save: Save) {
+        self.worker.saves.fetch_add(1, Ordering::AcqRel);
+        self.submit(Work::Save(Box::new(save)));
+    }
+
+    /// Blocks until all submitted work is done and has dropped its references to the database.
+    pub(super) fn wait(&mut self) {
+        if let Some(thread) = self.thread.take() {
+            // The thread catches its panics.
+            drop(thread.join());
+        }
+    }
+
+    fn submit(&mut self, work: Work) {
+        let mut queue = self.worker.queue.lock();
+        queue.work.push_back(work);
+        if std::mem::replace(&mut queue.is_served, true) {
+            return;
+        }
+        drop(queue);
+        // The previous thread has found the queue empty, so this does not wait for the disk.
+        self.wait();
+        let worker = Arc::clone(&self.worker);
+        let thread = std::thread::Builder::new().name("recorder".to_owned());
+        match thread.spawn(move || worker.run()) {
+            Ok(thread) => self.thread = Some(thread),
+            Err(error) => {
+                tracing::debug!(%error, "cannot start the recorder thread; working inline");
+                self.worker.run();
+            }
+        }
+    }
+}
+
+impl Drop for Recorder {
+    fn drop(&mut self) {
+        self.wait();
+    }
+}
+
+impl Worker {
+    /// Works until the queue is empty.
+    fn run(&self) {
         self.health.disk.calls.attach_thread();
-        for work in queue {
-            // The replica must have failed before the next barrier is answered, or the writer
-            // thread would take the record as durable.
+        while let Some(work) = self.next() {
+            // The replica must have failed before `Recorder::wait` returns, or the writer thread
+            // would take the record as durable.
             if catch_unwind(AssertUnwindSafe(|| self.work(work))).is_err() {
                 let cause = "the recorder thread has panicked".to_owned();
                 self.health.fail(cause);
             }
         }
+    }
+
+    fn next(&self) -> Option<Work> {
+        let mut queue = self.queue.lock();
+        let work = queue.work.pop_front();
+        queue.is_served = work.is_some();
+        work
     }
 
     fn work(&self, work: Work) {
@@ -154,11 +171,9 @@ impl RecorderThread {
                     self.fail(&error.into());
                 }
                 drop(flusher);
-                self.pending.flushes.fetch_sub(1, Ordering::AcqRel);
+                self.flushes.fetch_sub(1, Ordering::AcqRel);
             }
             Work::Save(save) => self.save(*save),
-            // The caller may have stopped waiting.
-            Work::Barrier(done) => drop(done.send(())),
         }
     }
 
@@ -181,7 +196,7 @@ impl RecorderThread {
             self.counters.count(NodeCounter::CheckpointRecords);
             self.recorded.send_replace(Some(recorded));
         }
-        self.pending.saves.fetch_sub(1, Ordering::AcqRel);
+        self.saves.fetch_sub(1, Ordering::AcqRel);
         for (requester, checkpointed) in requesters {
             // The requester may have stopped waiting.
             let _ = requester.send(saved.clone().map(|()| checkpointed));
