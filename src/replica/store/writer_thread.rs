@@ -5,6 +5,9 @@
 //! blocked in xSync, so a caller that needs the thread must first decide the in-flight proposal.
 //! While an interactive transaction is open, most jobs are postponed; see [`interactive`].
 //!
+//! The database belongs to [`Storage`], the current checkpoint to [`Checkpointer`], and the open
+//! transaction to [`WriteLock`]. [`batches`] and loads keep no state between jobs.
+//!
 //! When the replica fails, the thread runs no further job. It drops the database without writing
 //! anything, as a crash would, and exits.
 
@@ -12,10 +15,10 @@ mod audit;
 mod batches;
 mod checkpoint_error;
 mod checkpoints;
-mod inject;
 mod interactive;
 mod load;
 mod recorder;
+mod storage;
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -28,29 +31,30 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 pub use checkpoint_error::CheckpointError;
-use checkpoints::CheckpointState;
-use interactive::Holder;
+use checkpoints::Checkpointer;
+use interactive::{LEADER_CHANGED, WriteLock};
 pub(crate) use load::{Load, LoadKind};
-use recorder::Recorder;
+use storage::Storage;
 
 use super::chunks::StagedChunks;
-use super::gate::{GateState, QuorumGate};
+use super::gate::GateState;
 use super::proposer::Ticket;
 use super::received_snapshot::ReceivedSnapshot;
 use super::repair::Repairs;
 use super::reply_cache::ReplyCache;
 use super::snapshot::PinnedSnapshot;
 use super::transaction::{TransactionJob, lost};
-use super::watches::{DatabaseStats, WatchSenders};
+use super::watches::WatchSenders;
 use super::write::WriteQueue;
+use super::write::batch::Turn;
 use crate::api::CheckpointResult;
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::error::Error;
 use crate::api::health::Health;
 use crate::store::disk_space::DiskSpace;
-use pages::{Database, DatabaseOptions, PageCheck, PageHashes, StartLock};
+use pages::{DatabaseOptions, PageHashes, StartLock};
 use raft::log::Log;
-use sql::{Readers, ReadersOptions, STACK_BYTES, Writer, WriterOptions};
+use sql::{ReadersOptions, STACK_BYTES, WriterOptions};
 use wal::{Delta, PageNumber, Position};
 
 /// A job for the writer thread. The result, if any, is sent to `done`.
@@ -133,33 +137,18 @@ impl WriterHandle {
         let (jobs, queue) = mpsc::channel();
         let gate_state = Arc::clone(&context.gate_state);
         let (opened, result) = mpsc::channel();
-        let recorder = Recorder::new(&context);
         let thread = std::thread::Builder::new()
             .name("writer".to_owned())
             .stack_size(STACK_BYTES)
             .spawn(move || {
                 context.health.disk.calls.attach_thread();
-                let (state, checkpoint) = (DatabaseState::Closed(None), CheckpointState::default());
-                let mut thread = WriterThread {
-                    context,
-                    state,
-                    checkpoint,
-                    recorder,
-                    snapshot_requested_at: None,
-                    holder: None,
-                    postponed: VecDeque::new(),
-                };
-                let outcome = match hashes {
-                    Some(hashes) => thread.open(lock, &hashes, &corrupted),
-                    None => {
-                        thread.state = DatabaseState::Closed(Some(lock));
-                        Ok(())
+                match Storage::new(&context, lock, hashes, &corrupted) {
+                    // If the caller is no longer waiting for the result, the thread is not needed.
+                    Ok(storage) if opened.send(Ok(())).is_ok() => {
+                        WriterThread::new(storage).run(&queue);
                     }
-                };
-                let failed = outcome.is_err();
-                // If the caller is no longer waiting for the result, the thread is not needed.
-                if opened.send(outcome).is_ok() && !failed {
-                    thread.run(&queue);
+                    Ok(_) => {}
+                    Err(error) => drop(opened.send(Err(error))),
                 }
             })
             .map_err(Error::io("start the writer thread"))?;
@@ -199,41 +188,30 @@ impl WriterHandle {
     }
 }
 
-struct WriterThread {
-    context: WriterContext,
-    state: DatabaseState,
-    checkpoint: CheckpointState,
-    recorder: Recorder,
+/// The job loop. It decides which of its parts may use the database next.
+struct WriterThread<'a> {
+    context: &'a WriterContext,
+    storage: Storage<'a>,
+    checkpointer: Checkpointer<'a>,
+    write_lock: WriteLock,
     /// When the oldest pending snapshot request arrived. Such a request may wait for a checkpoint.
     snapshot_requested_at: Option<Instant>,
-    /// The interactive transaction that holds the write lock.
-    holder: Option<Holder>,
-    /// The jobs that wait for the end of that transaction.
+    /// The jobs that wait for the end of the transaction that holds the write lock.
     postponed: VecDeque<Job>,
 }
 
-/// Whether the database exists.
-enum DatabaseState {
-    /// The database has not been created yet. Holds the lock under which it will be created.
-    Closed(Option<StartLock>),
-    Open(Box<Open>),
-}
-
-struct Open {
-    writer: Writer,
-    database: Database,
-    /// The spool of a snapshot that is installed but not yet covered by a checkpoint record.
-    installed: Option<PathBuf>,
-}
-
-impl Open {
-    /// Bytes of the WAL in use. If shared memory is unreadable, the next commit reports the error.
-    fn wal_bytes(&self) -> u64 {
-        self.database.wal_bytes().unwrap_or(0)
+impl<'a> WriterThread<'a> {
+    fn new(storage: Storage<'a>) -> Self {
+        Self {
+            context: storage.context,
+            checkpointer: Checkpointer::new(storage.context),
+            storage,
+            write_lock: WriteLock::default(),
+            snapshot_requested_at: None,
+            postponed: VecDeque::new(),
+        }
     }
-}
 
-impl WriterThread {
     fn run(mut self, queue: &mpsc::Receiver<Job>) {
         // After a panic, the thread's state is only dropped.
         let done = catch_unwind(AssertUnwindSafe(|| {
@@ -262,12 +240,45 @@ impl WriterThread {
             match job {
                 Ok(Job::Close { done }) => return Some(done),
                 Ok(job) => self.work(job),
-                Err(RecvTimeoutError::Timeout) if self.holder.is_some() => {}
-                Err(RecvTimeoutError::Timeout) => self.checkpoint_when_idle(),
+                Err(RecvTimeoutError::Timeout) if self.write_lock.is_held() => {}
+                Err(RecvTimeoutError::Timeout) => {
+                    if let Some(open) = self.storage.get_mut() {
+                        self.checkpointer.step_when_idle(open);
+                    }
+                }
                 Err(RecvTimeoutError::Disconnected) => return None,
             }
             self.serve_snapshot_requests();
-            self.publish_stats();
+            self.storage.publish_stats();
+        }
+    }
+
+    /// Waits for a job that can run now.
+    fn next_job(&mut self, queue: &mpsc::Receiver<Job>) -> Result<Job, RecvTimeoutError> {
+        if !self.write_lock.is_held() {
+            let postponed = self.postponed.pop_front();
+            return postponed
+                .map_or_else(|| queue.recv_timeout(self.checkpointer.step_timeout()), Ok);
+        }
+        let is_waiting = |job: &Job| match job {
+            Job::Writes(queue) => queue.waiting() > 0,
+            job => matches!(job, Job::Load { .. }),
+        };
+        let (has_waiters, since) = (self.postponed.iter().any(is_waiting), Instant::now());
+        let job = queue.recv_timeout(POLL_INTERVAL);
+        let blocked = has_waiters.then(|| since.elapsed());
+        self.write_lock.supervise(&mut self.storage, blocked);
+        match job? {
+            job @ (Job::Steps(_) | Job::PinSnapshot | Job::Close { .. }) => Ok(job),
+            job @ (Job::Inject { .. } | Job::Install { .. }) => {
+                self.write_lock
+                    .abort(&mut self.storage, lost(LEADER_CHANGED));
+                Ok(job)
+            }
+            job @ (Job::Writes(_) | Job::Load { .. } | Job::Checkpoint { .. }) => {
+                self.postponed.push_back(job);
+                Err(RecvTimeoutError::Timeout)
+            }
         }
     }
 
@@ -275,11 +286,18 @@ impl WriterThread {
     fn work(&mut self, job: Job) {
         match job {
             Job::Writes(queue) => {
-                self.take_turn(queue);
+                match queue.next_turn() {
+                    Some(Turn::Batch(batch)) => batches::run(&mut self.storage, &queue, batch),
+                    Some(Turn::Begin(leader, begin)) => {
+                        self.write_lock
+                            .begin(&mut self.storage, queue, leader, *begin);
+                    }
+                    None => {}
+                }
                 self.checkpoint_when_due();
             }
             Job::Steps(job) => {
-                self.run_steps(*job);
+                self.write_lock.run_steps(&mut self.storage, *job);
                 self.checkpoint_when_due();
             }
             Job::Load {
@@ -287,21 +305,24 @@ impl WriterThread {
                 ticket,
                 queue,
             } => {
-                let executed = self.run_load(&load, &ticket);
+                let executed = load::run(&mut self.storage, &load, &ticket);
                 drop(load);
-                self.publish_stats();
+                self.storage.publish_stats();
                 queue.respond(ticket.leader, ticket.waiters, executed, false);
                 self.checkpoint_when_due();
             }
-            Job::Checkpoint { done } => self.checkpoint_now(done),
+            Job::Checkpoint { done } => match self.storage.get_mut() {
+                Some(open) => self.checkpointer.request(open, done),
+                None => drop(done.send(Err(CheckpointError::NoDatabase))),
+            },
             Job::Inject {
                 delta,
                 earlier,
                 position,
                 done,
             } => {
-                let result = self.inject(&delta, earlier.as_ref(), position);
-                self.publish_stats();
+                let result = self.storage.inject(&delta, earlier.as_ref(), position);
+                self.storage.publish_stats();
                 let _ = done.send(result);
                 self.checkpoint_when_due();
             }
@@ -316,115 +337,52 @@ impl WriterThread {
         }
     }
 
-    /// Serves the queued snapshot requests. A checkpoint that is making progress goes first, so
-    /// that back-to-back snapshots cannot starve it.
-    fn serve_snapshot_requests(&mut self) {
-        let is_long = |since: Instant| since.elapsed() > SNAPSHOT_DELAY_MAX;
-        if self
-            .snapshot_requested_at
-            .is_none_or(|since| self.is_backfilling() && !is_long(since))
-        {
-            return;
-        }
-        self.snapshot_requested_at = None;
-        match &self.state {
-            DatabaseState::Open(open) => self
-                .context
-                .gate_state
-                .serve_snapshot_requests(|| open.database.snapshot()),
-            DatabaseState::Closed(_) => self.context.gate_state.reject_snapshot_requests(),
-        }
-    }
-
-    /// Opens the database, first repairing any corrupt pages that prevent it from opening.
-    fn open(
-        &mut self,
-        mut lock: StartLock,
-        hashes: &PageHashes,
-        corrupted: &[PageNumber],
-    ) -> Result<(), Error> {
-        let repairs = Arc::clone(&self.context.repairs);
-        let started = Instant::now();
-        loop {
-            let (dir, path) = (lock.dir().to_owned(), lock.path().to_owned());
-            let page_check = repairs.page_check_of(&path, hashes, corrupted);
-            let Err(error) = self.open_watched(lock, hashes.clone(), &page_check) else {
-                repairs.set_page_check(page_check);
-                return Ok(());
-            };
-            let found = page_check.corrupt_pages();
-            let Some(first) = found.first() else {
-                return Err(error);
-            };
-            let what = page_check.describe(first.location);
-            tracing::error!(%error, what, "cannot open the database because a page is corrupt");
-            lock = StartLock::acquire(&dir, self.context.open_timeout)?;
-            if !repairs.repair_before_open(&lock, hashes, &found)? {
-                if repairs.is_alone() || started.elapsed() > OPEN_REPAIR_TIMEOUT {
-                    // Not `Corrupt`, which would trigger a rebuild and move aside data that is
-                    // otherwise intact.
-                    let what = format!("{what} is corrupt; {RESTORE_ADVICE}");
-                    return Err(Error::Configuration(what));
-                }
-                std::thread::sleep(OPEN_REPAIR_RETRY);
-            }
-        }
-    }
-
-    fn open_watched(
-        &mut self,
-        lock: StartLock,
-        hashes: PageHashes,
-        page_check: &Arc<PageCheck>,
-    ) -> Result<(), Error> {
-        let gate = QuorumGate(
-            Arc::clone(&self.context.gate_state),
-            Arc::clone(&self.context.health),
-        );
-        let gate = Box::new(gate);
-        let options = self.context.database;
-        let database = Database::open_with_page_check(options, lock, hashes, gate, page_check)?;
-        let mut writer = Writer::new(database.connection(), &self.context.writer)?;
-        writer.set_page_check(page_check);
-        // Set the pragmas before the readers, because callers check the readers first.
-        let _ = self.context.watch_senders.pragmas.set(database.pragmas());
-        let watched = Some(Arc::clone(page_check));
-        let readers = Readers::open_verified(self.context.readers.clone(), watched);
-        let readers = readers.map_err(Error::io("start the read threads"))?;
-        if self.context.watch_senders.readers.set(readers).is_err() {
-            unreachable!("the database is opened once");
-        }
-        self.state = DatabaseState::Open(Box::new(Open {
-            writer,
-            database,
-            installed: None,
-        }));
-        self.publish_stats();
+    fn install(&mut self, received: ReceivedSnapshot) -> Result<(), Error> {
+        // The main file must be durable, because pages that already match there are not spooled.
+        self.checkpointer.wait_for_disk();
+        self.storage.install(received)?;
+        // The spool is kept until a checkpoint record covers the snapshot.
+        self.checkpointer.force();
         Ok(())
     }
 
-    fn publish_stats(&self) {
-        if let DatabaseState::Open(open) = &self.state {
-            // The database and its data position change only on this thread, so they agree.
-            let data = self.context.gate_state.applied_state.positions().data;
-            self.context
-                .watch_senders
-                .db_stats
-                .send_replace(DatabaseStats {
-                    wal_bytes: open.wal_bytes(),
-                    page_count: open.database.page_count().0,
-                    page_size: open.database.page_size().bytes(),
-                    hash: open.database.hash().0,
-                    data_index: data.map_or(0, |data| data.index),
-                });
+    /// Takes one short step if a checkpoint is due and no transaction holds the connection.
+    fn checkpoint_when_due(&mut self) {
+        if let Some(open) = self.storage.get_mut()
+            && !self.write_lock.is_held()
+        {
+            self.checkpointer.step_when_due(open);
         }
     }
 
+    /// Serves the queued snapshot requests. A checkpoint that is making progress goes first, so
+    /// that back-to-back snapshots cannot starve it.
+    fn serve_snapshot_requests(&mut self) {
+        let Some(since) = self.snapshot_requested_at else {
+            return;
+        };
+        let gate_state = &self.context.gate_state;
+        match self.storage.get() {
+            Some(open)
+                if !self.write_lock.is_held()
+                    && self.checkpointer.is_backfilling(open)
+                    && since.elapsed() <= SNAPSHOT_DELAY_MAX =>
+            {
+                return;
+            }
+            Some(open) => gate_state.serve_snapshot_requests(|| open.database.snapshot()),
+            None => gate_state.reject_snapshot_requests(),
+        }
+        self.snapshot_requested_at = None;
+    }
+
     fn prepare_close(&mut self) {
-        self.abort_transaction(lost(CLOSED));
+        self.write_lock.abort(&mut self.storage, lost(CLOSED));
         // Snapshot transfers must not block the final checkpoint.
         self.context.gate_state.pinned_snapshots.revoke();
-        self.checkpoint_at_shutdown();
+        if let Some(open) = self.storage.get_mut() {
+            self.checkpointer.finish_at_shutdown(open);
+        }
     }
 
     /// Closes the database, and marks it as cleanly closed unless the replica has failed.
@@ -434,35 +392,14 @@ impl WriterThread {
         *health.disk.checkpoint_step.lock() = None;
         // Each of these uses the main file, whose locks are lost when the database closes it.
         gate_state.pinned_snapshots.revoke();
-        self.recorder.wait();
-        if let Some(readers) = self.context.watch_senders.readers.get() {
-            readers.close();
-        }
-        self.context.readers.threads.close();
-        if let DatabaseState::Open(open) =
-            std::mem::replace(&mut self.state, DatabaseState::Closed(None))
-        {
-            let Open {
-                writer, database, ..
-            } = *open;
-            drop(writer);
-            if health.failure().is_none()
-                && let Err(error) = database.close()
-            {
-                tracing::warn!(%error, "closing the database failed");
-            }
-        }
+        self.checkpointer.wait_for_disk();
+        self.storage.close();
     }
 }
 
 const CLOSED: &str = "this node is closing its database";
-/// Operator advice for an essential page that is corrupt and has no valid copy.
-const RESTORE_ADVICE: &str = "start the other nodes, which may have a valid copy; otherwise \
-     restore the database from a backup: move the data directory away, restart the node, and \
-     POST the backup to /db/load";
-/// How long to wait for peers, which may also be starting.
-const OPEN_REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
-const OPEN_REPAIR_RETRY: Duration = Duration::from_millis(200);
+/// How soon the thread notices that an idle transaction was cancelled or has exceeded a limit.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Limits how long a checkpoint delays a snapshot. Checkpointing several GiB takes longer, and the
 /// waiting transfer could time out.
 const SNAPSHOT_DELAY_MAX: Duration = Duration::from_secs(2);

@@ -14,8 +14,9 @@ mod schedule;
 use std::time::{Duration, Instant};
 
 use super::super::applied_state::AppliedLogState;
-use super::recorder::{Requester, Save};
-use super::{CheckpointError, DatabaseState, WriterThread};
+use super::recorder::{Recorder, Requester, Save};
+use super::storage::Open;
+use super::{CheckpointError, WriterContext};
 use crate::api::CheckpointResult;
 use crate::api::counters::NodeCounter;
 use crate::api::error::Error;
@@ -23,13 +24,13 @@ use crate::store::disk_space::DiskSpace;
 use crate::store::watches::DurableCheckpoint;
 use mutants::{self, Bug};
 use pages::{self, Backfill, Checkpoint, Database};
-use raft::StoredMembership;
 use raft::codec::encode_membership;
 use wal::{PageSize, Position};
 
-/// The progress and schedule of the current checkpoint.
-#[derive(Default)]
-pub(super) struct CheckpointState {
+/// Runs the checkpoints, and owns the progress and schedule of the current one.
+pub(super) struct Checkpointer<'a> {
+    context: &'a WriterContext,
+    recorder: Recorder,
     next: Next,
     /// When the entry count was last checked.
     counted: Option<Instant>,
@@ -49,10 +50,9 @@ pub(super) struct CheckpointState {
 }
 
 /// When to take the next step.
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Next {
     /// When a job makes a checkpoint due, or after the idle timeout.
-    #[default]
     Idle,
     /// As soon as no job is queued.
     Now,
@@ -70,20 +70,42 @@ struct PendingRequest {
     until: Option<Instant>,
 }
 
-impl WriterThread {
+impl<'a> Checkpointer<'a> {
+    pub(super) fn new(context: &'a WriterContext) -> Self {
+        Self {
+            context,
+            recorder: Recorder::new(context),
+            next: Next::Idle,
+            counted: None,
+            retry_at: None,
+            unpinned_wal_bytes: 0,
+            applied: None,
+            frames_seen: 0,
+            unflushed_bytes: 0,
+            is_forced: false,
+            requesters: Vec::new(),
+        }
+    }
+
+    /// Blocks until the syncs and records that were started have ended, and no longer use the
+    /// database.
+    pub(super) fn wait_for_disk(&mut self) {
+        self.recorder.wait();
+    }
+
     /// Takes one step. A failure fails the replica, and the step is never retried: the kernel
     /// reports a failed page write only once, so the next fsync would succeed without that page.
-    fn step(&mut self) {
+    fn step(&mut self, open: &mut Open) {
         let started = Instant::now();
         let wal_bytes = self.context.watch_senders.db_stats.borrow().wal_bytes;
         *self.context.health.disk.checkpoint_step.lock() = Some((started, wal_bytes));
-        let result = self.try_step();
+        let result = self.try_step(open);
         *self.context.health.disk.checkpoint_step.lock() = None;
         self.context
             .gate_state
             .pinned_snapshots
             .record_checkpoint_time(started.elapsed());
-        self.checkpoint.next = result.unwrap_or_else(|error| self.fail(&error));
+        self.next = result.unwrap_or_else(|error| self.fail(&error));
     }
 
     fn fail(&mut self, error: &Error) -> Next {
@@ -93,11 +115,8 @@ impl WriterThread {
         Next::Idle
     }
 
-    fn try_step(&mut self) -> Result<Next, Error> {
+    fn try_step(&mut self, open: &mut Open) -> Result<Next, Error> {
         let state = self.context.gate_state.applied_state.state();
-        let DatabaseState::Open(open) = &self.state else {
-            return Ok(Next::Idle);
-        };
         if !has_disk_space(&self.context.disk_space, &open.database) {
             return Ok(self.retry_later(&CheckpointError::DiskFull, BACK_OFF));
         }
@@ -108,43 +127,28 @@ impl WriterThread {
         let size = open.database.page_size();
         if now.left() > chunk_frames(size) {
             if reach > now.backfilled {
-                return self.backfill_chunks(now, reach);
+                return self.backfill_chunks(open, now, reach);
             }
-            if reach == 0 || now.left() > self.final_frames_max(size) {
-                return self.record_wal(&state);
+            if reach == 0 || now.left() > final_frames_max(open, size) {
+                return self.record_wal(open, &state);
             }
         }
         // Wait until the previous record and the copied pages are durable.
-        if self.flush() || self.recorder.is_flushing() || self.recorder.is_saving() {
+        if self.flush(open) || self.recorder.is_flushing() || self.recorder.is_saving() {
             return Ok(Next::Soon);
         }
-        let wait = if self.is_wal_oversized() {
+        let wait = if self.is_wal_oversized(open) {
             LONG_WAIT
         } else {
             SHORT_WAIT
         };
-        self.finish(&state, wait)
-    }
-
-    /// The maximum number of frames for the final step.
-    ///
-    /// Under back-to-back large transactions, more than one chunk is always left. The final step
-    /// must still run, because a WAL that is never fully backfilled cannot restart and grows
-    /// without bound.
-    fn final_frames_max(&self, page_size: PageSize) -> u32 {
-        if self.is_wal_flooded() {
-            u32::MAX
-        } else {
-            FINAL_STEP_BYTES_MAX / page_size.bytes()
-        }
+        self.finish(open, &state, wait)
     }
 
     /// Starts saving a record that covers the current WAL. No frame may be copied before it is
     /// durable.
-    fn record_wal(&mut self, state: &AppliedLogState) -> Result<Next, Error> {
-        let (DatabaseState::Open(open), Some(materialized)) =
-            (&mut self.state, state.fence.materialized())
-        else {
+    fn record_wal(&mut self, open: &mut Open, state: &AppliedLogState) -> Result<Next, Error> {
+        let Some(materialized) = state.fence.materialized() else {
             return Ok(Next::Idle);
         };
         // The record's entry is already durable in the log, because apply waits for that.
@@ -169,64 +173,66 @@ impl WriterThread {
 
     /// Starts syncing the copied pages, so that the final step has little to wait for. Returns
     /// whether any were unsynced.
-    fn flush(&mut self) -> bool {
-        let DatabaseState::Open(open) = &self.state else {
-            return false;
-        };
-        let has_unflushed = self.checkpoint.unflushed_bytes > 0;
+    fn flush(&mut self, open: &Open) -> bool {
+        let has_unflushed = self.unflushed_bytes > 0;
         if has_unflushed && !self.recorder.is_flushing() {
-            self.checkpoint.unflushed_bytes = 0;
+            self.unflushed_bytes = 0;
             self.recorder.flush(open.database.flusher());
         }
         has_unflushed
     }
 
     /// Copies one chunk of the WAL, or several if the WAL is growing faster than that.
-    fn backfill_chunks(&mut self, now: Backfill, reach: u32) -> Result<Next, Error> {
-        let is_wal_flooded = self.is_wal_flooded();
-        let (DatabaseState::Open(open), progress) = (&mut self.state, &mut self.checkpoint) else {
-            return Ok(Next::Idle);
-        };
+    fn backfill_chunks(
+        &mut self,
+        open: &mut Open,
+        now: Backfill,
+        reach: u32,
+    ) -> Result<Next, Error> {
+        let is_wal_flooded = is_wal_flooded(open);
         let size = open.database.page_size();
         // Copy twice as much as was added since the last step, so that the backlog shrinks.
-        let grown = now.wal_frames.saturating_sub(progress.frames_seen);
+        let grown = now.wal_frames.saturating_sub(self.frames_seen);
         let goal = now.backfilled.saturating_add(grown.saturating_mul(2));
-        progress.frames_seen = now.wal_frames;
+        self.frames_seen = now.wal_frames;
         let (started, mut at) = (Instant::now(), now);
         loop {
             let before = at.backfilled;
             at = match open.database.backfill(reach, chunk_frames(size)) {
                 Ok(at) => at,
-                Err(error) => return self.handle_corruption(error),
+                Err(error) => return self.handle_corruption(open, error),
             };
             let moved = at.backfilled.saturating_sub(before);
             if moved == 0 {
                 break;
             }
             self.context.counters.count(NodeCounter::CheckpointChunks);
-            progress.unflushed_bytes += u64::from(moved) * u64::from(size.bytes());
+            self.unflushed_bytes += u64::from(moved) * u64::from(size.bytes());
             let is_late = started.elapsed() > STEP_TIME_MAX && !is_wal_flooded;
             if at.backfilled >= goal.min(reach) || is_late {
                 break;
             }
         }
         // Sync periodically, so that neither the record nor the kernel has much to write at once.
-        if progress.unflushed_bytes >= FLUSH_BYTES {
-            self.flush();
+        if self.unflushed_bytes >= FLUSH_BYTES {
+            self.flush(open);
         }
         if at.backfilled == now.backfilled {
             return Ok(self.retry_blocked(at, RETRY));
         }
-        self.checkpoint.retry_at = None;
+        self.retry_at = None;
         Ok(Next::Now)
     }
 
     /// The final step: copies the rest of the WAL and, if that succeeds, saves a record before any
     /// new write. Only then may the WAL restart.
-    fn finish(&mut self, state: &AppliedLogState, wait: Duration) -> Result<Next, Error> {
-        let (DatabaseState::Open(open), Some(materialized)) =
-            (&mut self.state, state.fence.materialized())
-        else {
+    fn finish(
+        &mut self,
+        open: &mut Open,
+        state: &AppliedLogState,
+        wait: Duration,
+    ) -> Result<Next, Error> {
+        let Some(materialized) = state.fence.materialized() else {
             return Ok(Next::Idle);
         };
         let applied = state
@@ -254,7 +260,7 @@ impl WriterThread {
             let before = at.backfilled;
             at = match open.database.backfill(at.wal_frames, chunk_frames(size)) {
                 Ok(at) => at,
-                Err(error) => return self.handle_corruption(error),
+                Err(error) => return self.handle_corruption(open, error),
             };
             if at.backfilled == before {
                 return Ok(self.retry_blocked(at, RETRY));
@@ -263,7 +269,7 @@ impl WriterThread {
         }
         let backfill = match open.database.checkpoint(Checkpoint::Full { wait }) {
             Ok(backfill) => backfill,
-            Err(error) => return self.handle_corruption(error),
+            Err(error) => return self.handle_corruption(open, error),
         };
         let pause = if wait > SHORT_WAIT { BACK_OFF } else { RETRY };
         if !backfill.complete {
@@ -272,24 +278,22 @@ impl WriterThread {
         self.context.watch_senders.blocked.send_replace(None);
         self.context.counters.count(NodeCounter::Checkpoints);
         if !mutants::is(Bug::RestartBeforeRecord) {
-            self.record_all(state, materialized, &encoded)?;
+            self.record_all(open, state, materialized, &encoded)?;
         }
-        self.restart_wal(wait, pause)
+        self.restart_wal(open, wait, pause)
     }
 
     /// Records that the main file is complete, and waits until the record is durable.
     fn record_all(
         &mut self,
+        open: &mut Open,
         state: &AppliedLogState,
         materialized: Position,
         membership: &[u8],
     ) -> Result<(), Error> {
-        let DatabaseState::Open(open) = &mut self.state else {
-            return Ok(());
-        };
         let data = state.fence.last_data;
         let draft = open.database.draft_record(materialized, data, membership)?;
-        let requesters = std::mem::take(&mut self.checkpoint.requesters);
+        let requesters = std::mem::take(&mut self.requesters);
         self.recorder.save(Save {
             draft,
             recorded: DurableCheckpoint {
@@ -303,18 +307,20 @@ impl WriterThread {
                 .collect(),
         });
         self.recorder.wait();
-        self.checkpoint.applied = Some(materialized);
-        self.checkpoint.is_forced = false;
-        self.checkpoint.unflushed_bytes = 0;
+        self.applied = Some(materialized);
+        self.is_forced = false;
+        self.unflushed_bytes = 0;
         Ok(())
     }
 
     /// Waits for the readers that prevent the next transaction from restarting the WAL. Also
     /// truncates a large WAL file, which SQLite never shrinks by itself.
-    fn restart_wal(&mut self, wait: Duration, pause: Duration) -> Result<Next, Error> {
-        let DatabaseState::Open(open) = &mut self.state else {
-            return Ok(Next::Idle);
-        };
+    fn restart_wal(
+        &mut self,
+        open: &mut Open,
+        wait: Duration,
+        pause: Duration,
+    ) -> Result<Next, Error> {
         let is_large = is_large(&self.context.disk_space, &open.database);
         let kind = if is_large {
             Checkpoint::Truncate { wait }
@@ -323,23 +329,20 @@ impl WriterThread {
         };
         let backfill = match open.database.checkpoint(kind) {
             Ok(backfill) => backfill,
-            Err(error) => return self.handle_corruption(error),
+            Err(error) => return self.handle_corruption(open, error),
         };
         if is_large {
             let reason = "a reader or a snapshot transfer is blocking WAL truncation".to_owned();
             let reason = backfill.is_held_back.then_some(reason);
             self.context.watch_senders.blocked.send_replace(reason);
         }
-        self.checkpoint.retry_at = backfill.is_held_back.then(|| Instant::now() + pause);
+        self.retry_at = backfill.is_held_back.then(|| Instant::now() + pause);
         Ok(Next::Idle)
     }
 
     /// Postpones the checkpoint if `error` was caused by a corrupt WAL frame. The frame has not
     /// reached the main file.
-    fn handle_corruption(&mut self, error: pages::Error) -> Result<Next, Error> {
-        let DatabaseState::Open(open) = &self.state else {
-            return Err(error.into());
-        };
+    fn handle_corruption(&mut self, open: &Open, error: pages::Error) -> Result<Next, Error> {
         let corruption = open.database.take_corruption().ok_or(error)?;
         let reason = self.context.repairs.explain(corruption);
         Ok(self.retry_later(&CheckpointError::CorruptFrame(reason), RETRY))
@@ -358,17 +361,17 @@ impl WriterThread {
 
     fn retry_later(&mut self, error: &CheckpointError, pause: Duration) -> Next {
         let now = Instant::now();
-        for mut pending in std::mem::take(&mut self.checkpoint.requesters) {
+        for mut pending in std::mem::take(&mut self.requesters) {
             if *pending.until.get_or_insert(now + RECORD_WAIT) <= now {
                 // The requester may have stopped waiting.
                 let _ = pending.requester.send(Err(error.clone()));
             } else {
-                self.checkpoint.requesters.push(pending);
+                self.requesters.push(pending);
             }
         }
-        let is_requested = !self.checkpoint.requesters.is_empty();
+        let is_requested = !self.requesters.is_empty();
         let pause = if is_requested { RETRY_REQUESTED } else { pause };
-        self.checkpoint.retry_at = Some(now + pause);
+        self.retry_at = Some(now + pause);
         self.context
             .watch_senders
             .blocked
@@ -377,46 +380,27 @@ impl WriterThread {
     }
 
     fn fail_requests(&mut self, error: &CheckpointError) {
-        for pending in std::mem::take(&mut self.checkpoint.requesters) {
+        for pending in std::mem::take(&mut self.requesters) {
             // The requester may have stopped waiting.
             let _ = pending.requester.send(Err(error.clone()));
         }
     }
 
     /// Runs the last checkpoint in a single step, since no other job is waiting.
-    pub(super) fn checkpoint_at_shutdown(&mut self) {
+    pub(super) fn finish_at_shutdown(&mut self, open: &mut Open) {
         self.recorder.wait();
         if self.context.health.failure().is_some() {
             return;
         }
         // Without disk space, skip the checkpoint. The next start replays the log instead.
-        if let DatabaseState::Open(open) = &self.state
-            && !has_disk_space(&self.context.disk_space, &open.database)
-        {
+        if !has_disk_space(&self.context.disk_space, &open.database) {
             return;
         }
         let state = self.context.gate_state.applied_state.state();
-        if let Err(error) = self.finish(&state, RECORD_WAIT) {
+        if let Err(error) = self.finish(open, &state, RECORD_WAIT) {
             self.fail(&error);
         }
         self.recorder.wait();
-    }
-
-    /// The membership at the last entry before any staged chunks.
-    pub(super) fn materialized_membership(&self) -> StoredMembership {
-        let state = self.context.gate_state.applied_state.state();
-        state.materialized_membership().clone()
-    }
-
-    pub(super) fn publish_checkpoint(&self, applied: Position) {
-        let membership = self.materialized_membership();
-        self.context
-            .watch_senders
-            .recorded
-            .send_replace(Some(DurableCheckpoint {
-                applied,
-                membership,
-            }));
     }
 }
 
@@ -428,6 +412,25 @@ impl PendingRequest {
         };
         (self.requester, checkpointed)
     }
+}
+
+/// The maximum number of frames for the final step.
+///
+/// Under back-to-back large transactions, more than one chunk is always left. The final step
+/// must still run, because a WAL that is never fully backfilled cannot restart and grows
+/// without bound.
+fn final_frames_max(open: &Open, page_size: PageSize) -> u32 {
+    if is_wal_flooded(open) {
+        u32::MAX
+    } else {
+        FINAL_STEP_BYTES_MAX / page_size.bytes()
+    }
+}
+
+/// Whether huge transactions add frames faster than bounded steps can copy them. Steps are then
+/// unbounded, but still much shorter than those transactions.
+fn is_wal_flooded(open: &Open) -> bool {
+    open.wal_bytes() > FLOOD_BYTES
 }
 
 /// Whether there is enough space for the main file to hold all pages.
@@ -455,6 +458,8 @@ const CHUNK_FRAMES_MAX: u32 = 256;
 const STEP_TIME_MAX: Duration = Duration::from_millis(20);
 /// Size limit of the final step under continuous writes. It takes some tens of milliseconds.
 const FINAL_STEP_BYTES_MAX: u32 = 16 << 20;
+/// WAL size above which checkpoint steps are unbounded.
+const FLOOD_BYTES: u64 = 1 << 30;
 /// Smaller WAL files are not truncated, because overwriting is cheaper than growing a file.
 const WAL_FILE_BYTES_MAX: u64 = 64 << 20;
 /// Bytes copied to the main file between two syncs.

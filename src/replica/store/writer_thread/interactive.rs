@@ -12,10 +12,10 @@
 //! | another leader's delta or snapshot, shutdown | the transaction is rolled back first |
 
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use super::{DatabaseState, Job, WriterThread, audit};
+use super::audit;
+use super::storage::Storage;
 use crate::api::counters::NodeCounter;
 use crate::store::in_flight::Discard;
 use crate::store::reply_cache::{REPLY_BYTES_MAX, batch_metadata};
@@ -31,8 +31,14 @@ use sql::{
     ErrorCode, Progress, Reply, SessionState, SqlCommit, StepError, StepOutcome, StepResult, Stop,
 };
 
+/// The lock that reserves the write connection for one interactive transaction.
+#[derive(Default)]
+pub(super) struct WriteLock {
+    holder: Option<Holder>,
+}
+
 /// The transaction that holds the write lock.
-pub(super) struct Holder {
+struct Holder {
     transaction: Arc<Transaction>,
     /// The only leadership under which the transaction can commit.
     leader: LeaderId,
@@ -67,45 +73,23 @@ impl Holder {
     }
 }
 
-impl WriterThread {
-    /// Waits for a job that can run now.
-    pub(super) fn next_job(&mut self, queue: &Receiver<Job>) -> Result<Job, RecvTimeoutError> {
-        if self.holder.is_none() {
-            let postponed = self.postponed.pop_front();
-            return postponed.map_or_else(|| queue.recv_timeout(self.step_timeout()), Ok);
-        }
-        let is_waiting = |job: &Job| match job {
-            Job::Writes(queue) => queue.waiting() > 0,
-            job => matches!(job, Job::Load { .. }),
-        };
-        let (has_waiters, since) = (self.postponed.iter().any(is_waiting), Instant::now());
-        let job = queue.recv_timeout(POLL_INTERVAL);
-        self.supervise(has_waiters.then(|| since.elapsed()));
-        match job? {
-            job @ (Job::Steps(_) | Job::PinSnapshot | Job::Close { .. }) => Ok(job),
-            job @ (Job::Inject { .. } | Job::Install { .. }) => {
-                self.abort_transaction(lost(LEADER_CHANGED));
-                Ok(job)
-            }
-            job @ (Job::Writes(_) | Job::Load { .. } | Job::Checkpoint { .. }) => {
-                self.postponed.push_back(job);
-                Err(RecvTimeoutError::Timeout)
-            }
-        }
+impl WriteLock {
+    pub(super) const fn is_held(&self) -> bool {
+        self.holder.is_some()
     }
 
     /// Enforces the limits after a pause in which the transaction has kept others waiting for
     /// `blocked`.
-    fn supervise(&mut self, blocked: Option<Duration>) {
+    pub(super) fn supervise(&mut self, storage: &mut Storage<'_>, blocked: Option<Duration>) {
         let Some(holder) = &mut self.holder else {
             return;
         };
         holder.idle_total += blocked.unwrap_or_default();
         holder.idle_current += blocked.unwrap_or_default();
         if holder.transaction.ending().is_some() {
-            self.release_write_lock();
+            self.release(storage);
         } else if !holder.queue.leadership.is_leader(holder.leader) {
-            self.abort_transaction(lost(LEADER_CHANGED));
+            self.abort(storage, lost(LEADER_CHANGED));
         } else if let Some(reason) = holder.exceeded_limit() {
             let (owner, age) = (
                 &holder.transaction.owner,
@@ -113,51 +97,52 @@ impl WriterThread {
             );
             let client = owner.client;
             tracing::warn!(%client, ?age, reason, "rolled back a transaction that blocked writers");
-            self.abort_transaction(timed_out(&reason));
+            self.abort(storage, timed_out(&reason));
         } else if holder.idle_current >= holder.idle_timeout / DEMOTIONS_PER_IDLE_TIMEOUT {
-            self.demote();
+            self.demote(storage);
         }
     }
 
     /// Moves a deferred transaction that has only read to a reader. Nothing can commit in between,
     /// so the reader's snapshot is the state that the transaction has seen.
-    fn demote(&mut self) {
-        let (Some(holder), DatabaseState::Open(open)) = (&self.holder, &self.state) else {
+    fn demote(&mut self, storage: &mut Storage<'_>) {
+        let context = storage.context;
+        let (Some(holder), Some(open)) = (&self.holder, storage.get()) else {
             return;
         };
         let Some(savepoints) = open.writer.savepoints_if_unwritten() else {
             return;
         };
         let reader = |slot| {
-            let readers = self.context.watch_senders.readers.get()?;
+            let readers = context.watch_senders.readers.get()?;
             Some(ReadTransaction {
                 // On failure, the transaction keeps the lock until its idle timeout.
                 held: Some(readers.adopt(savepoints, &holder.state).ok()?),
                 slot: Some(slot),
-                base: self.context.gate_state.applied_state.positions().data,
+                base: context.gate_state.applied_state.positions().data,
                 wal_bytes: open.wal_bytes(),
             })
         };
         if holder.transaction.demote(reader) {
-            self.context
-                .counters
-                .count(NodeCounter::TransactionsDemoted);
-            self.release_write_lock();
+            context.counters.count(NodeCounter::TransactionsDemoted);
+            self.release(storage);
         }
     }
 
     /// Gives the write lock to a transaction, and runs its first steps.
-    pub(super) fn begin_transaction(
+    pub(super) fn begin(
         &mut self,
+        storage: &mut Storage<'_>,
         queue: Arc<WriteQueue>,
         leader: LeaderId,
         begin: Begin,
     ) {
-        let (job, DatabaseState::Open(open)) = (begin.job, &mut self.state) else {
+        let context = storage.context;
+        let (job, Some(open)) = (begin.job, storage.get_mut()) else {
             return;
         };
         let (state, transaction) = (job.segment.state, Arc::clone(&job.guard.transaction));
-        let latest = self.context.gate_state.applied_state.positions().data;
+        let latest = context.gate_state.applied_state.positions().data;
         let is_outdated = matches!(&begin.resumed, Some((_, base)) if Some(*base) != latest);
         if is_outdated && !mutants::is(Bug::StaleTransactionResumed) {
             return job.finish(Ok(outdated(state)));
@@ -182,14 +167,15 @@ impl WriterThread {
             idle_current: Duration::ZERO,
         });
         match begun {
-            Ok(()) => self.run_steps(job),
-            Err(error) => self.abort_transaction(error),
+            Ok(()) => self.run_steps(storage, job),
+            Err(error) => self.abort(storage, error),
         }
     }
 
     /// Runs a segment, and commits or rolls back if it ends the transaction.
-    pub(super) fn run_steps(&mut self, job: TransactionJob) {
-        let (Some(holder), DatabaseState::Open(open)) = (&mut self.holder, &mut self.state) else {
+    pub(super) fn run_steps(&mut self, storage: &mut Storage<'_>, job: TransactionJob) {
+        let context = storage.context;
+        let (Some(holder), Some(open)) = (&mut self.holder, storage.get_mut()) else {
             return;
         };
         if holder.transaction.id != job.guard.transaction.id {
@@ -200,41 +186,46 @@ impl WriterThread {
             .writer
             .run_interactive(connection, &job.segment, cancel_token);
         if let Some(corruption) = open.database.take_corruption() {
-            let reason = self.context.repairs.explain(corruption);
-            return self.abort_transaction(lost(&format!("it read a corrupt page ({reason})")));
+            let reason = context.repairs.explain(corruption);
+            return self.abort(storage, lost(&format!("it read a corrupt page ({reason})")));
         }
         let progress = match ran {
             Ok(progress) => progress,
-            Err(error) => return self.abort_transaction(error),
+            Err(error) => return self.abort(storage, error),
         };
         holder.state = progress.state;
         holder.idle_current = Duration::ZERO;
         let ending = match progress.stop {
-            Stop::Commit if cancel_token.begin_commit() => self.commit(&job, &progress),
+            Stop::Commit if cancel_token.begin_commit() => self.commit(storage, &job, &progress),
             Stop::Commit => Ending::Aborted(cancelled()),
             Stop::Rollback => Ending::RolledBack,
             _ => return job.finish(Ok(progress)),
         };
         let has_results = matches!(ending, Ending::Committed | Ending::RolledBack);
         job.guard.transaction.end(ending);
-        self.publish_stats();
+        storage.publish_stats();
         if has_results {
             job.finish(Ok(progress));
         }
-        self.release_write_lock();
+        self.release(storage);
     }
 
     /// Commits the transaction together with the cached replies that make its COMMIT safe to retry.
-    fn commit(&mut self, job: &TransactionJob, progress: &Progress) -> Ending {
-        let (Some(holder), DatabaseState::Open(open)) = (&self.holder, &mut self.state) else {
+    fn commit(
+        &self,
+        storage: &mut Storage<'_>,
+        job: &TransactionJob,
+        progress: &Progress,
+    ) -> Ending {
+        let context = storage.context;
+        let (Some(holder), Some(open)) = (&self.holder, storage.get_mut()) else {
             return Ending::Aborted(cancelled());
         };
-        let (id, gate_state) = (holder.transaction.id, &self.context.gate_state);
+        let (id, gate_state) = (holder.transaction.id, &context.gate_state);
         gate_state.open(holder.queue.ticket(holder.leader, Waiters::default()));
         let keys = [id.commit_key(), id.results_key(job.sequence, &job.segment)].map(Some);
         // Without cached results, a retry learns only that the transaction committed.
-        let fits =
-            progress.result_bytes <= REPLY_BYTES_MAX && !self.context.reply_cache.is_half_full();
+        let fits = progress.result_bytes <= REPLY_BYTES_MAX && !context.reply_cache.is_half_full();
         let results = fits.then(|| progress.clone().into());
         let replies: Vec<_> = std::iter::once(Reply::default()).chain(results).collect();
         let cached = keys.into_iter().zip(&replies);
@@ -256,19 +247,19 @@ impl WriterThread {
     }
 
     /// Rolls back the transaction that holds the write lock, if any.
-    pub(super) fn abort_transaction(&mut self, error: StepError) {
+    pub(super) fn abort(&mut self, storage: &mut Storage<'_>, error: StepError) {
         if let Some(holder) = &self.holder {
             holder.transaction.abort(error);
-            self.release_write_lock();
+            self.release(storage);
         }
     }
 
-    fn release_write_lock(&mut self) {
+    fn release(&mut self, storage: &mut Storage<'_>) {
         if let Some(holder) = self.holder.take() {
             let client = holder.transaction.client_key();
             holder.queue.end_transaction(client, holder.since);
         }
-        if let DatabaseState::Open(open) = &mut self.state {
+        if let Some(open) = storage.get_mut() {
             open.writer.end_interactive(open.database.connection());
         }
     }
@@ -291,9 +282,7 @@ fn outdated(state: SessionState) -> Progress {
     }
 }
 
-const LEADER_CHANGED: &str = "the leader changed or lost its quorum";
-/// How soon the thread notices that an idle transaction was cancelled or has exceeded a limit.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+pub(super) const LEADER_CHANGED: &str = "the leader changed or lost its quorum";
 /// A transaction is demoted after this fraction of the idle timeout: one second by default. A
 /// demoted transaction can rarely write again, so a stall of a busy client must not suffice.
 const DEMOTIONS_PER_IDLE_TIMEOUT: u32 = 5;

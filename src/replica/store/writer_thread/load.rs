@@ -5,14 +5,15 @@ use std::sync::Arc;
 
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::super::gate::GateState;
 use super::super::proposer::Ticket;
 use super::super::reply_cache::{CacheLookup, batch_metadata};
 use super::super::scratch::Scratch;
 use super::super::settings::Change;
 use super::super::upload::Upload;
-use super::batches::{Attempt, judge};
-use super::{DatabaseState, WriterThread, audit};
-use crate::api::LeaderError;
+use super::audit;
+use super::batches::{Attempt, judge, with_repairs};
+use super::storage::{Open, Storage};
 use crate::api::audit::AuditKind;
 use crate::store::write::batch::{Executed, Outcome};
 use sql::{CancelToken, Import, Reply, SqlCommit};
@@ -48,66 +49,63 @@ impl LoadKind {
     }
 }
 
-impl WriterThread {
-    /// Runs a load, and runs it again after each corrupt page that it needs has been repaired.
-    pub(super) fn run_load(&mut self, load: &Load, ticket: &Ticket) -> Executed {
-        // An earlier attempt may have committed while this one was being prepared.
-        let key = ticket.waiters.0[0].key;
-        match key.map(|key| self.context.reply_cache.lookup(key)) {
-            Some(CacheLookup::Hit(reply, _)) => Executed {
-                replies: vec![reply],
-                outcome: Outcome::NothingWritten,
-            },
-            _ => self.with_repairs(1, |thread, _| thread.attempt_load(load, ticket)),
-        }
+/// Runs a load, and runs it again after each corrupt page that it needs has been repaired.
+pub(super) fn run(storage: &mut Storage<'_>, load: &Load, ticket: &Ticket) -> Executed {
+    // An earlier attempt may have committed while this one was being prepared.
+    let (key, context) = (ticket.waiters.0[0].key, storage.context);
+    match key.map(|key| context.reply_cache.lookup(key)) {
+        Some(CacheLookup::Hit(reply, _)) => Executed {
+            replies: vec![reply],
+            outcome: Outcome::NothingWritten,
+        },
+        _ => with_repairs(storage, 1, |open, _| {
+            attempt(&context.gate_state, open, load, ticket)
+        }),
     }
+}
 
-    fn attempt_load(&mut self, load: &Load, ticket: &Ticket) -> Attempt {
-        let DatabaseState::Open(open) = &mut self.state else {
-            return Ok(Executed::rejected(1, LeaderError::NotLeader));
-        };
-        let _ = open.database.take_corruption();
-        let (gate_state, waiter) = (&self.context.gate_state, &ticket.waiters.0[0]);
-        let (kind, change) = (&load.kind, Change::load(load.archived));
-        let (key, client) = (waiter.key, waiter.client.as_ref());
-        gate_state.open(ticket.clone());
-        let annotate = |replies: &[Reply]| {
-            let mut metadata = batch_metadata(replies.iter().map(|reply| (key, false, reply)));
-            gate_state.settings.annotate(&mut metadata, Some(change));
-            gate_state.annotate(metadata);
-        };
-        let (end, corruption) = match kind {
-            LoadKind::Database {
-                path,
-                only_if_empty,
-            } => {
-                annotate(&[Reply::default()]);
-                // SQLite reads each page before it replaces it. The old content does not matter.
-                open.database.set_ignore_corruption(true);
-                let connection = open.database.connection_mut();
-                let end = open.writer.replace(connection, path, *only_if_empty);
-                open.database.set_ignore_corruption(false);
-                (end, None)
+fn attempt(gate_state: &GateState, open: &mut Open, load: &Load, ticket: &Ticket) -> Attempt {
+    let _ = open.database.take_corruption();
+    let waiter = &ticket.waiters.0[0];
+    let (kind, change) = (&load.kind, Change::load(load.archived));
+    let (key, client) = (waiter.key, waiter.client.as_ref());
+    gate_state.open(ticket.clone());
+    let annotate = |replies: &[Reply]| {
+        let mut metadata = batch_metadata(replies.iter().map(|reply| (key, false, reply)));
+        gate_state.settings.annotate(&mut metadata, Some(change));
+        gate_state.annotate(metadata);
+    };
+    let (end, corruption) = match kind {
+        LoadKind::Database {
+            path,
+            only_if_empty,
+        } => {
+            annotate(&[Reply::default()]);
+            // SQLite reads each page before it replaces it. The old content does not matter.
+            open.database.set_ignore_corruption(true);
+            let connection = open.database.connection_mut();
+            let end = open.writer.replace(connection, path, *only_if_empty);
+            open.database.set_ignore_corruption(false);
+            (end, None)
+        }
+        LoadKind::Import(import, cancel_token) => {
+            let connection = open.database.connection();
+            let mut end = open
+                .writer
+                .import(connection, import, cancel_token, &annotate);
+            // A load that changed nothing must still record its idempotency key.
+            let is_named = key.is_some_and(|key| !key.is_generated());
+            let is_done = end.sql_commit == SqlCommit::Done
+                && end.replies.iter().all(|reply| reply.error.is_none());
+            if is_named && is_done && gate_state.has_metadata() {
+                end.sql_commit = open.writer.touch(connection);
             }
-            LoadKind::Import(import, cancel_token) => {
-                let connection = open.database.connection();
-                let mut end = open
-                    .writer
-                    .import(connection, import, cancel_token, &annotate);
-                // A load that changed nothing must still record its idempotency key.
-                let is_named = key.is_some_and(|key| !key.is_generated());
-                let is_done = end.sql_commit == SqlCommit::Done
-                    && end.replies.iter().all(|reply| reply.error.is_none());
-                if is_named && is_done && gate_state.has_metadata() {
-                    end.sql_commit = open.writer.touch(connection);
-                }
-                (end, open.database.take_corruption())
-            }
-        };
-        let proposals = gate_state.close();
-        audit::record(client, AuditKind::Load, kind.action(), &proposals);
-        audit::schema_changes(&open.writer.take_schema_changes(), |_| client, &proposals);
-        let is_full = matches!(kind, LoadKind::Import(..)) && open.writer.ran_out_of_space();
-        judge(end, proposals, corruption, is_full)
-    }
+            (end, open.database.take_corruption())
+        }
+    };
+    let proposals = gate_state.close();
+    audit::record(client, AuditKind::Load, kind.action(), &proposals);
+    audit::schema_changes(&open.writer.take_schema_changes(), |_| client, &proposals);
+    let is_full = matches!(kind, LoadKind::Import(..)) && open.writer.ran_out_of_space();
+    judge(end, proposals, corruption, is_full)
 }

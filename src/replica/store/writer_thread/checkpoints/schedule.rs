@@ -2,156 +2,132 @@
 
 use std::time::{Duration, Instant};
 
+use super::super::CheckpointError;
 use super::super::recorder::Requester;
-use super::super::{CheckpointError, DatabaseState, WriterThread};
-use super::{Next, PendingRequest, RETRY, RETRY_REQUESTED, is_large};
+use super::super::storage::Open;
+use super::{Checkpointer, Next, PendingRequest, RETRY, RETRY_REQUESTED, is_large};
 use crate::api::CheckpointResult;
+use wal::Position;
 
-impl WriterThread {
+impl Checkpointer<'_> {
     /// How long to wait for a job before taking the next checkpoint step.
     pub(in super::super) fn step_timeout(&self) -> Duration {
-        match self.checkpoint.next {
+        match self.next {
             Next::Now => Duration::ZERO,
             Next::Soon => SOON,
-            Next::Later if !self.checkpoint.requesters.is_empty() => RETRY_REQUESTED,
+            Next::Later if !self.requesters.is_empty() => RETRY_REQUESTED,
             Next::Idle | Next::Later => IDLE_CHECKPOINT,
         }
     }
 
     /// Called when no job has arrived within [`Self::step_timeout`].
-    pub(in super::super) fn checkpoint_when_idle(&mut self) {
+    pub(in super::super) fn step_when_idle(&mut self, open: &mut Open) {
         if self.step_timeout() == IDLE_CHECKPOINT {
-            let materialized = self
-                .context
-                .gate_state
-                .applied_state
-                .state()
-                .fence
-                .materialized();
-            let behind = materialized != self.checkpoint.applied;
-            let used = matches!(&self.state, DatabaseState::Open(open) if open.wal_bytes() > 0);
-            if used && behind {
-                self.checkpoint.is_forced = true;
+            if self.is_behind() && open.wal_bytes() > 0 {
+                self.is_forced = true;
             }
             // A reader may have blocked truncation at the last checkpoint.
-            if self.context.health.failure().is_none() && self.can_truncate_wal() {
-                let cut = self.restart_wal(Duration::ZERO, RETRY);
-                self.checkpoint.next = cut.unwrap_or_else(|error| self.fail(&error));
+            if self.context.health.failure().is_none() && self.can_truncate_wal(open) {
+                let cut = self.restart_wal(open, Duration::ZERO, RETRY);
+                self.next = cut.unwrap_or_else(|error| self.fail(&error));
             }
         }
-        self.checkpoint_when_due();
+        self.step_when_due(open);
     }
 
-    /// Takes one short step if a checkpoint is due and no transaction holds the connection.
-    pub(in super::super) fn checkpoint_when_due(&mut self) {
-        if self.holder.is_some() {
-            return;
-        }
+    /// Takes one short step if a checkpoint is due.
+    pub(in super::super) fn step_when_due(&mut self, open: &mut Open) {
         if self.context.health.failure().is_some() {
-            self.checkpoint.next = Next::Idle;
+            self.next = Next::Idle;
             self.fail_requests(&CheckpointError::OutOfService);
-        } else if !self.is_due() {
-            self.checkpoint.next = Next::Idle;
+        } else if !self.is_due(open) {
+            self.next = Next::Idle;
         } else if self.is_backing_off() {
-            self.checkpoint.next = Next::Later;
+            self.next = Next::Later;
         } else {
-            self.step();
-            self.hurry_for_disk_space();
+            self.step(open);
+            self.hurry_for_disk_space(open);
         }
     }
 
     /// Continues the checkpoint without yielding to jobs if the WAL takes much of the remaining
     /// disk space. The next transaction may need that space, and cannot checkpoint in its COMMIT.
-    fn hurry_for_disk_space(&mut self) {
+    fn hurry_for_disk_space(&mut self, open: &mut Open) {
         let bytes_max = self.context.disk_space.limits().wal_bytes_max;
-        if !matches!(&self.state, DatabaseState::Open(open) if open.wal_bytes() >= bytes_max) {
+        if open.wal_bytes() < bytes_max {
             return;
         }
         let started = Instant::now();
-        while matches!(self.checkpoint.next, Next::Now | Next::Soon)
+        while matches!(self.next, Next::Now | Next::Soon)
             && self.context.health.failure().is_none()
             && started.elapsed() < HURRY_TIME_MAX
         {
             std::thread::sleep(self.step_timeout());
-            self.step();
+            self.step(open);
         }
     }
 
     /// Starts a checkpoint regardless of the WAL size.
-    pub(in super::super) fn force_checkpoint(&mut self) {
-        self.checkpoint.is_forced = true;
-        self.checkpoint.next = Next::Now;
+    pub(in super::super) fn force(&mut self) {
+        self.is_forced = true;
+        self.next = Next::Now;
     }
 
     /// Whether a checkpoint is copying frames. Pinning a snapshot now would block it.
-    pub(in super::super) fn is_backfilling(&self) -> bool {
-        let is_running =
-            self.holder.is_none() && matches!(self.checkpoint.next, Next::Now | Next::Soon);
-        let DatabaseState::Open(open) = &self.state else {
-            return false;
-        };
+    pub(in super::super) fn is_backfilling(&self, open: &Open) -> bool {
+        let is_running = matches!(self.next, Next::Now | Next::Soon);
         is_running && open.database.backfilled().is_ok_and(|now| !now.complete)
     }
 
-    fn is_due(&mut self) -> bool {
-        let DatabaseState::Open(open) = &self.state else {
-            return false;
-        };
+    fn is_due(&mut self, open: &Open) -> bool {
         let (wal_bytes, is_frozen) = (open.wal_bytes(), open.database.is_frozen());
         // If shared memory is unreadable, the next commit reports the error.
         let is_complete = open.database.backfilled().is_ok_and(|now| now.complete);
         if !is_frozen {
-            self.checkpoint.unpinned_wal_bytes = wal_bytes;
+            self.unpinned_wal_bytes = wal_bytes;
         }
         let wal_bytes_max = self.context.disk_space.limits().wal_bytes_max;
         let is_long = wal_bytes >= self.context.checkpoint_wal_bytes.min(wal_bytes_max);
-        let grown = wal_bytes.saturating_sub(self.checkpoint.unpinned_wal_bytes);
+        let grown = wal_bytes.saturating_sub(self.unpinned_wal_bytes);
         if is_long && grown > self.context.snapshot_wal_bytes_max {
             self.context.gate_state.pinned_snapshots.revoke();
         }
         if self.has_many_entries() {
-            self.checkpoint.is_forced = true;
+            self.is_forced = true;
         }
-        self.checkpoint.is_forced
-            || !self.checkpoint.requesters.is_empty()
+        self.is_forced
+            || !self.requesters.is_empty()
             || (is_long && (!is_complete || self.is_behind()))
     }
 
     /// Whether the WAL file is large and fully backfilled. I/O errors are reported elsewhere.
-    fn can_truncate_wal(&self) -> bool {
+    fn can_truncate_wal(&self, open: &Open) -> bool {
         let disk_space = &self.context.disk_space;
-        matches!(&self.state, DatabaseState::Open(open) if is_large(disk_space, &open.database)
-            && open.database.backfilled().is_ok_and(|now| now.complete))
+        is_large(disk_space, &open.database)
+            && open.database.backfilled().is_ok_and(|now| now.complete)
     }
 
     /// Whether any entry was applied since the last checkpoint record.
     fn is_behind(&self) -> bool {
-        let materialized = self
-            .context
-            .gate_state
-            .applied_state
-            .state()
-            .fence
-            .materialized();
-        materialized != self.checkpoint.applied
+        self.materialized() != self.applied
+    }
+
+    /// The last entry whose effect is in the database.
+    fn materialized(&self) -> Option<Position> {
+        let state = self.context.gate_state.applied_state.state();
+        state.fence.materialized()
     }
 
     /// Whether it is too early to retry a blocked step.
     fn is_backing_off(&self) -> bool {
-        let retry_at = self.checkpoint.retry_at;
+        let retry_at = self.retry_at;
         retry_at.is_some_and(|at| Instant::now() < at)
     }
 
     /// Whether the WAL is so large that stopping its growth justifies a longer wait for readers.
-    pub(super) fn is_wal_oversized(&self) -> bool {
+    pub(super) fn is_wal_oversized(&self, open: &Open) -> bool {
         let limit = self.context.checkpoint_wal_bytes.saturating_mul(4);
-        matches!(&self.state, DatabaseState::Open(open) if open.wal_bytes() > limit)
-    }
-
-    /// Whether huge transactions add frames faster than bounded steps can copy them. Steps are then
-    /// unbounded, but still much shorter than those transactions.
-    pub(super) fn is_wal_flooded(&self) -> bool {
-        matches!(&self.state, DatabaseState::Open(open) if open.wal_bytes() > FLOOD_BYTES)
+        open.wal_bytes() > limit
     }
 
     /// Whether enough entries were applied since the last record. Checked once per interval.
@@ -160,62 +136,40 @@ impl WriterThread {
             self.context.checkpoint_entries,
             self.context.checkpoint_interval,
         );
-        let counted = self.checkpoint.counted;
+        let counted = self.counted;
         if limit == 0 || counted.is_some_and(|counted| counted.elapsed() < interval) {
             return false;
         }
-        self.checkpoint.counted = Some(Instant::now());
-        let materialized = self
-            .context
-            .gate_state
-            .applied_state
-            .state()
-            .fence
-            .materialized();
+        self.counted = Some(Instant::now());
+        let materialized = self.materialized();
         let recorded = self.context.watch_senders.recorded.borrow().clone();
         let recorded = recorded.map(|recorded| recorded.applied);
         // A record that is still being saved counts too.
-        let recorded = self
-            .checkpoint
-            .applied
-            .or(recorded)
-            .map_or(0, |at| at.index);
+        let recorded = self.applied.or(recorded).map_or(0, |at| at.index);
         materialized
             .is_some_and(|materialized| materialized.index.saturating_sub(recorded) >= limit)
     }
 
     /// Handles an explicit checkpoint request.
-    pub(in super::super) fn checkpoint_now(&mut self, requester: Requester) {
-        let materialized = self
-            .context
-            .gate_state
-            .applied_state
-            .state()
-            .fence
-            .materialized();
+    pub(in super::super) fn request(&mut self, open: &mut Open, requester: Requester) {
+        let materialized = self.materialized();
         let recorded = self.context.watch_senders.recorded.borrow().clone();
         let recorded = recorded.map(|recorded| recorded.applied);
-        let DatabaseState::Open(open) = &self.state else {
-            let _ = requester.send(Err(CheckpointError::NoDatabase));
-            return;
-        };
         if recorded == materialized {
             let _ = requester.send(Ok(CheckpointResult::default()));
             return;
         }
         let has_moved_wal = open.database.backfilled().is_ok_and(|now| !now.complete);
-        self.checkpoint.requesters.push(PendingRequest {
+        self.requesters.push(PendingRequest {
             requester,
             has_moved_wal,
             until: None,
         });
-        self.checkpoint.retry_at = None;
-        self.checkpoint_when_due();
+        self.retry_at = None;
+        self.step_when_due(open);
     }
 }
 
-/// WAL size above which checkpoint steps are unbounded.
-const FLOOD_BYTES: u64 = 1 << 30;
 /// An idle node checkpoints after this time, so that its next start is fast.
 const IDLE_CHECKPOINT: Duration = Duration::from_secs(2);
 /// Writes wait meanwhile.

@@ -1,18 +1,19 @@
 //! Writes replicated pages into the database: deltas from the log, and received snapshots.
 
-use super::super::chunks::{StagedChunks, all_pages, first_hash, has_patches};
-use super::super::received_snapshot::ReceivedSnapshot;
-use super::super::repair::wait_for_repair;
-use super::{DatabaseState, WriterThread};
+use super::{DatabaseState, Storage};
 use crate::api::counters::NodeCounter;
 use crate::api::error::Error;
-use pages::{Change, Database, DiskTarget, Installation, StartLock, disk_call};
+use crate::store::chunks::{StagedChunks, all_pages, first_hash, has_patches};
+use crate::store::received_snapshot::ReceivedSnapshot;
+use crate::store::repair::wait_for_repair;
+use crate::store::watches::DurableCheckpoint;
+use pages::{Change, Database, DiskTarget, Installation, disk_call};
 use raft::codec::encode_membership;
 use wal::{DatabaseHash, Delta, Fence, PageNumber, Position};
 
-impl WriterThread {
+impl Storage<'_> {
     /// Injects an accepted delta, retrying after page repairs, and advances the applied state.
-    pub(super) fn inject(
+    pub(in super::super) fn inject(
         &mut self,
         delta: &Delta,
         earlier: Option<&StagedChunks>,
@@ -57,25 +58,29 @@ impl WriterThread {
             let what = format!("the first data entry {position} is not a single page image");
             return Err(Error::Raft(what));
         };
-        let membership = encode_membership(&self.materialized_membership());
+        let state = self.context.gate_state.applied_state.state();
+        let membership = state.materialized_membership().clone();
+        let encoded = encode_membership(&membership);
         let lock = self.take_lock()?;
         // The checkpoint record of the new database covers the entry's settings.
         self.context.gate_state.settings.sync()?;
-        let create = || pages::create(&lock, &image, position, Some(position), &membership);
+        let create = || pages::create(&lock, &image, position, Some(position), &encoded);
         let hashes = disk_call(DiskTarget::Database, create)?;
         if hashes.sum() != delta.header().hash_after {
             let (expected, found) = (delta.header().hash_after, hashes.sum());
             return Err(pages::Error::HashMismatch { expected, found }.into());
         }
-        self.publish_checkpoint(position);
+        let recorded = &self.context.watch_senders.recorded;
+        recorded.send_replace(Some(DurableCheckpoint {
+            applied: position,
+            membership,
+        }));
         self.open(lock, &hashes, &[])
     }
 
     /// Installs a snapshot: first makes the spool durable, then writes its pages to the database.
-    pub(super) fn install(&mut self, received: ReceivedSnapshot) -> Result<(), Error> {
+    pub(in super::super) fn install(&mut self, received: ReceivedSnapshot) -> Result<(), Error> {
         let dir = self.context.dir.clone();
-        // The main file must be durable, because pages that already match there are not spooled.
-        self.recorder.wait();
         let now = match &self.state {
             DatabaseState::Open(open) => Some(open.database.snapshot()?),
             DatabaseState::Closed(_) => None,
@@ -124,18 +129,7 @@ impl WriterThread {
             state.membership = manifest.membership.clone();
         });
         self.context.counters.count(NodeCounter::SnapshotsInstalled);
-        // The spool is kept until a checkpoint record covers the snapshot.
-        self.force_checkpoint();
         Ok(())
-    }
-
-    fn take_lock(&mut self) -> Result<StartLock, Error> {
-        match std::mem::replace(&mut self.state, DatabaseState::Closed(None)) {
-            DatabaseState::Closed(Some(lock)) => Ok(lock),
-            _ => Err(Error::Raft(
-                "an earlier attempt to create the database failed".to_owned(),
-            )),
-        }
     }
 }
 
