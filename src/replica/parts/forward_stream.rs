@@ -32,6 +32,7 @@ use tokio::task::yield_now;
 
 use crate::api::call::{Call, CallError, open, receive as decode_response, request};
 use crate::api::client::ClientKey;
+use crate::api::tasks::Tasks;
 use crate::parts::peer_error::PeerError;
 use transport::{FrameReader, FrameWriter, Peer, ProtocolVersion, TransportError};
 
@@ -50,8 +51,8 @@ type ReplySender = oneshot::Sender<Result<Bytes, TransportError>>;
 pub(crate) struct MalformedFrame;
 
 /// Forwards writes to the current leader.
-#[derive(Default)]
 pub(crate) struct WriteForwarder {
+    tasks: Tasks,
     stream: Mutex<Option<LeaderStream>>,
     /// The permits of each client that has outstanding writes. Without them, one client could fill
     /// the stream, and the writes of others would never reach the leader's fair queue.
@@ -107,6 +108,14 @@ impl Claim {
 }
 
 impl WriteForwarder {
+    pub(crate) fn new(tasks: &Tasks) -> Self {
+        Self {
+            tasks: tasks.clone(),
+            stream: Mutex::default(),
+            shares: Mutex::default(),
+        }
+    }
+
     /// Forwards a write. Equivalent to [`crate::api::call::call`].
     pub(crate) async fn call<C: Call>(
         &self,
@@ -205,7 +214,9 @@ impl WriteForwarder {
             return stream.clone();
         }
         let (commands, receiver) = mpsc::unbounded_channel();
-        tokio::spawn(run_stream(peer.clone(), version, receiver));
+        // On the clients' runtime, the stream wakes no other thread for each write.
+        let run = run_stream(peer.clone(), version, receiver);
+        tokio::spawn(self.tasks.adopt("forward writes", run));
         let fresh = LeaderStream {
             node,
             addr: peer.addr().to_owned(),
@@ -489,6 +500,10 @@ mod tests {
         Bytes::from(frame)
     }
 
+    fn forwarder() -> WriteForwarder {
+        WriteForwarder::new(&Tasks::new(&Arc::default()))
+    }
+
     fn endpoint(node: u64) -> Endpoint {
         let options = EndpointOptions {
             bind: "127.0.0.1:0".parse().expect("an address"),
@@ -515,7 +530,7 @@ mod tests {
             .local_addr()
             .expect("the socket is bound")
             .to_string();
-        let (endpoint, forwarder) = (endpoint(1), WriteForwarder::default());
+        let (endpoint, forwarder) = (endpoint(1), forwarder());
         let peer = endpoint.peer(&addr, Some(2));
         let reply = forwarder.request(
             &peer,
@@ -557,7 +572,7 @@ mod tests {
         leader.serve(Arc::new(UnresponsiveLeader));
         let peer = endpoint.peer(&leader.local_addr().to_string(), Some(2));
         peer.connect().await.expect("the handshake succeeds");
-        let forwarder = WriteForwarder::default();
+        let forwarder = forwarder();
         let reply = forwarder.request(
             &peer,
             2,
@@ -579,7 +594,7 @@ mod tests {
             from: 1,
             to: Some(3),
         });
-        let forwarder = WriteForwarder::default();
+        let forwarder = forwarder();
         let reply = forwarder.request(&peer, 3, peer.version(), Bytes::from_static(b"write"), LONG);
         let error = reply.await.expect_err("the leader has no such replica");
         assert!(error.nothing_was_delivered(), "{error}");

@@ -43,9 +43,12 @@ impl Router {
     pub(crate) fn new(cluster: &Arc<Cluster>, keys: KeyGenerator) -> Arc<Self> {
         Arc::new(Self {
             keys,
-            large_results: LargeResults::new(cluster.options.memory.result_pieces()),
-            forwarder: WriteForwarder::default(),
-            transaction_forwarder: WriteForwarder::default(),
+            large_results: LargeResults::new(
+                &cluster.tasks,
+                cluster.options.memory.result_pieces(),
+            ),
+            forwarder: WriteForwarder::new(&cluster.tasks),
+            transaction_forwarder: WriteForwarder::new(&cluster.tasks),
             cluster: Arc::clone(cluster),
         })
     }

@@ -16,6 +16,7 @@ use tokio::time::timeout;
 
 use crate::api::blocking::blocking;
 use crate::api::call::{Blob, CallError, call, request};
+use crate::api::tasks::Tasks;
 use pages::SpillFile;
 use sql::{DetachedRows, RowsLayout};
 use transport::Peer;
@@ -57,13 +58,15 @@ pub(crate) struct LargeResults {
     /// One permit for each piece in transit to this node. Waiting is fair, so a small result does
     /// not wait for the end of a large one.
     pieces: Arc<Semaphore>,
+    tasks: Tasks,
 }
 
 impl LargeResults {
-    pub(crate) fn new(pieces_max: usize) -> Self {
+    pub(crate) fn new(tasks: &Tasks, pieces_max: usize) -> Self {
         Self {
             kept: Mutex::default(),
             pieces: Arc::new(Semaphore::new(pieces_max)),
+            tasks: tasks.clone(),
         }
     }
 
@@ -106,7 +109,7 @@ impl LargeResults {
         ticket: Ticket,
         layout: &RowsLayout,
     ) -> Result<Arc<SpillFile>, FetchError> {
-        let _release = ReleaseOnDrop(peer, ticket);
+        let _release = ReleaseOnDrop(peer, ticket, &self.tasks);
         let (file, bytes) = (Arc::<SpillFile>::default(), layout.bytes());
         if !file.reserve_memory(layout.overhead_bytes()) {
             return Err(FetchError::Memory);
@@ -137,15 +140,14 @@ impl LargeResults {
 }
 
 /// Tells the peer that it can discard the rows, also if the client has disconnected.
-struct ReleaseOnDrop<'a>(&'a Peer, Ticket);
+struct ReleaseOnDrop<'a>(&'a Peer, Ticket, &'a Tasks);
 
 impl Drop for ReleaseOnDrop<'_> {
     fn drop(&mut self) {
         let (peer, release) = (self.0.clone(), RowsRequest::Release(self.1));
-        // Without a runtime the node is stopping. Whenever this fails, the rows expire.
-        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(async move { drop(call(&peer, &release, PIECE_TIMEOUT).await) });
-        }
+        // Whenever this fails, the rows expire.
+        let release = async move { drop(call(&peer, &release, PIECE_TIMEOUT).await) };
+        self.2.spawn("release rows", release);
     }
 }
 

@@ -22,7 +22,7 @@ use openraft::raft::{
     StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
+use tokio::task::AbortHandle;
 
 use super::addresses::Addresses;
 use super::append_feed::{AppendFeed, AwaitedIndex, InFlight};
@@ -37,6 +37,7 @@ use super::wire::{
 };
 use crate::api::call::{Blob, Call, CallError, call, open};
 use crate::api::health::Health;
+use crate::api::tasks::Tasks;
 use crate::store::apply::SnapshotData;
 use crate::store::hash_chain::{HashChain, HashConflict};
 use raft::{LeaderId, LogId, Member, Snapshot, TypeConfig, Vote, position_of};
@@ -70,6 +71,7 @@ pub(crate) struct Network {
     /// The latest acknowledgement from each peer.
     pub(crate) quorum: Quorum,
     pub(crate) health: Arc<Health>,
+    pub(crate) tasks: Tasks,
 }
 
 impl Network {
@@ -87,6 +89,7 @@ impl Network {
             awaited: self.awaited.clone(),
             quorum: self.quorum.clone(),
             health: Arc::clone(&self.health),
+            tasks: self.tasks.clone(),
             lane,
         }
     }
@@ -127,6 +130,7 @@ pub(crate) struct Link {
     awaited: AwaitedIndex,
     quorum: Quorum,
     health: Arc<Health>,
+    tasks: Tasks,
     lane: Lane,
 }
 
@@ -213,7 +217,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
             return Err(disk_hung());
         }
         let previous = request.prev_log_id;
-        let exchange = self.heartbeat(&request);
+        let exchange = self.tasks.adopt("heartbeat", self.heartbeat(&request));
+        let exchange = async { exchange.await.map_err(protocol_error)? };
         self.heartbeats.send(previous, exchange).await
     }
 
@@ -252,11 +257,11 @@ impl RaftNetworkV2<TypeConfig> for Link {
                 awaited: self.awaited.clone(),
                 health: Arc::clone(&self.health),
             };
-            let sender = tokio::spawn(feed.run(input));
+            let sender = tokio::spawn(self.tasks.adopt("send entries", feed.run(input)));
             let pipeline = Pipeline {
                 reader,
                 outstanding,
-                sender,
+                sender: sender.abort_handle(),
                 target: self.target,
                 quorum: self.quorum.clone(),
                 hash_chain: Arc::clone(&self.hash_chain),
@@ -330,7 +335,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
 struct Pipeline {
     reader: FrameReader,
     outstanding: mpsc::UnboundedReceiver<InFlight>,
-    sender: JoinHandle<()>,
+    sender: AbortHandle,
     target: u64,
     quorum: Quorum,
     hash_chain: Arc<HashChain>,

@@ -12,6 +12,7 @@
 pub(crate) mod batch;
 mod lanes;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -31,6 +32,7 @@ use crate::api::active_requests;
 use crate::api::client::{self, ClientKey};
 use crate::api::health::Health;
 use crate::api::idempotency_key::IdempotencyKey;
+use crate::api::tasks::Tasks;
 use crate::api::{LeaderError, NodeOptions, RequestError, SqlResponse};
 use mutants::{self, Bug};
 use raft::LeaderId;
@@ -63,6 +65,7 @@ pub(crate) struct WriteQueue {
     election_timeout: Duration,
     stages: Arc<Stages>,
     health: Arc<Health>,
+    tasks: Tasks,
 }
 
 #[derive(Default)]
@@ -102,6 +105,7 @@ impl WriteQueue {
         options: &NodeOptions,
         stages: &Arc<Stages>,
         health: &Arc<Health>,
+        tasks: &Tasks,
     ) -> Arc<Self> {
         let bytes_max = options.memory.waiting_writes_bytes();
         Arc::new(Self {
@@ -114,6 +118,7 @@ impl WriteQueue {
             election_timeout: options.election_timeout(),
             stages: Arc::clone(stages),
             health: Arc::clone(health),
+            tasks: tasks.clone(),
         })
     }
 
@@ -500,11 +505,15 @@ impl WriteQueue {
             return;
         };
         let (leadership, timeout) = (Arc::clone(&self.leadership), self.election_timeout * 2);
-        runtime.spawn(async move {
+        let confirm = self.tasks.adopt("confirm a write", async move {
             // The node may have been deposed and re-elected, which changes its leader ID.
-            if mutants::is(Bug::EmptyBatchUnconfirmed)
+            mutants::is(Bug::EmptyBatchUnconfirmed)
                 || (leadership.confirm(timeout).await && leadership.leading() == Some(leader))
-            {
+        });
+        runtime.spawn(async move {
+            // Closing the replica stops the confirmation, but waits until the clients are told.
+            let mut confirm = pin!(confirm);
+            if confirm.as_mut().await.unwrap_or(false) {
                 waiters.deliver(replies, index);
             } else if index.is_some() {
                 waiters.report_unknown("leadership could not be confirmed after a partial commit");

@@ -133,7 +133,14 @@ impl<'a> Assembly<'a> {
     ) -> Result<Arc<Replica>, Error> {
         let (host, settings, stages) = (self.host, &gate.settings, &gate.stages);
         let leadership = Arc::clone(&cluster) as Arc<dyn Leadership>;
-        let writes = WriteQueue::new(&writer, leadership, &host.options, stages, &self.health);
+        let writes = WriteQueue::new(
+            &writer,
+            leadership,
+            &host.options,
+            stages,
+            &self.health,
+            &self.tasks,
+        );
         let restore = Restore::new(&cluster, settings, &host.awaits_restore);
         let router = Router::new(&cluster, KeyGenerator::new(random_u64()?, random_u64()?));
         let (read_index_batcher, read_index_runner) = ReadIndexBatcher::new();
@@ -385,6 +392,7 @@ impl<'a> Assembly<'a> {
             awaited: self.awaited.clone(),
             quorum: self.quorum.clone(),
             health: Arc::clone(&self.health),
+            tasks: self.tasks.clone(),
         };
         let config = Arc::new(raft_config(&self.host.options)?);
         let raft = Raft::new(self.raft_id, config, network, log, machine).await;
