@@ -83,8 +83,9 @@ impl Task {
         // A successful probe does not show that a failed upload would now succeed.
         let mut failed_upload = None;
         let mut probes = IdleBackoff::new(PROBE_INTERVAL, IDLE_PROBE_INTERVAL);
-        let (mut pause, mut was_leader) = (Duration::ZERO, false);
-        while stop_signal.wait(pause) {
+        let (mut pause, mut follower_pause) = (Duration::ZERO, Duration::ZERO);
+        let mut was_leader = false;
+        while stop_signal.wait_by_role(&self.node, pause, follower_pause) {
             let is_leader = self.node.is_leader() && self.node.check_restored().is_ok();
             if !is_leader {
                 (self.last_hash, failed_upload) = (None, None);
@@ -92,6 +93,10 @@ impl Task {
             let is_due = Instant::now() >= due;
             let has_new_role = std::mem::replace(&mut was_leader, is_leader) != is_leader;
             pause = POLL_INTERVAL.min(interval);
+            follower_pause = match is_leader {
+                true => pause,
+                false => PROBE_INTERVAL.min(interval),
+            };
             if !probes.is_due(&self.node) && !is_due && !has_new_role {
                 continue;
             }

@@ -1,7 +1,14 @@
 //! Background threads for periodic tasks.
 
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::time::Duration;
+use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError, TryRecvError};
+use std::task::{Context, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt as _;
+
+use replica::Node;
 
 /// A handle that signals its thread to stop when dropped. The wait for the thread is bounded, so
 /// that an unresponsive object store cannot block process exit.
@@ -10,7 +17,7 @@ pub struct BackgroundThread {
     stop: Option<mpsc::Sender<()>>,
     exited: mpsc::Receiver<()>,
     shutdown_timeout: Duration,
-    name: String,
+    thread: Thread,
 }
 
 /// The thread's side of the stop signal.
@@ -25,14 +32,14 @@ impl BackgroundThread {
         let (stop, stopped) = mpsc::channel();
         let (_exited, exited) = mpsc::channel();
         let stop_signal = StopSignal { stopped, _exited };
-        let thread = std::thread::Builder::new().name(name.to_owned());
+        let thread = thread::Builder::new().name(name.to_owned());
         let thread = thread.spawn(move || work(&stop_signal));
-        drop(thread.expect("the process can start threads"));
+        let thread = thread.expect("the process can start threads");
         Self {
             stop: Some(stop),
             exited,
             shutdown_timeout: Duration::ZERO,
-            name: name.to_owned(),
+            thread: thread.thread().clone(),
         }
     }
 
@@ -46,11 +53,12 @@ impl BackgroundThread {
 impl Drop for BackgroundThread {
     fn drop(&mut self) {
         drop(self.stop.take());
+        self.thread.unpark();
         let has_timed_out =
             self.exited.recv_timeout(self.shutdown_timeout) == Err(RecvTimeoutError::Timeout);
         if has_timed_out && !self.shutdown_timeout.is_zero() {
             tracing::warn!(
-                task = self.name,
+                task = self.thread.name(),
                 "stopping before the last uploads have completed"
             );
         }
@@ -61,5 +69,39 @@ impl StopSignal {
     /// Sleeps for `timeout`. Returns `false` as soon as the thread must stop.
     pub(super) fn wait(&self, timeout: Duration) -> bool {
         self.stopped.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout)
+    }
+
+    /// Like [`Self::wait`], for `pause` on an elected leader. Any other node sleeps until it is
+    /// elected, for at most `follower_pause`.
+    pub(super) fn wait_by_role(
+        &self,
+        node: &Node,
+        pause: Duration,
+        follower_pause: Duration,
+    ) -> bool {
+        let (mut elected, started) = (node.wait_elected(), Instant::now());
+        if (&mut elected).now_or_never().is_some() {
+            return self.wait(pause);
+        }
+        // No runtime takes part, because the thread may outlive it.
+        let waker = Waker::from(Arc::new(Unpark(thread::current())));
+        let mut context = Context::from_waker(&waker);
+        while self.stopped.try_recv() == Err(TryRecvError::Empty) {
+            let left = follower_pause.saturating_sub(started.elapsed());
+            if left.is_zero() || elected.poll_unpin(&mut context).is_ready() {
+                return true;
+            }
+            thread::park_timeout(left);
+        }
+        false
+    }
+}
+
+/// Wakes a thread that has parked while it waits for a future.
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
     }
 }

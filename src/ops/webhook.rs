@@ -121,6 +121,7 @@ impl fmt::Debug for WebhookStats {
 async fn run(shared: &WebhookState) {
     let node = &shared.node;
     loop {
+        node.wait_elected().await;
         sleep(LEADERSHIP_POLL).await;
         if !node.is_leader() || acknowledged_index(node).is_none() {
             continue;

@@ -23,16 +23,19 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     let interval = options.incremental_interval.min(AUDIT_INTERVAL);
     let mut audits = IdleBackoff::new(interval, AUDIT_IDLE_INTERVAL);
     let (mut seen, mut has_verify_failed) = (None, false);
-    while stop_signal.wait(POLL_INTERVAL) {
+    let mut follower_pause = POLL_INTERVAL;
+    while stop_signal.wait_by_role(node, POLL_INTERVAL, follower_pause) {
         let Some(progress) = *context.progress.lock() else {
             node.report_as_follower(Check::ArchiveIntegrity, None);
             node.report(Check::ArchiveVerification, None);
             node.update_archive_status(|status| {
                 (status.recovery_window, status.verification) = (None, None);
             });
-            seen = None;
+            // These reports stay true until the node is elected.
+            (seen, follower_pause) = (None, Duration::MAX);
             continue;
         };
+        follower_pause = POLL_INTERVAL;
         let current = (progress.timeline, progress.snapshot, progress.acknowledged);
         let earlier = seen.replace(current);
         let started = Instant::now();

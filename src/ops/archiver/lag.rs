@@ -19,8 +19,8 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     } = context;
     // Unarchived commit indexes, each with the time at which it was first seen.
     let mut samples = VecDeque::<(u64, Instant)>::new();
-    let mut pause = Duration::ZERO;
-    while stop_signal.wait(std::mem::replace(&mut pause, SAMPLE_INTERVAL)) {
+    let (mut pause, mut follower_pause) = (Duration::ZERO, Duration::ZERO);
+    while stop_signal.wait_by_role(node, pause, follower_pause) {
         let applied = node.applied_state().ok();
         let progress = *progress.lock();
         let skew = progress.map_or(Duration::ZERO, |progress| progress.clock_skew);
@@ -42,6 +42,10 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
             Some(commit) => samples[SAMPLES_MAX - 1].0 = commit.index,
             None => samples.clear(),
         }
+        (pause, follower_pause) = match samples.is_empty() && progress.is_none() {
+            true => (SAMPLE_INTERVAL, CLOCK_INTERVAL),
+            false => (SAMPLE_INTERVAL, SAMPLE_INTERVAL),
+        };
         let archived = progress.map(|progress| progress.state);
         samples.retain(|(index, _)| archived.is_none_or(|state| *index > state.index));
         node.update_archive_status(|status| {
@@ -71,5 +75,7 @@ fn clock_problem(applied: &AppliedState, store_skew: Duration) -> Option<Problem
 /// Allows for the duration of an upload.
 const STORE_SKEW_MAX: Duration = Duration::from_secs(120);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a follower, which has no commits to sample, checks the leader's clock.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(2);
 /// In a long outage, the last sample stands for all later commits.
 const SAMPLES_MAX: usize = 1024;

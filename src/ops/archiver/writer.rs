@@ -31,8 +31,9 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
         previous: Previous::None,
         pages: PageUploads::default(),
     };
-    let mut pause = ELECTION_POLL;
-    while stop_signal.wait(pause) {
+    let (mut pause, mut follower_pause) = (READY_POLL, READY_POLL);
+    while stop_signal.wait_by_role(&context.node, pause, follower_pause) {
+        writer.watchdog.reset();
         let is_leader = context.is_active();
         let result = if is_leader {
             writer.lead()
@@ -40,10 +41,10 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
             writer.follow()
         };
         writer.watchdog.reset();
-        pause = match (&result, is_leader) {
-            (Err(_), _) => RETRY_DELAY,
-            (Ok(()), true) => UPLOAD_INTERVAL,
-            (Ok(()), false) => ELECTION_POLL,
+        (pause, follower_pause) = match (&result, is_leader) {
+            (Err(_), _) => (RETRY_DELAY, RETRY_DELAY),
+            (Ok(()), true) => (UPLOAD_INTERVAL, UPLOAD_INTERVAL),
+            (Ok(()), false) => (READY_POLL, FOLLOWER_PROBE_INTERVAL),
         };
         writer.report(result.err());
     }
@@ -268,7 +269,8 @@ fn timeline_problem(catalog: &Catalog, own: &Timeline) -> Option<Problem> {
 
 /// One second between a commit and its arrival in the store, less the time for the upload.
 const UPLOAD_INTERVAL: Duration = Duration::from_millis(850);
-const ELECTION_POLL: Duration = Duration::from_millis(200);
+/// How often a node that has been elected checks whether it can begin.
+const READY_POLL: Duration = Duration::from_millis(200);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Together with the client's retries, a failure becomes visible within ten seconds.
 const LEADER_PROBE_INTERVAL: Duration = Duration::from_secs(4);

@@ -44,6 +44,7 @@ async fn report(node: Node, registry: Arc<Registry>) {
         tokio::time::sleep(POLL_INTERVAL).await;
         if !node.is_leader() {
             due = None;
+            node.wait_elected().await;
             continue;
         }
         if due.is_some_and(|due| Instant::now() < due) {
@@ -63,6 +64,6 @@ async fn report(node: Node, registry: Arc<Registry>) {
     }
 }
 
-/// How often the task checks whether this node is the leader.
+/// How often the task checks whether an elected node is ready, and still the leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const REGISTER_INTERVAL: Duration = Duration::from_secs(10);

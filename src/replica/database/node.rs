@@ -63,6 +63,14 @@ impl Node {
             .is_ok_and(|replica| replica.cluster.leading().is_some())
     }
 
+    /// Waits until this node is the elected leader, also across a reopening of its database.
+    /// [`Self::is_leader`] becomes true once the node has applied its predecessor's entries.
+    ///
+    /// The future uses no timer, and needs no runtime.
+    pub fn wait_elected(&self) -> transport::BoxFuture<'_, ()> {
+        Box::pin(self.host.slot.wait_elected())
+    }
+
     /// The outcomes of this node's client requests, from which its health is judged.
     #[must_use]
     pub fn outcomes(&self) -> &Outcomes {

@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
-use parking_lot::RwLock;
+use tokio::sync::watch;
 
 use crate::replica::Replica;
 
 /// Holds a replica while it is open.
 #[derive(Default)]
-pub(crate) struct Slot(RwLock<SlotState>);
+pub(crate) struct Slot(watch::Sender<SlotState>);
 
 /// The stage of a replica's life.
 #[derive(Clone, Default)]
@@ -43,7 +43,7 @@ impl SlotState {
 
 impl Slot {
     pub(crate) fn state(&self) -> SlotState {
-        self.0.read().clone()
+        self.0.borrow().clone()
     }
 
     /// The replica, if it is open.
@@ -56,7 +56,34 @@ impl Slot {
 
     pub(crate) fn set(&self, state: SlotState) {
         // Dropping a replica closes files, which must not happen under the lock.
-        let previous = std::mem::replace(&mut *self.0.write(), state);
-        drop(previous);
+        drop(self.0.send_replace(state));
+    }
+
+    /// Waits until the slot has an open replica that Raft regards as the leader. Holds no replica
+    /// meanwhile.
+    pub(crate) async fn wait_elected(&self) {
+        let mut states = self.0.subscribe();
+        loop {
+            let leader_view = self.get().map(|replica| {
+                let cluster = &replica.cluster;
+                (
+                    cluster.leader_view.subscribe(),
+                    cluster.membership.raft_id(),
+                )
+            });
+            let elected = async {
+                let (mut view, id) = leader_view?;
+                view.wait_for(|it| it.leader == Some(id))
+                    .await
+                    .ok()
+                    .map(drop)
+            };
+            tokio::select! {
+                biased;
+                // `self` owns the sender, so the channel cannot close.
+                _ = states.changed() => {}
+                Some(()) = elected => return,
+            }
+        }
     }
 }

@@ -15,6 +15,7 @@ mod forwarding;
 mod health;
 mod hostile_peers;
 mod idempotency;
+mod idle;
 mod in_flight;
 mod load_auth;
 mod logins;
