@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use replica::{Error, Level, Node, NodeOptions, NodeStatus};
+use replica::{Error, Level, Node, NodeOptions, NodeStatus, RequestError};
 use tokio::runtime::Runtime;
 
 use crate::links::{Links, Rule};
@@ -293,9 +293,7 @@ impl InProcessCluster {
     #[must_use]
     #[track_caller]
     pub fn stage(&self, node: usize, stage: &str) -> u64 {
-        let stages = self.status(node).stages;
-        let found = stages.iter().find(|count| count.name == stage);
-        found.map_or(0, |count| count.value)
+        stage_count(&self.status(node), stage)
     }
 
     /// The running node that is leader in the highest term.
@@ -442,21 +440,8 @@ impl InProcessCluster {
     #[track_caller]
     pub fn snapshot(&self, node: usize) -> DatabaseSnapshot {
         let node = self.node(node);
-        self.runtime.block_on(async {
-            let mut reader = node
-                .snapshot_reader()
-                .await
-                .expect("failed to open a snapshot");
-            let mut bytes = Vec::new();
-            while let Some(run) = reader.next().await {
-                bytes.extend_from_slice(&run.expect("failed to read the snapshot"));
-            }
-            DatabaseSnapshot {
-                data_index: reader.data_index(),
-                hash: reader.database_hash(),
-                bytes,
-            }
-        })
+        let snapshot = self.runtime.block_on(read_snapshot(&node));
+        snapshot.expect("failed to read a snapshot")
     }
 
     fn open(&self, snapshot: &DatabaseSnapshot) -> rusqlite::Connection {
@@ -523,6 +508,27 @@ impl Drop for InProcessCluster {
             }
         }
     }
+}
+
+/// Reads all pages of a node.
+pub(crate) async fn read_snapshot(node: &Node) -> Result<DatabaseSnapshot, RequestError> {
+    let mut reader = node.snapshot_reader().await?;
+    let mut bytes = Vec::new();
+    while let Some(run) = reader.next().await {
+        let run = run.map_err(|error| RequestError::Failed(error.to_string()))?;
+        bytes.extend_from_slice(&run);
+    }
+    Ok(DatabaseSnapshot {
+        data_index: reader.data_index(),
+        hash: reader.database_hash(),
+        bytes,
+    })
+}
+
+/// The counter of a write pipeline stage.
+pub(crate) fn stage_count(status: &NodeStatus, stage: &str) -> u64 {
+    let found = status.stages.iter().find(|count| count.name == stage);
+    found.map_or(0, |count| count.value)
 }
 
 /// Returns whether opening failed because the node's files or port are still in use.

@@ -19,7 +19,7 @@ use super::network::Network;
 use super::threads::{self, DiskSpeed};
 use crate::consumers::Restores;
 use crate::files::Keep;
-use crate::in_process::DatabaseSnapshot;
+use crate::in_process::{DatabaseSnapshot, read_snapshot, stage_count};
 
 /// A command to a node's thread. It takes the place of the HTTP interface.
 enum Command {
@@ -89,10 +89,7 @@ pub struct Counts {
 
 impl Counts {
     fn add(&mut self, status: &NodeStatus, node: &Node) {
-        let stage = |wanted: &str| {
-            let found = status.stages.iter().find(|count| count.name == wanted);
-            found.map_or(0, |count| count.value)
-        };
+        let stage = |name| stage_count(status, name);
         let counters = node.counters().all();
         let installs = NodeCounter::SnapshotsInstalled;
         self.installs += counters[replica::Counted::index(installs)].value;
@@ -526,7 +523,7 @@ async fn serve(node: Node, command: Command) {
             };
             drop(reply.send(response));
         }
-        Command::Snapshot(reply) => drop(reply.send(snapshot(&node).await)),
+        Command::Snapshot(reply) => drop(reply.send(read_snapshot(&node).await)),
         Command::Query(read, reply) => drop(reply.send(node.run(read).await)),
     }
 }
@@ -548,20 +545,6 @@ async fn read_feed(
         events.extend(more);
     }
     Ok(feed.position())
-}
-
-async fn snapshot(node: &Node) -> Result<DatabaseSnapshot, RequestError> {
-    let mut reader = node.snapshot_reader().await?;
-    let mut bytes = Vec::new();
-    while let Some(run) = reader.next().await {
-        let run = run.map_err(|error| RequestError::Failed(error.to_string()))?;
-        bytes.extend_from_slice(&run);
-    }
-    Ok(DatabaseSnapshot {
-        data_index: reader.data_index(),
-        hash: reader.database_hash(),
-        bytes,
-    })
 }
 
 /// Recursively copies a directory. The destination must not exist.
