@@ -1,7 +1,7 @@
 //! Hrana, libSQL's protocol, in versions 1 to 3 as JSON over HTTP.
 //!
-//! A Hrana stream corresponds to one SQLite connection, and so to one [`replica::Session`]. The server
-//! keeps no table of streams: the client carries the session from request to request in a baton.
+//! A Hrana stream corresponds to one SQLite connection, and so to one [`replica::Session`]. The
+//! server keeps no table of streams: the client carries the session in a baton.
 //!
 //! 1. [`request`] parses the body.
 //! 2. [`baton`] verifies the baton and restores the stream.

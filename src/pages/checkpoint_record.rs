@@ -242,6 +242,17 @@ impl CheckpointRecord {
         })
     }
 
+    /// Makes a loaded record durable, before recovery changes the files that its predecessor
+    /// describes. The rename that published it may never have reached the disk: the process may
+    /// have died before syncing the directory, or that sync may have failed.
+    pub(super) fn make_durable(&self, lock: &StartLock) -> Result<(), Error> {
+        // The predecessor of a record with this mark describes the same state.
+        match self.is_closed {
+            true => Ok(()),
+            false => self.write(lock.dir()),
+        }
+    }
+
     /// Saves this record without its overlay. The overlay frames must be durable in the main file.
     pub(super) fn save_without_overlay(&self, lock: &StartLock) -> Result<(), Error> {
         let record = Self {

@@ -41,6 +41,7 @@ impl Installation {
     ///
     /// Returns `Io` if a file cannot be read or written.
     pub fn begin(lock: StartLock, record: &CheckpointRecord) -> Result<Self, Error> {
+        record.make_durable(&lock)?;
         match overlay::replay(&lock, record) {
             // Another process has checkpointed the WAL. Pages that the snapshot omits may then be
             // wrong, which the caller detects.

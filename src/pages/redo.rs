@@ -45,6 +45,7 @@ impl Redo {
     ///
     /// Returns `WalMismatch` if the WAL lacks the overlay's frames, and `Io` if file access fails.
     pub fn begin(lock: StartLock, record: &CheckpointRecord) -> Result<Self, Error> {
+        record.make_durable(&lock)?;
         overlay::replay(&lock, record)?;
         lock.remove_wal()?;
         let hashes = PageHashes::load_or_new(lock.dir(), record.page_size, record.page_count)?;

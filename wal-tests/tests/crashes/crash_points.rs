@@ -315,6 +315,10 @@ fn io_error_keeps_acknowledged_writes() {
     let syncs = (1..).zip(&changes);
     let syncs = syncs.filter(|(_, it)| matches!(it, Event::Sync { .. } | Event::SyncDir { .. }));
     let syncs: Vec<usize> = syncs.map(|(call, _)| call).collect();
+    // If the sync after a rename fails, recovery sees a file that a crash would still take away.
+    let renames = (2..).zip(&changes);
+    let renames = renames.filter(|(_, it)| matches!(it, Event::Rename { .. }));
+    let after_renames: Vec<usize> = renames.map(|(call, _)| call).collect();
     let wanted = size("WAL_ERROR_POINTS", 20);
     let injected = Mutex::new(BTreeMap::<String, usize>::new());
     let counters = on_all(|worker, workers, counters| {
@@ -323,12 +327,14 @@ fn io_error_keeps_acknowledged_writes() {
             let mut random = Random::new(seed ^ (point as u64) << 32);
             // Spread the faults evenly over the scenario, starting at a random offset.
             let offset = random.below(calls.div_ceil(wanted));
-            let (call, failure_kind) = if point % 4 < 2 {
-                // This call is a sync, unless the run differs from the recorded one.
-                (random.pick(&syncs), FailureKind::Io)
-            } else {
-                let call = 1 + (point * calls / wanted + offset) % calls;
-                (call, random.pick(&FailureKind::ALL))
+            // The chosen calls are syncs, unless the run differs from the recorded one.
+            let (call, failure_kind) = match point % 4 {
+                0 => (random.pick(&after_renames), FailureKind::Io),
+                1 => (random.pick(&syncs), FailureKind::Io),
+                _ => {
+                    let call = 1 + (point * calls / wanted + offset) % calls;
+                    (call, random.pick(&FailureKind::ALL))
+                }
             };
             let node_trace = scenario::with_fault(Some(&format!("{call} {failure_kind:?}")));
             let result = check_fault(&mut checker, &node_trace, &mut random, counters);
