@@ -100,7 +100,7 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::Serve(flags) if flags.version => exit_status(version::run()),
         Command::Serve(flags) => match ServeConfig::from_flags(*flags) {
             Ok(mut config) => {
-                config.node.backups = backups;
+                config.host.database.backups = backups;
                 if line.json {
                     config.log.format = logging::LogFormat::Json;
                 }

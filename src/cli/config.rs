@@ -6,8 +6,9 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use host::HostConfig;
 use ops::{DiscoveryOptions, MaintenanceOptions, WebhookOptions};
-use replica::NodeOptions;
+use replica::DatabaseConfig;
 use wallaby_http::QueueOptions;
 
 use crate::cli::address::{check_host_port, has_scheme, with_default_ports};
@@ -26,7 +27,7 @@ pub(crate) struct ServeConfig {
     /// The data directory.
     pub(crate) data_dir: PathBuf,
     /// The options of the node itself.
-    pub(crate) node: NodeOptions,
+    pub(crate) host: HostConfig,
     /// The HTTP listen address, as `host:port`.
     pub(crate) http_addr: String,
     /// Users, TLS and limits of the HTTP interface.
@@ -73,26 +74,20 @@ impl ServeConfig {
         let mut http = HttpConfig::from_flags(flags.http, &flags.http_addr)?;
         let node_certificates = flags.node_tls.certificates(flags.cluster_key.is_some())?;
         let timing = &flags.timing;
-        let mut node = NodeOptions {
-            name: flags.node_id,
+        let database = DatabaseConfig {
             checkpoint_entries: timing.raft_snap,
             checkpoint_interval: timing.raft_snap_int,
             transfers_leadership_on_close: timing.raft_shutdown_stepdown,
             bootstrap_timeout: timing.bootstrap_timeout(flags.bootstrap_expect),
             join_attempts: timing.join_attempts,
             join_interval: timing.join_interval,
-            raft_adv_addr: flags.raft_adv_addr,
             join,
             bootstrap_expect: flags.bootstrap_expect,
             foreign_keys: flags.fk,
-            cluster_key: flags.cluster_key,
-            node_certificates,
-            insecure_cluster: flags.insecure_cluster,
             open_timeout: flags.db_open_wait,
             checkpoint_wal_bytes: checkpoint_wal_bytes(flags.raft_snap_wal_size),
             heartbeat: flags.raft_heartbeat_timeout,
             election: flags.raft_election_timeout,
-            connect_timeout: flags.cluster_connect_timeout,
             entry_bytes_max: flags.entry_bytes,
             transaction_bytes_max: flags.max_transaction_bytes,
             log_tail_bytes: flags.log_tail,
@@ -103,15 +98,26 @@ impl ServeConfig {
             scrub_interval: flags.scrub_interval,
             transactions: flags.transactions.limits()?,
             changes: flags.cdc.options()?,
-            ..NodeOptions::new(data_dir.clone(), flags.raft_addr, http_adv_addr)
+            ..DatabaseConfig::new(data_dir.clone())
         };
-        flags.member.apply(&mut node);
-        flags.memory.apply(&mut node, &mut http.options)?;
+        let mut host = HostConfig {
+            database,
+            cluster_key: flags.cluster_key,
+            node_certificates,
+            insecure_cluster: flags.insecure_cluster,
+            connect_timeout: flags.cluster_connect_timeout,
+            ..HostConfig::new(data_dir.clone(), flags.raft_addr, http_adv_addr)
+        };
+        (host.node.name, host.node.raft_adv_addr) = (flags.node_id, flags.raft_adv_addr);
+        flags.member.apply(&mut host);
+        flags.memory.apply(&mut host, &mut http.options)?;
         Ok(Self {
             data_dir,
-            discovery: flags.discovery.options(&node, has_tls, !node.replica),
-            webhook: flags.cdc.webhook(!node.replica)?,
-            node,
+            discovery: flags
+                .discovery
+                .options(&host, has_tls, !host.database.replica),
+            webhook: flags.cdc.webhook(!host.database.replica)?,
+            host,
             http_addr: flags.http_addr,
             http,
             queue,
@@ -384,17 +390,21 @@ mod tests {
     fn flag_defaults_match_node_defaults() {
         let config = config(&["data"]).unwrap();
         assert_eq!(config.http_addr, "localhost:4001");
-        assert_eq!(config.node.checkpoint_wal_bytes, 32 << 20);
+        assert_eq!(config.host.database.checkpoint_wal_bytes, 32 << 20);
         let (raft_addr, http_addr) = ("localhost:4002".to_owned(), "localhost:4001".to_owned());
         // These follow the memory of the machine.
-        let expected = NodeOptions {
-            memory: config.node.memory,
-            heap_bytes_max: config.node.memory.heap_bytes(),
-            readers: config.node.memory.readers(),
-            spool_bytes_max: config.node.memory.spool_bytes(),
-            ..NodeOptions::new("data".into(), raft_addr, http_addr)
+        let expected = HostConfig {
+            memory: config.host.memory,
+            heap_bytes_max: config.host.memory.heap_bytes(),
+            readers: config.host.memory.readers(),
+            database: DatabaseConfig {
+                memory: config.host.memory,
+                spool_bytes_max: config.host.memory.spool_bytes(),
+                ..DatabaseConfig::new("data".into())
+            },
+            ..HostConfig::new("data".into(), raft_addr, http_addr)
         };
-        assert_eq!(format!("{:?}", config.node), format!("{expected:?}"));
+        assert_eq!(format!("{:?}", config.host), format!("{expected:?}"));
     }
 
     #[test]
@@ -408,10 +418,10 @@ mod tests {
             "data",
         ]);
         let config = config.unwrap();
-        assert_eq!(config.node.name, None);
-        assert_eq!(config.node.advertised_raft_addr(), "localhost:4002");
-        assert_eq!(config.node.http_adv_addr, "localhost:4001");
-        assert!(config.node.join.is_empty() && config.extensions.is_empty());
+        assert_eq!(config.host.node.name, None);
+        assert_eq!(config.host.node.advertised_raft_addr(), "localhost:4002");
+        assert_eq!(config.host.node.http_adv_addr, "localhost:4001");
+        assert!(config.host.database.join.is_empty() && config.extensions.is_empty());
     }
 
     #[test]
@@ -466,10 +476,10 @@ mod tests {
     fn join_takes_raft_and_http_addresses() {
         let targets = "--join=a:4002, http://b:4001/,https://d:4001,c:4002";
         let config = config(&[targets, "data"]).unwrap();
-        assert_eq!(config.node.join, ["a:4002", "c:4002"]);
+        assert_eq!(config.host.database.join, ["a:4002", "c:4002"]);
         assert_eq!(config.join_http, ["http://b:4001", "https://d:4001"]);
         let portless = self::config(&["--join=a,[::1],http://b/,https://[::2]", "data"]).unwrap();
-        assert_eq!(portless.node.join, ["a:4002", "[::1]:4002"]);
+        assert_eq!(portless.host.database.join, ["a:4002", "[::1]:4002"]);
         let urls = "http://b:80 http://b:4001 https://[::2]:443 https://[::2]:4001";
         assert_eq!(portless.join_http.join(" "), urls);
         for target in ["4002", "a:", "http://", "http://a/b", "tcp://a", "a]:b]"] {
@@ -533,10 +543,10 @@ mod tests {
     fn memory_limit_sets_the_other_limits() {
         let limit = "--memory-limit=256MiB";
         let derived = config(&[limit, "--log-tail=1.5MB", "--spool-bytes=1Mi", "data"]).unwrap();
-        assert_eq!(derived.node.heap_bytes_max, 64 << 20);
+        assert_eq!(derived.host.heap_bytes_max, 64 << 20);
         assert_eq!(derived.http.options.body_bytes_max, 4 << 20);
-        assert_eq!(derived.node.log_tail_bytes, 1_500_000);
-        assert_eq!(derived.node.spool_bytes_max, 1 << 20);
+        assert_eq!(derived.host.database.log_tail_bytes, 1_500_000);
+        assert_eq!(derived.host.database.spool_bytes_max, 1 << 20);
         for (flag, error) in [
             ("--memory-limit=256", "must be at least 128MiB"),
             (

@@ -1,7 +1,7 @@
 //! The peer discovery flags of `wallaby serve`, which are the same as rqlited's.
 
+use host::HostConfig;
 use ops::DiscoveryOptions;
-use replica::NodeOptions;
 
 use crate::cli::config_error::{ConfigError, ValueError};
 
@@ -81,20 +81,20 @@ impl DiscoveryFlags {
     /// Returns the discovery options, or `None` if discovery is disabled.
     pub(crate) fn options(
         self,
-        node: &NodeOptions,
+        host: &HostConfig,
         has_tls: bool,
         may_bootstrap: bool,
     ) -> Option<DiscoveryOptions> {
-        let raft_addr = node.advertised_raft_addr();
+        let raft_addr = host.node.advertised_raft_addr();
         let scheme = if has_tls { "https" } else { "http" };
         self.is_enabled().then(|| DiscoveryOptions {
             mode: self.disco_mode,
             key: self.disco_key,
             config: self.disco_config,
-            name: node.name.as_deref().unwrap_or(raft_addr).to_owned(),
+            name: host.node.name.as_deref().unwrap_or(raft_addr).to_owned(),
             raft_addr: raft_addr.to_owned(),
-            http_addr: format!("{scheme}://{}", node.http_adv_addr),
-            data_dir: node.data_dir.clone(),
+            http_addr: format!("{scheme}://{}", host.node.http_adv_addr),
+            data_dir: host.database.data_dir.clone(),
             may_bootstrap,
         })
     }

@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use replica::{Credentials, Discovery, DiscoveryResult, NodeOptions, blocking, has_joined};
+use host::HostConfig;
+use replica::{Credentials, Discovery, DiscoveryResult, blocking, has_joined};
 
 /// No `-join` target could be resolved to a Raft address. Holds each target with its error.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -66,25 +67,28 @@ struct Attempt {
 ///
 /// A node that has been a member makes one attempt now, which blocks. It needs the addresses only
 /// to check that they belong to its cluster, and must be able to start while the targets are down.
-pub(crate) fn add_urls(node: &mut NodeOptions, urls: &[String], ca_file: Option<PathBuf>) {
+pub(crate) fn add_urls(host: &mut HostConfig, urls: &[String], ca_file: Option<PathBuf>) {
     if urls.is_empty() {
         return;
     }
     let targets = Targets {
         urls: urls.to_vec(),
-        own: node
+        own: host
+            .node
             .raft_adv_addr
             .as_ref()
-            .unwrap_or(&node.raft_addr)
+            .unwrap_or(&host.node.raft_addr)
             .clone(),
-        credentials: node.join_as.clone(),
-        interval: node.join_interval,
+        credentials: host.database.join_as.clone(),
+        interval: host.database.join_interval,
         ca_file,
     };
-    if has_joined(&node.data_dir) {
-        node.join.extend(targets.resolve().unwrap_or_default());
+    if has_joined(&host.database.data_dir) {
+        host.database
+            .join
+            .extend(targets.resolve().unwrap_or_default());
     } else {
-        node.discovery = Some(Arc::new(UrlDiscovery {
+        host.database.discovery = Some(Arc::new(UrlDiscovery {
             targets: Arc::new(targets),
             last: Mutex::default(),
         }));

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use replica::{Check, Count, Node, Problem};
+use replica::{Check, Count, Database, Problem};
 use wallaby_http::Report;
 
 /// The writer for the log. Each call of `write` must pass whole lines.
@@ -144,7 +144,7 @@ pub(crate) fn report() -> Report {
 }
 
 /// Fails a health check while lines are being dropped. Never completes.
-pub(crate) async fn monitor(node: Node) {
+pub(crate) async fn monitor(database: Database) {
     loop {
         let unreported = lock().unreported;
         let problem = (unreported > 0).then(|| {
@@ -153,7 +153,7 @@ pub(crate) async fn monitor(node: Node) {
                 "Check the program that reads the node's log, or the disk of the log file.",
             )
         });
-        node.report(Check::LogOutput, problem);
+        database.monitor().report(Check::LogOutput, problem);
         tokio::time::sleep(MONITOR_INTERVAL).await;
     }
 }

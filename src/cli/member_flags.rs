@@ -4,7 +4,7 @@
 use client::switch;
 use std::time::Duration;
 
-use replica::NodeOptions;
+use host::HostConfig;
 
 use crate::cli::flag_values::parse_timeout;
 
@@ -45,13 +45,13 @@ pub(crate) struct MemberFlags {
 
 impl MemberFlags {
     /// Copies the flags into the node's options.
-    pub(crate) fn apply(&self, node: &mut NodeOptions) {
-        node.replica = self.raft_non_voter;
-        node.is_move_confirmed = self.confirm_move;
-        node.rejoins = self.rejoin;
-        node.stops_when_removed = self.raft_remove_shutdown;
-        node.leaves_on_close = self.raft_cluster_remove_shutdown;
-        node.reap_voters = self.raft_reap_node_timeout;
-        node.reap_replicas = self.raft_reap_read_only_node_timeout;
+    pub(crate) fn apply(&self, host: &mut HostConfig) {
+        host.database.replica = self.raft_non_voter;
+        host.database.is_move_confirmed = self.confirm_move;
+        host.database.rejoins = self.rejoin;
+        host.database.stops_when_removed = self.raft_remove_shutdown;
+        host.database.leaves_on_close = self.raft_cluster_remove_shutdown;
+        host.database.reap_voters = self.raft_reap_node_timeout;
+        host.database.reap_replicas = self.raft_reap_read_only_node_timeout;
     }
 }

@@ -1,6 +1,7 @@
 //! The flags of `wallaby serve` that limit memory. `-memory-limit` sets the defaults of the others.
 
-use replica::{MemoryLimit, NodeOptions};
+use host::HostConfig;
+use replica::MemoryLimit;
 use wallaby_http::HttpOptions;
 
 use crate::cli::config_error::{ConfigError, ValueError, check_range};
@@ -51,20 +52,20 @@ impl MemoryFlags {
     /// Validates the flags, and sets the limits in the options of the node and its HTTP server.
     pub(crate) fn apply(
         &self,
-        node: &mut NodeOptions,
+        host: &mut HostConfig,
         http: &mut HttpOptions,
     ) -> Result<(), ConfigError> {
-        let memory = self.limit()?.unwrap_or(node.memory);
-        node.memory = memory;
-        node.readers = match self.db_max_ro_conns {
+        let memory = self.limit()?.unwrap_or(host.memory);
+        (host.memory, host.database.memory) = (memory, memory);
+        host.readers = match self.db_max_ro_conns {
             Some(0) => READERS_MAX,
             readers => readers.unwrap_or(memory.readers()),
         };
         let heap_bytes_max = self.db_max_heap.filter(|bytes| *bytes > 0);
-        node.heap_bytes_max = heap_bytes_max.unwrap_or(memory.heap_bytes());
-        node.spool_bytes_max = self.spool_bytes.unwrap_or(memory.spool_bytes());
-        node.spill_bytes_max = self.max_spill_bytes;
-        node.result_bytes_max = self.http_max_response;
+        host.heap_bytes_max = heap_bytes_max.unwrap_or(memory.heap_bytes());
+        host.database.spool_bytes_max = self.spool_bytes.unwrap_or(memory.spool_bytes());
+        host.spill_bytes_max = self.max_spill_bytes;
+        host.database.result_bytes_max = self.http_max_response;
         http.body_bytes_max = self.http_max_body.unwrap_or(memory.body_bytes());
         let bodies_bytes = memory.bodies_bytes().max(http.body_bytes_max);
         http.body_bytes_total_max = self.http_max_bodies.unwrap_or(bodies_bytes);
@@ -74,7 +75,7 @@ impl MemoryFlags {
         for (flag, value, min, max) in [
             (
                 "db-max-ro-conns",
-                node.readers as u64,
+                host.readers as u64,
                 0,
                 READERS_MAX as u64,
             ),
@@ -86,20 +87,25 @@ impl MemoryFlags {
             ),
             (
                 "http-max-response",
-                node.result_bytes_max as u64,
+                host.database.result_bytes_max as u64,
                 1024,
                 1 << 40,
             ),
-            ("db-max-heap", node.heap_bytes_max, 16 << 20, 1 << 50),
-            ("spool-bytes", node.spool_bytes_max, 64 << 10, 1 << 40),
+            ("db-max-heap", host.heap_bytes_max, 16 << 20, 1 << 50),
+            (
+                "spool-bytes",
+                host.database.spool_bytes_max,
+                64 << 10,
+                1 << 40,
+            ),
             ("http-max-body", body, 1024, 4 << 30),
             ("http-max-bodies", bodies, body, 1 << 40),
         ] {
             check_range(flag, value, min, max)?;
         }
         for (flag, bytes) in [
-            ("db-max-heap", node.heap_bytes_max),
-            ("spool-bytes", node.spool_bytes_max),
+            ("db-max-heap", host.heap_bytes_max),
+            ("spool-bytes", host.database.spool_bytes_max),
             ("http-max-body", body),
             ("http-max-bodies", bodies),
         ] {

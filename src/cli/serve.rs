@@ -7,12 +7,13 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout_at;
 
+use host::Host;
 use ops::{
     Discovery, DiscoveryError, Maintenance, PeersFileError, Reporter, Webhook,
     mark_restore_pending, peers_file,
 };
 use platform::ServiceState;
-use replica::{Node, STACK_BYTES, take_data_dir};
+use replica::{STACK_BYTES, take_data_dir};
 use wallaby_http::{HttpOptions, Report};
 
 use crate::cli::allocator;
@@ -89,34 +90,34 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
         );
         *connections_max = available.max(1);
     }
-    config.node.join_as.clone_from(&http.join_as);
+    config.host.database.join_as.clone_from(&http.join_as);
     join::add_urls(
-        &mut config.node,
+        &mut config.host,
         &config.join_http,
         config.http.ca_file.clone(),
     );
     let discovery = config.discovery.take().map(Discovery::new).transpose()?;
     if let Some(discovery) = discovery.clone() {
-        config.node.discovery = Some(Arc::new(discovery));
+        config.host.database.discovery = Some(Arc::new(discovery));
     }
-    config.node.is_archived = config.stores.archive.is_some();
+    config.host.database.is_archived = config.stores.archive.is_some();
     let stores = Stores::open(config.stores.clone(), &config.data_dir)?;
-    config.node.awaits_restore = stores.restores();
-    config.node.recovery = peers_file::read(&config.data_dir)?;
+    config.host.database.awaits_restore = stores.restores();
+    config.host.database.recovery = peers_file::read(&config.data_dir)?;
     if !config.extensions.is_empty() || stores.restores() {
         // Unpacking extensions and recording a restore both write to the data directory.
-        take_data_dir(&config.node)?;
+        take_data_dir(&config.host.node, &config.host.database)?;
     }
     if stores.restores() {
         let what = "cannot record the pending -auto-restore in the data directory";
         let noted = mark_restore_pending(&config.data_dir);
         noted.map_err(|source| ServeError::System { what, source })?;
     }
-    config.node.extensions = extensions::open(&config.extensions, &config.data_dir)?;
-    config.node.credential_store = http_config::credential_store(&http.options);
-    config.node.traces = http.options.otlp.is_some();
+    config.host.database.extensions = extensions::open(&config.extensions, &config.data_dir)?;
+    config.host.credential_store = http_config::credential_store(&http.options);
+    config.host.database.traces = http.options.otlp.is_some();
     let what = "cannot start the thread that releases free memory";
-    allocator::release_periodically(config.node.memory)
+    allocator::release_periodically(config.host.memory)
         .map_err(|source| ServeError::System { what, source })?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(worker_threads())
@@ -164,29 +165,32 @@ async fn serve(
         version = env!("CARGO_PKG_VERSION"),
         data_dir = %config.data_dir.display(),
         http_addr = config.http_addr,
-        raft_addr = config.node.raft_addr,
-        memory_limit_mib = config.node.memory.bytes() >> 20,
+        raft_addr = config.host.node.raft_addr,
+        memory_limit_mib = config.host.memory.bytes() >> 20,
         "starting"
     );
-    let node = Node::open(config.node).await?;
-    node.watch_panics();
-    let reporter = discovery.as_ref().map(|it| Reporter::start(&node, it));
-    let webhook = config.webhook.map(|options| Webhook::start(&node, options));
+    let host = Host::open(config.host).await?;
+    let database = host.database();
+    host.watch_panics();
+    let reporter = discovery.as_ref().map(|it| Reporter::start(database, it));
+    let webhook = config
+        .webhook
+        .map(|options| Webhook::start(database, options));
     let options = HttpOptions {
         queue: config.queue,
         reports: reports(discovery, webhook.as_ref()),
         ..http.options
     };
-    let maintenance = Maintenance::start(&node, config.maintenance);
-    let background = stores.start(&node);
-    let (signalled, failed) = (stop_signal()?, out_of_service(&node));
-    let log_monitor = log_output::monitor(node.clone());
+    let maintenance = Maintenance::start(database, config.maintenance);
+    let background = stores.start(database);
+    let (signalled, failed) = (stop_signal()?, host.clone());
+    let log_monitor = log_output::monitor(database.clone());
     let stopped_at = Arc::new(OnceLock::new());
     let stopping = Arc::clone(&stopped_at);
     let stop = async move {
         tokio::select! {
             () = signalled => {}
-            () = failed => {}
+            () = failed.wait_failed() => {}
             () = log_monitor => {}
         }
         stopping.get_or_init(Instant::now);
@@ -195,7 +199,7 @@ async fn serve(
     // The port is bound, so dependent services can connect. Do not wait for the cluster to form:
     // three nodes that are started one after another would deadlock.
     notify_systemd(ServiceState::Ready);
-    let served = wallaby_http::serve(node.clone(), listener, options, stop).await;
+    let served = wallaby_http::serve(host.clone(), listener, options, stop).await;
     if let Some(webhook) = webhook {
         webhook.stop().await;
     }
@@ -203,17 +207,17 @@ async fn serve(
     // Close the node even if the HTTP server failed, so that in-flight writes finish. The timeout
     // ensures that a hung disk cannot prevent the process from being replaced.
     let deadline = *stopped_at.get_or_init(Instant::now) + SHUTDOWN_TIMEOUT;
-    let closed = timeout_at((deadline + CLOSE_TIMEOUT).into(), node.close_by(deadline));
+    let closed = timeout_at((deadline + CLOSE_TIMEOUT).into(), host.close_by(deadline));
     if closed.await.is_err() {
         tracing::warn!("timed out closing the database files; the next start will take longer");
         // Dropping the node would block on the same disk.
-        std::mem::forget(node.clone());
+        std::mem::forget(host.clone());
     }
     served.map_err(|source| ServeError::System {
         what: "HTTP server",
         source,
     })?;
-    if let Some(reason) = node.failure().borrow().clone() {
+    if let Some(reason) = database.failure().borrow().clone() {
         return Err(ServeError::OutOfService(reason));
     }
     tracing::info!("stopped");
@@ -234,18 +238,6 @@ fn reports(discovery: Option<Discovery>, webhook: Option<&Webhook>) -> Vec<Repor
 fn notify_systemd(state: ServiceState) {
     if let Err(error) = platform::notify_service_manager(state) {
         tracing::warn!(%error, "cannot notify systemd");
-    }
-}
-
-/// Completes when the node has failed permanently. The process then exits, so that its supervisor
-/// can restart it or alert an operator.
-fn out_of_service(node: &Node) -> impl Future<Output = ()> + Send + 'static {
-    let mut failure = node.failure();
-    async move {
-        if failure.wait_for(Option::is_some).await.is_err() {
-            // The channel closed without a failure, so the node was closed normally.
-            std::future::pending::<()>().await;
-        }
     }
 }
 

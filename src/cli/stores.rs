@@ -6,7 +6,7 @@ use std::path::Path;
 use archive::{self, ArchiveKey, BackupStore, ClusterName, Store};
 use ops::{self, ArchiveOptions, AutoBackupOptions, BackgroundThread, RestoreSource};
 use pages::StartLock;
-use replica::Node;
+use replica::Database;
 
 use crate::cli::backup_config::RestoreFrom;
 use crate::cli::store_flags::StoreConfig;
@@ -54,17 +54,21 @@ impl Stores {
     }
 
     /// Starts the background tasks. They run until the returned handles are dropped.
-    pub(crate) fn start(self, node: &Node) -> Vec<BackgroundThread> {
-        let upload_bytes = node.options().memory.upload_bytes();
+    pub(crate) fn start(self, database: &Database) -> Vec<BackgroundThread> {
+        let upload_bytes = database.config().memory.upload_bytes();
         let archive = self.archive.map(|(store, options)| {
-            ops::archive(node, store.with_upload_memory(upload_bytes), options)
+            ops::archive(database, store.with_upload_memory(upload_bytes), options)
         });
         let backup = self.backup.map(|(backup_store, options)| {
-            ops::back_up(node, backup_store.with_upload_memory(upload_bytes), options)
+            ops::back_up(
+                database,
+                backup_store.with_upload_memory(upload_bytes),
+                options,
+            )
         });
         let restore = self
             .restore
-            .map(|from| ops::restore(node, from, self.restore_name));
+            .map(|from| ops::restore(database, from, self.restore_name));
         let started = archive.into_iter().flatten();
         started.chain(backup).chain(restore).collect()
     }

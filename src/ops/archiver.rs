@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::background::BackgroundThread;
-use replica::{Node, RequestError, SnapshotReader};
+use replica::{Database, RequestError, SnapshotReader};
 
 /// The archiver's settings.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -42,9 +42,13 @@ pub struct ArchiveOptions {
 
 /// Archives a node's commits while it leads, until the result is dropped. Requires a Tokio runtime.
 #[must_use]
-pub fn archive(node: &Node, store: Store, options: ArchiveOptions) -> [BackgroundThread; 3] {
+pub fn archive(
+    database: &Database,
+    store: Store,
+    options: ArchiveOptions,
+) -> [BackgroundThread; 3] {
     let context = Arc::new(Context {
-        node: node.clone(),
+        database: database.clone(),
         store,
         options,
         runtime: Handle::current(),
@@ -82,7 +86,7 @@ enum ArchiveError {
 
 /// State that the archiver's threads share.
 struct Context {
-    node: Node,
+    database: Database,
     store: Store,
     options: ArchiveOptions,
     runtime: Handle,
@@ -106,7 +110,7 @@ struct Progress {
 
 impl Context {
     fn is_active(&self) -> bool {
-        self.node.is_leader() && self.node.check_restored().is_ok()
+        self.database.is_leader() && self.database.restoring().check_restored().is_ok()
     }
 
     /// Fails if the archive belongs to another cluster. Returns whether it has a name.
@@ -123,13 +127,17 @@ impl Context {
     }
 
     fn barrier(&self) -> Result<(), RequestError> {
-        self.runtime.block_on(self.node.barrier(BARRIER_TIMEOUT))
+        self.runtime
+            .block_on(self.database.archiving().barrier(BARRIER_TIMEOUT))
     }
 
     /// Freezes the database. The state's timestamp may be that of a slightly later commit.
     fn freeze(&self) -> Result<(SnapshotReader, State), RequestError> {
-        let snapshot = self.runtime.block_on(self.node.snapshot_reader())?;
-        let (applied, manifest) = (self.node.applied_state()?, snapshot.manifest());
+        let snapshot = self.runtime.block_on(self.database.snapshot_reader())?;
+        let (applied, manifest) = (
+            self.database.archiving().applied_state()?,
+            snapshot.manifest(),
+        );
         let (index, data, hash) = (manifest.applied.index, manifest.data, manifest.hash);
         let state = State::at(applied.cluster, index, data, hash, applied.time);
         let state = state.with_settings(manifest.settings);

@@ -16,7 +16,7 @@ use super::background::{BackgroundThread, StopSignal};
 use super::idle_backoff::IdleBackoff;
 use ownership::{Decision, Label};
 use replica::{
-    BackupFormat, BackupRequest, Check, Node, NodeCounter, Problem, RequestError, Watchdog,
+    BackupFormat, BackupRequest, Check, Database, NodeCounter, Problem, RequestError, Watchdog,
 };
 
 /// The settings of the `-auto-backup` file.
@@ -47,12 +47,12 @@ enum AutoBackupError {
 /// Runs automatic backups until the result is dropped. Requires a Tokio runtime.
 #[must_use]
 pub fn back_up(
-    node: &Node,
+    database: &Database,
     backup_store: BackupStore,
     options: AutoBackupOptions,
 ) -> BackgroundThread {
     let task = Task {
-        node: node.clone(),
+        database: database.clone(),
         backup_store,
         options,
         runtime: Handle::current(),
@@ -64,7 +64,7 @@ pub fn back_up(
 }
 
 struct Task {
-    node: Node,
+    database: Database,
     backup_store: BackupStore,
     options: AutoBackupOptions,
     runtime: Handle,
@@ -85,8 +85,9 @@ impl Task {
         let mut probes = IdleBackoff::new(PROBE_INTERVAL, IDLE_PROBE_INTERVAL);
         let (mut pause, mut follower_pause) = (Duration::ZERO, Duration::ZERO);
         let mut was_leader = false;
-        while stop_signal.wait_by_role(&self.node, pause, follower_pause) {
-            let is_leader = self.node.is_leader() && self.node.check_restored().is_ok();
+        while stop_signal.wait_by_role(&self.database, pause, follower_pause) {
+            let is_leader =
+                self.database.is_leader() && self.database.restoring().check_restored().is_ok();
             if !is_leader {
                 (self.last_hash, failed_upload) = (None, None);
             }
@@ -97,7 +98,7 @@ impl Task {
                 true => pause,
                 false => PROBE_INTERVAL.min(interval),
             };
-            if !probes.is_due(&self.node) && !is_due && !has_new_role {
+            if !probes.is_due(&self.database) && !is_due && !has_new_role {
                 continue;
             }
             let uploads = is_leader && is_due;
@@ -107,7 +108,7 @@ impl Task {
             self.is_writable &= result.is_ok();
             if uploads {
                 failed_upload = result.clone().err();
-                self.node
+                self.database
                     .counters()
                     .add(NodeCounter::UploadsFailed, result.is_err().into());
             }
@@ -118,8 +119,11 @@ impl Task {
             let problem = result.map_or_else(Some, |conflict| failed_upload.clone().or(conflict));
             probes.finish(problem.is_none());
             match is_leader {
-                true => self.node.report(Check::AutoBackup, problem),
-                false => self.node.report_as_follower(Check::AutoBackup, problem),
+                true => self.database.monitor().report(Check::AutoBackup, problem),
+                false => self
+                    .database
+                    .monitor()
+                    .report_as_follower(Check::AutoBackup, problem),
             }
         }
     }
@@ -132,10 +136,10 @@ impl Task {
     ) -> Result<Option<Problem>, AutoBackupError> {
         let stored = self.probe()?.filter(|_| !self.options.is_timestamped);
         // After a slow probe, the backup may be the newer one of the next leader.
-        if !is_leader || !self.node.is_leader() {
+        if !is_leader || !self.database.is_leader() {
             return Ok(None);
         }
-        let (cluster, index, started_empty) = self.node.provenance()?;
+        let (cluster, index, started_empty) = self.database.archiving().provenance()?;
         let label = Label {
             hash: String::new(),
             index,
@@ -162,7 +166,7 @@ impl Task {
         self.had_conflict |= conflict.is_some();
         if uploads {
             let counter = self.upload(&prefix, label, decision == Decision::TakeOver)?;
-            self.node.counters().count(counter);
+            self.database.counters().count(counter);
             self.had_conflict = conflict.is_some();
         }
         Ok(conflict)
@@ -183,10 +187,13 @@ impl Task {
         mut label: Label,
         takes_over: bool,
     ) -> Result<NodeCounter, AutoBackupError> {
-        if self.runtime.block_on(self.node.is_untouched())? {
+        if self
+            .runtime
+            .block_on(self.database.restoring().is_untouched())?
+        {
             return Ok(NodeCounter::UploadsSkipped);
         }
-        let snapshot = self.runtime.block_on(self.node.snapshot_reader())?;
+        let snapshot = self.runtime.block_on(self.database.snapshot_reader())?;
         let bytes = u64::from(snapshot.page_count()) * u64::from(snapshot.page_size());
         label.hash = snapshot.database_hash();
         drop(snapshot);
@@ -212,7 +219,7 @@ impl Task {
         }
         // Copying and compacting a large database takes long without involving the store.
         drop(watchdog);
-        let backup = self.runtime.block_on(self.node.backup(BackupRequest {
+        let backup = self.runtime.block_on(self.database.backup(BackupRequest {
             format: if self.options.is_vacuumed {
                 BackupFormat::Vacuumed
             } else {
@@ -281,7 +288,9 @@ impl Task {
     fn watchdog(&self) -> Watchdog {
         let cause = format!("The -auto-backup store has made no progress for {HANG_TIMEOUT:?}.");
         let problem = Problem::critical(cause, STORE_REMEDY);
-        self.node.watchdog(Check::AutoBackup, HANG_TIMEOUT, problem)
+        self.database
+            .monitor()
+            .watchdog(Check::AutoBackup, HANG_TIMEOUT, problem)
     }
 }
 

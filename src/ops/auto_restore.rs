@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 
 use super::auto_backup::ownership::Label;
 use super::background::{BackgroundThread, StopSignal};
-use replica::{Check, Content, Node, Problem, RequestError, Watchdog};
+use replica::{Check, Content, Database, Problem, RequestError, Watchdog};
 
 /// Where the database comes from.
 pub enum RestoreSource {
@@ -52,14 +52,18 @@ pub fn mark_pending(dir: &Path) -> io::Result<()> {
 /// Restores the database once this node leads, unless another leader does so first. Retries until
 /// it succeeds. A source that records a cluster name must have `name`. Requires a Tokio runtime.
 #[must_use]
-pub fn restore(node: &Node, source: RestoreSource, name: Option<ClusterName>) -> BackgroundThread {
+pub fn restore(
+    database: &Database,
+    source: RestoreSource,
+    name: Option<ClusterName>,
+) -> BackgroundThread {
     let pending = Problem::warning(
         "the node serves no data until the leader has completed -auto-restore",
         "Wait for the restore, or cancel it by restarting the nodes without -auto-restore.",
     );
-    node.report(Check::AutoRestore, Some(pending));
+    database.monitor().report(Check::AutoRestore, Some(pending));
     let task = Task {
-        node: node.clone(),
+        database: database.clone(),
         source,
         name,
         runtime: Handle::current(),
@@ -68,7 +72,7 @@ pub fn restore(node: &Node, source: RestoreSource, name: Option<ClusterName>) ->
 }
 
 struct Task {
-    node: Node,
+    database: Database,
     source: RestoreSource,
     name: Option<ClusterName>,
     runtime: Handle,
@@ -80,15 +84,15 @@ impl Task {
         while stop_signal.wait(pause) {
             let result = match self.is_untouched() {
                 Ok(false) => Ok(()),
-                Ok(true) if self.node.is_leader() => self.attempt(),
+                Ok(true) if self.database.is_leader() => self.attempt(),
                 Ok(true) | Err(_) => continue,
             };
             let Err(error) = result else {
                 drop(std::fs::remove_file(
-                    self.node.options().data_dir.join(PENDING),
+                    self.database.config().data_dir.join(PENDING),
                 ));
-                self.node.report(Check::AutoRestore, None);
-                self.node.mark_restored();
+                self.database.monitor().report(Check::AutoRestore, None);
+                self.database.restoring().mark_restored();
                 return;
             };
             let remedy = match error {
@@ -96,18 +100,21 @@ impl Task {
                 _ => REMEDY,
             };
             let problem = Problem::critical(format!("-auto-restore failed: {error}"), remedy);
-            self.node.report(Check::AutoRestore, Some(problem));
+            self.database
+                .monitor()
+                .report(Check::AutoRestore, Some(problem));
             pause = RETRY_DELAY;
         }
     }
 
     fn is_untouched(&self) -> Result<bool, RequestError> {
-        self.runtime.block_on(self.node.is_untouched())
+        self.runtime
+            .block_on(self.database.restoring().is_untouched())
     }
 
     fn attempt(&self) -> Result<(), AutoRestoreError> {
         let cause = format!("-auto-restore has made no progress for {HANG_TIMEOUT:?}");
-        let watchdog = self.node.watchdog(
+        let watchdog = self.database.monitor().watchdog(
             Check::AutoRestore,
             HANG_TIMEOUT,
             Problem::critical(cause, REMEDY),
@@ -126,15 +133,20 @@ impl Task {
                 if catalog.is_empty() {
                     tracing::info!("the archive is empty; starting with an empty database");
                     // The load tells the other nodes that the restore is over.
-                    return self.load(&*Node::empty_database(), None, watchdog);
+                    return self.load(&*replica::Archiving::empty_database(), None, watchdog);
                 }
                 let (file, restored) = self.download(&catalog, &watchdog)?;
                 self.record_branch_point(&catalog)?;
                 self.load(file, Some(&restored), watchdog)?;
             }
         }
-        let foreign_keys = self.node.status().foreign_keys;
-        let change_capture = self.node.change_status()?.enabled_index.is_some();
+        let foreign_keys = self.database.monitor().status().foreign_keys;
+        let change_capture = self
+            .database
+            .monitor()
+            .change_status()?
+            .enabled_index
+            .is_some();
         tracing::info!(foreign_keys, change_capture, "the database is restored");
         Ok(())
     }
@@ -158,7 +170,7 @@ impl Task {
         catalog: &Catalog,
         watchdog: &Watchdog,
     ) -> Result<(File, Restored), AutoRestoreError> {
-        let path = self.node.options().data_dir.join(SCRATCH);
+        let path = self.database.config().data_dir.join(SCRATCH);
         let restored = archive::restore(catalog, None, Target::Newest, &path, &mut |_| {
             watchdog.reset();
         })?;
@@ -176,7 +188,7 @@ impl Task {
     fn record_branch_point(&self, catalog: &Catalog) -> Result<(), AutoRestoreError> {
         let parent = catalog.choose(None)?;
         let index = parent.head.map_or(0, |head| head.data_index());
-        let kind = TagKind::Restored(self.node.applied_state()?.cluster);
+        let kind = TagKind::Restored(self.database.archiving().applied_state()?.cluster);
         // A read-only store must not prevent recovery. The timelines will show a conflict instead.
         if let Err(error) = Tag::create(&parent.store, index, kind) {
             tracing::warn!(%error, "cannot record the restore in the archive");
@@ -191,7 +203,7 @@ impl Task {
         restored: Option<&Restored>,
         watchdog: Watchdog,
     ) -> Result<(), AutoRestoreError> {
-        let mut upload = self.runtime.block_on(self.node.upload())?;
+        let mut upload = self.runtime.block_on(self.database.upload())?;
         let mut chunk = vec![0; 1 << 20];
         loop {
             let bytes = backup.read(&mut chunk)?;
@@ -210,7 +222,11 @@ impl Task {
         let settings = restored.and_then(|it| it.settings);
         let reply = self
             .runtime
-            .block_on(self.node.restore(upload, settings, LOAD_TIMEOUT))?
+            .block_on(
+                self.database
+                    .restoring()
+                    .load(upload, settings, LOAD_TIMEOUT),
+            )?
             .reply;
         match reply.errors().next().map(ToString::to_string) {
             Some(error) => Err(AutoRestoreError::Sql(error)),

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 
-use replica::Node;
+use replica::Database;
 
 /// A handle that signals its thread to stop when dropped. The wait for the thread is bounded, so
 /// that an unresponsive object store cannot block process exit.
@@ -75,11 +75,11 @@ impl StopSignal {
     /// elected, for at most `follower_pause`.
     pub(super) fn wait_by_role(
         &self,
-        node: &Node,
+        database: &Database,
         pause: Duration,
         follower_pause: Duration,
     ) -> bool {
-        let (mut elected, started) = (node.wait_elected(), Instant::now());
+        let (mut elected, started) = (database.wait_elected(), Instant::now());
         if (&mut elected).now_or_never().is_some() {
             return self.wait(pause);
         }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use replica::Node;
+use replica::Database;
 
 /// Runs a check at a short interval while the database changes. Otherwise the interval doubles with
 /// each check, up to a limit. The next commit restores the short interval at once.
@@ -29,8 +29,8 @@ impl IdleBackoff {
     }
 
     /// Whether the check must run now. It stays due until [`Self::finish`] is called.
-    pub(crate) fn is_due(&mut self, node: &Node) -> bool {
-        let applied = node.applied_state().ok();
+    pub(crate) fn is_due(&mut self, database: &Database) -> bool {
+        let applied = database.archiving().applied_state().ok();
         self.commit = applied.and_then(|it| it.data).map(|it| it.index);
         self.last.is_none_or(|(at, commit)| {
             let is_idle = commit == self.commit;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use replica::{Node, NodeCounter, Program, RequestKind, SqlRequest};
+use replica::{Database, NodeCounter, Program, RequestKind, SqlRequest};
 
 /// The interval of each maintenance task; `None` disables the task.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -43,44 +43,44 @@ struct Task {
 impl Maintenance {
     /// Starts the timers. Requires a Tokio runtime.
     #[must_use]
-    pub fn start(node: &Node, options: MaintenanceOptions) -> Self {
+    pub fn start(database: &Database, options: MaintenanceOptions) -> Self {
         let mut tasks = JoinSet::new();
         for (task, interval) in [(VACUUM, options.vacuum), (OPTIMIZE, options.optimize)] {
             if let Some(interval) = interval {
-                tasks.spawn(repeat(node.clone(), task, interval));
+                tasks.spawn(repeat(database.clone(), task, interval));
             }
         }
         Self(tasks)
     }
 }
 
-async fn repeat(node: Node, task: Task, interval: Duration) {
+async fn repeat(database: Database, task: Task, interval: Duration) {
     let mut ticker = interval_at(Instant::now() + interval, interval);
     // A run that outlasts the interval must not cause a burst of catch-up runs.
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticker.tick().await;
-        if !node.is_leader() {
+        if !database.is_leader() {
             continue;
         }
         let started = Instant::now();
-        match run(&node, task.sql).await {
+        match run(&database, task.sql).await {
             Ok(()) => {
-                node.counters().count(task.done);
+                database.counters().count(task.done);
                 let elapsed = started.elapsed();
                 tracing::info!(task = task.name, ?elapsed, "maintenance completed");
             }
             Err(error) => {
-                node.counters().count(task.failed);
+                database.counters().count(task.failed);
                 tracing::warn!(task = task.name, %error, "maintenance failed");
             }
         }
     }
 }
 
-async fn run(node: &Node, sql: &str) -> Result<(), MaintenanceError> {
+async fn run(database: &Database, sql: &str) -> Result<(), MaintenanceError> {
     let program = Program::of_sql(RequestKind::Execute, [sql]);
-    let reply = node.run(SqlRequest::new(program, TIMEOUT)).await?.reply;
+    let reply = database.run(SqlRequest::new(program, TIMEOUT)).await?.reply;
     let error = reply.errors().next().map(ToString::to_string);
     error.map_or(Ok(()), |message| Err(MaintenanceError::Sql(message)))
 }

@@ -29,7 +29,7 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use replica::{Count, Counters, Node};
+use replica::{Count, Counters, Database};
 
 pub use config::{WebhookConfigError, WebhookOptions};
 pub use endpoint::EndpointError;
@@ -50,10 +50,10 @@ impl Webhook {
     /// Starts delivering whenever `node` is the leader. The node must have been opened with
     /// `changes.has_webhook`. Requires a Tokio runtime.
     #[must_use]
-    pub fn start(node: &Node, options: WebhookOptions) -> Self {
+    pub fn start(database: &Database, options: WebhookOptions) -> Self {
         let shared = Arc::new(WebhookState {
-            node: node.clone(),
-            node_id: node.status().name,
+            database: database.clone(),
+            node_id: database.monitor().status().name,
             options,
             counters: Counters::default(),
             progress: Mutex::default(),
@@ -88,11 +88,11 @@ impl WebhookStats {
     pub fn status(&self) -> serde_json::Value {
         let shared = &self.0;
         let progress = shared.progress.lock().clone();
-        let acknowledged = acknowledged_index(&shared.node).unwrap_or(0);
+        let acknowledged = acknowledged_index(&shared.database).unwrap_or(0);
         let mut status = json!({
             "failure": progress.failure.map(|problem| problem.cause),
             "highwater_mark": progress.delivered_index.max(acknowledged),
-            "is_leader": shared.node.is_leader(),
+            "is_leader": shared.database.is_leader(),
             "node_id": shared.node_id,
             "sink": shared.options.sink_name(),
         });
@@ -119,16 +119,20 @@ impl fmt::Debug for WebhookStats {
 
 /// Delivers during each period of leadership.
 async fn run(shared: &WebhookState) {
-    let node = &shared.node;
+    let database = &shared.database;
     loop {
-        node.wait_elected().await;
+        database.wait_elected().await;
         sleep(LEADERSHIP_POLL).await;
-        if !node.is_leader() || acknowledged_index(node).is_none() {
+        if !database.is_leader() || acknowledged_index(database).is_none() {
             continue;
         }
         // The barrier ensures that the previous leader's acknowledgements have been applied.
-        let is_current = node.barrier(delivery::LEADER_TIMEOUT).await.is_ok();
-        let Some(index) = acknowledged_index(node).filter(|_| is_current) else {
+        let is_current = database
+            .archiving()
+            .barrier(delivery::LEADER_TIMEOUT)
+            .await
+            .is_ok();
+        let Some(index) = acknowledged_index(database).filter(|_| is_current) else {
             continue;
         };
         let sink = shared.options.sink_name();
@@ -141,15 +145,15 @@ async fn run(shared: &WebhookState) {
         tokio::select! {
             never = delivery::deliver(shared, index) => match never {},
             () = acknowledge_periodically(shared) => {}
-            () = leadership_lost(node) => {}
+            () = leadership_lost(database) => {}
         }
         *shared.progress.lock() = Progress::default();
         tracing::info!("stopped delivering changes; this node is no longer the leader");
     }
 }
 
-async fn leadership_lost(node: &Node) {
-    while node.is_leader() {
+async fn leadership_lost(database: &Database) {
+    while database.is_leader() {
         sleep(LEADERSHIP_POLL).await;
     }
 }
@@ -164,24 +168,27 @@ async fn acknowledge_periodically(shared: &WebhookState) {
 /// Replicates the delivered index. An acknowledgement is itself a commit, which delivery then
 /// passes. It is not acknowledged in turn, so that an idle cluster writes nothing.
 async fn acknowledge(shared: &WebhookState) {
-    let node = &shared.node;
-    let Some(acknowledged) = acknowledged_index(node) else {
+    let database = &shared.database;
+    let Some(acknowledged) = acknowledged_index(database) else {
         return;
     };
     let progress = shared.progress.lock().clone();
-    let applied = node.applied_state().map_or(0, |state| state.index);
+    let applied = database
+        .archiving()
+        .applied_state()
+        .map_or(0, |state| state.index);
     // Entries that are not commits, such as barriers, also add to the retained log.
     let holds_log = applied > acknowledged + UNACKNOWLEDGED_ENTRIES_MAX;
     let is_due = progress.sent_index > acknowledged
         || progress.delivered_index > acknowledged + 1
         || (holds_log && progress.delivered_index > acknowledged);
-    if is_due && node.is_leader() {
-        node.acknowledge_changes(progress.delivered_index).await;
+    if is_due && database.is_leader() {
+        database.acknowledge_changes(progress.delivered_index).await;
     }
 }
 
-fn acknowledged_index(node: &Node) -> Option<u64> {
-    node.change_status().ok()?.acknowledged_index
+fn acknowledged_index(database: &Database) -> Option<u64> {
+    database.monitor().change_status().ok()?.acknowledged_index
 }
 
 const LEADERSHIP_POLL: Duration = Duration::from_millis(200);

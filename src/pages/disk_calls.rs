@@ -28,9 +28,14 @@ pub enum DiskTarget {
     Directory,
 }
 
-/// The threads that work on one data directory. Clones share the same state.
+/// The calls of a process's threads, or those that they make for one database. Clones share the
+/// same state.
 #[derive(Clone, Debug, Default)]
-pub struct DiskCalls(Arc<Mutex<Threads>>);
+pub struct DiskCalls {
+    threads: Arc<Mutex<Threads>>,
+    /// The number of the database, or 0 for calls that concern all of them.
+    owner: u64,
+}
 
 /// A call that had not returned when [`DiskCalls::pending`] ran. Equal values are the same call.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -55,6 +60,8 @@ struct Slot {
     /// The progress counter above [`TARGET_BITS`], and below it the target or 0 outside a call.
     state: AtomicU64,
     bytes: AtomicU64,
+    /// The database that the thread works for; see [`DiskCalls`].
+    owner: AtomicU64,
 }
 
 thread_local! {
@@ -65,40 +72,69 @@ impl DiskCalls {
     /// The set that the calling thread is attached to, or else a new one.
     #[must_use]
     pub fn of_this_thread() -> Self {
-        let attached = ATTACHED.with_borrow(|it| it.as_ref().map(|(calls, _)| calls.clone()));
+        let attached = ATTACHED.with_borrow(|attached| {
+            attached.as_ref().map(|(calls, slot)| Self {
+                threads: Arc::clone(&calls.threads),
+                owner: slot.owner.load(Ordering::Relaxed),
+            })
+        });
         attached.unwrap_or_default()
+    }
+
+    /// A new set for one database. It includes the calls that no database has claimed.
+    #[must_use]
+    pub fn for_database(&self) -> Self {
+        let mut threads = self.threads.lock();
+        threads.last_number += 1;
+        Self {
+            threads: Arc::clone(&self.threads),
+            owner: threads.last_number,
+        }
     }
 
     /// Records the calling thread's later calls in this set.
     pub fn attach_thread(&self) {
-        // This fails only while the thread exits.
-        let _ = ATTACHED.try_with(|attached| {
+        self.switch_thread();
+    }
+
+    /// Like [`Self::attach_thread`], and returns the thread's previous owner.
+    fn switch_thread(&self) -> u64 {
+        let switched = ATTACHED.try_with(|attached| {
             let mut attached = attached.borrow_mut();
-            let current = attached.as_ref().map(|(calls, _)| &calls.0);
-            if current.is_some_and(|current| Arc::ptr_eq(current, &self.0)) {
-                return;
-            }
-            let (slot, mut threads) = (Arc::<Slot>::default(), self.0.lock());
-            threads.last_number += 1;
-            let number = threads.last_number;
-            threads.slots.retain(|(_, slot)| slot.strong_count() > 0);
-            threads.slots.push((number, Arc::downgrade(&slot)));
-            *attached = Some((self.clone(), slot));
+            attached.take_if(|(calls, _)| !Arc::ptr_eq(&calls.threads, &self.threads));
+            let (_, slot) = attached.get_or_insert_with(|| {
+                let (slot, mut threads) = (Arc::<Slot>::default(), self.threads.lock());
+                threads.last_number += 1;
+                let number = threads.last_number;
+                threads.slots.retain(|(_, slot)| slot.strong_count() > 0);
+                threads.slots.push((number, Arc::downgrade(&slot)));
+                (self.clone(), slot)
+            });
+            slot.owner.swap(self.owner, Ordering::Relaxed)
         });
+        // This fails only while the thread exits.
+        switched.unwrap_or(0)
+    }
+
+    /// Records the calls of `work` in this set, on a thread that may serve other databases too.
+    pub fn scope<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _outer = OuterOwner(self.switch_thread());
+        work()
     }
 
     /// Like [`disk_call`], for a thread that may not be attached yet.
     pub fn call<T>(&self, target: DiskTarget, call: impl FnOnce() -> T) -> T {
-        self.attach_thread();
-        disk_call(target, call)
+        self.scope(|| disk_call(target, call))
     }
 
     /// The calls that have not returned.
     #[must_use]
     pub fn pending(&self) -> Vec<PendingCall> {
-        let threads = self.0.lock();
+        let threads = self.threads.lock();
         let pending = threads.slots.iter().filter_map(|(thread, slot)| {
-            let slot = slot.upgrade()?;
+            let is_own =
+                |slot: &Arc<Slot>| [0, self.owner].contains(&slot.owner.load(Ordering::Relaxed));
+            let slot = slot.upgrade().filter(is_own)?;
             let state = slot.state.load(Ordering::Relaxed);
             let mut targets = DiskTarget::ALL.into_iter();
             Some(PendingCall {
@@ -125,6 +161,15 @@ struct OuterTarget(u64);
 impl Drop for OuterTarget {
     fn drop(&mut self) {
         with_slot(|slot| slot.enter(self.0));
+    }
+}
+
+/// Returns the thread to its previous database when dropped.
+struct OuterOwner(u64);
+
+impl Drop for OuterOwner {
+    fn drop(&mut self) {
+        with_slot(|slot| slot.owner.store(self.0, Ordering::Relaxed));
     }
 }
 

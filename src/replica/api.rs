@@ -14,18 +14,19 @@ pub(crate) mod call;
 pub(crate) mod changes;
 pub(crate) mod checks;
 pub(crate) mod client;
+pub(crate) mod config;
 pub(crate) mod consumers;
 pub(crate) mod counters;
 pub(crate) mod disk_health;
 pub(crate) mod error;
 pub(crate) mod health;
 pub(crate) mod health_report;
+pub(crate) mod host_health;
 pub(crate) mod idempotency_key;
 pub(crate) mod incidents;
 pub(crate) mod logins;
 pub(crate) mod memory;
 pub(crate) mod message;
-pub(crate) mod options;
 pub(crate) mod outcomes;
 pub(crate) mod reported;
 pub(crate) mod requests;
@@ -37,8 +38,8 @@ pub(crate) mod timers;
 
 pub use auth::{CredentialStore, Credentials, Permission};
 pub use bootstrap::{Discovery, DiscoveryResult, Recovery, RecoveryMember};
+pub use config::DatabaseConfig;
 pub use error::Error;
-pub use options::NodeOptions;
 pub(crate) use requests::LeaderError;
 pub use requests::{
     Freshness, Level, LoadOptions, RequestError, SqlRequest, SqlResponse, WriteSummary,

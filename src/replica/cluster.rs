@@ -2,7 +2,7 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `search`, `listen`, `membership`, `raft_config` | finding or bootstrapping a cluster |
+//! | `search`, `membership`, `raft_config` | finding or bootstrapping a cluster |
 //! | `join`, `add_member`, `join_auth` | joining, on the new node and on the leader |
 //! | `relocation` | telling a member that has moved from a copy of its data directory |
 //! | `split_brain` | keeping a node that has lost its data from starting a second cluster |
@@ -25,7 +25,6 @@ pub(crate) mod join;
 pub(crate) mod join_auth;
 pub(crate) mod leader_contact;
 pub(crate) mod leadership_transfer;
-pub(crate) mod listen;
 pub(crate) mod member_status;
 pub(crate) mod membership;
 pub(crate) mod monitor;
@@ -60,9 +59,9 @@ use monitor::LeaderView;
 use progress::MembersProgress;
 use rounds::Confirmations;
 
+use crate::api::config::DatabaseConfig;
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::health::Health;
-use crate::api::options::NodeOptions;
 use crate::api::status::ArchiveStatus;
 use crate::api::tasks::Tasks;
 use crate::peers::addresses::Addresses;
@@ -85,7 +84,7 @@ use transport::{BoxFuture, Endpoint};
 
 /// This node's cluster state and its view of the other members.
 pub(crate) struct Cluster {
-    pub(crate) options: NodeOptions,
+    pub(crate) options: DatabaseConfig,
     pub(crate) membership: Arc<Membership>,
     pub(crate) health: Arc<Health>,
     pub(crate) tasks: Tasks,

@@ -1,17 +1,15 @@
-//! The operations that clients, operators and peers request from a [`Node`].
+//! [`Database`], the handle through which clients and operators use one database.
 //!
 //! | Modules | Responsibility |
 //! |---|---|
-//! | `node`, `slot` | the [`Node`] handle and its host; the place of the open replica |
-//! | `open`, `tasks`, `close`, `offline` | opening and reopening, tasks, shutdown, offline use |
-//! | `run`, `session`, `routing`, `read_index` | runs programs here or on the leader, and retries |
-//! | `handler`, `install_snapshot` | serving the requests of peers |
-//! | `backup`, `load`, `restoring`, `feed`, `archiving` | moving data in and out |
-//! | `forward`, `maintenance`, `settings` | operations of operators |
-//! | `status`, `health`, `sqlite_info`, `active_requests` | reports |
-//! | `decoders` | entry points for the fuzz targets |
+//! | `run`, `session` | runs programs here or on the leader |
+//! | `routing`, `read_index` | reaches the leader, and retries |
+//! | `backup`, `load`, `feed` | moves data in and out |
+//! | `admin` | [`Admin`]: the operations of operators |
+//! | `status`, `health`, `sqlite_info` | [`Monitor`]: reports |
+//! | `archiving`, `restoring` | [`Archiving`], [`Restoring`]: what background jobs need |
 //!
-//! Long-running methods of [`Node`] return boxed futures. An `async fn` would be compiled again,
+//! Long-running methods return boxed futures. An `async fn` would be compiled again,
 //! together with all of openraft, in each program that awaits it.
 //!
 //! Invariants:
@@ -21,32 +19,228 @@
 //!   outcome is reported as unknown.
 //!
 //! This module must never parse SQL or JSON, and never block an async worker.
-//!
-//! [`Node`]: crate::Node
 
-mod active_requests;
+pub(crate) mod admin;
 pub(crate) mod archiving;
 pub(crate) mod backup;
-mod close;
-#[doc(hidden)]
-pub mod decoders;
 pub(crate) mod feed;
-mod forward;
-mod handler;
 mod health;
-mod install_snapshot;
-pub(crate) mod load;
-mod maintenance;
-pub(crate) mod node;
-pub(crate) mod offline;
-mod open;
+mod load;
 mod read_index;
-mod restoring;
+pub(crate) mod restoring;
 mod routing;
 mod run;
 pub(crate) mod session;
-mod settings;
-mod slot;
 mod sqlite_info;
 pub(crate) mod status;
-mod tasks;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+
+use crate::api::active_requests::ActiveRequests;
+use crate::api::auth::Credentials;
+use crate::api::blocking::blocking;
+use crate::api::changes::{FeedError, FeedRequest};
+use crate::api::config::DatabaseConfig;
+use crate::api::counters::{Counters, NodeCounter};
+use crate::api::idempotency_key::IdempotencyKey;
+use crate::api::outcomes::Outcomes;
+use crate::api::{LoadOptions, RequestError, SqlResponse};
+use crate::slot::Slot;
+use crate::store::disk_space::reserve;
+use crate::store::scratch::free_bytes;
+use crate::store::snapshot::SnapshotReader;
+use crate::store::upload::Upload;
+use admin::Admin;
+use archiving::Archiving;
+use backup::{Backup, BackupRequest};
+use feed::ChangeFeed;
+use read_index::{READINESS, catch_up_with_leader};
+use restoring::Restoring;
+use status::Monitor;
+use transport::BoxFuture;
+
+/// A cheap handle to a database. It stays valid while the replica is reopened, and sends each
+/// request to the node that must serve it. After the database is closed, requests fail with
+/// [`RequestError::OutOfService`].
+#[derive(Clone)]
+pub struct Database {
+    slot: Arc<Slot>,
+}
+
+impl Database {
+    /// A handle to the database in `slot`.
+    #[must_use]
+    pub const fn new(slot: Arc<Slot>) -> Self {
+        Self { slot }
+    }
+
+    /// The operations of operators.
+    #[must_use]
+    pub fn admin(&self) -> Admin<'_> {
+        Admin { slot: &self.slot }
+    }
+
+    /// The status and the health of the database.
+    #[must_use]
+    pub fn monitor(&self) -> Monitor<'_> {
+        Monitor { slot: &self.slot }
+    }
+
+    /// What the archiver and automatic backups need.
+    #[must_use]
+    pub fn archiving(&self) -> Archiving<'_> {
+        Archiving { slot: &self.slot }
+    }
+
+    /// What `-auto-restore` needs.
+    #[must_use]
+    pub fn restoring(&self) -> Restoring<'_> {
+        Restoring { slot: &self.slot }
+    }
+
+    /// The configuration that the database was opened with.
+    #[must_use]
+    pub fn config(&self) -> &DatabaseConfig {
+        &self.slot.options
+    }
+
+    /// Subscribes to the reason why the database has failed permanently. A failure that reopening
+    /// the replica cures does not set it.
+    #[must_use]
+    pub fn failure(&self) -> watch::Receiver<Option<String>> {
+        self.slot.health.watch()
+    }
+
+    /// Whether this node is the leader and ready to execute writes.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.slot
+            .replica()
+            .is_ok_and(|replica| replica.cluster.leading().is_some())
+    }
+
+    /// Waits until this node is the elected leader, also across a reopening of its database.
+    /// [`Self::is_leader`] becomes true once the node has applied its predecessor's entries.
+    ///
+    /// The future uses no timer, and needs no runtime.
+    pub fn wait_elected(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.slot.cell.wait_elected())
+    }
+
+    /// The outcomes of this node's client requests, from which its health is judged.
+    #[must_use]
+    pub fn outcomes(&self) -> &Outcomes {
+        &self.slot.health.outcomes
+    }
+
+    /// The counters of the slot.
+    #[must_use]
+    pub fn counters(&self) -> &Counters<NodeCounter> {
+        &self.slot.resources.counters
+    }
+
+    /// The registry of the client requests that this node is serving.
+    #[must_use]
+    pub fn active_requests(&self) -> &ActiveRequests {
+        &self.slot.active_requests
+    }
+
+    /// Waits until this node has applied everything that was committed before the call. The commit
+    /// index comes from the leader, because the local one may be stale.
+    ///
+    /// # Errors
+    ///
+    /// `LeaderNotFound` if no leader confirms an index in time, and `TimedOut` if the index is not
+    /// applied in time.
+    pub async fn catch_up(&self, timeout: Duration) -> Result<(), RequestError> {
+        let deadline = Instant::now() + timeout;
+        catch_up_with_leader(&self.slot, &READINESS, timeout, deadline).await
+    }
+
+    /// Creates a backup.
+    ///
+    /// # Errors
+    ///
+    /// See [`RequestError`]; `Busy` if too many backups are in progress or disk space is
+    /// insufficient.
+    pub fn backup(&self, request: BackupRequest) -> BoxFuture<'_, Result<Backup, RequestError>> {
+        Box::pin(backup::create(&self.slot, request))
+    }
+
+    /// Returns a reader over the pages of a consistent snapshot of the database.
+    ///
+    /// # Errors
+    ///
+    /// `NotReady` if the database does not exist yet, and `OutOfService` if the node has stopped.
+    pub fn snapshot_reader(&self) -> BoxFuture<'_, Result<SnapshotReader, RequestError>> {
+        Box::pin(backup::pin_snapshot(&self.slot))
+    }
+
+    /// Starts an upload for [`Self::load`].
+    ///
+    /// # Errors
+    ///
+    /// `Busy` if disk space is insufficient, `Failed` if the file cannot be created, and `NotReady`
+    /// or `OutOfService` if the node is not serving.
+    pub async fn upload(&self) -> Result<Upload, RequestError> {
+        Upload::begin(self.slot.replica().map(|_| self.config())?).await
+    }
+
+    /// The disk space, in bytes, that all uploads together may use now. This is slightly less than
+    /// the limit of a single upload, so that some space remains for the next client.
+    ///
+    /// # Errors
+    ///
+    /// `Busy` if free space cannot be determined, and `NotReady` or `OutOfService` if the node is
+    /// not serving.
+    pub async fn upload_capacity(&self) -> Result<usize, RequestError> {
+        let options = self.slot.replica().map(|_| self.config())?;
+        let (dir, reserve) = (options.data_dir.clone(), reserve(options));
+        blocking(move || {
+            let free = free_bytes(&dir)?;
+            let available = free.saturating_sub(reserve + reserve / 4);
+            Ok(usize::try_from(available).unwrap_or(usize::MAX))
+        })
+        .await
+    }
+
+    /// Loads a completed upload. See [`Upload::load_time_max`] for a suitable `timeout`.
+    ///
+    /// # Errors
+    ///
+    /// See [`RequestError`]. The data was not loaded unless the error is `Unknown`.
+    pub fn load(
+        &self,
+        upload: Upload,
+        options: LoadOptions,
+        key: Option<IdempotencyKey>,
+        timeout: Duration,
+        caller: Option<Credentials>,
+    ) -> BoxFuture<'_, Result<SqlResponse, RequestError>> {
+        Box::pin(load::load(
+            &self.slot, upload, options, key, timeout, caller,
+        ))
+    }
+
+    /// Opens a feed.
+    ///
+    /// # Errors
+    ///
+    /// See [`FeedError`]; `Overloaded` if too many feeds are open.
+    pub fn changes(&self, request: FeedRequest) -> BoxFuture<'_, Result<ChangeFeed, FeedError>> {
+        Box::pin(feed::open(&self.slot, request))
+    }
+
+    /// On the leader, replicates that the webhook's receiver has all changes up to `index`. After a
+    /// failure, the next leader merely delivers some changes again.
+    pub fn acknowledge_changes(&self, index: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Ok(replica) = self.slot.replica() {
+                replica.settings_leader.acknowledge(index).await;
+            }
+        })
+    }
+}

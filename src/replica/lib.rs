@@ -1,28 +1,38 @@
-//! One Wallaby node: the replicated database, its peers and the cluster membership.
+//! One database on one machine: its storage, its Raft group, and the requests that it serves.
+//!
+//! A host claims a directory ([`ClaimedDirectory`]), and opens it in a [`Slot`] to which it lends
+//! its [`Resources`]. Clients use the slot through a [`Database`]. The replica in the slot is
+//! private to this crate. The crate `wallaby-host` has an example.
 //!
 //! The modules of this crate share openraft's types. Each uses only those listed before it:
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `api` | request, response and status types |
+//! | `api` | configuration, request, response and status types |
 //! | `store` | the local database: write path, applying entries, recovery |
 //! | `peers` | messages and snapshot transfer between nodes |
 //! | `cluster` | membership and leadership |
 //! | `parts` | the parts of a replica that serve requests |
-//! | `replica` | one opening of a database, composed of all the above |
-//! | `database` | [`Node`]: the operations of clients and operators |
+//! | `replica` | one opening of the database, composed of all the above |
+//! | `slot` | opens, reopens and closes the replica, and serves its peers |
+//! | `database` | the operations of clients and operators |
+//! | `decoders` | entry points for the fuzz targets |
 
 mod api;
 mod cluster;
 mod database;
+#[doc(hidden)]
+pub mod decoders;
 mod parts;
 mod peers;
 mod replica;
+mod slot;
 mod store;
 
 pub use api::active_requests::{ActiveRequest, ActiveRequestReport, ActiveRequests, RequestInfo};
 pub use api::audit::{AUDIT_TARGET, AuditEvent, AuditKind};
 pub use api::auth::{PasswordCheck, address_group};
+pub use api::authorizer::Authorizer;
 pub use api::blocking::blocking;
 pub use api::bounded_queue::BoundedQueue;
 pub use api::changes::{
@@ -31,10 +41,12 @@ pub use api::changes::{
 };
 pub use api::checks::{Check, Problem, Severity};
 pub use api::client::{Client, Revoked};
+pub use api::config::NodeConfig;
 pub use api::counters::{Count, Counted, Counters, NodeCounter};
 pub use api::health_report::{
     ArchiveSummary, BackupSetting, BackupSettings, ClusterHealth, Finding, PendingCheck,
 };
+pub use api::host_health::HostHealth;
 pub use api::idempotency_key::IdempotencyKey;
 pub use api::logins::LoginError;
 pub use api::memory::{MemoryLimit, MemoryUsage};
@@ -46,22 +58,25 @@ pub use api::session::{
 pub use api::status::SqliteInfo;
 pub use api::{
     ArchiveStatus, ArchiveVerification, CatchUp, CheckpointResult, CredentialStore, Credentials,
-    Discovery, DiscoveryResult, DiskUsage, Error, Freshness, Level, LoadOptions, MemberRole,
-    MemberStatus, NodeOptions, NodeStatus, Permission, Progress, Recovery, RecoveryMember,
+    DatabaseConfig, Discovery, DiscoveryResult, DiskUsage, Error, Freshness, Level, LoadOptions,
+    MemberRole, MemberStatus, NodeStatus, Permission, Progress, Recovery, RecoveryMember,
     RepairStatus, RequestError, SqlRequest, SqlResponse, TransferStatus, WriteSummary,
 };
-pub use database::archiving::{AppliedState, Deltas};
+pub use database::Database;
+pub use database::admin::{Admin, SingleNodeError};
+pub use database::archiving::{AppliedState, Archiving, Deltas};
 pub use database::backup::{Backup, BackupFormat, BackupRequest};
-#[doc(hidden)]
-pub use database::decoders;
 pub use database::feed::ChangeFeed;
-pub use database::load::SingleNodeError;
-pub use database::node::Node;
-pub use database::offline::{Offline, recover_offline};
+pub use database::restoring::Restoring;
 pub use database::session::{Cursor, SessionResponse};
-pub use database::status::LeaderProbeError;
+pub use database::status::{LeaderProbeError, Monitor};
 pub use parts::maintenance::MaintenanceError;
+pub use slot::claim::ClaimedDirectory;
+pub use slot::offline::{Offline, recover_offline};
+pub use slot::{BACKUPS_MAX, DirectoryLock, Resources, Slot};
 pub use store::data_dir::take_data_dir;
+pub use store::disk_space::reserve as disk_reserve_bytes;
+pub use store::disk_watch::DISK_WATCH_INTERVAL;
 pub use store::member_list::has_joined;
 pub use store::scratch::Scratch;
 pub use store::snapshot::SnapshotReader;
@@ -88,5 +103,5 @@ pub use sql::{
 };
 pub use transport::{
     CertificateOptions, ClientTls, ClientTlsError, ClusterKey, CommonNameClientVerifier,
-    FileWatcher, pem,
+    DatabaseId, FileWatcher, pem,
 };

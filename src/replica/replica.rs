@@ -1,9 +1,11 @@
 //! One database on one machine, from its opening until it is closed or fails.
 //!
-//! A [`Replica`] passes each request to one of its parts (`requests`), reports its `status`, and
-//! stops its tasks and threads (`close`).
+//! A [`Replica`] passes each request to one of its parts (`requests`), reports its `status` and its
+//! `active_requests`, has the leader apply its `flags`, and stops its tasks and threads (`close`).
 
+pub(crate) mod active_requests;
 pub(crate) mod close;
+pub(crate) mod flags;
 pub(crate) mod requests;
 mod status;
 

@@ -31,7 +31,7 @@ use super::frame::Role;
 use super::hello::{self, Hello};
 use super::limits::{DATA_REQUESTS_MAX, LONG_STREAMS_MAX};
 use super::stream::{FrameReader, FrameWriter};
-use super::stream_header::{DatabaseId, StreamHeader};
+use super::stream_header::StreamHeader;
 use super::trust::Side;
 use super::version::ProtocolVersion;
 use super::{PeerIdentity, TransportError};
@@ -46,12 +46,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    pub(super) fn new(endpoint: Arc<EndpointState>, link: Arc<Link>) -> Self {
-        let header = StreamHeader {
-            database: DatabaseId::DEFAULT,
-            from: endpoint.node,
-            to: link.expected,
-        };
+    pub(super) fn new(endpoint: Arc<EndpointState>, link: Arc<Link>, header: StreamHeader) -> Self {
         Self {
             endpoint,
             link,

@@ -24,6 +24,7 @@ use super::rejection_log::RejectionLog;
 use super::reload::{CertificateReloader, Expiry};
 use super::server::{self, Handler};
 use super::sockets::{Resolver, Sockets, SystemSockets};
+use super::stream_header::{DatabaseId, StreamHeader};
 use super::tls::{BoxError, Tls};
 use super::trust::{Side, Trust, chain_of};
 use super::version::{ProtocolVersion, VersionRange};
@@ -77,10 +78,16 @@ pub struct PeerIdentity {
     pub version: ProtocolVersion,
 }
 
-/// A node's QUIC endpoint. Clones are cheap and refer to the same endpoint.
+/// A node's QUIC endpoint, as one of the node's replicas uses it. Clones are cheap and refer to the
+/// same endpoint.
+///
+/// [`Self::bind`] returns the handle of the default database. Only that one speaks for the node:
+/// through any other, the node's cluster and role do not change, and the socket stays open.
 #[derive(Clone)]
 pub struct Endpoint {
     inner: Arc<EndpointState>,
+    database: DatabaseId,
+    raft_id: u64,
 }
 
 impl Endpoint {
@@ -126,13 +133,37 @@ impl Endpoint {
         if let Some(reload) = reload {
             inner.runtime.spawn(reload.run(Arc::downgrade(&inner)));
         }
-        Ok(Self { inner })
+        Ok(Self {
+            inner,
+            database: DatabaseId::DEFAULT,
+            raft_id: options.node,
+        })
     }
 
-    /// Starts accepting connections. Call only once.
+    /// The handle for this node's replica of another database than the default one.
+    #[must_use]
+    pub fn for_replica(&self, database: DatabaseId, raft_id: u64) -> Self {
+        Self {
+            inner: Arc::clone(&self.inner),
+            database,
+            raft_id,
+        }
+    }
+
+    fn is_default(&self) -> bool {
+        self.database == DatabaseId::DEFAULT
+    }
+
+    /// Passes the requests for this handle's database to `handler`, until [`Self::close`]. The
+    /// default database's call starts accepting connections. Call only once.
     pub fn serve(&self, handler: Arc<dyn Handler>) {
-        let inner = self.inner.clone();
-        self.inner.runtime.spawn(server::accept(inner, handler));
+        let inner = &self.inner;
+        if self.is_default() {
+            inner.runtime.spawn(server::accept(inner.clone(), handler));
+        } else {
+            let replica = (self.raft_id, handler);
+            inner.replicas.write().insert(self.database, replica);
+        }
     }
 
     /// Limits the total size of the large requests that the handler holds. Further ones are
@@ -144,10 +175,16 @@ impl Endpoint {
     }
 
     /// Returns a handle to the peer at `addr` (`host:port`, resolved at every connection attempt).
-    /// If `node` is set, any other node at that address is rejected. Calls with equal arguments
-    /// share one connection. The handle addresses the node's replica of the default database.
+    /// If `raft_id` is set, any other replica at that address is rejected. Calls with equal
+    /// arguments share one connection, as do all databases other than the default one.
     #[must_use]
-    pub fn peer(&self, addr: &str, node: Option<u64>) -> Peer {
+    pub fn peer(&self, addr: &str, raft_id: Option<u64>) -> Peer {
+        let node = raft_id.filter(|_| self.is_default());
+        let header = StreamHeader {
+            database: self.database,
+            from: self.raft_id,
+            to: raft_id,
+        };
         let mut links = self.inner.links.lock();
         let key = (addr.to_owned(), node);
         if !links.contains_key(&key) && links.len() >= limits::CACHED_LINKS_MAX {
@@ -156,7 +193,7 @@ impl Endpoint {
         let link = links
             .entry(key)
             .or_insert_with(|| Arc::new(Link::new(addr, node)));
-        Peer::new(self.inner.clone(), link.clone())
+        Peer::new(self.inner.clone(), link.clone(), header)
     }
 
     /// Assigns the node to a cluster. Existing connections whose [`PeerIdentity::cluster`] would
@@ -166,7 +203,10 @@ impl Endpoint {
     /// # Errors
     /// [`TransportError::Rejected`] if the node already belongs to another cluster.
     pub fn assign(&self, cluster: ClusterId) -> Result<(), TransportError> {
-        self.inner.assign(cluster)
+        match self.is_default() {
+            true => self.inner.assign(cluster),
+            false => Ok(()),
+        }
     }
 
     /// The cluster this node belongs to.
@@ -177,7 +217,9 @@ impl Endpoint {
 
     /// Sets the role that this node states when it dials a peer.
     pub fn set_role(&self, role: DialerRole) {
-        *self.inner.role.lock() = role;
+        if self.is_default() {
+            *self.inner.role.lock() = role;
+        }
     }
 
     /// Sets the cluster from which this one was recovered. Its nodes are told so when they dial.
@@ -188,7 +230,7 @@ impl Endpoint {
     /// The last attempt of a voter to reach another node at this address.
     #[must_use]
     pub fn last_misdirected_dial(&self) -> Option<MisdirectedDial> {
-        *self.inner.misdirected.lock()
+        self.inner.misdirected.lock().filter(|_| self.is_default())
     }
 
     /// The last [`TransportError::VersionMismatch`] with a peer, whichever side dialed, if it is
@@ -219,8 +261,13 @@ impl Endpoint {
     }
 
     /// Closes all connections, notifies the peers and releases the socket. Later requests through
-    /// this endpoint's peers fail.
+    /// this endpoint's peers fail. For a database other than the default one, this only ends
+    /// [`Self::serve`].
     pub async fn close(&self) {
+        if !self.is_default() {
+            let served = self.inner.replicas.write().remove(&self.database);
+            return drop(served);
+        }
         let socket = self.inner.socket.lock().take();
         if let Some(socket) = socket {
             socket.close(CloseCode::Cancelled.into(), b"the node is shutting down");
@@ -257,11 +304,16 @@ pub(super) struct EndpointState {
     socket: Mutex<Option<quinn::Endpoint>>,
     registry: Mutex<Registry>,
     links: Mutex<Links>,
+    /// The replicas of the databases other than the default one.
+    pub(super) replicas: RwLock<HashMap<DatabaseId, LocalReplica>>,
     /// The size of the large requests that the handler holds, and its limit.
     request_bytes: AtomicUsize,
     request_bytes_max: AtomicUsize,
     rejection_log: RejectionLog,
 }
+
+/// The Raft id and the handler of a replica on this node.
+pub(super) type LocalReplica = (u64, Arc<dyn Handler>);
 
 /// The links by address and expected node.
 type Links = HashMap<(String, Option<u64>), Arc<Link>>;
@@ -333,6 +385,7 @@ impl EndpointState {
                 accepted_count: 0,
             }),
             links: Mutex::default(),
+            replicas: RwLock::default(),
             request_bytes: AtomicUsize::new(0),
             request_bytes_max: AtomicUsize::new(limits::REQUEST_BYTES_BUFFERED_MAX),
             rejection_log: RejectionLog::default(),

@@ -18,7 +18,7 @@ use super::limits::{
 };
 use super::misdirected::MisdirectedDial;
 use super::stream::{FrameReader, FrameWriter};
-use super::stream_header::{PeerReplica, StreamHeader};
+use super::stream_header::{DatabaseId, PeerReplica, StreamHeader, StreamRejection};
 use super::trust::Side;
 use super::{PeerIdentity, TransportError};
 
@@ -231,13 +231,13 @@ impl Exchange {
             writer.reset(CloseCode::Overloaded);
             return;
         };
-        let (peer, body) = match self.read_first(&mut reader).await {
+        let (handler, peer, body) = match self.read_first(&mut reader).await {
             Ok(accepted) => accepted,
             Err(code) => return writer.reset(code),
         };
         let abandoned = writer.abandoned();
         let reply = tokio::select! {
-            reply = self.handler.request(peer, header.kind, body) => reply,
+            reply = handler.request(peer, header.kind, body) => reply,
             () = abandoned => return,
         };
         let sent = writer
@@ -260,7 +260,7 @@ impl Exchange {
             writer.reset(CloseCode::Overloaded);
             return;
         };
-        let (peer, first) = match self.read_first(&mut reader).await {
+        let (handler, peer, first) = match self.read_first(&mut reader).await {
             Ok(accepted) => accepted,
             Err(code) => {
                 reader.stop(code);
@@ -270,22 +270,27 @@ impl Exchange {
         reader.expect_body();
         let abandoned = writer.abandoned();
         tokio::select! {
-            () = self.handler.stream(peer, header.kind, first, reader, writer) => {}
+            () = handler.stream(peer, header.kind, first, reader, writer) => {}
             () = abandoned => {}
         }
     }
 
-    /// Reads the first frame and validates its stream header. Returns the sender and the rest of
-    /// the payload, or the code with which to reset the stream.
+    /// Reads the first frame and validates its stream header. Returns the handler, the sender and
+    /// the rest of the payload, or the code with which to reset the stream.
     async fn read_first(
         &self,
         reader: &mut FrameReader,
-    ) -> Result<(PeerReplica, Bytes), CloseCode> {
+    ) -> Result<(Arc<dyn Handler>, PeerReplica, Bytes), CloseCode> {
         let payload = reader.next().await.map_err(|error| self.failed(&error))?;
         let mut payload = payload.unwrap_or_default();
         let header = StreamHeader::take(&mut payload).map_err(|error| self.failed(&error))?;
-        match header.validate(self.peer, self.endpoint.node) {
-            Ok(peer) => Ok((peer, payload)),
+        let replica = match header.database {
+            DatabaseId::DEFAULT => Some((self.endpoint.node, Arc::clone(&self.handler))),
+            database => self.endpoint.replicas.read().get(&database).cloned(),
+        };
+        let replica = replica.ok_or(StreamRejection::UnknownDatabase);
+        match replica.and_then(|(own, handler)| Ok((handler, header.validate(self.peer, own)?))) {
+            Ok((handler, peer)) => Ok((handler, peer, payload)),
             Err(rejection) => {
                 let reason = format!("invalid stream header: {rejection}");
                 self.endpoint

@@ -88,19 +88,21 @@ impl StreamHeader {
         })
     }
 
-    /// Validates a header that `host` has sent to the node `own_node`.
+    /// Validates a header that `host` has sent to this node's replica with the Raft id `own`.
     pub(super) fn validate(
         &self,
         host: PeerIdentity,
-        own_node: u64,
+        own: u64,
     ) -> Result<PeerReplica, StreamRejection> {
-        if self.database != DatabaseId::DEFAULT {
-            return Err(StreamRejection::UnknownDatabase);
-        }
-        if self.from != host.node {
+        // Any member of the cluster may hold a replica of the other databases, under any Raft id.
+        let is_plausible = match self.database {
+            DatabaseId::DEFAULT => self.from == host.node,
+            _ => host.cluster.is_some(),
+        };
+        if !is_plausible {
             return Err(StreamRejection::WrongSender);
         }
-        if self.to.is_some_and(|raft_id| raft_id != own_node) {
+        if self.to.is_some_and(|raft_id| raft_id != own) {
             return Err(StreamRejection::WrongReplica);
         }
         Ok(PeerReplica {

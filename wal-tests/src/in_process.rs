@@ -9,7 +9,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use replica::{Error, Level, Node, NodeOptions, NodeStatus, RequestError};
+use host::{Host, HostConfig};
+use replica::{Database, Error, Level, NodeStatus, RequestError};
 use tokio::runtime::Runtime;
 
 use crate::links::{Links, Rule};
@@ -34,7 +35,7 @@ pub struct InProcessCluster {
 
 /// The state of one cluster member, running or not.
 struct Slot {
-    options: NodeOptions,
+    options: HostConfig,
     node: SharedNode,
     /// The simulation thread group of the current incarnation.
     group: u32,
@@ -64,7 +65,7 @@ impl InProcessCluster {
     ///
     /// If the cluster fails to start.
     #[must_use]
-    pub fn start(nodes: usize, spares: usize, tune: impl Fn(&mut NodeOptions)) -> Self {
+    pub fn start(nodes: usize, spares: usize, tune: impl Fn(&mut HostConfig)) -> Self {
         let mut cluster = Self::prepare(nodes, spares, tune);
         for node in 0..nodes {
             cluster.start_node(node);
@@ -80,7 +81,7 @@ impl InProcessCluster {
     ///
     /// If the runtime, the directory or the ports cannot be allocated.
     #[must_use]
-    pub fn prepare(nodes: usize, spares: usize, tune: impl Fn(&mut NodeOptions)) -> Self {
+    pub fn prepare(nodes: usize, spares: usize, tune: impl Fn(&mut HostConfig)) -> Self {
         let runtime = Runtime::new().expect("failed to start the runtime");
         let dir = scratch::in_memory();
         let addrs: Vec<SocketAddr> = ports::reserve(nodes + spares)
@@ -94,12 +95,12 @@ impl InProcessCluster {
         let slot = |(index, addr): (usize, &SocketAddr)| {
             let name = format!("node{}", index + 1);
             let data_dir = dir.path().join(&name);
-            let mut options = NodeOptions::new(data_dir, addr.to_string(), format!("{name}:4001"));
-            options.name = Some(name);
-            options.raft_adv_addr = Some(links.proxy_addr(index).to_string());
-            options.join.clone_from(&proxies);
+            let mut options = HostConfig::new(data_dir, addr.to_string(), format!("{name}:4001"));
+            options.node.name = Some(name);
+            options.node.raft_adv_addr = Some(links.proxy_addr(index).to_string());
+            options.database.join.clone_from(&proxies);
             if index < nodes {
-                options.bootstrap_expect = nodes as u64;
+                options.database.bootstrap_expect = nodes as u64;
             }
             tune(&mut options);
             Slot {
@@ -151,7 +152,7 @@ impl InProcessCluster {
     }
 
     /// The options of a node. Changes apply from its next start.
-    pub fn options(&mut self, node: usize) -> &mut NodeOptions {
+    pub fn options(&mut self, node: usize) -> &mut HostConfig {
         &mut self.slots[node].options
     }
 
@@ -165,15 +166,26 @@ impl InProcessCluster {
         current(&self.slots[node].node).expect("the node is not running")
     }
 
-    /// A handle to a running node.
+    /// The default database of a running node.
     ///
     /// # Panics
     ///
     /// If the node is not running.
     #[must_use]
     #[track_caller]
-    pub fn node(&self, node: usize) -> Node {
-        self.incarnation(node).node
+    pub fn node(&self, node: usize) -> Database {
+        self.host(node).database().clone()
+    }
+
+    /// The host of a running node.
+    ///
+    /// # Panics
+    ///
+    /// If the node is not running.
+    #[must_use]
+    #[track_caller]
+    pub fn host(&self, node: usize) -> Host {
+        self.incarnation(node).host
     }
 
     /// Returns whether the node is running.
@@ -201,7 +213,7 @@ impl InProcessCluster {
         let runtime = runtime.expect("failed to start the runtime");
         // A pending request keeps the previous incarnation alive, and with it the port and the log.
         let opened = self.wait("the node to open", |cluster| {
-            let opened = Node::open(cluster.slots[node].options.clone());
+            let opened = Host::open(cluster.slots[node].options.clone());
             match threads::within(group, || runtime.block_on(opened)) {
                 Err(error) if is_held(&error) => Err(error.to_string()),
                 opened => Ok(opened),
@@ -211,7 +223,7 @@ impl InProcessCluster {
         let slot = &mut self.slots[node];
         slot.group = group;
         let incarnation = Incarnation {
-            node: opened,
+            host: opened,
             runtime: runtime.handle().clone(),
         };
         slot.runtimes.push(runtime);
@@ -247,10 +259,10 @@ impl InProcessCluster {
         std::mem::forget(killed);
         std::mem::forget(slot.runtimes.pop());
         // The frozen threads keep the port and the file locks, so the node restarts from a copy.
-        copy(&slot.options.data_dir, &next).expect("failed to copy the data directory");
-        slot.options.data_dir = next;
+        copy(&slot.options.database.data_dir, &next).expect("failed to copy the data directory");
+        slot.options.database.data_dir = next;
         let addr = SocketAddr::from(([127, 0, 0, 1], ports::reserve(1)[0]));
-        slot.options.raft_addr = addr.to_string();
+        slot.options.node.raft_addr = addr.to_string();
         self.links.move_node(node, addr);
     }
 
@@ -261,7 +273,7 @@ impl InProcessCluster {
     /// If the node is running.
     pub fn wipe(&mut self, node: usize) {
         assert!(!self.runs(node), "node {} is running", node + 1);
-        let dir: &PathBuf = &self.slots[node].options.data_dir;
+        let dir: &PathBuf = &self.slots[node].options.database.data_dir;
         std::fs::remove_dir_all(dir).expect("failed to remove the data directory");
     }
 
@@ -286,7 +298,7 @@ impl InProcessCluster {
     #[must_use]
     #[track_caller]
     pub fn status(&self, node: usize) -> NodeStatus {
-        self.node(node).status()
+        self.node(node).monitor().status()
     }
 
     /// The value of a node's counter for a write pipeline stage.
@@ -511,7 +523,7 @@ impl Drop for InProcessCluster {
 }
 
 /// Reads all pages of a node.
-pub(crate) async fn read_snapshot(node: &Node) -> Result<DatabaseSnapshot, RequestError> {
+pub(crate) async fn read_snapshot(node: &Database) -> Result<DatabaseSnapshot, RequestError> {
     let mut reader = node.snapshot_reader().await?;
     let mut bytes = Vec::new();
     while let Some(run) = reader.next().await {
@@ -540,9 +552,9 @@ fn is_held(error: &Error) -> bool {
     }
 }
 
-fn take(node: &SharedNode) -> Option<Node> {
+fn take(node: &SharedNode) -> Option<Host> {
     let incarnation = node.lock().unwrap_or_else(PoisonError::into_inner).take();
-    incarnation.map(|incarnation| incarnation.node)
+    incarnation.map(|incarnation| incarnation.host)
 }
 
 /// The timeout of every wait.

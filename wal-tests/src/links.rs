@@ -41,13 +41,13 @@ pub struct Path {
 
 /// The links between a set of nodes. Forwarding stops on drop.
 pub struct Links {
-    shared: Arc<Shared>,
+    shared: Arc<LinkState>,
     proxies: Vec<SocketAddr>,
     /// Runs the forwarding tasks. `None` only during drop.
     runtime: Option<tokio::runtime::Runtime>,
 }
 
-struct Shared {
+struct LinkState {
     state: Mutex<State>,
 }
 
@@ -83,7 +83,7 @@ impl Links {
             .build()
             .expect("failed to start the runtime");
         let row = |_| vec![Rule::Open; nodes.len()];
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(LinkState {
             state: Mutex::new(State {
                 nodes: nodes.to_vec(),
                 rules: nodes.iter().map(row).collect(),
@@ -194,7 +194,7 @@ impl Drop for Links {
     }
 }
 
-impl Shared {
+impl LinkState {
     fn addr(&self, node: usize) -> SocketAddr {
         self.lock().nodes[node]
     }
@@ -246,7 +246,7 @@ impl Datagram {
 }
 
 /// Starts the forwarding tasks for one node and returns its proxy address.
-fn open_proxy(shared: &Arc<Shared>, node: usize) -> SocketAddr {
+fn open_proxy(shared: &Arc<LinkState>, node: usize) -> SocketAddr {
     let (proxy, addr) = socket();
     let nodes = shared.lock().nodes.len();
     let mut sockets = vec![None; nodes];

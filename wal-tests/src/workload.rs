@@ -47,11 +47,11 @@ pub struct History {
 
 /// The running writer threads.
 pub struct Workload {
-    shared: Arc<Shared>,
+    shared: Arc<WorkloadState>,
     writers: Vec<JoinHandle<()>>,
 }
 
-struct Shared {
+struct WorkloadState {
     history: Mutex<History>,
     acknowledged: AtomicUsize,
     stop: AtomicBool,
@@ -69,7 +69,7 @@ impl Workload {
         timeout: Duration,
         random: &mut Random,
     ) -> Self {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(WorkloadState {
             history: Mutex::default(),
             acknowledged: AtomicUsize::new(0),
             stop: AtomicBool::new(false),
@@ -118,7 +118,13 @@ impl History {
 }
 
 /// The loop of one writer thread.
-fn write(writer: &str, shared: &Shared, addresses: &[String], client: &Client, mut random: Random) {
+fn write(
+    writer: &str,
+    shared: &WorkloadState,
+    addresses: &[String],
+    client: &Client,
+    mut random: Random,
+) {
     let mut requests = 0;
     while !shared.stop.load(Ordering::Relaxed) {
         requests += 1;

@@ -39,9 +39,12 @@ pub(crate) async fn handle(
     caller: Option<Credentials>,
 ) -> Response<Body> {
     let timeout = parameters.timeout.min(MEMBER_TIMEOUT);
-    let node = &server.node;
+    let database = &server.database;
     if method == Method::GET {
-        let requests = node.list_active_requests(None, timeout, caller).await;
+        let requests = database
+            .admin()
+            .list_active_requests(None, timeout, caller)
+            .await;
         let requests: Vec<Value> = requests.iter().map(to_json).collect();
         let mut body = json!({ "statements": requests }).to_string().into_bytes();
         if parameters.flag("pretty") {
@@ -54,7 +57,8 @@ pub(crate) async fn handle(
         let message = "missing ID: use DELETE /statements/ID with an ID from GET /statements";
         return respond::text(StatusCode::BAD_REQUEST, message);
     }
-    let cancelled = node
+    let cancelled = database
+        .admin()
         .list_active_requests(Some(name.to_owned()), timeout, caller)
         .await;
     if cancelled.is_empty() {

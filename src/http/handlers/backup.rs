@@ -98,7 +98,7 @@ async fn send(
         timeout: parameters.timeout,
         caller,
     };
-    let backup = match server.node.backup(request).await {
+    let backup = match server.database.backup(request).await {
         Ok(backup) => backup,
         Err(error) => return respond::plain_error(&error),
     };

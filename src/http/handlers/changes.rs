@@ -25,7 +25,7 @@ use serde_json::json;
 
 use archive::timestamp;
 use replica::{ChangeEvent, ChangeFeed, Consumer, Credentials, FeedError, FeedPosition};
-use replica::{FeedRequest, FeedStart, Node, RequestError};
+use replica::{Database, FeedRequest, FeedStart, RequestError};
 
 use crate::encoding::changes::{FeedFormat, Notice};
 use crate::encoding::output::Output;
@@ -82,7 +82,7 @@ pub(crate) async fn feed(
     let client = server.client_id(&request);
     let is_on = |value: &str| value != "0" && !value.eq_ignore_ascii_case("false");
     let follows = format.is_event_stream || parameters.text("follow").is_some_and(is_on);
-    let opening = server.node.changes(FeedRequest {
+    let opening = server.database.changes(FeedRequest {
         start,
         tables: parameters.tables(),
         follows,
@@ -91,11 +91,11 @@ pub(crate) async fn feed(
     });
     let feed = match opening.await {
         Ok(feed) => feed,
-        Err(error) => return error_response(status(&error), &message(&server.node, &error)),
+        Err(error) => return error_response(status(&error), &message(&server.database, &error)),
     };
     context.allow_slow_reading();
     let mut sender = FeedSender {
-        node: server.node.clone(),
+        database: server.database.clone(),
         feed,
         format,
         follows,
@@ -106,7 +106,7 @@ pub(crate) async fn feed(
         last_sent: None,
     };
     if let Err(error) = sender.charge(&[]) {
-        return error_response(status(&error), &message(&server.node, &error));
+        return error_response(status(&error), &message(&server.database, &error));
     }
     let chunks = stream::unfold(Some(sender), |sender| async move {
         let (chunk, sender) = sender?.next_chunk().await;
@@ -139,10 +139,11 @@ pub(crate) async fn set_capture(
     caller: Option<Credentials>,
 ) -> Response<Body> {
     let set = server
-        .node
+        .database
+        .admin()
         .set_capture(is_enabled, parameters.timeout, caller)
         .await;
-    match set.and_then(|()| server.node.change_status()) {
+    match set.and_then(|()| server.database.monitor().change_status()) {
         Ok(status) => respond::json(StatusCode::OK, section(&status).to_string()),
         Err(error) => error_response(respond::status(&error), &error.to_string()),
     }
@@ -195,13 +196,18 @@ fn status(error: &FeedError) -> StatusCode {
     }
 }
 
-fn message(node: &Node, error: &FeedError) -> String {
+fn message(database: &Database, error: &FeedError) -> String {
     match error {
         FeedError::Request(RequestError::NotPermitted(_)) => {
             "the `changes` permission is missing; grant it in the -auth file of every node"
                 .to_owned()
         }
-        FeedError::Gone(_) => match node.change_status().ok().and_then(|it| it.oldest_time) {
+        FeedError::Gone(_) => match database
+            .monitor()
+            .change_status()
+            .ok()
+            .and_then(|it| it.oldest_time)
+        {
             Some(time) => {
                 let time = timestamp::text(time);
                 format!("{error}; the oldest change that this node retains was committed at {time}")
@@ -218,7 +224,7 @@ fn error_response(status: StatusCode, message: &str) -> Response<Body> {
 
 /// Turns a feed into the chunks of a response body.
 struct FeedSender {
-    node: Node,
+    database: Database,
     feed: ChangeFeed,
     format: FeedFormat,
     follows: bool,
@@ -258,7 +264,8 @@ impl FeedSender {
                     return (out, None);
                 }
                 Err(error) => {
-                    let (status, message) = (status(&error).as_u16(), &message(&self.node, &error));
+                    let (status, message) =
+                        (status(&error).as_u16(), &message(&self.database, &error));
                     self.format
                         .notice(&mut out, Notice::Error { status, message }, position);
                     return (out, None);

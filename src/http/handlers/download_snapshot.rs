@@ -25,7 +25,7 @@ use crate::server::respond;
 use crate::server::state::Server;
 
 pub(crate) async fn handle(server: &Server) -> Response<Body> {
-    let reader = match server.node.snapshot_reader().await {
+    let reader = match server.database.snapshot_reader().await {
         Ok(reader) => reader,
         Err(error) => {
             let envelope = Envelope {

@@ -49,12 +49,13 @@ pub(crate) async fn handle(
             return respond::text(StatusCode::BAD_REQUEST, &text);
         }
     };
-    if server.node.leader().is_none() {
+    if server.database.monitor().leader().is_none() {
         return respond::plain_error(&RequestError::LeaderNotFound);
     }
     let (wait, timeout) = (parameters.flag("wait"), parameters.timeout);
     let response = match server
-        .node
+        .database
+        .admin()
         .step_down(to.clone(), wait, timeout, caller)
         .await
     {
@@ -65,7 +66,12 @@ pub(crate) async fn handle(
 }
 
 async fn show(server: &Server, parameters: &Parameters) -> Response<Body> {
-    let Some(leader) = server.node.probe_leader(parameters.timeout).await else {
+    let Some(leader) = server
+        .database
+        .monitor()
+        .probe_leader(parameters.timeout)
+        .await
+    else {
         return respond::plain_error(&RequestError::LeaderNotFound);
     };
     let mut body = nodes::render_one(&leader, server.scheme());

@@ -84,7 +84,7 @@ pub(crate) async fn handle(
     let key = raw_key
         .map(|raw_key| IdempotencyKey::new(caller.as_ref(), raw_key.as_bytes(), &[&content]));
     let timeout = timeout(parameters, &upload);
-    let loading = server.node.load(upload, options, key, timeout, caller);
+    let loading = server.database.load(upload, options, key, timeout, caller);
     let served = loading.await;
     envelope.elapsed = started.elapsed();
     match served {
@@ -153,7 +153,7 @@ pub(crate) async fn boot(
         Err(error) => return respond::text(error.status(), &error.to_string()),
     };
     let rejected = if head.len() >= BOOT_HEADER_BYTES && head.starts_with(BOOT_MAGIC) {
-        let alone = server.node.check_single_node_leader();
+        let alone = server.database.admin().check_single_node_leader();
         alone
             .map_err(|message| respond::text(StatusCode::SERVICE_UNAVAILABLE, &message.to_string()))
     } else {
@@ -172,7 +172,7 @@ pub(crate) async fn boot(
         return respond::text(StatusCode::BAD_REQUEST, "invalid SQLite data");
     }
     let (options, timeout) = (LoadOptions::default(), timeout(parameters, &upload));
-    let loading = server.node.load(upload, options, None, timeout, caller);
+    let loading = server.database.load(upload, options, None, timeout, caller);
     match loading.await {
         Ok(served) => audit::with_commit(respond::empty(StatusCode::OK), served.raft_index),
         Err(error) => respond::plain_error(&error),
@@ -205,7 +205,7 @@ async fn receive(
 ) -> Result<(Upload, Lease), Response<Body>> {
     let received = async {
         let rejected = |error| respond::plain_error(&error);
-        let mut upload = server.node.upload().await.map_err(rejected)?;
+        let mut upload = server.database.upload().await.map_err(rejected)?;
         upload = upload.push(&head).await.map_err(rejected)?;
         let mut bytes = head.len();
         loop {
@@ -243,7 +243,7 @@ async fn reserve_disk_space(
     }
     server
         .uploads
-        .set_available(server.node.upload_capacity().await?);
+        .set_available(server.database.upload_capacity().await?);
     let taken = lease.cover(bytes, UNIT_BYTES).await;
     taken.map_err(|_| {
         let message = "not enough disk space for the upload; retry later, or free up space in the \

@@ -20,7 +20,7 @@ use crate::server::state::Server;
 pub(crate) async fn snapshot(server: &Server, parameters: &Parameters) -> Response<Body> {
     let trailing = parameters.text("trailing_logs");
     let trailing = trailing.and_then(|text| text.parse().ok()).unwrap_or(0);
-    match server.node.snapshot(trailing).await {
+    match server.database.admin().snapshot(trailing).await {
         Ok(true) => respond::empty(StatusCode::OK),
         Ok(false) => respond::empty(StatusCode::NO_CONTENT),
         Err(error) => respond::text(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
@@ -29,7 +29,7 @@ pub(crate) async fn snapshot(server: &Server, parameters: &Parameters) -> Respon
 
 /// Handles `/reap`.
 pub(crate) async fn reap(server: &Server) -> Response<Body> {
-    match server.node.checkpoint().await {
+    match server.database.admin().checkpoint().await {
         Ok(checkpointed) => {
             let wals = u8::from(checkpointed.has_moved_wal);
             let body = format!("{{\"snapshots_reaped\":0,\"wals_checkpointed\":{wals}}}\n");

@@ -43,7 +43,7 @@ use crate::server::respond;
 use crate::server::state::Server;
 
 pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response<Body> {
-    let mut members = server.node.members(parameters.timeout).await;
+    let mut members = server.database.monitor().members(parameters.timeout).await;
     // A removed node lists only itself.
     let is_only_member = members.len() == 1;
     if !parameters.flag("nonvoters") {

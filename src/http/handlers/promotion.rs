@@ -35,7 +35,8 @@ pub(crate) async fn handle(
         return respond::text(StatusCode::BAD_REQUEST, message);
     };
     let promoted = server
-        .node
+        .database
+        .admin()
         .promote_member(name.clone(), parameters.timeout, caller);
     let response = match promoted.await {
         Ok(()) => respond::empty(StatusCode::OK),

@@ -25,7 +25,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use replica::{
-    Client, IdempotencyKey, Node, Permission, Program, RequestError, RequestInfo, RequestKind,
+    Client, Database, IdempotencyKey, Permission, Program, RequestError, RequestInfo, RequestKind,
     WriteSummary,
 };
 
@@ -127,12 +127,12 @@ impl Queued {
 
 impl Queue {
     /// Creates a queue and starts its worker task.
-    pub(crate) fn start(node: Node, options: QueueOptions) -> Self {
+    pub(crate) fn start(database: Database, options: QueueOptions) -> Self {
         let (sender, queue) = mpsc::unbounded_channel();
         let counts = Arc::new(Counts::default());
-        let bytes_max = node.options().memory.queued_writes_bytes();
+        let bytes_max = database.config().memory.queued_writes_bytes();
         let worker = Worker {
-            node,
+            database,
             options,
             counts: Arc::clone(&counts),
         };
@@ -219,7 +219,7 @@ impl Queue {
 
 /// The task that takes requests from the queue and sends them to the leader.
 struct Worker {
-    node: Node,
+    database: Database,
     options: QueueOptions,
     counts: Arc<Counts>,
 }
@@ -288,7 +288,7 @@ impl Worker {
             statement_timeout: batch[0].request.statement_timeout,
             ..Program::new(RequestKind::Execute, statements.cloned())
         };
-        let key = self.node.generate_key(&combined);
+        let key = self.database.generate_key(&combined);
         // The unknown outcome of an earlier attempt, and the rejections since then.
         let (mut unknown, mut rejections) = (None, 0);
         let outcome = loop {
@@ -333,7 +333,7 @@ impl Worker {
         for queued in &mut batch {
             queued.key = queued
                 .key
-                .or_else(|| self.node.generate_key(&queued.request));
+                .or_else(|| self.database.generate_key(&queued.request));
         }
         let mut waiting = VecDeque::from(batch);
         let mut run_length = waiting.len();
@@ -431,8 +431,8 @@ impl Worker {
             sql: RequestInfo::excerpt(steps.next().map_or("", |it| &it.statement.sql)),
             is_traced: false,
         };
-        let executing = self.node.execute_all(requests, ATTEMPT_TIMEOUT, caller);
-        let executing = self.node.active_requests().serve(info, executing);
+        let executing = self.database.execute_all(requests, ATTEMPT_TIMEOUT, caller);
+        let executing = self.database.active_requests().serve(info, executing);
         match client.serve(permissions, executing).await {
             Ok((_, Some(executed))) => executed,
             // This error ends the retries.

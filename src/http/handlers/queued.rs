@@ -55,14 +55,14 @@ pub(crate) async fn handle(
     mut envelope: Envelope,
 ) -> Response<Body> {
     let started = Instant::now();
-    if !parameters.flag("noleader") && server.node.leader().is_none() {
+    if !parameters.flag("noleader") && server.database.monitor().leader().is_none() {
         return respond::error(&RequestError::LeaderNotFound, &envelope);
     }
-    if let Err(error) = server.node.check_restored() {
+    if let Err(error) = server.database.restoring().check_restored() {
         return respond::error(&error, &envelope);
     }
     if let Some(key) = key
-        && let Err(error) = server.node.check_key(&request, key)
+        && let Err(error) = server.database.check_key(&request, key)
         && !matches!(error, RequestError::ReplyNotCached(_))
     {
         return respond::error(&error, &envelope);

@@ -11,7 +11,11 @@ use crate::server::state::Server;
 pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response<Body> {
     let mut lines = vec!["[+]node ok".to_owned()];
     let failure = if parameters.flag("noleader") {
-        server.node.is_join_overdue().then(|| NOT_JOINED.to_owned())
+        server
+            .database
+            .monitor()
+            .is_join_overdue()
+            .then(|| NOT_JOINED.to_owned())
     } else {
         let failure = failure(server, parameters, &mut lines).await;
         if failure.is_none() {
@@ -54,7 +58,12 @@ async fn failure(
     if status.leader.is_none() {
         return Some("[+]leader does not exist".to_owned());
     }
-    if let Err(error) = server.node.check_leader_reachable(parameters.timeout).await {
+    if let Err(error) = server
+        .database
+        .monitor()
+        .check_leader_reachable(parameters.timeout)
+        .await
+    {
         return Some(format!("[+]leader not contactable: {error}"));
     }
     lines.push("[+]leader ok".to_owned());
@@ -63,7 +72,7 @@ async fn failure(
     }
     lines.push("[+]store ok".to_owned());
     if parameters.flag("sync") {
-        if let Err(error) = server.node.catch_up(parameters.timeout).await {
+        if let Err(error) = server.database.catch_up(parameters.timeout).await {
             return Some(format!("[+]sync {error}"));
         }
         lines.push("[+]sync ok".to_owned());

@@ -38,7 +38,7 @@ pub(crate) async fn handle(
         let message = "the request body must name the member to remove: {\"id\":\"node3\"}";
         return respond::text(StatusCode::BAD_REQUEST, message);
     };
-    if server.node.leader().is_none() {
+    if server.database.monitor().leader().is_none() {
         return respond::plain_error(&RequestError::LeaderNotFound);
     }
     if parameters.flag("redirect")
@@ -46,9 +46,11 @@ pub(crate) async fn handle(
     {
         return redirect;
     }
-    let removed = server
-        .node
-        .remove_member(name.clone(), force, parameters.timeout, caller);
+    let removed =
+        server
+            .database
+            .admin()
+            .remove_member(name.clone(), force, parameters.timeout, caller);
     let response = match removed.await {
         Ok(()) => respond::empty(StatusCode::OK),
         Err(error) => respond::plain_error(&error),

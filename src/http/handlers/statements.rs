@@ -136,7 +136,7 @@ async fn run_cancellable(
     (kind, started): (RequestKind, Instant),
     serving: impl Future<Output = Result<SqlResponse, RequestError>>,
 ) -> Result<SqlResponse, RequestError> {
-    let (active, served) = server.node.active_requests().serve(info, serving).await;
+    let (active, served) = server.database.active_requests().serve(info, serving).await;
     let served =
         served.unwrap_or_else(|| active_requests::cancelled(kind, active.may_have_committed()));
     slow_request::log(server, &active.info, started.elapsed(), served.as_ref());
@@ -245,7 +245,7 @@ fn is_queued(kind: RequestKind, parameters: &Parameters) -> bool {
 fn level(server: &Server, parameters: &Parameters) -> Level {
     match parameters.level() {
         RequestedLevel::Fixed(level) => level,
-        RequestedLevel::Auto if !server.node.is_replica() => Level::Weak,
+        RequestedLevel::Auto if !server.database.monitor().is_replica() => Level::Weak,
         RequestedLevel::Auto => Level::None,
     }
 }
@@ -280,7 +280,7 @@ async fn serve(
         confirm_timeout: (level == Level::Linearizable).then_some(parameters.linearizable_timeout),
         ..SqlRequest::read(request, level, timeout)
     };
-    let serving = server.node.run(request);
+    let serving = server.database.run(request);
     if kind == RequestKind::Query {
         let served = context.unless_evicted(serving).await;
         return served.unwrap_or_else(|| Err(RequestError::Busy(respond::EVICTED.to_owned())));

@@ -125,7 +125,7 @@ async fn prepare(
     let mut key = None;
     // The key is fetched first, because a response without its baton would lose the stream.
     if pipeline.baton.is_some() || !closes_stream {
-        match server.node.session_secret(timeout).await {
+        match server.database.session_secret(timeout).await {
             Ok(secret) => {
                 // All anonymous clients share the empty name.
                 let owner = client.user().unwrap_or_default();
@@ -171,7 +171,7 @@ async fn run(
         .counters
         .add(HttpCounter::LibsqlStatements, statements);
     let held_write_lock = request.session.holds_write_lock();
-    let running = server.node.run_session(request);
+    let running = server.database.run_session(request);
     let served = if may_write {
         running.await
     } else {
@@ -215,9 +215,9 @@ fn base_url(server: &Server, session: &Session) -> Option<String> {
         return None;
     }
     // The leader names itself too, because the client may have reached it through a load balancer.
-    Some(match server.node.leader_elsewhere().ok()? {
+    Some(match server.database.monitor().leader_elsewhere().ok()? {
         Some(leader) => server.url(&leader.http_addr),
-        None => server.url(server.node.http_addr()),
+        None => server.url(&server.host.config().node.http_adv_addr),
     })
 }
 

@@ -10,7 +10,7 @@ use crate::server::state::Server;
 /// Returns a redirect to the same path and query on the leader, or 503 if there is no leader.
 /// Returns `None` if this node is the leader and should serve the request itself.
 pub(crate) fn to_leader(server: &Server, uri: &Uri) -> Option<Response<Body>> {
-    let leader = match server.node.leader_elsewhere() {
+    let leader = match server.database.monitor().leader_elsewhere() {
         Ok(leader) => leader?,
         Err(error) => {
             let text = error.to_string();

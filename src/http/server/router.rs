@@ -116,7 +116,7 @@ fn add_common_headers(headers: &mut HeaderMap, server: &Server, path: &str) {
     let methods = HeaderValue::from_static("OPTIONS, GET, POST");
     headers.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);
     let allow_origin = server.options.allow_origin.as_deref();
-    let has_users = server.node.has_credential_store();
+    let has_users = server.host.users().has_credential_store();
     if has_users {
         headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static(CHALLENGE));
         // Never combined with `*`, which would let any page use the browser's saved credentials.
@@ -150,7 +150,12 @@ async fn dispatch(server: &Arc<Server>, request: Request<Body>) -> Response<Body
     let context = RequestContext::of(&request);
     let client = {
         // Ends here, so that the handler can reuse its space in the future.
-        let login = pin!(server.node.log_in(credentials, context.address()));
+        let login = pin!(
+            server
+                .host
+                .users()
+                .log_in(credentials, Some(context.address()))
+        );
         context.unless_evicted(login).await
     };
     let Some(client) = client else {
@@ -189,7 +194,8 @@ async fn dispatch(server: &Arc<Server>, request: Request<Body>) -> Response<Body
     let serving = pin!(serve(server, routed, request));
     finish(match client.serve(permissions, serving).await {
         Ok(response) => {
-            if server.node.has_credential_store() && response.size_hint().exact().is_none() {
+            if server.host.users().has_credential_store() && response.size_hint().exact().is_none()
+            {
                 context.send_while_permitted(client, route);
             }
             response

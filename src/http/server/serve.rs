@@ -21,8 +21,9 @@ use crate::server::state::Server;
 use crate::telemetry::history::{self, History};
 use crate::telemetry::latency::RequestLatency;
 use crate::telemetry::otlp::{Exporter, RequestTracer};
+use host::Host;
+use replica::Counters;
 use replica::{Check, Problem, blocking};
-use replica::{Counters, Node};
 
 /// The delay after a failed accept, which usually means that file descriptors are exhausted.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -58,16 +59,16 @@ const RESPONSE_EVICTION_DELAY: EvictionDelay = EvictionDelay {
 /// # Errors
 /// Fails if the listener's address cannot be read or its backlog cannot be set.
 pub fn serve(
-    node: Node,
+    host: Host,
     listener: TcpListener,
     options: HttpOptions,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> BoxFuture<'static, io::Result<()>> {
-    Box::pin(serve_until(node, listener, options, Box::pin(stop)))
+    Box::pin(serve_until(host, listener, options, Box::pin(stop)))
 }
 
 async fn serve_until(
-    node: Node,
+    host: Host,
     listener: TcpListener,
     options: HttpOptions,
     mut stop: BoxFuture<'static, ()>,
@@ -75,29 +76,7 @@ async fn serve_until(
     let bound = listener.local_addr()?;
     // Calling `listen` again on a listening socket only changes the backlog.
     rustix::net::listen(&listener, LISTEN_BACKLOG)?;
-    let server = Arc::new(Server {
-        origins: origin_policy(&node, &options, bound.ip().is_loopback()),
-        responses: Budget::of(
-            Resource::Responses,
-            node.options().memory.responses_bytes(),
-            RESPONSE_EVICTION_DELAY,
-        ),
-        bodies: Budget::of(
-            Resource::Requests,
-            options.body_bytes_total_max.next_multiple_of(UNIT_BYTES),
-            BODY_EVICTION_DELAY,
-        ),
-        uploads: Budget::new(0, BODY_EVICTION_DELAY),
-        bind_addr: bound.to_string(),
-        started: SystemTime::now(),
-        counters: Counters::default(),
-        latency: RequestLatency::default(),
-        history: History::default(),
-        queue: Queue::start(node.clone(), options.queue),
-        traced: RequestTracer::of(&options),
-        node,
-        options,
-    });
+    let server = Arc::new(new_server(host, options, bound));
     let (shutdown, signal) = watch::channel(None);
     let refreshing = tokio::spawn(refresh(Arc::clone(&server)));
     let sampling = tokio::spawn(sample_history(Arc::clone(&server)));
@@ -108,7 +87,7 @@ async fn serve_until(
     loop {
         tokio::select! {
             () = &mut stop => break,
-            _ = audit_ticks.tick() => server.node.flush_audit_log(),
+            _ = audit_ticks.tick() => server.host.users().flush_audit_log(),
             Some(_) = connections.join_next(), if !connections.is_empty() => {}
             accepted = listener.accept() => {
                 match accepted {
@@ -140,13 +119,40 @@ async fn serve_until(
     }
     tokio::join!(server.queue.close(started + timeout), exporter.finish());
     unblocking.abort();
-    server.node.flush_audit_log();
+    server.host.users().flush_audit_log();
     Ok(())
 }
 
-fn origin_policy(node: &Node, options: &HttpOptions, is_loopback: bool) -> OriginPolicy {
+fn new_server(host: Host, options: HttpOptions, bound: std::net::SocketAddr) -> Server {
+    Server {
+        origins: origin_policy(&host, &options, bound.ip().is_loopback()),
+        responses: Budget::of(
+            Resource::Responses,
+            host.config().memory.responses_bytes(),
+            RESPONSE_EVICTION_DELAY,
+        ),
+        bodies: Budget::of(
+            Resource::Requests,
+            options.body_bytes_total_max.next_multiple_of(UNIT_BYTES),
+            BODY_EVICTION_DELAY,
+        ),
+        uploads: Budget::new(0, BODY_EVICTION_DELAY),
+        bind_addr: bound.to_string(),
+        started: SystemTime::now(),
+        counters: Counters::default(),
+        latency: RequestLatency::default(),
+        history: History::default(),
+        queue: Queue::start(host.database().clone(), options.queue),
+        traced: RequestTracer::of(&options),
+        database: host.database().clone(),
+        host,
+        options,
+    }
+}
+
+fn origin_policy(host: &Host, options: &HttpOptions, is_loopback: bool) -> OriginPolicy {
     let hosts = options.allow_hosts.iter().map(String::as_str);
-    let hosts = hosts.chain([node.http_addr()]);
+    let hosts = hosts.chain([host.config().node.http_adv_addr.as_str()]);
     OriginPolicy::new(hosts, options.allow_origin.as_deref(), is_loopback)
 }
 
@@ -156,7 +162,7 @@ async fn unblock_queue(server: Arc<Server>, grace_period: Duration) {
     loop {
         sleep(grace_period).await;
         if server.queue.status().waiting > 0 {
-            server.node.preempt_transaction(grace_period).await;
+            server.database.preempt_transaction(grace_period).await;
         }
     }
 }
@@ -206,6 +212,9 @@ async fn refresh(server: Arc<Server>) {
         };
         let remedy = "Correct the file, or the node cannot restart. Its log has the error.";
         let problem = cause.map(|cause| Problem::warning(cause, remedy));
-        server.node.report(Check::Credentials, problem);
+        server
+            .database
+            .monitor()
+            .report(Check::Credentials, problem);
     }
 }

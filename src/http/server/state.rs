@@ -14,11 +14,13 @@ use crate::telemetry::counters::HttpCounter;
 use crate::telemetry::history::History;
 use crate::telemetry::latency::RequestLatency;
 use crate::telemetry::otlp::RequestTracer;
-use replica::{Client, Count, Counters, Node, NodeStatus};
+use host::Host;
+use replica::{Client, Count, Counters, Database, NodeStatus};
 
 /// The state that every handler can access.
 pub(crate) struct Server {
-    pub(crate) node: Node,
+    pub(crate) host: Host,
+    pub(crate) database: Database,
     pub(crate) options: HttpOptions,
     /// The address that the listener is bound to.
     pub(crate) bind_addr: String,
@@ -65,15 +67,15 @@ impl Server {
 
     /// Returns the node's status, promptly even if the disk hangs.
     pub(crate) async fn status(&self) -> NodeStatus {
-        self.node.measure_disk().await;
-        self.node.status()
+        self.database.monitor().measure_disk().await;
+        self.database.monitor().status()
     }
 
     /// Returns all counters of the HTTP server and the node.
     pub(crate) fn counts(&self, status: &NodeStatus) -> Vec<Count> {
         let mut counts = self.counters.all();
-        counts.extend(self.node.counters().all());
-        counts.extend(self.node.outcomes().counts());
+        counts.extend(self.database.counters().all());
+        counts.extend(self.database.outcomes().counts());
         counts.extend_from_slice(&status.stages);
         for report in &self.options.reports {
             counts.extend((report.counts)());

@@ -32,7 +32,7 @@ pub(crate) fn count_rejection(server: &Server, path: &str, response: &Response<B
         "the HTTP server rejected a request to {path} with {}",
         response.status()
     );
-    server.node.outcomes().record_failure(class, &error);
+    server.database.outcomes().record_failure(class, &error);
 }
 
 #[derive(Clone, Debug, EncodeLabelSet, Eq, Hash, PartialEq)]

@@ -87,15 +87,15 @@ fn registry(server: &Server, status: &NodeStatus) -> Registry {
         "Queued writes waiting to be executed",
         queued,
     );
-    let others = transactions(&server.node.transaction_stats());
+    let others = transactions(&server.database.monitor().transaction_stats());
     let others = others
         .into_iter()
-        .chain(machine(status, server.node.options().memory))
+        .chain(machine(status, server.host.config().memory))
         .chain([queue]);
     for (name, help, value) in gauges(status).into_iter().chain(others) {
         registry.register(name, help, ConstGauge::new(value));
     }
-    for (name, help, measured) in server.node.histograms() {
+    for (name, help, measured) in server.database.monitor().histograms() {
         registry.register(name, help, measured);
     }
     let help = "Time until the response headers were ready, by route and status";
@@ -108,8 +108,8 @@ fn registry(server: &Server, status: &NodeStatus) -> Registry {
         let help = "Total CPU time of this process";
         registry.register("process_cpu_seconds", help, ConstCounter::new(seconds));
     }
-    health::register(&mut registry, &server.node.health());
-    if let Ok(status) = server.node.change_status() {
+    health::register(&mut registry, &server.database.monitor().health());
+    if let Ok(status) = server.database.monitor().change_status() {
         changes::register(&mut registry, &status);
     }
     archive(&mut registry, status);

@@ -20,7 +20,8 @@ use std::time::{Duration, SystemTime};
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
-use replica::{ArchiveStatus, MemberStatus, NodeOptions, NodeStatus, RepairStatus, SqliteInfo};
+use host::HostConfig;
+use replica::{ArchiveStatus, MemberStatus, NodeStatus, RepairStatus, SqliteInfo};
 
 use crate::encoding::date::timestamp;
 use crate::encoding::duration;
@@ -35,20 +36,20 @@ use crate::telemetry::{changes, health};
 
 pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response<Body> {
     let status = server.status().await;
-    let facts = server.node.sqlite_info().await;
+    let facts = server.database.monitor().sqlite_info().await;
     let mut tree = json!({
         "build": { "version": env!("CARGO_PKG_VERSION"), "compiler_toolchain": "rustc" },
-        "changes": server.node.change_status().ok().as_ref().map(changes::section),
+        "changes": server.database.monitor().change_status().ok().as_ref().map(changes::section),
         "cluster": {
             "addr": status.raft_addr,
             "api_addr": status.http_addr,
             "https": server.options.tls.is_some().to_string(),
         },
-        "extensions": { "names": server.node.options().extensions.names() },
-        "health": health::section(&server.node.health()),
+        "extensions": { "names": server.database.config().extensions.names() },
+        "health": health::section(&server.database.monitor().health()),
         "http": {
             "allow_origin": server.options.allow_origin.as_deref().unwrap_or_default(),
-            "auth": if server.node.has_credential_store() { "enabled" } else { "disabled" },
+            "auth": if server.host.users().has_credential_store() { "enabled" } else { "disabled" },
             "bind_addr": server.bind_addr,
             "queue": queued::report(&server.queue_status()),
             "tls": tls(server),
@@ -57,7 +58,7 @@ pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response
         "node": process(server),
         "os": operating_system(),
         "runtime": runtime(),
-        "store": store(server.node.options(), &status, &facts),
+        "store": store(server.host.config(), &status, &facts),
         "transactions": transactions(server),
         "wallaby": wallaby(server, &status),
     });
@@ -110,7 +111,7 @@ fn tls(server: &Server) -> Value {
 fn memory(server: &Server) -> Value {
     let usage = replica::MemoryUsage::now();
     json!({
-        "limit_bytes": server.node.options().memory.bytes(),
+        "limit_bytes": server.host.config().memory.bytes(),
         "resident_bytes": usage.resident_bytes,
         "sqlite_bytes": usage.sqlite_bytes,
         "spill_memory_bytes": usage.spill.memory_bytes,
@@ -119,7 +120,7 @@ fn memory(server: &Server) -> Value {
 }
 
 fn transactions(server: &Server) -> Value {
-    let stats = server.node.transaction_stats();
+    let stats = server.database.monitor().transaction_stats();
     json!({
         "oldest": duration::format(stats.oldest),
         "reading": stats.reading,
@@ -166,7 +167,7 @@ fn runtime() -> Value {
     })
 }
 
-fn store(options: &NodeOptions, status: &NodeStatus, facts: &SqliteInfo) -> Value {
+fn store(options: &HostConfig, status: &NodeStatus, facts: &SqliteInfo) -> Value {
     let leader = status.leader.as_ref();
     let nodes: Vec<_> = status
         .members
@@ -185,10 +186,10 @@ fn store(options: &NodeOptions, status: &NodeStatus, facts: &SqliteInfo) -> Valu
         "db_conf": { "fk_constraints": status.foreign_keys },
         "dir": status.data_dir,
         "dir_size": status.disk_usage.dir_bytes,
-        "election_timeout": duration::format(options.election_timeout()),
+        "election_timeout": duration::format(options.database.election_timeout()),
         "fsm_index": status.applied_index,
         "fsm_term": status.applied_term,
-        "heartbeat_timeout": duration::format(options.heartbeat()),
+        "heartbeat_timeout": duration::format(options.database.heartbeat()),
         "leader": {
             "addr": leader.map_or("", |leader| leader.raft_addr.as_str()),
             "node_id": leader.map_or("", |leader| leader.name.as_str()),
@@ -199,11 +200,11 @@ fn store(options: &NodeOptions, status: &NodeStatus, facts: &SqliteInfo) -> Valu
         "raft": raft(status),
         "raft_id": status.raft_id.to_string(),
         "ready": status.ready,
-        "reap_read_only_timeout": duration::format(options.reap_replicas),
-        "reap_timeout": duration::format(options.reap_voters),
-        "snapshot_interval": duration::format(options.checkpoint_interval),
+        "reap_read_only_timeout": duration::format(options.database.reap_replicas),
+        "reap_timeout": duration::format(options.database.reap_voters),
+        "snapshot_interval": duration::format(options.database.checkpoint_interval),
         "snapshot_store": snapshot_store(status),
-        "snapshot_threshold": options.checkpoint_entries,
+        "snapshot_threshold": options.database.checkpoint_entries,
         "sqlite3": sqlite(options, status, facts),
     });
     if let Some(applied_at) = status.applied_at {
@@ -220,7 +221,7 @@ fn snapshot_store(status: &NodeStatus) -> Value {
 }
 
 /// `db_size` is the size of the database. `size` is that of the main file, without the WAL.
-fn sqlite(options: &NodeOptions, status: &NodeStatus, facts: &SqliteInfo) -> Value {
+fn sqlite(options: &HostConfig, status: &NodeStatus, facts: &SqliteInfo) -> Value {
     let mut sqlite = json!({
         "compile_options": facts.compile_options,
         "conn_pool_stats": {
@@ -357,7 +358,7 @@ fn checkpoint(server: &Server, status: &NodeStatus) -> Value {
         "index": status.checkpoint_index,
         "longest_us": micros(status.checkpoint_longest),
     });
-    for count in server.node.counters().all() {
+    for count in server.database.counters().all() {
         match count.name {
             "checkpoints" => value["completed"] = json!(count.value),
             "checkpoint_pieces" => value["chunks"] = json!(count.value),
@@ -398,7 +399,7 @@ fn snapshots(server: &Server, status: &NodeStatus) -> Value {
 /// The counters of one map.
 fn counted(server: &Server, map: &str) -> Value {
     let mut value = json!({});
-    let counts = server.node.counters().all().into_iter();
+    let counts = server.database.counters().all().into_iter();
     for count in counts.filter(|count| count.map == map) {
         value[count.name] = json!(count.value);
     }

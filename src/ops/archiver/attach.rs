@@ -43,12 +43,12 @@ pub(super) fn attach(
         }) = common
             && let Some(head) = timeline.head.filter(|head| head.intact() == Some(state))
             && previous != Previous::Deleted
-            && state.cluster == context.node.applied_state()?.cluster
+            && state.cluster == context.database.archiving().applied_state()?.cluster
             && history::can_continue(context, &state)?
         {
             tracing::info!(timeline = %timeline.id(), index = state.index, "archiving resumed");
             // Version 0.2 did not archive the settings. The current ones are the best substitute.
-            let current = context.node.applied_state()?.settings;
+            let current = context.database.archiving().applied_state()?.settings;
             let state = state.with_settings(state.settings.or(Some(current)));
             return Ok((Session::resume(timeline, state, head.next)?, None));
         }
@@ -63,14 +63,14 @@ fn start_timeline(
     previous: Previous,
 ) -> Result<(Session, Option<SnapshotReader>), ArchiveError> {
     let (snapshot, state) = context.freeze()?;
-    let (.., started_empty) = context.node.provenance()?;
+    let (.., started_empty) = context.database.archiving().provenance()?;
     let (mut reason, parent, starts_ahead) = match (common, restored_from(catalog, &state)) {
         (Some(common), _) => branch(context, &common, &state, previous)?,
         // The tag precedes the load, which may have failed.
         (None, Some(parent)) if !started_empty => {
             let is_unchanged = state
                 .data()
-                .is_some_and(|it| context.node.is_first_commit(it));
+                .is_some_and(|it| context.database.archiving().is_first_commit(it));
             (Reason::Restore, Some(parent), !is_unchanged)
         }
         (None, _) => (Reason::New, None, snapshot.page_count() > 1),
@@ -84,14 +84,15 @@ fn start_timeline(
         start_index: state.index,
         starts_ahead,
         retention_seconds: context.options.retention.period.as_secs(),
-        created_by: context.node.status().raft_addr,
+        created_by: context.database.monitor().status().raft_addr,
         created_at: timestamp::text(timestamp::now()),
     })?;
     if reason == Reason::Gap {
-        context.node.counters().count(NodeCounter::ArchiveGaps);
+        context.database.counters().count(NodeCounter::ArchiveGaps);
         let after = parent.map_or(0, |branch| branch.index);
         context
-            .node
+            .database
+            .archiving()
             .update_archive_status(|status| status.gap_after = Some(after));
     }
     let timeline = store.timeline();
@@ -112,7 +113,7 @@ fn branch(
         .head
         .filter(|head| head.state == Some(shared));
     let has_new_commits = own.data() != shared.data();
-    let is_purged = context.node.applied_state()?.purged > shared.index;
+    let is_purged = context.database.archiving().applied_state()?.purged > shared.index;
     let reason = match head {
         Some(head) if head.intact().is_none() => Reason::Gap,
         _ if shared.cluster != own.cluster => Reason::Recovery,

@@ -16,7 +16,9 @@ use crate::idle_backoff::IdleBackoff;
 use replica::{ArchiveVerification, Check, NodeCounter, Problem};
 
 pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
-    let Context { node, options, .. } = context;
+    let Context {
+        database, options, ..
+    } = context;
     let verify_retry = options.verify_interval.map(|it| it.min(VERIFY_RETRY));
     let mut verify_at = verify_retry.map(|delay| Instant::now() + delay);
     let (mut audit, mut audit_at) = (Audit::default(), Instant::now());
@@ -24,11 +26,13 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     let mut audits = IdleBackoff::new(interval, AUDIT_IDLE_INTERVAL);
     let (mut seen, mut has_verify_failed) = (None, false);
     let mut follower_pause = POLL_INTERVAL;
-    while stop_signal.wait_by_role(node, POLL_INTERVAL, follower_pause) {
+    while stop_signal.wait_by_role(database, POLL_INTERVAL, follower_pause) {
         let Some(progress) = *context.progress.lock() else {
-            node.report_as_follower(Check::ArchiveIntegrity, None);
-            node.report(Check::ArchiveVerification, None);
-            node.update_archive_status(|status| {
+            database
+                .monitor()
+                .report_as_follower(Check::ArchiveIntegrity, None);
+            database.monitor().report(Check::ArchiveVerification, None);
+            database.archiving().update_archive_status(|status| {
                 (status.recovery_window, status.verification) = (None, None);
             });
             // These reports stay true until the node is elected.
@@ -39,7 +43,7 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
         let current = (progress.timeline, progress.snapshot, progress.acknowledged);
         let earlier = seen.replace(current);
         let started = Instant::now();
-        if (audits.is_due(node) && started >= audit_at) || earlier != Some(current) {
+        if (audits.is_due(database) && started >= audit_at) || earlier != Some(current) {
             let result = audit.run(context, &progress);
             let pause = if let Ok(problem) = &result {
                 audits.finish(problem.is_none());
@@ -56,7 +60,7 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
                     "Check the store, and the permissions to list, read and delete objects.",
                 ))
             });
-            node.report(Check::ArchiveIntegrity, problem);
+            database.monitor().report(Check::ArchiveIntegrity, problem);
         }
         let is_acknowledged = earlier.is_none_or(|it| it.2 != progress.acknowledged);
         if verify_at.is_some_and(|at| started >= at || (has_verify_failed && is_acknowledged)) {
@@ -130,7 +134,8 @@ impl Audit {
         let times =
             oldest.map(|span| [span.first.time, progress.state.time].map(timestamp::system_time));
         context
-            .node
+            .database
+            .archiving()
             .update_archive_status(|status| status.recovery_window = times.map(Into::into));
         self.corrupt.take_if(|(timeline_id, Defect { index, .. })| {
             let is_deleted = matches!(store.size(Name::Snapshot(*index)), Ok(None));
@@ -192,7 +197,7 @@ fn remedy(context: &Context) -> String {
 
 /// Returns whether the verification passed.
 fn verify_and_report(context: &Context, timeline: TimelineId) -> bool {
-    let node = &context.node;
+    let database = &context.database;
     let result = verify(context, timeline);
     let problem = result.as_ref().err().map(|error| match error {
         ArchiveError::Node(_) => Problem::warning(
@@ -202,8 +207,10 @@ fn verify_and_report(context: &Context, timeline: TimelineId) -> bool {
         _ => Problem::critical(format!("verification failed: {error}"), remedy(context)),
     });
     let has_passed = problem.is_none();
-    node.report(Check::ArchiveVerification, problem);
-    node.counters().count(if has_passed {
+    database
+        .monitor()
+        .report(Check::ArchiveVerification, problem);
+    database.counters().count(if has_passed {
         NodeCounter::ArchiveVerifications
     } else {
         NodeCounter::ArchiveVerificationsFailed
@@ -212,7 +219,7 @@ fn verify_and_report(context: &Context, timeline: TimelineId) -> bool {
         SystemTime::now(),
         result.map_err(|error| Arc::new(error) as _),
     );
-    node.update_archive_status(|status| {
+    database.archiving().update_archive_status(|status| {
         status.verification = Some(ArchiveVerification { at, result });
     });
     has_passed
@@ -225,7 +232,7 @@ fn verify(context: &Context, id: TimelineId) -> Result<(u64, Duration), ArchiveE
     if let Some(defects) = describe(&windows) {
         return Err(archive::Error::OutOfReach(defects).into());
     }
-    let scratch = context.node.scratch()?;
+    let scratch = context.database.archiving().scratch()?;
     let verified = archive::verify(
         &catalog,
         Some(id),

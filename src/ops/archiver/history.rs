@@ -75,11 +75,12 @@ pub(super) fn can_continue(context: &Context, state: &State) -> Result<bool, Arc
 }
 
 fn compare(context: &Context, state: &State) -> Result<Match, ArchiveError> {
-    let (node, applied) = (&context.node, context.node.applied_state()?);
+    let log = context.database.archiving();
+    let applied = log.applied_state()?;
     let Some(commit) = state.data() else {
         return Ok(Match::No);
     };
-    let is_same = match node.deltas_after(commit.index.saturating_sub(1), commit.index, 1)? {
+    let is_same = match log.deltas_after(commit.index.saturating_sub(1), commit.index, 1)? {
         Some(own) => Some(
             own.entries
                 .iter()
@@ -91,7 +92,10 @@ fn compare(context: &Context, state: &State) -> Result<Match, ArchiveError> {
         },
     };
     let is_member = || {
-        node.status()
+        context
+            .database
+            .monitor()
+            .status()
             .members
             .iter()
             .any(|it| it.raft_id == commit.node)
@@ -99,21 +103,23 @@ fn compare(context: &Context, state: &State) -> Result<Match, ArchiveError> {
     Ok(match is_same {
         Some(true) => Match::Yes,
         None if state.cluster == applied.cluster || is_member() => Match::Presumed,
-        None if Some(state.cluster) == node.recovered_from(applied.cluster) => Match::Presumed,
+        None if Some(state.cluster) == log.recovered_from(applied.cluster) => Match::Presumed,
         _ => Match::No,
     })
 }
 
 /// Checks the first delta after a state. Returns `None` if purged entries may have been commits.
 fn compare_successor(context: &Context, state: &State) -> Result<Option<bool>, ArchiveError> {
-    let applied = context.node.applied_state()?;
+    let applied = context.database.archiving().applied_state()?;
     let is_adjacent = state.index >= applied.purged;
     let verdict = |follows: bool| Ok((follows || is_adjacent).then_some(follows));
     let mut after = state.index.max(applied.purged);
     while after < applied.index {
-        let Some(deltas) = context
-            .node
-            .deltas_after(after, applied.index, READ_BYTES)?
+        let Some(deltas) =
+            context
+                .database
+                .archiving()
+                .deltas_after(after, applied.index, READ_BYTES)?
         else {
             return Ok(None);
         };
@@ -130,7 +136,10 @@ fn branch_point<'a>(
     context: &Context,
     timeline: &'a Timeline,
 ) -> Result<Option<Common<'a>>, ArchiveError> {
-    let (store, end) = (&timeline.store, context.node.applied_state()?.index + 1);
+    let (store, end) = (
+        &timeline.store,
+        context.database.archiving().applied_state()?.index + 1,
+    );
     // Snapshots narrow the range first, because the log can have millions of objects.
     let snapshots = store.list(Folder::Snapshots, 0..u64::MAX)?;
     let anchors = snapshots.iter().map(|name| Name::Anchor(name.end()));

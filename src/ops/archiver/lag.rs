@@ -12,7 +12,7 @@ use replica::{AppliedState, Check, Problem};
 
 pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     let Context {
-        node,
+        database,
         store,
         progress,
         ..
@@ -20,11 +20,11 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     // Unarchived commit indexes, each with the time at which it was first seen.
     let mut samples = VecDeque::<(u64, Instant)>::new();
     let (mut pause, mut follower_pause) = (Duration::ZERO, Duration::ZERO);
-    while stop_signal.wait_by_role(node, pause, follower_pause) {
-        let applied = node.applied_state().ok();
+    while stop_signal.wait_by_role(database, pause, follower_pause) {
+        let applied = database.archiving().applied_state().ok();
         let progress = *progress.lock();
         let skew = progress.map_or(Duration::ZERO, |progress| progress.clock_skew);
-        node.report(
+        database.monitor().report(
             Check::Clock,
             applied.and_then(|it| clock_problem(&it, skew)),
         );
@@ -48,7 +48,7 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
         };
         let archived = progress.map(|progress| progress.state);
         samples.retain(|(index, _)| archived.is_none_or(|state| *index > state.index));
-        node.update_archive_status(|status| {
+        database.archiving().update_archive_status(|status| {
             store.url().clone_into(&mut status.url);
             status.unarchived_since = samples.front().map(|(_, seen_at)| *seen_at);
             if let (Some((_, end)), Some(state)) = (&mut status.recovery_window, archived) {

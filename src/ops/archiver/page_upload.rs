@@ -119,7 +119,10 @@ impl PageUploads {
             }
             Outcome::Revoked => self.needs_staging = true,
             Outcome::Failed(error) => {
-                context.node.counters().count(NodeCounter::ArchiveFailures);
+                context
+                    .database
+                    .counters()
+                    .count(NodeCounter::ArchiveFailures);
                 self.failure = Some((error.to_string(), Instant::now()));
             }
         }
@@ -152,7 +155,7 @@ impl PageUploads {
             time: session.state.time,
         };
         let (store, is_first) = (session.store.clone(), session.is_new);
-        let directory = context.node.options().data_dir.clone();
+        let directory = context.database.config().data_dir.clone();
         let upload = move || {
             let mut result =
                 file.upload(
@@ -188,7 +191,7 @@ impl PageUploads {
 /// Copies the database to a scratch file. After a revocation, the next pass copies what changed.
 fn stage(context: &Context) -> Result<(Source, State), ArchiveError> {
     let no_space = |error| ArchiveError::Staging(io::Error::other(error));
-    let scratch = context.node.scratch().map_err(no_space)?;
+    let scratch = context.database.archiving().scratch().map_err(no_space)?;
     let file = scratch.create().map_err(ArchiveError::Staging)?;
     loop {
         let (snapshot, state) = context.freeze()?;

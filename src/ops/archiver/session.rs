@@ -144,12 +144,15 @@ impl Session {
     ) -> Result<(), ArchiveError> {
         // The end is fixed first. Under load there are new commits after every upload, and chasing
         // them would create an object per commit.
-        let node = &context.node;
-        let end = upto.unwrap_or(node.applied_state()?.index);
-        let batch_bytes = node.options().memory.log_object_bytes();
+        let database = &context.database;
+        let end = upto.unwrap_or(database.archiving().applied_state()?.index);
+        let batch_bytes = database.config().memory.log_object_bytes();
         while self.state.index < end {
             let limit = self.state.index + BATCH_ENTRIES_MAX;
-            let deltas = node.deltas_after(self.state.index, end.min(limit), batch_bytes)?;
+            let deltas =
+                database
+                    .archiving()
+                    .deltas_after(self.state.index, end.min(limit), batch_bytes)?;
             let deltas = deltas.map_or_else(|| self.skip_purged(context, end.min(limit)), Ok)?;
             let can_wait = upto.is_none() && deltas.entries.is_empty() && deltas.last == end;
             if can_wait || deltas.last == self.state.index {
@@ -183,7 +186,12 @@ impl Session {
     /// Covers purged entries if none of them was a commit, as on a node that joined an idle
     /// cluster.
     fn skip_purged(&self, context: &Context, limit: u64) -> Result<Deltas, ArchiveError> {
-        let last = context.node.applied_state()?.purged.min(limit);
+        let last = context
+            .database
+            .archiving()
+            .applied_state()?
+            .purged
+            .min(limit);
         if last <= self.state.index || !history::can_continue(context, &self.state)? {
             return Err(ArchiveError::Detached);
         }
@@ -249,7 +257,7 @@ impl Session {
     }
 
     fn put(&self, context: &Context, name: Name, batch: &Batch) -> Result<(), archive::Error> {
-        let (bytes, counters) = (batch.encode(), context.node.counters());
+        let (bytes, counters) = (batch.encode(), context.database.counters());
         self.store.put(name, &bytes)?;
         counters.add(NodeCounter::ArchivedBytes, bytes.len() as u64);
         counters.count(NodeCounter::ArchivedBatches);

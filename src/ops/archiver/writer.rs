@@ -20,7 +20,10 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     let interval = context.options.incremental_interval;
     let mut writer = Writer {
         context,
-        watchdog: context.node.watchdog(Check::Archive, HANG_TIMEOUT, hang),
+        watchdog: context
+            .database
+            .monitor()
+            .watchdog(Check::Archive, HANG_TIMEOUT, hang),
         catalog: None,
         leader_probes: IdleBackoff::new(
             interval.min(LEADER_PROBE_INTERVAL),
@@ -32,7 +35,7 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
         pages: PageUploads::default(),
     };
     let (mut pause, mut follower_pause) = (READY_POLL, READY_POLL);
-    while stop_signal.wait_by_role(&context.node, pause, follower_pause) {
+    while stop_signal.wait_by_role(&context.database, pause, follower_pause) {
         writer.watchdog.reset();
         let is_leader = context.is_active();
         let result = if is_leader {
@@ -124,7 +127,7 @@ impl Writer<'_> {
         };
         session.append(context, None, &self.watchdog)?;
         let id = session.store.timeline();
-        if self.leader_probes.is_due(&context.node) {
+        if self.leader_probes.is_due(&context.database) {
             let is_named = context.check_name()?;
             probe(catalog, session)?;
             let problem = timeline_problem(catalog, catalog.choose(Some(id))?);
@@ -133,7 +136,10 @@ impl Writer<'_> {
                 context.claim_name()?;
             }
             self.leader_probes.finish(problem.is_none());
-            context.node.report(Check::ArchiveTimeline, problem);
+            context
+                .database
+                .monitor()
+                .report(Check::ArchiveTimeline, problem);
         }
         let timeline = catalog.choose(Some(id))?;
         let requested = timeline.tagged(TagKind::SnapshotRequest);
@@ -149,16 +155,19 @@ impl Writer<'_> {
                 .flat_map(|it| it.indexes(TagKind::Acknowledged))
                 .count(),
         });
-        context.node.update_archive_status(|status| {
-            (status.timeline, status.index) = (Some(id.0), session.state.index);
-            status.complete_at = session.snapshot.map(|_| SystemTime::now());
-        });
+        context
+            .database
+            .archiving()
+            .update_archive_status(|status| {
+                (status.timeline, status.index) = (Some(id.0), session.state.index);
+                status.complete_at = session.snapshot.map(|_| SystemTime::now());
+            });
         Ok(())
     }
 
     fn follow(&mut self) -> Result<(), ArchiveError> {
         let Context {
-            node,
+            database,
             store,
             progress,
             ..
@@ -166,9 +175,13 @@ impl Writer<'_> {
         (self.session, self.previous) = (None, Previous::None);
         self.pages.discard();
         *progress.lock() = None;
-        node.report_as_follower(Check::ArchiveTimeline, None);
-        node.update_archive_status(|status| (status.timeline, status.complete_at) = (None, None));
-        if !self.follower_probes.is_due(node) {
+        database
+            .monitor()
+            .report_as_follower(Check::ArchiveTimeline, None);
+        database
+            .archiving()
+            .update_archive_status(|status| (status.timeline, status.complete_at) = (None, None));
+        if !self.follower_probes.is_due(database) {
             return Ok(());
         }
         self.context.check_name()?;
@@ -180,18 +193,22 @@ impl Writer<'_> {
         let heads = catalog.timelines().filter_map(|it| it.head?.state);
         let own = heads.filter(|state| history::can_continue(self.context, state).unwrap_or(false));
         if let Some(index) = own.map(|state| state.index).max() {
-            node.update_archive_status(|status| status.index = index);
+            database
+                .archiving()
+                .update_archive_status(|status| status.index = index);
         }
         Ok(())
     }
 
     fn report(&self, error: Option<ArchiveError>) {
-        let Context { node, store, .. } = self.context;
+        let Context {
+            database, store, ..
+        } = self.context;
         let is_leader = self.context.is_active();
         // Losing the leadership in mid-attempt is not a failure of the archive.
         let error = error.filter(|it| is_leader || !matches!(it, ArchiveError::Node(_)));
         if error.is_some() {
-            node.counters().count(NodeCounter::ArchiveFailures);
+            database.counters().count(NodeCounter::ArchiveFailures);
         }
         let remedy = match error {
             Some(ArchiveError::Store(archive::Error::Key { .. })) => KEY_REMEDY,
@@ -210,8 +227,10 @@ impl Writer<'_> {
                 Problem::warning(format!("this node cannot use {url}: {failure}"), remedy)
             }
         });
-        node.report(Check::Archive, problem);
-        node.update_archive_status(|status| status.failure = failure);
+        database.monitor().report(Check::Archive, problem);
+        database
+            .archiving()
+            .update_archive_status(|status| status.failure = failure);
     }
 }
 

@@ -8,7 +8,7 @@ use tokio::task::JoinHandle;
 
 use super::Discovery;
 use super::registry::{RETRY_INTERVAL, Registry};
-use replica::Node;
+use replica::Database;
 use replica::blocking;
 
 /// A background task that keeps the leader key up to date. Stops when dropped.
@@ -18,12 +18,12 @@ pub struct Reporter(Option<JoinHandle<()>>);
 impl Reporter {
     /// Starts the task, except in the DNS modes, which have no key. Requires a tokio runtime.
     #[must_use]
-    pub fn start(node: &Node, discovery: &Discovery) -> Self {
+    pub fn start(database: &Database, discovery: &Discovery) -> Self {
         match discovery {
             Discovery::Dns(_) => Self(None),
             Discovery::Key(registry) => {
-                let (node, registry) = (node.clone(), Arc::clone(registry));
-                Self(Some(tokio::spawn(report(node, registry))))
+                let (database, registry) = (database.clone(), Arc::clone(registry));
+                Self(Some(tokio::spawn(report(database, registry))))
             }
         }
     }
@@ -37,14 +37,14 @@ impl Drop for Reporter {
     }
 }
 
-async fn report(node: Node, registry: Arc<Registry>) {
+async fn report(database: Database, registry: Arc<Registry>) {
     // The time of the next registration. `None` makes a new leader register immediately.
     let mut due: Option<Instant> = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if !node.is_leader() {
+        if !database.is_leader() {
             due = None;
-            node.wait_elected().await;
+            database.wait_elected().await;
             continue;
         }
         if due.is_some_and(|due| Instant::now() < due) {

@@ -115,7 +115,7 @@ impl Delivery<'_> {
         let (shared, last_time_us) = (self.shared, events.last().map(|event| event.time_us));
         for event in events {
             let ended_commit = event.ends_commit.then_some(event.index);
-            let dir = &shared.node.options().data_dir;
+            let dir = &shared.database.config().data_dir;
             self.encoder.push(&mut self.batch, event, dir).await?;
             if let Some(index) = ended_commit {
                 self.read_index = index;
@@ -199,7 +199,7 @@ impl Delivery<'_> {
         let (mut attempts, mut backoff) = (0, options.backoff_min);
         loop {
             // The caller notices the loss of leadership only at its next poll.
-            while !shared.node.is_leader() {
+            while !shared.database.is_leader() {
                 sleep(RETRY_INTERVAL).await;
             }
             let bytes = body.bytes();
@@ -304,7 +304,7 @@ async fn open(shared: &WebhookState, start: FeedStart) -> Result<ChangeFeed, Fee
         consumer: Consumer::Webhook,
         timeout: LEADER_TIMEOUT,
     };
-    shared.node.changes(request).await
+    shared.database.changes(request).await
 }
 
 /// Reads the feed while the previous chunk is being delivered. Stops after an error.

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use replica::{ChangeStatus, Check, Counters, Node, Problem};
+use replica::{ChangeStatus, Check, Counters, Database, Problem};
 
 use super::config::WebhookOptions;
 
@@ -33,7 +33,7 @@ replica::counted! {
 
 /// What the webhook's tasks and its handle share.
 pub(super) struct WebhookState {
-    pub(super) node: Node,
+    pub(super) database: Database,
     pub(super) node_id: String,
     pub(super) options: WebhookOptions,
     pub(super) counters: Counters<Counter>,
@@ -89,7 +89,7 @@ impl WebhookState {
         let mut last_commit = (0, Instant::now());
         loop {
             sleep(CHECK_INTERVAL).await;
-            let Ok(status) = self.node.change_status() else {
+            let Ok(status) = self.database.monitor().change_status() else {
                 continue;
             };
             let acknowledged = status.acknowledged_index;
@@ -102,8 +102,12 @@ impl WebhookState {
                 // With an archive, the webhook starts only at the next write.
                 None => last_commit.1.elapsed() >= SLOW - CHECK_INTERVAL,
             };
-            let is_leader = self.node.is_leader();
-            if is_idle || is_leader || acknowledged != waiting.0 || self.node.leader().is_none() {
+            let is_leader = self.database.is_leader();
+            if is_idle
+                || is_leader
+                || acknowledged != waiting.0
+                || self.database.monitor().leader().is_none()
+            {
                 waiting = (acknowledged, Instant::now());
             }
             let problems = [
@@ -116,7 +120,7 @@ impl WebhookState {
             // Of equally severe problems, the first wins.
             let problems = problems.into_iter().flatten().rev();
             let worst = problems.max_by_key(|problem| problem.severity);
-            self.node.report(Check::ChangeDelivery, worst);
+            self.database.monitor().report(Check::ChangeDelivery, worst);
         }
     }
 

@@ -7,29 +7,42 @@ use super::audit::AuditLog;
 use super::auth::{CredentialStore, Credentials, Permission};
 use super::client::{Client, Login};
 use super::logins::Logins;
-use super::options::NodeOptions;
+use super::memory::MemoryLimit;
 use sql::Access;
 
 /// The credential store of a node, with its logins and its audit log.
 #[derive(Debug)]
-pub(crate) struct Authorizer {
+pub struct Authorizer {
     /// `None` without a credential store.
     pub(super) logins: Option<Arc<Logins>>,
     pub(crate) audit: Arc<AuditLog>,
 }
 
 impl Authorizer {
-    pub(crate) fn new(options: &NodeOptions, audit: AuditLog) -> Self {
-        let audit = Arc::new(audit);
-        let logins = |store| Logins::new(store, &audit, options.memory.password_checks_bytes());
+    /// Without a credential store, every request is allowed. `applied_index` supplies the log index
+    /// of the audit events that have none of their own.
+    pub fn new(
+        store: Option<Arc<dyn CredentialStore>>,
+        memory: MemoryLimit,
+        applied_index: impl Fn() -> u64 + Send + Sync + 'static,
+    ) -> Self {
+        let audit = Arc::new(AuditLog::new(applied_index));
+        let logins = |store| Logins::new(store, &audit, memory.password_checks_bytes());
         Self {
-            logins: options.credential_store.clone().map(logins),
+            logins: store.map(logins),
             audit,
         }
     }
 
+    /// Reports the audit events that have exceeded their budgets, and renews those. Call this every
+    /// few seconds, and before the process exits.
+    pub fn flush_audit_log(&self) {
+        self.audit.flush();
+    }
+
     /// Whether authentication is enabled.
-    pub(crate) fn has_credential_store(&self) -> bool {
+    #[must_use]
+    pub fn has_credential_store(&self) -> bool {
         self.logins.is_some()
     }
 
@@ -37,9 +50,10 @@ impl Authorizer {
         self.logins.as_deref().map(Logins::store)
     }
 
-    /// Checks the credentials of a client. This is the only way in which a password is verified, so
-    /// it must precede [`Self::permits`].
-    pub(crate) async fn log_in(
+    /// Checks the credentials of a client that connected from `address`. A database treats a hashed
+    /// password as wrong until this has verified it. A wrong password takes at least 100 ms, unless
+    /// it repeats the previous one.
+    pub async fn log_in(
         self: &Arc<Self>,
         credentials: Option<Credentials>,
         address: Option<IpAddr>,

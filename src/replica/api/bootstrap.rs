@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::pin::Pin;
 
-/// A source of peer addresses in addition to [`NodeOptions::join`](super::NodeOptions::join), such
+/// A source of peer addresses in addition to [`DatabaseConfig::join`](super::DatabaseConfig::join), such
 /// as DNS or a key-value store.
 pub trait Discovery: fmt::Debug + Send + Sync {
     /// Performs one lookup. The node calls this in every round of its search, because peers may
@@ -47,7 +47,7 @@ pub struct Recovery {
 /// One member of a recovered cluster.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct RecoveryMember {
-    /// The member's name; see [`NodeOptions::name`](super::NodeOptions::name).
+    /// The member's name; see [`DatabaseConfig::name`](super::DatabaseConfig::name).
     pub name: String,
     /// The member's new Raft address, `host:port`.
     pub raft_addr: String,

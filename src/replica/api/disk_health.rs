@@ -12,14 +12,13 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
-use tokio::runtime::Handle;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::requests::RequestError;
 use pages::{DiskCalls, DiskTarget};
 
-/// The state of this node's disk. `store::disk_watch` keeps it current.
+/// The state of the disk, as one database sees it. `store::disk_watch` keeps it current.
 #[derive(Default)]
 pub(crate) struct DiskHealth {
     /// The calls to the disk that the node's threads are in.
@@ -31,8 +30,6 @@ pub(crate) struct DiskHealth {
     /// The term in which this node has stopped acting as the leader, or 0.
     resigned_term: AtomicU64,
     resignation: Notify,
-    inline_reads: Mutex<usize>,
-    inline_read_ended: Condvar,
 }
 
 /// What has been waiting for the disk for too long.
@@ -43,10 +40,14 @@ pub(crate) struct Verdict {
     pub(crate) is_writer_late: bool,
 }
 
-/// Counts a query that runs on a worker thread of an async runtime.
-pub(crate) struct InlineRead<'a>(&'a DiskHealth);
-
 impl DiskHealth {
+    pub(crate) fn new(calls: DiskCalls) -> Self {
+        Self {
+            calls,
+            ..Self::default()
+        }
+    }
+
     /// Records the result of a look at the pending calls.
     pub(crate) fn set(&self, is_stalled: bool, verdict: Verdict) {
         let is_stalled = is_stalled || verdict.is_writer_late;
@@ -113,32 +114,6 @@ impl DiskHealth {
         }
     }
 
-    /// Permits a query on the calling worker thread. Returns `None` if that could leave the runtime
-    /// without a worker, because any query may meet a hung disk.
-    pub(crate) fn inline_read(&self) -> Option<InlineRead<'_>> {
-        // A program that chooses a single thread has no worker to keep free.
-        let workers = Handle::current().metrics().num_workers().max(2);
-        if self.is_stalled() {
-            return None;
-        }
-        let is_full = |others: &mut usize| *others + 1 >= workers;
-        let mut others = self.inline_reads.lock();
-        if is_full(&mut others) {
-            // They end within microseconds, which costs less than a handoff to the reader pool.
-            let ended = &self.inline_read_ended;
-            ended.wait_while_for(&mut others, is_full, INLINE_WAIT);
-        }
-        (!is_full(&mut others)).then(|| {
-            *others += 1;
-            InlineRead(self)
-        })
-    }
-
-    /// Whether a query runs on a worker thread.
-    pub(crate) fn has_inline_reads(&self) -> bool {
-        *self.inline_reads.lock() > 0
-    }
-
     /// Stops this node from acting as the leader of `term`, and ends the waits for its writer.
     pub(crate) fn resign(&self, term: u64) {
         self.resigned_term.store(term, Ordering::Release);
@@ -161,13 +136,4 @@ impl DiskHealth {
     }
 }
 
-impl Drop for InlineRead<'_> {
-    fn drop(&mut self) {
-        *self.0.inline_reads.lock() -= 1;
-        self.0.inline_read_ended.notify_one();
-    }
-}
-
 const HUNG_WAIT: Duration = Duration::from_secs(1);
-/// As long as an inline read may itself occupy a worker.
-const INLINE_WAIT: Duration = Duration::from_millis(1);

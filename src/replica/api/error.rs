@@ -66,7 +66,7 @@ impl Error {
     }
 
     /// Returns a function that wraps an I/O error with a description of the failed operation.
-    pub(crate) fn io(context: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
+    pub fn io(context: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         let context = context.into();
         move |source| Self::Io { context, source }
     }

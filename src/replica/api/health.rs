@@ -1,24 +1,26 @@
-//! Tracks whether the host and its replica are in service.
+//! Tracks whether a database and its replica are in service.
 //!
-//! A replica that fails is closed and reopened, and each opening has a [`Health`] of its own. A
-//! host that fails terminates the process. Removal from the cluster does neither.
+//! A replica that fails is closed and reopened, and each opening has a [`Health`] of its own. The
+//! slot that holds it fails only if reopening cannot help. Removal from the cluster is no failure.
 
 use std::sync::Arc;
 
 use tokio::sync::watch;
 
 use super::disk_health::DiskHealth;
+use super::host_health::HostHealth;
 use super::incidents::Incidents;
 use super::outcomes::Outcomes;
 use super::reported::Reported;
 
-/// The service state of the host or of one opening of its replica. Everything except the failure
-/// belongs to the host.
+/// The service state of a slot or of one opening of its replica. Everything except the failure
+/// belongs to the slot.
 #[derive(Default)]
 pub(crate) struct Health {
     failure: watch::Sender<Option<String>>,
-    /// `None` for the host itself.
-    host: Option<Arc<Self>>,
+    /// `None` for the slot itself.
+    slot: Option<Arc<Self>>,
+    pub(crate) host: Arc<HostHealth>,
     removal_reason: watch::Sender<Option<String>>,
     /// Problems that leave the node in service.
     pub(crate) reported: Arc<Reported>,
@@ -29,22 +31,44 @@ pub(crate) struct Health {
 }
 
 impl Health {
-    /// The state of a replica that `host` is opening.
-    pub(crate) fn of_replica(host: &Arc<Self>) -> Self {
+    /// The state of a new slot.
+    pub(crate) fn of_slot(host: &Arc<HostHealth>) -> Self {
         Self {
-            failure: watch::Sender::default(),
-            host: Some(Arc::clone(host)),
-            removal_reason: host.removal_reason.clone(),
-            reported: Arc::clone(&host.reported),
-            disk: Arc::clone(&host.disk),
-            outcomes: Arc::clone(&host.outcomes),
-            incidents: Arc::clone(&host.incidents),
+            host: Arc::clone(host),
+            disk: Arc::new(DiskHealth::new(host.disk_calls.for_database())),
+            ..Self::default()
         }
     }
 
-    /// Takes the replica or the host out of service. Only the first reason is kept.
+    /// The state of a replica that `slot` is opening.
+    pub(crate) fn of_replica(slot: &Arc<Self>) -> Self {
+        Self {
+            failure: watch::Sender::default(),
+            slot: Some(Arc::clone(slot)),
+            host: Arc::clone(&slot.host),
+            removal_reason: slot.removal_reason.clone(),
+            reported: Arc::clone(&slot.reported),
+            disk: Arc::clone(&slot.disk),
+            outcomes: Arc::clone(&slot.outcomes),
+            incidents: Arc::clone(&slot.incidents),
+        }
+    }
+
+    /// Fails the replica if `what`, which is about to use it, panics.
+    pub(crate) fn panic_guard(self: &Arc<Self>, what: &'static str) -> PanicGuard {
+        PanicGuard(Arc::clone(self), what)
+    }
+
+    /// For the destructor of `what`: fails the replica if it runs because of a panic.
+    pub(crate) fn fail_if_panicking(&self, what: &str) {
+        if std::thread::panicking() {
+            self.fail(format!("{what} has panicked"));
+        }
+    }
+
+    /// Takes the replica or the slot out of service. Only the first reason is kept.
     pub(crate) fn fail(&self, message: String) {
-        match (set_once(&self.failure, message), &self.host) {
+        match (set_once(&self.failure, message), &self.slot) {
             (Some(reason), Some(_)) => tracing::error!(reason, "the database has failed"),
             (Some(reason), None) => {
                 tracing::error!(reason, "this node has failed and stops serving");
@@ -53,13 +77,13 @@ impl Health {
         }
     }
 
-    /// Fails the host as well, because reopening the replica cannot help.
+    /// Fails the slot as well, because reopening the replica cannot help.
     pub(crate) fn fail_permanently(&self, message: String) {
-        self.host.as_deref().unwrap_or(self).fail(message.clone());
+        self.slot.as_deref().unwrap_or(self).fail(message.clone());
         set_once(&self.failure, message);
     }
 
-    /// Why the replica or the host stopped serving, if it did.
+    /// Why the replica or the slot stopped serving, if it did.
     pub(crate) fn failure(&self) -> Option<String> {
         self.failure.borrow().clone()
     }
@@ -80,6 +104,15 @@ impl Health {
     /// The message for clients, if the node was removed from the cluster.
     pub(crate) fn removal_reason(&self) -> Option<String> {
         self.removal_reason.borrow().clone()
+    }
+}
+
+/// Fails a replica when a panic drops it, because the panic may have left any state half changed.
+pub(crate) struct PanicGuard(Arc<Health>, &'static str);
+
+impl Drop for PanicGuard {
+    fn drop(&mut self) {
+        self.0.fail_if_panicking(self.1);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Remembers the failures that the process has survived, so that an operator still learns of them.
+//! Remembers the failures that a database has survived, so that an operator still learns of them.
 
 use std::time::{Duration, Instant};
 
@@ -6,20 +6,15 @@ use parking_lot::Mutex;
 
 use super::checks::Problem;
 
-/// The last reopening and the first panic.
+/// The last reopening of a database.
 #[derive(Default)]
 pub(crate) struct Incidents {
     reopening: Mutex<Option<(Instant, String)>>,
-    panic: Mutex<Option<String>>,
 }
 
 impl Incidents {
     pub(crate) fn record_reopening(&self, cause: String) {
         *self.reopening.lock() = Some((Instant::now(), cause));
-    }
-
-    pub(crate) fn record_panic(&self, cause: String) {
-        self.panic.lock().get_or_insert(cause);
     }
 
     /// The warning about a recent reopening.
@@ -31,15 +26,6 @@ impl Incidents {
                 "Check the node's log and its disk. This warning ends after 10 minutes.",
             )
         })
-    }
-
-    /// The warning about a panic. It lasts, because reopening restarts only the replica's threads.
-    pub(crate) fn panic(&self) -> Option<Problem> {
-        let cause = self.panic.lock().clone()?;
-        Some(Problem::warning(
-            format!("A background job may have stopped, because {cause}."),
-            "Restart the node, and report this bug with the backtrace in the node's log.",
-        ))
     }
 }
 

@@ -89,7 +89,7 @@ pub struct SqlResponse {
     pub served_by: String,
 }
 
-/// The outcome of one write of [`Node::execute_all`](crate::Node::execute_all), without its
+/// The outcome of one write of [`Database::execute_all`](crate::Database::execute_all), without its
 /// results.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub struct WriteSummary {

@@ -173,7 +173,7 @@ pub struct NodeStatus {
     pub membership_index: u64,
     /// The database's main file.
     pub database_path: String,
-    /// The size of the data directory, as of the last `Node::measure_disk`.
+    /// The size of the data directory, as of the last `Database::measure_disk`.
     pub disk_usage: DiskUsage,
     /// Database hash, 32 hex digits.
     pub database_hash: String,

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
 
+use crate::api::config::DatabaseConfig;
 use crate::api::error::Error;
-use crate::api::options::NodeOptions;
 
 /// Builds openraft's configuration from the node options.
-pub(crate) fn raft_config(options: &NodeOptions) -> Result<Config, Error> {
+pub(crate) fn raft_config(options: &DatabaseConfig) -> Result<Config, Error> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let config = Config {
         cluster_name: "wallaby".to_owned(),

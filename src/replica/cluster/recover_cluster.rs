@@ -48,8 +48,9 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::api::Recovery;
 use crate::api::blocking::blocking;
+use crate::api::config::DatabaseConfig;
+use crate::api::config::NodeConfig;
 use crate::api::error::Error;
-use crate::api::options::NodeOptions;
 use crate::store::identity::Identity;
 use crate::store::rebuild;
 use crate::store::recovery::{Recovered, reconcile, recover};
@@ -62,7 +63,8 @@ use wal::ClusterId;
 /// Completes any recovery that a crash interrupted, then performs the recovery requested in
 /// `options`, if any. An invalid peers file leaves the data directory unchanged.
 pub(crate) async fn recover_from_peers_file(
-    options: &NodeOptions,
+    node: &NodeConfig,
+    options: &DatabaseConfig,
     identity: Identity,
 ) -> Result<Identity, Error> {
     let identity = blocking({
@@ -74,7 +76,7 @@ pub(crate) async fn recover_from_peers_file(
         return Ok(identity);
     };
     let invalid = |error: RecoveryError| configuration_error(&recovery, &error);
-    recovery.check(&identity.name, options).map_err(invalid)?;
+    recovery.check(&identity.name, node).map_err(invalid)?;
     let Some(cluster) = identity.cluster else {
         return Err(invalid(RecoveryError::NoData));
     };
@@ -90,7 +92,7 @@ pub(crate) async fn recover_from_peers_file(
     reconcile(recovered.log.clone(), recovered.fence.last_applied).await?;
     let memberships = memberships(&recovered).await?;
     let members = recovery
-        .members(&memberships, &identity, options)
+        .members(&memberships, &identity, node)
         .map_err(invalid)?;
     let identity = if memberships
         .last()
@@ -129,7 +131,7 @@ pub(crate) async fn recover_from_peers_file(
 
 impl Recovery {
     /// Validates the parts of the peers file that do not depend on the log.
-    fn check(&self, own_name: &str, options: &NodeOptions) -> Result<(), RecoveryError> {
+    fn check(&self, own_name: &str, node: &NodeConfig) -> Result<(), RecoveryError> {
         let mut names = BTreeSet::new();
         let mut addrs = BTreeSet::new();
         for member in &self.members {
@@ -146,7 +148,7 @@ impl Recovery {
         let Some(own) = self.members.iter().find(|member| member.name == own_name) else {
             return Err(RecoveryError::NotListed(own_name.to_owned()));
         };
-        let advertised = options.advertised_raft_addr();
+        let advertised = node.advertised_raft_addr();
         if own.raft_addr != advertised {
             return Err(RecoveryError::AddressMismatch {
                 listed: own.raft_addr.clone(),
@@ -161,7 +163,7 @@ impl Recovery {
         &self,
         known: &[Membership],
         own: &Identity,
-        options: &NodeOptions,
+        node: &NodeConfig,
     ) -> Result<BTreeMap<u64, Member>, RecoveryError> {
         let mut members = BTreeMap::new();
         for named in &self.members {
@@ -171,7 +173,7 @@ impl Recovery {
                     .rev()
                     .find_map(|config| config.get_node(&own.raft_id));
                 let mut me = me.cloned().ok_or(RecoveryError::NeverMember)?;
-                me.http_addr.clone_from(&options.http_adv_addr);
+                me.http_addr.clone_from(&node.http_adv_addr);
                 (own.raft_id, me)
             } else {
                 find(known, &named.name)?

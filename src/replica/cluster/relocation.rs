@@ -18,8 +18,9 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
 use crate::api::call::call;
+use crate::api::config::DatabaseConfig;
+use crate::api::config::NodeConfig;
 use crate::api::error::Error;
-use crate::api::options::NodeOptions;
 use crate::store::member_list::MemberList;
 use crate::store::repair::MatchIndexRequest;
 use pages::{CheckpointRecord, StartLock};
@@ -28,17 +29,18 @@ use transport::Endpoint;
 /// Rejects a copy of a member that is running, or that was running when the copy was made. Must be
 /// called before `endpoint` serves, because the recorded address may be an alias of the new one.
 pub(crate) async fn check_original_stopped(
-    options: &NodeOptions,
+    node: &NodeConfig,
+    options: &DatabaseConfig,
     raft_id: u64,
     endpoint: &Endpoint,
 ) -> Result<(), Error> {
     let Some((recorded, others)) = recorded_members(options, raft_id) else {
         return Ok(());
     };
-    let (dir, advertised) = (&options.data_dir, options.advertised_raft_addr());
+    let (dir, advertised) = (&options.data_dir, node.advertised_raft_addr());
     let (has_moved, is_copy) = (recorded != advertised, others.is_copy == Some(true));
     // A copy can also listen on a new address and advertise the recorded one.
-    if has_moved || (is_copy && options.raft_addr != advertised) {
+    if has_moved || (is_copy && node.raft_addr != advertised) {
         let original = endpoint.peer(&recorded, Some(raft_id));
         if original.connect().await.is_ok() {
             // If the original uses this very directory, the lock's error names its process.
@@ -60,7 +62,8 @@ pub(crate) async fn check_original_stopped(
 
 /// Rejects a copy at a new address whose log ends before an entry that the member has acknowledged.
 pub(crate) async fn check_up_to_date(
-    options: &NodeOptions,
+    node: &NodeConfig,
+    options: &DatabaseConfig,
     raft_id: u64,
     endpoint: &Endpoint,
     last_index: u64,
@@ -68,7 +71,7 @@ pub(crate) async fn check_up_to_date(
     let Some((recorded, others)) = recorded_members(options, raft_id) else {
         return Ok(());
     };
-    if recorded == options.advertised_raft_addr() || others.is_copy == Some(false) {
+    if recorded == node.advertised_raft_addr() || others.is_copy == Some(false) {
         return Ok(());
     }
     let ask = |addr: &String| {
@@ -98,7 +101,7 @@ pub(crate) async fn check_up_to_date(
 }
 
 /// The error of a node whose Raft id is in use at `addr`.
-pub(crate) fn duplicate_message(options: &NodeOptions, addr: &str) -> String {
+pub(crate) fn duplicate_message(options: &DatabaseConfig, addr: &str) -> String {
     format!(
         "{} belongs to a member that is already running at {addr}; a copy of a data directory \
          cannot run beside the original. {ADVICE}",
@@ -108,7 +111,7 @@ pub(crate) fn duplicate_message(options: &NodeOptions, addr: &str) -> String {
 
 /// Returns this node's recorded address, and the other members. Returns `None` if the node cannot
 /// affect another: it has no peers, or `peers.json` has made it part of a new cluster.
-fn recorded_members(options: &NodeOptions, raft_id: u64) -> Option<(String, MemberList)> {
+fn recorded_members(options: &DatabaseConfig, raft_id: u64) -> Option<(String, MemberList)> {
     let mut list = MemberList::load(&options.data_dir);
     let recorded = list.addrs.remove(&raft_id)?;
     let has_peers = !list.addrs.is_empty() || !options.join.is_empty();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::api::auth::Credentials;
-use crate::api::options::NodeOptions;
+use crate::api::config::DatabaseConfig;
 use crate::api::{Discovery, DiscoveryResult};
 
 /// The settings for finding and joining a cluster.
@@ -30,7 +30,7 @@ pub(crate) struct ClusterSearch {
 
 impl ClusterSearch {
     /// Takes the settings from the node options.
-    pub(crate) fn of(options: &NodeOptions) -> Self {
+    pub(crate) fn of(options: &DatabaseConfig) -> Self {
         Self {
             timeout: options.bootstrap_timeout,
             started: Instant::now(),

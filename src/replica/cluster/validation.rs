@@ -38,6 +38,7 @@ use super::Cluster;
 use crate::peers::append_frame;
 use crate::peers::invalid_message::{InvalidMessage, Violation};
 use crate::peers::network::ReplyValidator;
+use crate::store::identity::own_cluster;
 use crate::store::manifest::Manifest;
 use crate::store::members::MembershipView;
 use crate::store::reply_cache::is_valid_metadata;
@@ -152,9 +153,10 @@ impl MessageValidator {
         if Some(request.vote.leader_id) < local.vote {
             return Ok(());
         }
+        let cluster = own_cluster(peer.database).or(peer.host.cluster);
         // Decoding reads every entry, so it runs before the lock is taken.
         let mut entries = request.entries.iter();
-        entries.try_for_each(|entry| check_entry(entry, peer.host.cluster, local.page_bytes))?;
+        entries.try_for_each(|entry| check_entry(entry, cluster, local.page_bytes))?;
         self.leader_log
             .lock()
             .check_and_record(request, local.committed)

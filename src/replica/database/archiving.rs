@@ -5,10 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::EntryPayload;
 
-use super::node::Node;
 use crate::api::LeaderError;
 use crate::api::{ArchiveStatus, RequestError};
 use crate::cluster::recover_cluster::recovered_from;
+use crate::slot::Slot;
 use crate::store::disk_space::reserve;
 use crate::store::scratch::{Scratch, check_space_with_reserve};
 use pages::{AutoVacuum, genesis_page};
@@ -43,7 +43,13 @@ pub struct AppliedState {
     pub settings: Settings,
 }
 
-impl Node {
+/// Reads a database's applied log for the archiver, and retains what is not archived yet.
+#[derive(Clone, Copy)]
+pub struct Archiving<'a> {
+    pub(super) slot: &'a Slot,
+}
+
+impl Archiving<'_> {
     /// Reads the deltas after `index`, up to `upto` or the applied index, whichever is lower. Stops
     /// early after about `bytes_max` bytes. Returns `None` if the entry after `index` has been
     /// purged. Blocks.
@@ -52,12 +58,12 @@ impl Node {
     ///
     /// `NotReady` or `OutOfService` if the node is not serving; `Failed` if the log cannot be read.
     pub fn deltas_after(
-        &self,
+        self,
         index: u64,
         upto: u64,
         bytes_max: usize,
     ) -> Result<Option<Deltas>, RequestError> {
-        let replica = self.replica()?;
+        let replica = self.slot.replica()?;
         let upto = upto.min(replica.cluster.applied_state.positions().index());
         let mut deltas = Deltas {
             entries: Vec::new(),
@@ -92,8 +98,8 @@ impl Node {
     /// # Errors
     ///
     /// `NotReady` or `OutOfService` if the node is not serving.
-    pub fn applied_state(&self) -> Result<AppliedState, RequestError> {
-        let replica = self.replica()?;
+    pub fn applied_state(self) -> Result<AppliedState, RequestError> {
+        let replica = self.slot.replica()?;
         let missing = || RequestError::NotReady("this node has no cluster yet".to_owned());
         let cluster = replica.cluster.membership.cluster().ok_or_else(missing)?;
         let applied_state = &replica.cluster.applied_state;
@@ -110,12 +116,12 @@ impl Node {
     }
 
     /// The id that a cluster had before this node recovered it with `peers.json`. Blocks.
-    pub fn recovered_from(&self, cluster: ClusterId) -> Option<ClusterId> {
-        recovered_from(&self.options().data_dir, cluster).ok()?
+    pub fn recovered_from(self, cluster: ClusterId) -> Option<ClusterId> {
+        recovered_from(&self.slot.options.data_dir, cluster).ok()?
     }
 
     /// Whether the log shows that a commit is the first one after the creation of the database.
-    pub fn is_first_commit(&self, commit: Position) -> bool {
+    pub fn is_first_commit(self, commit: Position) -> bool {
         let header = |at: Position| {
             let deltas = self.deltas_after(at.index - 1, at.index, 1).ok()??;
             DeltaHeader::peek(&deltas.entries.first()?.1)
@@ -131,15 +137,15 @@ impl Node {
 
     /// Commits an empty entry. Success proves that this node is the leader, and has applied
     /// everything that was committed before the call.
-    pub async fn barrier(&self, timeout: Duration) -> Result<(), RequestError> {
-        let committed = self.replica()?.reads.commit_empty_entry(timeout).await;
+    pub async fn barrier(self, timeout: Duration) -> Result<(), RequestError> {
+        let committed = self.slot.replica()?.reads.commit_empty_entry(timeout).await;
         committed.map(drop).map_err(LeaderError::into_request_error)
     }
 
     /// Updates the archive status. Log entries after the last archived index are retained, within
     /// the size limit that also applies to lagging followers.
-    pub fn update_archive_status(&self, note: impl FnOnce(&mut ArchiveStatus)) {
-        if let Ok(replica) = self.replica()
+    pub fn update_archive_status(self, note: impl FnOnce(&mut ArchiveStatus)) {
+        if let Ok(replica) = self.slot.replica()
             && let Some(archive) = &replica.cluster.archive
         {
             note(&mut archive.lock());
@@ -154,8 +160,8 @@ impl Node {
     ///
     /// `NotReady` if the node is not serving, `Busy` if disk space is insufficient, and `Failed` if
     /// no name can be generated.
-    pub fn scratch(&self) -> Result<Scratch, RequestError> {
-        let replica = self.replica()?;
+    pub fn scratch(self) -> Result<Scratch, RequestError> {
+        let replica = self.slot.replica()?;
         let dir = &replica.cluster.options.data_dir;
         let db_stats = *replica.cluster.watches.db_stats.borrow();
         let bytes = u64::from(db_stats.page_count) * u64::from(db_stats.page_size);
@@ -163,5 +169,19 @@ impl Node {
         let spare = options.snapshot_wal_bytes_max + options.log_catch_up_bytes;
         check_space_with_reserve(dir, bytes, reserve(options) + spare)?;
         Scratch::name(dir).map_err(|error| RequestError::Failed(error.to_string()))
+    }
+
+    /// The cluster id, the applied index, and whether the cluster created its database empty and
+    /// has never loaded data. If so, it cannot be the continuation of another cluster's backup.
+    pub fn provenance(self) -> Result<(ClusterId, u64, bool), RequestError> {
+        let replica = self.slot.replica()?;
+        let reached = replica.cluster.applied_state.positions();
+        let cluster = replica
+            .cluster
+            .membership
+            .cluster()
+            .ok_or(RequestError::LeaderNotFound)?;
+        let started_empty = reached.data.is_none() || replica.settings.get().started_empty(cluster);
+        Ok((cluster, reached.index(), started_empty))
     }
 }

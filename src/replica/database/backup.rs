@@ -18,18 +18,17 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::node::Node;
+use super::read_index::catch_up_with_leader;
 use crate::api::RequestError;
 use crate::api::auth::Credentials;
 use crate::api::blocking::blocking;
 use crate::api::changes::FeedPosition;
 use crate::parts::reads::ReadIndexKey;
 use crate::peers::forward::ReadPurpose;
+use crate::slot::{BACKUPS_MAX, Slot};
 use crate::store::scratch::{Scratch, check_space};
-use crate::store::snapshot::PinnedSnapshot;
+use crate::store::snapshot::{PinnedSnapshot, SnapshotReader};
 use sql::{Extensions, JournalMode};
-use transport::BoxFuture;
-use wal::ClusterId;
 
 /// The format of a backup.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -141,83 +140,72 @@ impl Write for ByteCounter {
     }
 }
 
-impl Node {
-    /// The cluster id, the applied index, and whether the cluster created its database empty and
-    /// has never loaded data. If so, it cannot be the continuation of another cluster's backup.
-    pub fn provenance(&self) -> Result<(ClusterId, u64, bool), RequestError> {
-        let replica = self.replica()?;
-        let reached = replica.cluster.applied_state.positions();
-        let cluster = replica
-            .cluster
-            .membership
-            .cluster()
-            .ok_or(RequestError::LeaderNotFound)?;
-        let started_empty = reached.data.is_none() || replica.settings.get().started_empty(cluster);
-        Ok((cluster, reached.index(), started_empty))
+pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup, RequestError> {
+    let replica = slot.replica()?;
+    replica.restore.check_restored()?;
+    let permit = Arc::clone(&slot.resources.backups).try_acquire_owned();
+    let permit = permit.map_err(|_| {
+        RequestError::Busy(format!(
+            "{BACKUPS_MAX} backups are already in progress; retry later"
+        ))
+    })?;
+    let deadline = Instant::now() + request.timeout;
+    if request.is_local {
+        replica.reads.check_locally_readable(deadline).await?;
+    } else {
+        let index_key = ReadIndexKey {
+            purpose: ReadPurpose::Backup,
+            caller: request.caller.clone(),
+        };
+        catch_up_with_leader(slot, &index_key, request.timeout, deadline).await?;
     }
-
-    /// Creates a backup.
-    ///
-    /// # Errors
-    ///
-    /// See [`RequestError`]; `Busy` if too many backups are in progress or disk space is
-    /// insufficient.
-    pub fn backup(&self, request: BackupRequest) -> BoxFuture<'_, Result<Backup, RequestError>> {
-        Box::pin(async move {
-            let replica = self.replica()?;
-            replica.restore.check_restored()?;
-            let permit = Arc::clone(&self.host.backups).try_acquire_owned();
-            let permit = permit.map_err(|_| {
-                RequestError::Busy(format!(
-                    "{BACKUPS_MAX} backups are already in progress; retry later"
-                ))
-            })?;
-            let deadline = Instant::now() + request.timeout;
-            if request.is_local {
-                replica.reads.check_locally_readable(deadline).await?;
-            } else {
-                let index_key = ReadIndexKey {
-                    purpose: ReadPurpose::Backup,
-                    caller: request.caller.clone(),
-                };
-                self.catch_up_with_leader(&index_key, request.timeout, deadline)
-                    .await?;
-            }
-            let missing = || RequestError::NotReady("the database does not exist yet".to_owned());
-            if replica.cluster.applied_state.positions().data.is_none() {
-                return Err(missing());
-            }
-            let pinned = replica
-                .writer_thread
-                .pin_snapshot()
-                .await
-                .ok_or_else(missing)?;
-            let (cluster, manifest) = (replica.cluster.membership.cluster(), pinned.manifest());
-            let (cluster, manifest) = cluster.zip(manifest).ok_or_else(missing)?;
-            let index = manifest.data.map_or(0, |commit| commit.index);
-            let position = FeedPosition::at(cluster, index, manifest.hash);
-            let dir = replica.cluster.options.data_dir.clone();
-            let extensions = replica.cluster.options.extensions.clone();
-            let BackupRequest {
-                format,
-                is_compressed,
-                ..
-            } = request;
-            blocking(move || {
-                let (file, bytes) = create_file(&dir, pinned, &format, &extensions)?;
-                Ok(Backup {
-                    file,
-                    format,
-                    is_compressed,
-                    bytes,
-                    position,
-                    extensions,
-                    _permit: permit,
-                })
-            })
-            .await
+    let missing = || RequestError::NotReady("the database does not exist yet".to_owned());
+    if replica.cluster.applied_state.positions().data.is_none() {
+        return Err(missing());
+    }
+    let pinned = replica
+        .writer_thread
+        .pin_snapshot()
+        .await
+        .ok_or_else(missing)?;
+    let (cluster, manifest) = (replica.cluster.membership.cluster(), pinned.manifest());
+    let (cluster, manifest) = cluster.zip(manifest).ok_or_else(missing)?;
+    let index = manifest.data.map_or(0, |commit| commit.index);
+    let position = FeedPosition::at(cluster, index, manifest.hash);
+    let dir = replica.cluster.options.data_dir.clone();
+    let extensions = replica.cluster.options.extensions.clone();
+    let BackupRequest {
+        format,
+        is_compressed,
+        ..
+    } = request;
+    blocking(move || {
+        let (file, bytes) = create_file(&dir, pinned, &format, &extensions)?;
+        Ok(Backup {
+            file,
+            format,
+            is_compressed,
+            bytes,
+            position,
+            extensions,
+            _permit: permit,
         })
+    })
+    .await
+}
+
+pub(super) async fn pin_snapshot(slot: &Slot) -> Result<SnapshotReader, RequestError> {
+    let missing = || RequestError::NotReady("the database does not exist yet".to_owned());
+    let replica = slot.replica()?;
+    if replica.cluster.applied_state.positions().data.is_none() {
+        return Err(missing());
     }
+    let pinned = replica
+        .writer_thread
+        .pin_snapshot()
+        .await
+        .ok_or_else(missing)?;
+    SnapshotReader::new(pinned).ok_or_else(missing)
 }
 
 /// Copies the frozen pages to a file, releases the snapshot, and converts the file to `format`.
@@ -276,7 +264,5 @@ fn copy_pages(pinned: &PinnedSnapshot, page_count: u64, file: &Scratch) -> io::R
     Ok(())
 }
 
-/// The maximum number of concurrent backups. Each keeps a copy of the database on disk.
-pub(crate) const BACKUPS_MAX: usize = 4;
 /// Far longer than the largest database needs.
 const VACUUM_TIMEOUT: Duration = Duration::from_secs(60 * 60);

@@ -6,26 +6,26 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::read_index::catch_up_with_leader;
 use crate::api::RequestError;
 use crate::api::auth::Permission;
 use crate::api::changes::{
-    ChangeEvent, ChangeStatus, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Gone,
+    ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Gone,
 };
 use crate::api::consumers::Registration;
 use crate::api::health::Health;
-use crate::database::node::Node;
-use crate::database::settings::request_webhook_start;
 use crate::parts::changes::commits::CommitScanner;
 use crate::parts::changes::events::CommitEvents;
-use crate::parts::changes::retention::RetainedLog;
 use crate::parts::reads::ReadIndexKey;
 use crate::peers::forward::ReadPurpose;
 use crate::replica::Replica;
+use crate::replica::flags::request_webhook_start;
+use crate::slot::Slot;
 use transport::BoxFuture;
 
 /// The committed changes after a position, in commit order.
 pub struct ChangeFeed {
-    node: Node,
+    slot: Arc<Slot>,
     /// The feed ends with its replica, as it would with the process.
     health: Arc<Health>,
     request: FeedRequest,
@@ -43,76 +43,66 @@ pub struct ChangeFeed {
     registration: Option<Registration>,
 }
 
-impl Node {
-    /// Opens a feed.
-    ///
-    /// # Errors
-    ///
-    /// See [`FeedError`]; `Overloaded` if too many feeds are open.
-    pub fn changes(&self, request: FeedRequest) -> BoxFuture<'_, Result<ChangeFeed, FeedError>> {
-        Box::pin(async move {
-            let replica = self.replica()?;
-            replica.restore.check_restored()?;
-            let registration = match request.consumer {
-                Consumer::Client(_) => {
-                    // After a failure, capture is reported as disabled below.
-                    drop(request_webhook_start(&replica).await);
-                    Some(replica.changes.consumers.register()?)
-                }
-                Consumer::Webhook => None,
-            };
-            let confirmed = self.confirm_feed(&request.consumer, request.timeout).await;
-            let applied = replica.cluster.applied_state.positions();
-            // The setting becomes visible shortly before its entry counts as applied.
-            let enabled_index = replica.settings.get().capture_index;
-            let enabled_index = enabled_index.filter(|index| *index <= applied.index());
-            let enabled_index = match (confirmed, enabled_index) {
-                (Ok(()), None) => return Err(FeedError::Disabled),
-                (confirmed, index) => confirmed.map(|()| index.unwrap_or(0))?,
-            };
-            let now = replica.changes.feed_position_after(applied.data);
-            let position = match request.start {
-                FeedStart::Earliest => FeedPosition::after_index(enabled_index),
-                FeedStart::After(position) if position.index > applied.index() => {
-                    return Err(Gone::OtherTimeline.into());
-                }
-                FeedStart::Now => now,
-                FeedStart::After(position) => position,
-            };
-            let mut feed = ChangeFeed {
-                node: self.clone(),
-                health: Arc::clone(&replica.cluster.health),
-                scanner: CommitScanner::after(position.index),
-                current: None,
-                position,
-                end_index: if request.follows { u64::MAX } else { now.index },
-                request,
-                confirmed_at: Instant::now(),
-                failing_since: None,
-                failure: None,
-                registration,
-            };
-            let _turn = replica.changes.consumers.turn_to_read().await;
-            feed.check_start(&replica, now).await?;
-            Ok(feed)
-        })
-    }
+pub(super) async fn open(slot: &Arc<Slot>, request: FeedRequest) -> Result<ChangeFeed, FeedError> {
+    let replica = slot.replica()?;
+    replica.restore.check_restored()?;
+    let registration = match request.consumer {
+        Consumer::Client(_) => {
+            // After a failure, capture is reported as disabled below.
+            drop(request_webhook_start(&replica).await);
+            Some(replica.changes.consumers.register()?)
+        }
+        Consumer::Webhook => None,
+    };
+    let confirmed = confirm_feed(slot, &request.consumer, request.timeout).await;
+    let applied = replica.cluster.applied_state.positions();
+    // The setting becomes visible shortly before its entry counts as applied.
+    let enabled_index = replica.settings.get().capture_index;
+    let enabled_index = enabled_index.filter(|index| *index <= applied.index());
+    let enabled_index = match (confirmed, enabled_index) {
+        (Ok(()), None) => return Err(FeedError::Disabled),
+        (confirmed, index) => confirmed.map(|()| index.unwrap_or(0))?,
+    };
+    let now = replica.changes.feed_position_after(applied.data);
+    let position = match request.start {
+        FeedStart::Earliest => FeedPosition::after_index(enabled_index),
+        FeedStart::After(position) if position.index > applied.index() => {
+            return Err(Gone::OtherTimeline.into());
+        }
+        FeedStart::Now => now,
+        FeedStart::After(position) => position,
+    };
+    let mut feed = ChangeFeed {
+        slot: Arc::clone(slot),
+        health: Arc::clone(&replica.cluster.health),
+        scanner: CommitScanner::after(position.index),
+        current: None,
+        position,
+        end_index: if request.follows { u64::MAX } else { now.index },
+        request,
+        confirmed_at: Instant::now(),
+        failing_since: None,
+        failure: None,
+        registration,
+    };
+    let _turn = replica.changes.consumers.turn_to_read().await;
+    feed.check_start(&replica, now).await?;
+    Ok(feed)
+}
 
-    /// Catches up with the leader, and checks the consumer's permission on both nodes.
-    async fn confirm_feed(
-        &self,
-        consumer: &Consumer,
-        timeout: Duration,
-    ) -> Result<(), RequestError> {
-        let (purpose, caller) = match consumer {
-            Consumer::Client(caller) => (ReadPurpose::Changes, caller.clone()),
-            Consumer::Webhook => (ReadPurpose::Readiness, None),
-        };
-        check_permission(&*self.replica()?, consumer)?;
-        let key = ReadIndexKey { purpose, caller };
-        self.catch_up_with_leader(&key, timeout, Instant::now() + timeout)
-            .await
-    }
+/// Catches up with the leader, and checks the consumer's permission on both nodes.
+async fn confirm_feed(
+    slot: &Slot,
+    consumer: &Consumer,
+    timeout: Duration,
+) -> Result<(), RequestError> {
+    let (purpose, caller) = match consumer {
+        Consumer::Client(caller) => (ReadPurpose::Changes, caller.clone()),
+        Consumer::Webhook => (ReadPurpose::Readiness, None),
+    };
+    check_permission(&**slot.replica()?, consumer)?;
+    let key = ReadIndexKey { purpose, caller };
+    catch_up_with_leader(slot, &key, timeout, Instant::now() + timeout).await
 }
 
 /// Checks the consumer's permission on this node.
@@ -156,7 +146,7 @@ impl ChangeFeed {
             if self.position.index >= self.end_index {
                 return Ok(None);
             }
-            let replica = self.node.replica()?;
+            let replica = self.slot.replica()?;
             if let Some(cause) = self.health.failure() {
                 return Err(RequestError::OutOfService(cause).into());
             }
@@ -222,11 +212,7 @@ impl ChangeFeed {
         if self.confirmed_at.elapsed() < CONFIRM_INTERVAL {
             return Ok(());
         }
-        match self
-            .node
-            .confirm_feed(&self.request.consumer, CONFIRM_TIMEOUT)
-            .await
-        {
+        match confirm_feed(&self.slot, &self.request.consumer, CONFIRM_TIMEOUT).await {
             Ok(()) => self.failing_since = None,
             Err(error @ RequestError::NotPermitted(_)) => return Err(error.into()),
             Err(error) => {
@@ -293,18 +279,6 @@ impl ChangeFeed {
             }
         }
         Ok(())
-    }
-}
-
-impl Node {
-    /// The state of change data capture on this node.
-    ///
-    /// # Errors
-    ///
-    /// `NotReady` or `OutOfService` if the node is not serving.
-    pub fn change_status(&self) -> Result<ChangeStatus, RequestError> {
-        self.replica()
-            .map(|replica| RetainedLog::of(&replica.changes).status())
     }
 }
 

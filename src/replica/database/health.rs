@@ -1,46 +1,45 @@
 //! Reports this node's problems, and the health of the cluster; see `replica/health.rs`.
 
 use std::cmp::Reverse;
-use std::sync::Arc;
 use std::time::Duration;
 
-use super::node::Node;
+use super::status::Monitor;
 use crate::api::checks::{Check, Problem};
 use crate::api::health_report::ClusterHealth;
 use crate::api::reported::Watchdog;
 use crate::parts::health::{add, disk_space};
-use crate::replica::Replica;
+use crate::slot::state::UsedReplica;
 
-impl Node {
+impl Monitor<'_> {
     /// Sets or clears this node's problem for a check, from any thread. Logs once when the check
     /// starts failing and once when it recovers, so callers need not log.
-    pub fn report(&self, check: Check, problem: Option<Problem>) {
-        self.host.health.reported.set(check, problem);
+    pub fn report(self, check: Check, problem: Option<Problem>) {
+        self.slot.health.reported.set(check, problem);
     }
 
     /// Like [`Self::report`], for a check that only a leader runs in full. The check is pending
     /// from the moment that this node becomes the leader until it calls [`Self::report`].
-    pub fn report_as_follower(&self, check: Check, problem: Option<Problem>) {
-        self.host.health.reported.set_as_follower(check, problem);
+    pub fn report_as_follower(self, check: Check, problem: Option<Problem>) {
+        self.slot.health.reported.set_as_follower(check, problem);
     }
 
     /// Reports `problem` whenever the returned guard has not been reset for `timeout`. Readers
     /// evaluate the deadline, so a hung thread is noticed. A check may have several watchdogs.
-    pub fn watchdog(&self, check: Check, timeout: Duration, problem: Problem) -> Watchdog {
-        self.host.health.reported.watchdog(check, timeout, problem)
+    pub fn watchdog(self, check: Check, timeout: Duration, problem: Problem) -> Watchdog {
+        self.slot.health.reported.watchdog(check, timeout, problem)
     }
 
     /// The health of the cluster. Uses the peers' last reports, and never waits for I/O.
     #[must_use]
-    pub fn health(&self) -> ClusterHealth {
-        let host = &self.host;
+    pub fn health(self) -> ClusterHealth {
+        let slot = self.slot;
         let mut health = match self.as_member() {
             Ok(replica) => replica.monitor.cluster_health(),
             Err(problem) => {
-                let name = &host.membership.member.name;
-                let mut problems = host.health.reported.evaluate();
+                let name = &slot.membership.member.name;
+                let mut problems = slot.health.reported.evaluate();
                 problems.insert(Check::Service, problem);
-                if let Some(shortage) = host.disk_space.shortage() {
+                if let Some(shortage) = slot.disk_space.shortage() {
                     problems.insert(Check::DiskSpace, disk_space(&shortage));
                 }
                 let mut health = ClusterHealth::default();
@@ -57,9 +56,9 @@ impl Node {
     }
 
     /// The running node, or why it takes no part in a cluster and cannot speak for one.
-    fn as_member(&self) -> Result<Arc<Replica>, Problem> {
-        let membership = &self.host.membership;
-        let cause = match self.replica() {
+    fn as_member(self) -> Result<UsedReplica, Problem> {
+        let membership = &self.slot.membership;
+        let cause = match self.slot.replica() {
             Ok(replica) if replica.cluster.role_of(membership.raft_id()).is_some() => {
                 return Ok(replica);
             }

@@ -8,52 +8,54 @@
 
 use std::time::{Duration, Instant};
 
-use super::node::Node;
-use super::routing::{NoLeaderPolicy, RequestKey};
-use crate::api::{LeaderError, RequestError, SqlRequest, SqlResponse};
+use super::routing::{NoLeaderPolicy, RequestKey, route_to_leader};
+use crate::api::{LeaderError, RequestError};
 use crate::parts::reads::ReadIndexKey;
 use crate::parts::router::Route;
 use crate::peers::forward::ReadPurpose;
-use crate::store::write::served;
+use crate::slot::Slot;
 use mutants::Bug;
-use sql::RequestKind;
 use wal::Position;
 
-impl Node {
-    /// Waits until this node has applied every write that was acknowledged before the call.
-    ///
-    /// # Errors
-    ///
-    /// [`RequestError::LeaderNotFound`] if no leader confirms a read index within
-    /// `confirm_timeout`, [`RequestError::TimedOut`] if the index is not applied by the deadline,
-    /// and [`RequestError::NotPermitted`] if the leader rejects the caller.
-    pub(crate) async fn catch_up_with_leader(
-        &self,
-        index_key: &ReadIndexKey,
-        confirm_timeout: Duration,
-        deadline: Instant,
-    ) -> Result<(), RequestError> {
-        loop {
-            let confirmed_by = deadline.min(Instant::now() + confirm_timeout);
-            let confirmed = self.read_index(index_key, confirmed_by).await?;
-            if self.replica()?.reads.reach(confirmed, deadline).await? {
-                return Ok(());
-            }
+/// Waits until this node has applied every write that was acknowledged before the call.
+///
+/// # Errors
+///
+/// [`RequestError::LeaderNotFound`] if no leader confirms a read index within
+/// `confirm_timeout`, [`RequestError::TimedOut`] if the index is not applied by the deadline,
+/// and [`RequestError::NotPermitted`] if the leader rejects the caller.
+pub(crate) async fn catch_up_with_leader(
+    slot: &Slot,
+    index_key: &ReadIndexKey,
+    confirm_timeout: Duration,
+    deadline: Instant,
+) -> Result<(), RequestError> {
+    loop {
+        let confirmed_by = deadline.min(Instant::now() + confirm_timeout);
+        let confirmed = read_index(slot, index_key, confirmed_by).await?;
+        if slot.replica()?.reads.reach(confirmed, deadline).await? {
+            return Ok(());
         }
     }
+}
 
-    /// Returns a log position that covers every write acknowledged before the call.
-    pub(super) async fn read_index(
-        &self,
-        index_key: &ReadIndexKey,
-        deadline: Instant,
-    ) -> Result<Position, RequestError> {
-        let policy = match index_key.purpose {
-            ReadPurpose::Readiness => NoLeaderPolicy::Wait,
-            _ => NoLeaderPolicy::WaitBriefly,
-        };
-        let key = &RequestKey::new(None);
-        self.route_to_leader(deadline, policy, key, |replica, route, left| async move {
+/// Returns a log position that covers every write acknowledged before the call.
+pub(super) async fn read_index(
+    slot: &Slot,
+    index_key: &ReadIndexKey,
+    deadline: Instant,
+) -> Result<Position, RequestError> {
+    let policy = match index_key.purpose {
+        ReadPurpose::Readiness => NoLeaderPolicy::Wait,
+        _ => NoLeaderPolicy::WaitBriefly,
+    };
+    let key = &RequestKey::new(None);
+    route_to_leader(
+        slot,
+        deadline,
+        policy,
+        key,
+        |replica, route, left| async move {
             match route {
                 Route::Local => replica.reads.confirmed().await,
                 Route::Remote { .. } if mutants::is(Bug::LocalReadIndex) => replica
@@ -71,33 +73,13 @@ impl Node {
                     result.unwrap_or(Err(LeaderError::NotLeader))
                 }
             }
-        })
-        .await
-    }
+        },
+    )
+    .await
 }
 
-impl Node {
-    /// Serves a linearizable read on this node, whether or not it is the leader.
-    pub(crate) async fn read_linearizable(
-        &self,
-        read: SqlRequest,
-        deadline: Instant,
-    ) -> Result<SqlResponse, RequestError> {
-        let purpose = match read.program.kind {
-            RequestKind::Unified => ReadPurpose::Request,
-            _ => ReadPurpose::Query,
-        };
-        let index_key = ReadIndexKey {
-            purpose,
-            caller: read.caller,
-        };
-        let confirm_timeout = read.confirm_timeout.unwrap_or(read.timeout);
-        self.catch_up_with_leader(&index_key, confirm_timeout, deadline)
-            .await?;
-        let replica = self.replica()?;
-        replica.restore.check_readable()?;
-        replica.reads.applied(read.index_min, deadline).await?;
-        let reply = replica.reads.read(read.program, deadline).await?;
-        Ok(served(reply, None, &replica.cluster.options.http_adv_addr))
-    }
-}
+/// The key of the reads that only check that this node is up to date.
+pub(super) const READINESS: ReadIndexKey = ReadIndexKey {
+    purpose: ReadPurpose::Readiness,
+    caller: None,
+};

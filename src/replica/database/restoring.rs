@@ -4,24 +4,31 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::node::Node;
+use super::backup::pin_snapshot;
 use crate::api::blocking::blocking;
 use crate::api::{LeaderError, LoadOptions, RequestError, SqlResponse};
+use crate::slot::Slot;
 use crate::store::upload::Upload;
 use wal::Settings;
 
-impl Node {
+/// Fills a new database from the backup of `-auto-restore`.
+#[derive(Clone, Copy)]
+pub struct Restoring<'a> {
+    pub(super) slot: &'a Slot,
+}
+
+impl Restoring<'_> {
     /// Loads a backup if this node is the leader and the database has never been modified. The load
     /// is never forwarded, because the next leader may already have restored the backup and
     /// acknowledged writes. The same commit turns on foreign keys and change data capture if they
     /// are on in `archived`.
-    pub async fn restore(
-        &self,
+    pub async fn load(
+        self,
         upload: Upload,
         archived: Option<Settings>,
         timeout: Duration,
     ) -> Result<SqlResponse, RequestError> {
-        let replica = self.replica()?;
+        let replica = self.slot.replica()?;
         // Acquired before the check, so that no other load or leader can intervene.
         let permit = replica
             .loads
@@ -48,8 +55,8 @@ impl Node {
 
     /// Whether the database is still in its initial state. The page count alone is not enough: a
     /// backup without tables also has one page, but loading it changes the schema cookie.
-    pub async fn is_untouched(&self) -> Result<bool, RequestError> {
-        let snapshot = self.snapshot_reader().await?;
+    pub async fn is_untouched(self) -> Result<bool, RequestError> {
+        let snapshot = pin_snapshot(self.slot).await?;
         blocking(move || match snapshot.schema_cookie() {
             Ok(cookie) => Ok(cookie == 0 && snapshot.page_count() == 1),
             Err(error) => Err(RequestError::Failed(error.to_string())),
@@ -58,13 +65,13 @@ impl Node {
     }
 
     /// Returns `NotReady` while a restore is pending.
-    pub fn check_restored(&self) -> Result<(), RequestError> {
-        let replica = self.host.slot.get();
+    pub fn check_restored(self) -> Result<(), RequestError> {
+        let replica = self.slot.cell.get();
         replica.map_or(Ok(()), |replica| replica.restore.check_restored())
     }
 
     /// Records that this node no longer waits for a restore.
-    pub fn mark_restored(&self) {
-        self.host.awaits_restore.store(false, Ordering::Release);
+    pub fn mark_restored(self) {
+        self.slot.awaits_restore.store(false, Ordering::Release);
     }
 }

@@ -4,12 +4,14 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use super::node::Node;
+use crate::api::auth::Credentials;
 use crate::api::idempotency_key::{IdempotencyKey, KeyGenerator};
 use crate::api::{LeaderError, RequestError, active_requests};
 use crate::cluster::monitor::LeaderView;
 use crate::parts::router::Route;
+use crate::peers::forward::{ForwardedRequest, Operation, OperationResult};
 use crate::replica::Replica;
+use crate::slot::Slot;
 
 /// How a request behaves while no leader is known.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -62,91 +64,113 @@ impl RequestKey {
     }
 }
 
-impl Node {
-    /// Calls `attempt` with the route to the leader. Retries on [`LeaderError::NotLeader`] until
-    /// the deadline, or as `policy` allows. A request with an idempotency key is also retried after
-    /// an unknown outcome, which the next leader resolves from its reply cache.
-    ///
-    /// # Errors
-    ///
-    /// The error of the attempt, or [`RequestError::LeaderNotFound`] if no leader was found in
-    /// time.
-    pub(crate) async fn route_to_leader<T, F>(
-        &self,
-        deadline: Instant,
-        policy: NoLeaderPolicy,
-        key: &RequestKey,
-        attempt: impl Fn(Arc<Replica>, Route, Duration) -> F,
-    ) -> Result<T, RequestError>
-    where
-        F: Future<Output = Result<T, LeaderError>>,
-    {
-        let (mut leaderless_since, mut was_accepted) = (None, false);
-        // Set once an attempt may have committed.
-        let mut unknown_outcome = None;
-        // The vote for the silent leader that the request is waiting for.
-        let mut awaited_vote = None;
-        loop {
-            let replica = self.replica();
-            let replica = replica.map_err(|error| key.end(unknown_outcome.as_ref(), error))?;
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return Err(key.end(unknown_outcome.as_ref(), RequestError::LeaderNotFound));
-            }
-            let route = replica.router.route();
-            if awaited_vote.is_some_and(|vote| vote != LeaderView::now(&replica.cluster.raft).vote)
-            {
-                return Err(RequestError::LeaderNotFound);
-            }
-            let attempted = match route {
-                Some(route) => {
-                    was_accepted |= matches!(route, Route::Local);
-                    attempt(Arc::clone(&replica), route, left).await
-                }
-                None => Err(LeaderError::NotLeader),
-            };
-            match attempted {
-                Ok(done) => return Ok(done),
-                Err(LeaderError::Rejected(error @ RequestError::Unknown(_)))
-                    if key.known().is_some() =>
-                {
-                    unknown_outcome = Some(error);
-                }
-                Err(LeaderError::Rejected(error @ RequestError::ReplyNotCached(_))) => {
-                    return Err(error);
-                }
-                // No later attempt could learn the outcome either.
-                Err(LeaderError::Rejected(error @ RequestError::NotPermitted(_))) => {
-                    return Err(key.end(unknown_outcome.as_ref(), error));
-                }
-                // After an unknown outcome, a rejection does not prove that the write did not
-                // commit.
-                Err(LeaderError::Rejected(error)) if unknown_outcome.is_none() => {
-                    return Err(error);
-                }
-                Err(_) => {}
-            }
-            // A leader whose disk hangs returns the requests that it has held when it resigns.
-            let took = left.saturating_sub(deadline.saturating_duration_since(Instant::now()));
-            was_accepted |= took > replica.cluster.options.election_timeout();
-            let since = *leaderless_since.get_or_insert_with(Instant::now);
-            awaited_vote = None;
-            let is_over = match policy {
-                _ if unknown_outcome.is_some() => false,
-                NoLeaderPolicy::Wait => false,
-                NoLeaderPolicy::WaitBriefly => since.elapsed() > ELECTION_WAIT,
-                NoLeaderPolicy::Reject if was_accepted || replica.router.expects_leader() => false,
-                NoLeaderPolicy::Reject => {
-                    awaited_vote = replica.router.stalled_leader_vote();
-                    awaited_vote.is_none()
-                }
-            };
-            if is_over {
-                return Err(RequestError::LeaderNotFound);
-            }
-            Box::pin(replica.router.wait_before_retry(left)).await;
+/// Calls `attempt` with the route to the leader. Retries on [`LeaderError::NotLeader`] until
+/// the deadline, or as `policy` allows. A request with an idempotency key is also retried after
+/// an unknown outcome, which the next leader resolves from its reply cache.
+///
+/// # Errors
+///
+/// The error of the attempt, or [`RequestError::LeaderNotFound`] if no leader was found in
+/// time.
+pub(crate) async fn route_to_leader<T, F>(
+    slot: &Slot,
+    deadline: Instant,
+    policy: NoLeaderPolicy,
+    key: &RequestKey,
+    attempt: impl Fn(Arc<Replica>, Route, Duration) -> F,
+) -> Result<T, RequestError>
+where
+    F: Future<Output = Result<T, LeaderError>>,
+{
+    let (mut leaderless_since, mut was_accepted) = (None, false);
+    // Set once an attempt may have committed.
+    let mut unknown_outcome = None;
+    // The vote for the silent leader that the request is waiting for.
+    let mut awaited_vote = None;
+    loop {
+        let replica = slot.replica();
+        let replica = replica.map_err(|error| key.end(unknown_outcome.as_ref(), error))?;
+        let left = deadline.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return Err(key.end(unknown_outcome.as_ref(), RequestError::LeaderNotFound));
         }
+        let route = replica.router.route();
+        if awaited_vote.is_some_and(|vote| vote != LeaderView::now(&replica.cluster.raft).vote) {
+            return Err(RequestError::LeaderNotFound);
+        }
+        let attempted = match route {
+            Some(route) => {
+                was_accepted |= matches!(route, Route::Local);
+                attempt(Arc::clone(&replica), route, left).await
+            }
+            None => Err(LeaderError::NotLeader),
+        };
+        match attempted {
+            Ok(done) => return Ok(done),
+            Err(LeaderError::Rejected(error @ RequestError::Unknown(_)))
+                if key.known().is_some() =>
+            {
+                unknown_outcome = Some(error);
+            }
+            Err(LeaderError::Rejected(error @ RequestError::ReplyNotCached(_))) => {
+                return Err(error);
+            }
+            // No later attempt could learn the outcome either.
+            Err(LeaderError::Rejected(error @ RequestError::NotPermitted(_))) => {
+                return Err(key.end(unknown_outcome.as_ref(), error));
+            }
+            // After an unknown outcome, a rejection does not prove that the write did not
+            // commit.
+            Err(LeaderError::Rejected(error)) if unknown_outcome.is_none() => {
+                return Err(error);
+            }
+            Err(_) => {}
+        }
+        // A leader whose disk hangs returns the requests that it has held when it resigns.
+        let took = left.saturating_sub(deadline.saturating_duration_since(Instant::now()));
+        was_accepted |= took > replica.cluster.options.election_timeout();
+        let since = *leaderless_since.get_or_insert_with(Instant::now);
+        awaited_vote = None;
+        let is_over = match policy {
+            _ if unknown_outcome.is_some() => false,
+            NoLeaderPolicy::Wait => false,
+            NoLeaderPolicy::WaitBriefly => since.elapsed() > ELECTION_WAIT,
+            NoLeaderPolicy::Reject if was_accepted || replica.router.expects_leader() => false,
+            NoLeaderPolicy::Reject => {
+                awaited_vote = replica.router.stalled_leader_vote();
+                awaited_vote.is_none()
+            }
+        };
+        if is_over {
+            return Err(RequestError::LeaderNotFound);
+        }
+        Box::pin(replica.router.wait_before_retry(left)).await;
     }
+}
+
+/// Performs `work` on the leader, retrying until the timeout while it is known to have had no
+/// effect.
+pub(super) async fn run_on_leader(
+    slot: &Slot,
+    work: Operation,
+    timeout: Duration,
+    caller: Option<Credentials>,
+) -> Result<OperationResult, RequestError> {
+    let (work, caller) = (&work, &caller);
+    let deadline = Instant::now() + timeout;
+    // Queued writes carry their own keys inside `work`.
+    let key = &RequestKey::new(None);
+    route_to_leader(
+        slot,
+        deadline,
+        NoLeaderPolicy::Wait,
+        key,
+        |replica, route, left| async move {
+            let forwarded = ForwardedRequest::new(work.clone(), left, caller.clone());
+            replica.dispatch(route, forwarded).await
+        },
+    )
+    .await
 }
 
 /// Long enough for an election if a quorum is available.

@@ -2,16 +2,23 @@
 
 use std::time::{Duration, Instant};
 
-use super::node::Node;
-use super::routing::{NoLeaderPolicy, RequestKey};
+use super::Database;
+use super::read_index::catch_up_with_leader;
+use super::routing::{NoLeaderPolicy, RequestKey, route_to_leader, run_on_leader};
+use crate::api::WriteSummary;
+use crate::api::auth::Credentials;
+use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::outcomes::RequestClass;
 use crate::api::{Level, RequestError, SqlRequest, SqlResponse, active_requests};
+use crate::parts::reads::ReadIndexKey;
 use crate::parts::router::Route;
-use crate::peers::forward::{ForwardedRequest, Operation, Run};
-use sql::RequestKind;
+use crate::peers::forward::{ForwardedRequest, Operation, OperationResult, ReadPurpose, Run};
+use crate::store::reply_cache::CacheLookup;
+use crate::store::write::served;
+use sql::{Program, RequestKind};
 use transport::BoxFuture;
 
-impl Node {
+impl Database {
     /// Runs a program. One of the kind [`RequestKind::Unified`] runs as a write if at least one of
     /// its statements writes, and otherwise as a read.
     ///
@@ -33,7 +40,7 @@ impl Node {
             let is_local = match request.level {
                 Level::None => true,
                 // A node whose disk hangs cannot catch up, so the leader serves the read.
-                Level::Linearizable => self.host.health.disk.hung().is_none(),
+                Level::Linearizable => self.slot.health.disk.hung().is_none(),
                 Level::Strong | Level::Weak => false,
             };
             let result = match is_local && !is_write {
@@ -50,6 +57,7 @@ impl Node {
         let deadline = Instant::now() + request.timeout;
         if request.program.kind == RequestKind::Unified {
             let is_read_only = self
+                .slot
                 .replica()?
                 .reads
                 .is_read_only(&request.program, deadline)
@@ -62,7 +70,13 @@ impl Node {
         }
         match request.level {
             Level::Linearizable => self.read_linearizable(request, deadline).await,
-            _ => self.replica()?.reads.read_local(request, deadline).await,
+            _ => {
+                self.slot
+                    .replica()?
+                    .reads
+                    .read_local(request, deadline)
+                    .await
+            }
         }
     }
 
@@ -78,31 +92,113 @@ impl Node {
             _ => NoLeaderPolicy::Reject,
         };
         let key = &RequestKey::new(request.key);
-        self.route_to_leader(deadline, policy, key, |replica, route, left| async move {
-            replica.restore.check_readable()?;
-            let key = match route {
-                Route::Local if !active_requests::is_traced() => key.known(),
-                _ if program.kind == RequestKind::Query => None,
-                _ if program.runs_alone() || replica.reply_cache.is_crowded() => key.known(),
-                _ => Some(key.get_or_generate(&replica.router.keys)),
-            };
-            let run = Run {
-                program: program.clone(),
-                key,
-                level: request.level,
-                index_min: request.index_min,
-            };
-            if matches!(route, Route::Local) {
-                // Errors quote the timeout, in whole milliseconds.
-                let fraction = Duration::from_nanos((left.subsec_nanos() % 1_000_000).into());
-                return replica.serve(run, left.saturating_sub(fraction)).await;
-            }
-            let work = Operation::Run(Box::new(run));
-            let forwarded = ForwardedRequest::new(work, left, request.caller.clone());
-            Box::pin(replica.dispatch(route, forwarded))
-                .await?
-                .into_sql_response()
-        })
+        route_to_leader(
+            &self.slot,
+            deadline,
+            policy,
+            key,
+            |replica, route, left| async move {
+                replica.restore.check_readable()?;
+                let key = match route {
+                    Route::Local if !active_requests::is_traced() => key.known(),
+                    _ if program.kind == RequestKind::Query => None,
+                    _ if program.runs_alone() || replica.reply_cache.is_crowded() => key.known(),
+                    _ => Some(key.get_or_generate(&replica.router.keys)),
+                };
+                let run = Run {
+                    program: program.clone(),
+                    key,
+                    level: request.level,
+                    index_min: request.index_min,
+                };
+                if matches!(route, Route::Local) {
+                    // Errors quote the timeout, in whole milliseconds.
+                    let fraction = Duration::from_nanos((left.subsec_nanos() % 1_000_000).into());
+                    return replica.serve(run, left.saturating_sub(fraction)).await;
+                }
+                let work = Operation::Run(Box::new(run));
+                let forwarded = ForwardedRequest::new(work, left, request.caller.clone());
+                Box::pin(replica.dispatch(route, forwarded))
+                    .await?
+                    .into_sql_response()
+            },
+        )
         .await
+    }
+
+    /// Serves a linearizable read on this node, whether or not it is the leader.
+    async fn read_linearizable(
+        &self,
+        read: SqlRequest,
+        deadline: Instant,
+    ) -> Result<SqlResponse, RequestError> {
+        let purpose = match read.program.kind {
+            RequestKind::Unified => ReadPurpose::Request,
+            _ => ReadPurpose::Query,
+        };
+        let index_key = ReadIndexKey {
+            purpose,
+            caller: read.caller,
+        };
+        let confirm_timeout = read.confirm_timeout.unwrap_or(read.timeout);
+        catch_up_with_leader(&self.slot, &index_key, confirm_timeout, deadline).await?;
+        let replica = self.slot.replica()?;
+        replica.restore.check_readable()?;
+        replica.reads.applied(read.index_min, deadline).await?;
+        let reply = replica.reads.read(read.program, deadline).await?;
+        Ok(served(reply, None, &replica.cluster.member().http_addr))
+    }
+
+    /// Runs independent writes in order. A write whose statements fail or are rejected does not
+    /// affect the others. Writes commit in the given order: after one fails to commit, no later one
+    /// commits, unless the failed write had nothing to write.
+    ///
+    /// # Errors
+    ///
+    /// See [`RequestError`]. No write was applied unless the error is `Unknown`.
+    pub fn execute_all(
+        &self,
+        requests: Vec<(Program, Option<IdempotencyKey>)>,
+        timeout: Duration,
+        caller: Option<Credentials>,
+    ) -> BoxFuture<'_, Result<Vec<Result<WriteSummary, RequestError>>, RequestError>> {
+        Box::pin(async move {
+            let attempt = self.outcomes().begin(RequestClass::Write, timeout);
+            let work = Operation::ExecuteAll(requests);
+            let result = match run_on_leader(&self.slot, work, timeout, caller).await {
+                Ok(OperationResult::Written(summaries)) => Ok(summaries),
+                Ok(other) => Err(other.unexpected()),
+                Err(error) => Err(error),
+            };
+            attempt.finish_all(&result);
+            result
+        })
+    }
+
+    /// Checks, against this node's reply cache, that a write may use this idempotency key.
+    ///
+    /// # Errors
+    ///
+    /// `KeyReused` if another write used the key, `InvalidInput` if the write cannot have a key,
+    /// and `NotReady` or `OutOfService` if the node is not serving.
+    pub fn check_key(&self, request: &Program, key: IdempotencyKey) -> Result<(), RequestError> {
+        match self
+            .slot
+            .replica()?
+            .reply_cache
+            .lookup_request(key, request.runs_alone())
+        {
+            CacheLookup::Rejected(error) => Err(error),
+            CacheLookup::Hit(..) | CacheLookup::Miss => Ok(()),
+        }
+    }
+
+    /// Generates an idempotency key, so that a queued write can be retried. Returns `None` if the
+    /// write cannot have a key, the cache of replies is nearly full, or the node is not serving.
+    #[must_use]
+    pub fn generate_key(&self, request: &Program) -> Option<IdempotencyKey> {
+        let replica = self.slot.replica().ok()?;
+        let is_possible = !request.runs_alone() && !replica.reply_cache.is_crowded();
+        is_possible.then(|| replica.router.keys.generate(false))
     }
 }

@@ -10,14 +10,16 @@ mod remote;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::node::Node;
+use super::Database;
+use super::routing::run_on_leader;
 use crate::api::RequestError;
 use crate::api::active_requests::ActiveRequest;
 use crate::api::client::Client;
+use crate::api::outcomes::RequestClass;
 use crate::api::session::{
     Session, SessionRequest, StaleSession, TransactionHandle, TransactionOwner, TransactionState,
-    TransactionStats,
 };
+use crate::peers::forward::{Operation, OperationResult, SettingsReply, SettingsRequest};
 use crate::peers::session::{SessionOperation, SessionReply};
 use crate::store::transaction::cancelled;
 use mutants::Bug;
@@ -67,7 +69,7 @@ impl Cursor {
 
 impl Drop for Cursor {
     fn drop(&mut self) {
-        if let (Some(handle), Ok(replica)) = (self.0.cursor, self.0.node.replica())
+        if let (Some(handle), Ok(replica)) = (self.0.cursor, self.0.database.slot.replica())
             && let Ok(transaction) = replica.cluster.transactions.find(handle.id)
         {
             transaction.abort(cancelled());
@@ -77,7 +79,7 @@ impl Drop for Cursor {
 
 /// The progress of one request.
 struct Runner {
-    node: Node,
+    database: Database,
     owner: TransactionOwner,
     client: Client,
     timeout: Duration,
@@ -98,7 +100,7 @@ struct Runner {
     results: Vec<StepResult>,
 }
 
-impl Node {
+impl Database {
     /// Runs steps in a session. Queries outside a transaction are linearizable, and transactions
     /// are strictly serializable.
     ///
@@ -120,11 +122,19 @@ impl Node {
             } = request;
             let client = match Client::current() {
                 Some(client) => client,
-                None => Box::pin(self.log_in(info.caller.clone(), info.client)).await,
+                None => {
+                    Box::pin(
+                        self.slot
+                            .resources
+                            .authorizer
+                            .log_in(info.caller.clone(), Some(info.client)),
+                    )
+                    .await
+                }
             };
-            let access = self.host.authorizer.access(info.caller.as_ref());
+            let access = self.slot.resources.authorizer.access(info.caller.as_ref());
             let mut runner = Runner {
-                node: self.clone(),
+                database: self.clone(),
                 owner: TransactionOwner {
                     client: info.client,
                     caller: info.caller.clone(),
@@ -133,7 +143,7 @@ impl Node {
                 timeout,
                 segment: Program {
                     access,
-                    result_bytes_max: self.options().result_bytes_max,
+                    result_bytes_max: self.config().result_bytes_max,
                     paging: if is_streamed { Paging::On } else { Paging::Off },
                     ..Program::of_session(steps, session.state)
                 },
@@ -158,30 +168,48 @@ impl Node {
     /// is shutting down calls this for writes that it has acknowledged but not yet committed.
     pub fn preempt_transaction(&self, timeout: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if let Ok(replica) = self.replica()
+            if let Ok(replica) = self.slot.replica()
                 && let Some(route) = replica.router.route()
             {
                 // The caller repeats the request while its writes are still waiting.
                 let work = SessionOperation::Preempt;
-                drop(remote::send(replica, route, work, timeout, None).await);
+                drop(remote::send(Arc::clone(&replica), route, work, timeout, None).await);
             }
         })
     }
 
-    /// Counts the interactive transactions that this node holds.
-    #[must_use]
-    pub fn transaction_stats(&self) -> TransactionStats {
-        let Ok(replica) = self.replica() else {
-            return TransactionStats::default();
-        };
-        let transactions = &replica.cluster.transactions;
-        let ages = transactions.all().into_iter().map(|it| it.since.elapsed());
-        TransactionStats {
-            writing: transactions.lock_holder().iter().count(),
-            reading: transactions.readers().len(),
-            waiting: replica.writes.waiting(),
-            oldest: ages.max().unwrap_or_default(),
-        }
+    /// Returns a secret that all nodes share and keep across restarts, for authenticating encoded
+    /// sessions.
+    ///
+    /// # Errors
+    ///
+    /// This node does not have the secret yet, and no leader supplies it within `timeout`.
+    pub fn session_secret(
+        &self,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<[u8; 32], RequestError>> {
+        Box::pin(async move {
+            // A node that is shutting down still authenticates, so that it can report a step error.
+            let replica = self.slot.cell.get();
+            if let Some(secret) = replica.and_then(|it| it.settings.get().session_secret) {
+                return Ok(secret.0);
+            }
+            let attempt = self.outcomes().begin(RequestClass::Write, timeout);
+            let work = Operation::Settings(SettingsRequest::CreateSecret);
+            let result = match Box::pin(run_on_leader(&self.slot, work, timeout, None)).await {
+                Ok(OperationResult::Settings(SettingsReply {
+                    session_secret: Some(secret),
+                    ..
+                })) => Ok(secret),
+                Ok(other) => Err(other.unexpected()),
+                Err(error) => Err(error),
+            };
+            match &result {
+                Ok(_) => attempt.skip(),
+                Err(error) => attempt.fail(error),
+            }
+            result
+        })
     }
 }
 

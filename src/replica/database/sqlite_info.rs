@@ -3,17 +3,17 @@
 
 use std::time::{Duration, Instant};
 
-use super::node::Node;
+use super::status::Monitor;
 use crate::api::status::SqliteInfo;
 use pages::{PRAGMAS_SHOWN, library_version};
 use sql::{Program, RequestKind, Rows, StatementResult, Value};
 
-impl Node {
+impl Monitor<'_> {
     /// Returns SQLite's configuration, with the current value of `foreign_keys`. Waits briefly for
     /// a reader thread, and returns only the version if all are busy.
-    pub async fn sqlite_info(&self) -> SqliteInfo {
+    pub async fn sqlite_info(self) -> SqliteInfo {
         let mut info = self.query_sqlite_info().await;
-        if let Some(replica) = self.host.slot.get() {
+        if let Some(replica) = self.slot.cell.get() {
             let is_on = replica.settings.enforces_foreign_keys();
             let pragmas = info.readers.iter_mut().chain(&mut info.writer);
             for (_, value) in pragmas.filter(|(name, _)| name == "foreign_keys") {
@@ -24,12 +24,12 @@ impl Node {
     }
 
     /// Queries SQLite and caches the result. Only `foreign_keys` can change while the process runs.
-    async fn query_sqlite_info(&self) -> SqliteInfo {
+    async fn query_sqlite_info(self) -> SqliteInfo {
         let mut info = SqliteInfo {
             version: library_version(),
             ..SqliteInfo::default()
         };
-        let Some(replica) = self.host.slot.get() else {
+        let Some(replica) = self.slot.cell.get() else {
             return info;
         };
         if let Some(known) = replica.sqlite_info.get() {

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::histogram::Histogram;
 
-use super::node::Node;
+use super::read_index::{READINESS, read_index};
+use crate::api::changes::ChangeStatus;
+use crate::api::session::TransactionStats;
 use crate::api::{MemberRole, MemberStatus, NodeStatus, RequestError};
-use crate::parts::reads::ReadIndexKey;
-use crate::peers::forward::ReadPurpose;
-use crate::store::snapshot::SnapshotReader;
+use crate::parts::changes::retention::RetainedLog;
+use crate::slot::Slot;
 use crate::store::traced::TracedStage;
 use pages::StartLock;
-use transport::BoxFuture;
 
 /// Why the leader could not be confirmed as reachable.
 #[derive(Debug, thiserror::Error)]
@@ -31,41 +31,47 @@ pub enum LeaderProbeError {
     NoQuorum,
 }
 
-impl Node {
+/// The status and the health of a database, as this node sees them.
+#[derive(Clone, Copy)]
+pub struct Monitor<'a> {
+    pub(super) slot: &'a Slot,
+}
+
+impl Monitor<'_> {
     /// Updates the parts of [`Self::status`] that are read from the disk, unless they are recent.
     /// Returns promptly even if the disk hangs.
-    pub async fn measure_disk(&self) {
-        if let Some(replica) = self.host.slot.get() {
+    pub async fn measure_disk(self) {
+        if let Some(replica) = self.slot.cell.get() {
             replica.maintenance.sample_disk().await;
         }
     }
 
     /// Returns the status of this node. Reads memory only.
     #[must_use]
-    pub fn status(&self) -> NodeStatus {
-        let host = &self.host;
-        let member = &host.membership.member;
+    pub fn status(self) -> NodeStatus {
+        let slot = self.slot;
+        let member = &slot.membership.member;
         let mut status = NodeStatus {
-            raft_id: host.membership.raft_id(),
+            raft_id: slot.membership.raft_id(),
             name: member.name.clone(),
             state: "Follower".to_owned(),
-            data_dir: host.options.data_dir.display().to_string(),
+            data_dir: slot.options.data_dir.display().to_string(),
             raft_addr: member.raft_addr.clone(),
             http_addr: member.http_addr.clone(),
-            out_of_service: (host.health.failure()).or_else(|| host.slot.state().failure()),
-            removed: host.health.removal_reason(),
-            low_disk_space: host.disk_space.low_space_warning(),
-            disk_hung: host.health.disk.describe(),
-            start_blocked: host.disk_space.start_blocked(),
-            database_path: database_path(&host.options.data_dir),
+            out_of_service: (slot.health.failure()).or_else(|| slot.cell.state().failure()),
+            removed: slot.health.removal_reason(),
+            low_disk_space: slot.disk_space.low_space_warning(),
+            disk_hung: slot.health.disk.describe(),
+            start_blocked: slot.disk_space.start_blocked(),
+            database_path: database_path(&slot.options.data_dir),
             ..NodeStatus::default()
         };
-        if let Some(replica) = host.slot.get() {
+        if let Some(replica) = slot.cell.get() {
             replica.fill(&mut status);
         }
         // A node that hears from a leader is a member, so earlier join rejections are obsolete.
         if status.leader.is_none() && status.start_blocked.is_none() {
-            status.start_blocked = host.membership.join_rejection();
+            status.start_blocked = slot.membership.join_rejection();
         }
         status
     }
@@ -74,10 +80,10 @@ impl Node {
     /// allowed for joining. Such a node keeps waiting if the cluster has no leader or discovery is
     /// unavailable.
     #[must_use]
-    pub fn is_join_overdue(&self) -> bool {
-        let (host, search) = (&self.host, &self.host.membership.search);
-        let is_outside = match host.slot.get() {
-            None => host.membership.cluster().is_none(),
+    pub fn is_join_overdue(self) -> bool {
+        let (slot, search) = (self.slot, &self.slot.membership.search);
+        let is_outside = match slot.cell.get() {
+            None => slot.membership.cluster().is_none(),
             Some(replica) => {
                 let config = crate::store::members::membership(&replica.cluster.raft);
                 config.nodes().next().is_none() && replica.cluster.contact.since_contact().is_none()
@@ -88,8 +94,8 @@ impl Node {
 
     /// Returns the latency and batch size histograms as (metric name, help text, histogram).
     #[must_use]
-    pub fn histograms(&self) -> Vec<(&'static str, &'static str, Histogram)> {
-        let Some(replica) = self.host.slot.get() else {
+    pub fn histograms(self) -> Vec<(&'static str, &'static str, Histogram)> {
+        let Some(replica) = self.slot.cell.get() else {
             return Vec::new();
         };
         let stages = &replica.stages;
@@ -120,8 +126,8 @@ impl Node {
     /// Takes the stage events of traced batches recorded since the last call, and the number of
     /// events dropped in that time. Empty unless the `traces` option is set.
     #[must_use]
-    pub fn traced(&self) -> (VecDeque<TracedStage>, u64) {
-        let replica = self.host.slot.get();
+    pub fn traced(self) -> (VecDeque<TracedStage>, u64) {
+        let replica = self.slot.cell.get();
         let traced = replica
             .as_ref()
             .and_then(|replica| replica.stages.traced.as_ref());
@@ -129,11 +135,11 @@ impl Node {
     }
 
     /// Probes all members concurrently, waiting up to `timeout` for each.
-    pub async fn members(&self, timeout: Duration) -> Vec<MemberStatus> {
-        if self.host.health.removal_reason().is_some() {
+    pub async fn members(self, timeout: Duration) -> Vec<MemberStatus> {
+        if self.slot.health.removal_reason().is_some() {
             return vec![self.removed()];
         }
-        let Ok(replica) = self.replica() else {
+        let Ok(replica) = self.slot.replica() else {
             return Vec::new();
         };
         let members = replica.cluster.known_members().into_iter();
@@ -141,10 +147,10 @@ impl Node {
     }
 
     /// The status of this node after its removal, when it no longer knows the other members.
-    fn removed(&self) -> MemberStatus {
-        let member = &self.host.membership.member;
+    fn removed(self) -> MemberStatus {
+        let member = &self.slot.membership.member;
         MemberStatus {
-            raft_id: self.host.membership.raft_id(),
+            raft_id: self.slot.membership.raft_id(),
             name: member.name.clone(),
             raft_addr: member.raft_addr.clone(),
             http_addr: member.http_addr.clone(),
@@ -157,8 +163,8 @@ impl Node {
 
     /// The leader, if this node has heard from one recently. Uses local state only.
     #[must_use]
-    pub fn leader(&self) -> Option<MemberStatus> {
-        self.replica().ok()?.cluster.leader()
+    pub fn leader(self) -> Option<MemberStatus> {
+        self.slot.replica().ok()?.cluster.leader()
     }
 
     /// The leader, if it is another node; `None` if it is this one.
@@ -167,19 +173,20 @@ impl Node {
     ///
     /// [`RequestError::LeaderNotFound`], or `NotReady` or `OutOfService` if the node is not
     /// serving.
-    pub fn leader_elsewhere(&self) -> Result<Option<MemberStatus>, RequestError> {
+    pub fn leader_elsewhere(self) -> Result<Option<MemberStatus>, RequestError> {
         let leader = self
+            .slot
             .replica()?
             .cluster
             .leader()
             .ok_or(RequestError::LeaderNotFound)?;
-        let me = self.host.membership.raft_id();
+        let me = self.slot.membership.raft_id();
         Ok(Some(leader).filter(|leader| leader.raft_id != me))
     }
 
     /// Probes the leader, waiting up to `timeout`. Returns `None` if no leader is known.
-    pub async fn probe_leader(&self, timeout: Duration) -> Option<MemberStatus> {
-        let replica = self.replica().ok()?;
+    pub async fn probe_leader(self, timeout: Duration) -> Option<MemberStatus> {
+        let replica = self.slot.replica().ok()?;
         Some(
             replica
                 .cluster
@@ -191,10 +198,10 @@ impl Node {
     /// Whether this node is a read replica: a non-voter that serves reads from its own database
     /// when the client leaves the consistency level open.
     #[must_use]
-    pub fn is_replica(&self) -> bool {
-        let host = &self.host;
-        host.slot.get().map_or(host.options.replica, |replica| {
-            let role = replica.cluster.role_of(host.membership.raft_id());
+    pub fn is_replica(self) -> bool {
+        let slot = self.slot;
+        slot.cell.get().map_or(slot.options.replica, |replica| {
+            let role = replica.cluster.role_of(slot.membership.raft_id());
             role == Some(MemberRole::Replica)
         })
     }
@@ -205,8 +212,8 @@ impl Node {
     /// # Errors
     ///
     /// See [`LeaderProbeError`].
-    pub async fn check_leader_reachable(&self, timeout: Duration) -> Result<(), LeaderProbeError> {
-        let replica = self.replica()?;
+    pub async fn check_leader_reachable(self, timeout: Duration) -> Result<(), LeaderProbeError> {
+        let replica = self.slot.replica()?;
         let leader = replica.cluster.leader().ok_or(LeaderProbeError::NoLeader)?;
         let leader = replica.cluster.probe(leader, timeout).await;
         if let Some(error) = leader.error {
@@ -218,50 +225,38 @@ impl Node {
         // A leader in a minority keeps sending heartbeats, so its followers never lose contact.
         // This node's polls prove nothing either way, because the leader may reach other voters.
         let deadline = Instant::now() + timeout.min(replica.cluster.contact_timeout());
-        let confirmed = self.read_index(&READINESS, deadline).await;
+        let confirmed = read_index(self.slot, &READINESS, deadline).await;
         confirmed.map(drop).map_err(|_| LeaderProbeError::NoQuorum)
     }
 
-    /// Waits until this node has applied everything that was committed before the call. The commit
-    /// index comes from the leader, because the local one may be stale.
-    ///
-    /// # Errors
-    ///
-    /// `LeaderNotFound` if no leader confirms an index in time, and `TimedOut` if the index is not
-    /// applied in time.
-    pub async fn catch_up(&self, timeout: Duration) -> Result<(), RequestError> {
-        let deadline = Instant::now() + timeout;
-        self.catch_up_with_leader(&READINESS, timeout, deadline)
-            .await
+    /// Counts the interactive transactions that this node holds.
+    #[must_use]
+    pub fn transaction_stats(self) -> TransactionStats {
+        let Ok(replica) = self.slot.replica() else {
+            return TransactionStats::default();
+        };
+        let transactions = &replica.cluster.transactions;
+        let ages = transactions.all().into_iter().map(|it| it.since.elapsed());
+        TransactionStats {
+            writing: transactions.lock_holder().iter().count(),
+            reading: transactions.readers().len(),
+            waiting: replica.writes.waiting(),
+            oldest: ages.max().unwrap_or_default(),
+        }
     }
 
-    /// Returns a reader over the pages of a consistent snapshot of the database.
+    /// The state of change data capture on this node.
     ///
     /// # Errors
     ///
-    /// `NotReady` if the database does not exist yet, and `OutOfService` if the node has stopped.
-    pub fn snapshot_reader(&self) -> BoxFuture<'_, Result<SnapshotReader, RequestError>> {
-        Box::pin(async move {
-            let missing = || RequestError::NotReady("the database does not exist yet".to_owned());
-            let replica = self.replica()?;
-            if replica.cluster.applied_state.positions().data.is_none() {
-                return Err(missing());
-            }
-            let pinned = replica
-                .writer_thread
-                .pin_snapshot()
-                .await
-                .ok_or_else(missing)?;
-            SnapshotReader::new(pinned).ok_or_else(missing)
-        })
+    /// `NotReady` or `OutOfService` if the node is not serving.
+    pub fn change_status(self) -> Result<ChangeStatus, RequestError> {
+        self.slot
+            .replica()
+            .map(|replica| RetainedLog::of(&replica.changes).status())
     }
 }
 
 fn database_path(dir: &std::path::Path) -> String {
     dir.join(StartLock::FILE_NAME).display().to_string()
 }
-
-const READINESS: ReadIndexKey = ReadIndexKey {
-    purpose: ReadPurpose::Readiness,
-    caller: None,
-};

@@ -156,11 +156,7 @@ impl Loads {
             Some(reason) if is_database => {
                 Err(LeaderError::Rejected(RequestError::Failed(reason.message)))
             }
-            _ => Ok(served(
-                reply,
-                raft_index,
-                &self.cluster.options.http_adv_addr,
-            )),
+            _ => Ok(served(reply, raft_index, &self.cluster.member().http_addr)),
         }
     }
 

@@ -97,7 +97,7 @@ impl Reads {
         } else {
             self.read(read.program, deadline).await?
         };
-        Ok(served(reply, None, &self.cluster.options.http_adv_addr))
+        Ok(served(reply, None, &self.cluster.member().http_addr))
     }
 
     /// Whether the local database may exceed the staleness bound. The leader's never does.
@@ -132,7 +132,8 @@ impl Reads {
         let _cancel_on_drop = cancel_token.drop_guard();
         active_requests::set_running_locally(&cancel_token);
         let (readers, disk) = (self.cluster.watches.readers()?, &self.cluster.health.disk);
-        if let Some(_inline) = disk.inline_read()
+        if !disk.is_stalled()
+            && let Some(_inline) = self.cluster.health.host.inline_read()
             && let Some(reply) = readers.try_fast_path(&program, &cancel_token)
         {
             return Ok((reply, None));
@@ -140,7 +141,8 @@ impl Reads {
         let program = Arc::new(program.into_owned());
         for _ in 0..REPAIRS_MAX {
             let (sender, read) = oneshot::channel();
-            let done = Box::new(move |read| drop(sender.send(read)));
+            let guard = self.cluster.health.panic_guard("a reader");
+            let done = Box::new(move |read| drop((guard, sender.send(read))));
             readers
                 .submit_read(Arc::clone(&program), None, cancel_token.clone(), done)
                 .map_err(|full| RequestError::Overloaded(full.to_string()))?;
@@ -167,7 +169,8 @@ impl Reads {
         let _cancel_on_drop = cancel_token.drop_guard();
         let (sender, receiver) = oneshot::channel();
         // The request may have been cancelled.
-        let done = Box::new(move |is_read_only| _ = sender.send(is_read_only));
+        let guard = self.cluster.health.panic_guard("a reader");
+        let done = Box::new(move |is_read_only| drop((guard, sender.send(is_read_only))));
         readers
             .classify(Arc::new(program.clone()), cancel_token, done)
             .map_err(|full| RequestError::Overloaded(full.to_string()))?;

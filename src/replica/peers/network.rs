@@ -205,6 +205,18 @@ impl Link {
     }
 }
 
+impl Drop for Network {
+    fn drop(&mut self) {
+        self.health.fail_if_panicking("Raft");
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        self.health.fail_if_panicking("replication");
+    }
+}
+
 impl RaftNetworkV2<TypeConfig> for Link {
     type SnapshotData = SnapshotData;
 

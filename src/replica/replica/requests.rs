@@ -56,11 +56,7 @@ impl Replica {
             self.settings_leader.check_writable().await?;
             self.writes.write(run.program, run.key, timeout).await?
         };
-        Ok(served(
-            reply,
-            raft_index,
-            &self.cluster.options.http_adv_addr,
-        ))
+        Ok(served(reply, raft_index, &self.cluster.member().http_addr))
     }
 
     /// Performs a request locally or forwards it, according to `route`.

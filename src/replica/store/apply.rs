@@ -372,6 +372,7 @@ impl StateMachine {
 impl Drop for StateMachine {
     /// openraft drops the state machine some time after Raft has stopped.
     fn drop(&mut self) {
+        self.health.fail_if_panicking("the state machine");
         self.applied_state.mark_stopped();
     }
 }

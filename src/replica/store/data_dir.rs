@@ -9,9 +9,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use super::identity::{self, Identity};
+use crate::api::config::DatabaseConfig;
+use crate::api::config::NodeConfig;
+use crate::api::config::check;
 use crate::api::error::Error;
-use crate::api::options::NodeOptions;
-use crate::api::options::check;
 
 /// Creates the data directory if necessary and writes this node's identity into it.
 ///
@@ -21,7 +22,7 @@ use crate::api::options::check;
 ///   or program.
 /// - `Corrupt` if the identity file is corrupt.
 /// - `Io` if the directory cannot be created, read or written.
-pub fn take_data_dir(options: &NodeOptions) -> Result<(), Error> {
+pub fn take_data_dir(node: &NodeConfig, options: &DatabaseConfig) -> Result<(), Error> {
     check(options)?;
     let dir = &options.data_dir;
     fs::create_dir_all(dir).map_err(Error::io(format!("create {}", dir.display())))?;
@@ -38,8 +39,8 @@ pub fn take_data_dir(options: &NodeOptions) -> Result<(), Error> {
         }
         set => set.map_err(Error::io(format!("set permissions on {}", dir.display())))?,
     }
-    let name = options.name.as_deref();
-    Identity::load_or_create(dir, name, options.advertised_raft_addr())?;
+    let name = node.name.as_deref();
+    Identity::load_or_create(dir, name, node.advertised_raft_addr())?;
     // rqlite's recovery procedure writes `raft/peers.json` without creating the directory. The node
     // itself does not need it, and must be able to start on a full disk.
     let raft = dir.join("raft");

@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::api::config::DatabaseConfig;
 use crate::api::error::Error;
-use crate::api::options::NodeOptions;
 use crate::api::sampled::Sampled;
 use crate::api::timers::Timer;
 use crate::store::purge_requests::PurgeRequests;
@@ -105,7 +105,7 @@ pub(crate) enum BlockedOperation {
 }
 
 impl DiskSpace {
-    pub(crate) fn new(options: &NodeOptions) -> Self {
+    pub(crate) fn new(options: &DatabaseConfig) -> Self {
         let disk = |dir: &Path| dir.metadata().map(|found| found.dev()).ok();
         let (data_dir, log_dir) = (options.data_dir.clone(), options.data_dir.join("log"));
         // A log directory that does not exist yet will be created on the same file system.
@@ -428,7 +428,8 @@ fn free(dir: &Path) -> u64 {
 }
 
 /// Bytes to keep free for the Raft log, the WAL and spool files.
-pub(crate) const fn reserve(options: &NodeOptions) -> u64 {
+#[must_use]
+pub const fn reserve(options: &DatabaseConfig) -> u64 {
     options.log_segment_bytes * SEGMENTS_RESERVED + BYTES_RESERVED
 }
 
@@ -467,7 +468,7 @@ mod tests {
     #[test]
     fn low_space_warning_clears_with_hysteresis() {
         let dir = Path::new("data");
-        let options = NodeOptions::new(dir.to_owned(), String::new(), String::new());
+        let options = DatabaseConfig::new(dir.to_owned());
         let space = DiskSpace::new(&options);
         space.update_low_space_warning(dir, 100, 100);
         assert_eq!(space.low_space_warning(), None);

@@ -1,81 +1,20 @@
-//! The thread that notices a call to the disk that does not return.
+//! Notices a call to the disk that does not return.
 //!
 //! It only observes. A hung call is never interrupted, abandoned or retried, because its effect on
-//! the file would then be unknown. The thread reads memory only and uses no async runtime, so
-//! nothing that waits for the disk can delay it.
+//! the file would then be unknown.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::sync::{Arc, mpsc};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
-use tokio::runtime::Handle;
-
 use crate::api::checks::{Check, Problem};
+use crate::api::config::DatabaseConfig;
 use crate::api::disk_health::Verdict;
 use crate::api::health::Health;
-use crate::api::options::NodeOptions;
 use pages::{DiskTarget, PendingCall};
-
-/// Owns the thread, and stops it when dropped.
-pub(crate) struct DiskWatch {
-    stop: mpsc::Sender<()>,
-    thread: Option<JoinHandle<()>>,
-}
-
-impl DiskWatch {
-    /// Starts the thread. `runtimes` are the runtimes whose workers run queries.
-    pub(crate) fn start(
-        options: &NodeOptions,
-        health: Arc<Health>,
-        runtimes: [Handle; 2],
-    ) -> io::Result<Self> {
-        let mut ages = CallAges::new(HUNG_AFTER_MIN.max(options.election_timeout() * 4));
-        let (stop, stopped) = mpsc::channel();
-        let watch = move || {
-            while stopped.recv_timeout(INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout) {
-                let was_hung = health.disk.hung();
-                let (is_stalled, hung) = ages.advance(health.disk.calls.pending());
-                let step = *health.disk.checkpoint_step.lock();
-                let is_writer_late = step.is_some_and(|(started, wal_bytes)| {
-                    started.elapsed() > ages.hung_after * 3 / 2 + sync_time(wal_bytes)
-                });
-                health.disk.set(
-                    is_stalled,
-                    Verdict {
-                        hung,
-                        is_writer_late,
-                    },
-                );
-                if hung != was_hung {
-                    health.reported.set(Check::DiskHung, hung.map(problem));
-                }
-                // The other workers sleep on if the one that polled the sockets and timers blocks.
-                if health.disk.has_inline_reads() {
-                    for runtime in &runtimes {
-                        drop(runtime.spawn(async {}));
-                    }
-                }
-            }
-        };
-        let thread = std::thread::Builder::new().name("disk watch".to_owned());
-        let thread = Some(thread.spawn(watch)?);
-        Ok(Self { stop, thread })
-    }
-}
-
-impl Drop for DiskWatch {
-    fn drop(&mut self) {
-        // Both fail only after a panic, which the panic hook has reported.
-        let _ = self.stop.send(());
-        drop(self.thread.take().map(JoinHandle::join));
-    }
-}
 
 /// How long each pending call has been observed. Ages grow by one interval per observation and not
 /// with the clock, so that a process that was paused does not blame its disk.
-struct CallAges {
+pub(crate) struct CallAges {
     hung_after: Duration,
     ages: BTreeMap<PendingCall, Duration>,
 }
@@ -86,9 +25,31 @@ impl CallAges {
         Self { hung_after, ages }
     }
 
+    pub(crate) fn of(options: &DatabaseConfig) -> Self {
+        Self::new(HUNG_AFTER_MIN.max(options.election_timeout() * 4))
+    }
+
+    /// Looks at the pending calls, and publishes the verdict. Reads memory only.
+    pub(crate) fn observe(&mut self, health: &Health) {
+        let was_hung = health.disk.hung();
+        let (is_stalled, hung) = self.advance(health.disk.calls.pending());
+        let step = *health.disk.checkpoint_step.lock();
+        let is_writer_late = step.is_some_and(|(started, wal_bytes)| {
+            started.elapsed() > self.hung_after * 3 / 2 + sync_time(wal_bytes)
+        });
+        let verdict = Verdict {
+            hung,
+            is_writer_late,
+        };
+        health.disk.set(is_stalled, verdict);
+        if hung != was_hung {
+            health.reported.set(Check::DiskHung, hung.map(problem));
+        }
+    }
+
     /// Returns whether a call is stalled, and what the most important hung call works on.
     fn advance(&mut self, pending: Vec<PendingCall>) -> (bool, Option<DiskTarget>) {
-        let age = |call: &PendingCall| self.ages.get(call).map(|age| *age + INTERVAL);
+        let age = |call: &PendingCall| self.ages.get(call).map(|age| *age + DISK_WATCH_INTERVAL);
         let aged = pending
             .into_iter()
             .map(|call| (call, age(&call).unwrap_or_default()));
@@ -120,7 +81,8 @@ fn problem(target: DiskTarget) -> Problem {
     )
 }
 
-const INTERVAL: Duration = Duration::from_millis(250);
+/// The time between two looks at the calls to the disk.
+pub const DISK_WATCH_INTERVAL: Duration = Duration::from_millis(250);
 const STALLED_AFTER: Duration = Duration::from_secs(1);
 /// A busy disk can take seconds for one sync. An election after this time still ends within 10 s.
 const HUNG_AFTER_MIN: Duration = Duration::from_secs(5);
@@ -158,5 +120,14 @@ mod tests {
             assert_eq!(observe(&calls, 15, || ()), (true, Some(log)));
         });
         assert_eq!(calls.pending(), []);
+    }
+
+    #[test]
+    fn call_of_one_database_does_not_hang_another() {
+        let (host, log) = (DiskCalls::default(), DiskTarget::Log);
+        let (one, other) = (host.for_database(), host.for_database());
+        let verdicts = || [&one, &other].map(|calls| observe(calls, 5, || ()).1);
+        assert_eq!(one.call(log, verdicts), [Some(log), None]);
+        assert_eq!(disk_call(log, verdicts), [Some(log), Some(log)]);
     }
 }

@@ -25,10 +25,12 @@ use std::path::{Path, PathBuf};
 
 use bytes::Buf as _;
 
+use crate::api::config::DatabaseConfig;
+use crate::api::config::NodeConfig;
 use crate::api::error::{Error, REBUILD};
-use crate::api::options::NodeOptions;
 use mutants::{self, Bug};
 use raft::{Member, Role};
+use transport::DatabaseId;
 use wal::ClusterId;
 
 /// The durable identity of a node.
@@ -47,11 +49,11 @@ pub struct Identity {
 
 impl Identity {
     /// The membership entry that this node advertises.
-    pub(crate) fn member(&self, options: &NodeOptions) -> Member {
+    pub(crate) fn member(&self, node: &NodeConfig, options: &DatabaseConfig) -> Member {
         Member {
             name: self.name.clone(),
-            raft_addr: options.advertised_raft_addr().to_owned(),
-            http_addr: options.http_adv_addr.clone(),
+            raft_addr: node.advertised_raft_addr().to_owned(),
+            http_addr: node.http_adv_addr.clone(),
             role: if options.replica {
                 Role::Replica
             } else {
@@ -173,6 +175,12 @@ impl Identity {
             name,
         })
     }
+}
+
+/// The cluster id in the files and deltas of a database other than the default one. It is the
+/// database's id, so that nothing of one database is ever taken for another's.
+pub(crate) fn own_cluster(database: DatabaseId) -> Option<ClusterId> {
+    (database != DatabaseId::DEFAULT).then_some(ClusterId(database.0))
 }
 
 /// Returns a random non-zero number.

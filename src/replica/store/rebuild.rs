@@ -29,8 +29,9 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::api::blocking::blocking_in_place;
+use crate::api::config::DatabaseConfig;
+use crate::api::config::NodeConfig;
 use crate::api::error::Error;
-use crate::api::options::NodeOptions;
 use crate::store::identity::{Identity, random_u64, write_durably};
 use crate::store::member_list::MemberList;
 use pages::{self, StartLock};
@@ -55,14 +56,18 @@ pub(crate) fn is_corruption(error: &Error) -> bool {
 /// # Errors
 ///
 /// `Configuration` if no peer is known, and `Io` if the files cannot be moved.
-pub(crate) fn begin(options: &mut NodeOptions, corruption: &Error) -> Result<(), Error> {
+pub(crate) fn begin(
+    node: &NodeConfig,
+    options: &mut DatabaseConfig,
+    corruption: &Error,
+) -> Result<(), Error> {
     let dir = &options.data_dir;
-    let name = options.name.as_deref();
-    let identity = Identity::load_or_create(dir, name, options.advertised_raft_addr())?;
+    let name = node.name.as_deref();
+    let identity = Identity::load_or_create(dir, name, node.advertised_raft_addr())?;
     let mut known = MemberList::load(dir).addrs;
     known.remove(&identity.raft_id);
     let mut peers: Vec<String> = known.into_values().collect();
-    let own = options.advertised_raft_addr().to_owned();
+    let own = node.advertised_raft_addr().to_owned();
     peers.extend(options.join.iter().cloned());
     peers.sort_unstable();
     peers.dedup();
@@ -92,7 +97,7 @@ pub(crate) fn begin(options: &mut NodeOptions, corruption: &Error) -> Result<(),
         describe(corruption)
     );
     plan.save(dir)?;
-    execute(options, plan)
+    execute(node, options, plan)
 }
 
 /// Describes the corruption without the error's usual advice, which does not apply to a rebuild.
@@ -112,7 +117,7 @@ pub(crate) fn describe(corruption: &Error) -> String {
 /// # Errors
 ///
 /// Fails like [`begin`], or with `Corrupt` if the `rebuild` file is invalid.
-pub(crate) fn resume(options: &mut NodeOptions) -> Result<(), Error> {
+pub(crate) fn resume(node: &NodeConfig, options: &mut DatabaseConfig) -> Result<(), Error> {
     let Some(lines) = load(&options.data_dir, PLAN_FILE)? else {
         return Ok(());
     };
@@ -122,14 +127,14 @@ pub(crate) fn resume(options: &mut NodeOptions) -> Result<(), Error> {
             file: options.data_dir.clone(),
             advice: "",
         };
-        return begin(options, &corruption);
+        return begin(node, options, &corruption);
     }
     let plan = RebuildPlan::parse(&lines).ok_or_else(|| Error::Corrupt {
         what: "invalid rebuild plan".to_owned(),
         file: options.data_dir.join(PLAN_FILE),
         advice: crate::api::error::REBUILD,
     })?;
-    execute(options, plan)
+    execute(node, options, plan)
 }
 
 /// Schedules a rebuild for the next start.
@@ -157,12 +162,16 @@ pub(crate) fn finish(dir: &Path) {
 }
 
 /// Executes the plan. Idempotent, so that it can be repeated after a crash.
-fn execute(options: &mut NodeOptions, mut plan: RebuildPlan) -> Result<(), Error> {
+fn execute(
+    node: &NodeConfig,
+    options: &mut DatabaseConfig,
+    mut plan: RebuildPlan,
+) -> Result<(), Error> {
     let dir = options.data_dir.clone();
     if !plan.is_moved {
         // Save the new ID first: the node must never vote with its old ID and without its log.
-        let name = options.name.as_deref();
-        let identity = Identity::load_or_create(&dir, name, options.advertised_raft_addr())?;
+        let name = node.name.as_deref();
+        let identity = Identity::load_or_create(&dir, name, node.advertised_raft_addr())?;
         let fresh = Identity {
             raft_id: plan.raft_id,
             is_bootstrapper: false,

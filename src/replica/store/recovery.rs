@@ -23,8 +23,8 @@ use super::settings::SettingsStore;
 use super::spool::Spool;
 use super::watched_files::Watched;
 use crate::api::blocking::blocking;
+use crate::api::config::DatabaseConfig;
 use crate::api::error::{Error, REBUILD};
-use crate::api::options::NodeOptions;
 use pages::{Change, CheckpointRecord, Installation, PageHashes, StartLock, is_remnant};
 use raft::codec::{decode_membership, encode_membership};
 use raft::log::{Files, Log, LogIdentity, LogOptions, RealFiles};
@@ -53,21 +53,22 @@ pub(crate) struct Recovered {
 }
 
 fn open_log(
-    options: &NodeOptions,
+    options: &DatabaseConfig,
     identity: LogIdentity,
     reopened: Option<Arc<dyn Files>>,
 ) -> Result<(Log, Arc<dyn Files>), Error> {
     let is_first = reopened.is_none();
-    let files = match reopened.or_else(|| options.log_files.clone()) {
-        Some(files) => files,
-        None => real_files(&options.data_dir.join("log"))?,
+    let files = match (reopened, options.log_files.clone()) {
+        (Some(watched), _) => watched,
+        (None, Some(files)) => Watched::files(files),
+        (None, None) => Watched::files(real_files(&options.data_dir.join("log"))?),
     };
     let sizes = LogOptions {
         segment_bytes: options.log_segment_bytes,
         cache_bytes_max: options.memory.log_cache_bytes(),
         ..LogOptions::default()
     };
-    let log = Log::open(Watched::files(Arc::clone(&files)), identity, sizes)?;
+    let log = Log::open(Arc::clone(&files), identity, sizes)?;
     // Uploads and backups outlive a replica. The log's lock shows that no other process has any.
     if is_first {
         super::spool::remove_scratch_files(&options.data_dir)?;
@@ -93,7 +94,7 @@ fn real_files(dir: &Path) -> Result<Arc<dyn Files>, Error> {
 ///
 /// `reopened` is the log's directory of a failed replica that this process is replacing.
 pub(crate) fn recover(
-    options: &NodeOptions,
+    options: &DatabaseConfig,
     cluster: ClusterId,
     node: u64,
     reopened: Option<Arc<dyn Files>>,

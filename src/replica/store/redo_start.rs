@@ -6,8 +6,8 @@
 use openraft::EntryPayload;
 
 use super::replay::READ_BYTES;
+use crate::api::config::DatabaseConfig;
 use crate::api::error::{Error, REBUILD};
-use crate::api::options::NodeOptions;
 use pages::{self, CheckpointRecord, Redo, StartLock};
 use raft::log::Log;
 use wal::{Delta, DeltaHeader, PageNumber};
@@ -29,7 +29,7 @@ impl RedoStart {
         lock: StartLock,
         record: &CheckpointRecord,
         log: &Log,
-        options: &NodeOptions,
+        options: &DatabaseConfig,
         force_verify: bool,
     ) -> Result<Self, Error> {
         let is_changed = record.is_suspect(&lock)?;
@@ -152,7 +152,7 @@ fn each_delta(
     Ok(())
 }
 
-fn unknown_state_error(error: &pages::Error, options: &NodeOptions) -> Error {
+fn unknown_state_error(error: &pages::Error, options: &DatabaseConfig) -> Error {
     Error::Corrupt {
         what: format!("{error}, and the database file does not match any state in the log"),
         file: options.data_dir.join(StartLock::FILE_NAME),

@@ -22,7 +22,7 @@ use super::page_history::logged_images;
 use super::snapshot::{REPAIR_POLL_INTERVAL, REPAIR_WAIT_TIMEOUT};
 use crate::api::blocking::blocking;
 use crate::api::call::{Blob, CallError, call, request};
-use crate::api::options::NodeOptions;
+use crate::api::config::DatabaseConfig;
 use crate::api::{RepairStatus, RequestError};
 use crate::store::Raft;
 use pages::{
@@ -143,7 +143,7 @@ impl Repairs {
     }
 
     /// The repair and scrub status for `/status`.
-    pub(crate) fn status(&self, options: &NodeOptions) -> RepairStatus {
+    pub(crate) fn status(&self, options: &DatabaseConfig) -> RepairStatus {
         let scrub = self.scrub_state();
         let mut status = RepairStatus {
             scrubbed_pages: scrub.at.next.saturating_sub(1),

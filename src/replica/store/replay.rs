@@ -6,8 +6,8 @@ use super::applied_state::AppliedLogState;
 use super::chunks::{StagedChunks, all_pages, first_hash};
 use super::reply_cache::ReplyCache;
 use super::settings::SettingsStore;
+use crate::api::config::DatabaseConfig;
 use crate::api::error::{Error, REBUILD};
-use crate::api::options::NodeOptions;
 use pages::{Change, Redo};
 use raft::log::Log;
 use raft::{StoredMembership, position_of};
@@ -30,7 +30,7 @@ impl Replay<'_> {
         &mut self,
         log: &Log,
         redo: &mut Redo,
-        options: &NodeOptions,
+        options: &DatabaseConfig,
     ) -> Result<(), Error> {
         // Entries in the main file are committed, even if the commit index was not yet saved.
         let committed = log.committed().map_or(0, |committed| committed.index);
@@ -84,7 +84,7 @@ impl Replay<'_> {
         delta: Delta,
         position: Position,
         redo: &mut Redo,
-        options: &NodeOptions,
+        options: &DatabaseConfig,
     ) -> Result<(), Error> {
         let spooling = Error::io("spool the chunks of a transaction");
         let verdict = self

@@ -26,8 +26,8 @@ use super::disk_space::reserve;
 use super::identity::write_durably;
 use super::manifest::Manifest;
 use super::reply_cache::legacy_settings;
+use crate::api::config::DatabaseConfig;
 use crate::api::error::{Error, REBUILD};
-use crate::api::options::NodeOptions;
 use pages::{CheckpointRecord, DiskTarget, disk_call};
 use sql::{Capture, CaptureLimits};
 use wal::{CommitTime, Delta, SessionSecret, Settings};
@@ -145,7 +145,7 @@ impl SettingsStore {
     /// # Errors
     ///
     /// `Corrupt` if the file is corrupt or missing, and `Io` if it cannot be read.
-    pub(crate) fn open(options: &NodeOptions) -> Result<Self, Error> {
+    pub(crate) fn open(options: &DatabaseConfig) -> Result<Self, Error> {
         let dir = &options.data_dir;
         let saved = read(&dir.join(FILE))?;
         let stored = saved.map_or_else(|| legacy_settings::read(dir), Ok)?;

@@ -14,7 +14,7 @@ use super::disk_space::reserve;
 use super::scratch::{Scratch, check_space_with_reserve};
 use crate::api::RequestError;
 use crate::api::blocking::{blocking, blocking_in_place};
-use crate::api::options::NodeOptions;
+use crate::api::config::DatabaseConfig;
 use sql::{CancelToken, MAGIC};
 
 /// The kind of uploaded data, detected from its first bytes.
@@ -53,7 +53,7 @@ struct Limits {
 }
 
 impl Upload {
-    pub(crate) async fn begin(options: &NodeOptions) -> Result<Self, RequestError> {
+    pub(crate) async fn begin(options: &DatabaseConfig) -> Result<Self, RequestError> {
         let dir = options.data_dir.clone();
         let limits = Limits {
             bytes_max: options.transaction_bytes_max,

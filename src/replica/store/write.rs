@@ -33,7 +33,7 @@ use crate::api::client::{self, ClientKey};
 use crate::api::health::Health;
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::tasks::Tasks;
-use crate::api::{LeaderError, NodeOptions, RequestError, SqlResponse};
+use crate::api::{DatabaseConfig, LeaderError, RequestError, SqlResponse};
 use mutants::{self, Bug};
 use raft::LeaderId;
 use sql::{CancelToken, Program, Reply};
@@ -102,7 +102,7 @@ impl WriteQueue {
     pub(crate) fn new(
         writer_thread: &Arc<WriterHandle>,
         leadership: Arc<dyn Leadership>,
-        options: &NodeOptions,
+        options: &DatabaseConfig,
         stages: &Arc<Stages>,
         health: &Arc<Health>,
         tasks: &Tasks,

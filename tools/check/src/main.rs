@@ -13,7 +13,7 @@ type Step = (&'static str, &'static str);
 
 /// The tests are built with the injected bugs compiled in but inactive, so that the last step needs
 /// no second build.
-const STEPS: [Step; 7] = [
+const STEPS: [Step; 8] = [
     ("format", "fmt --all -- --check"),
     (DEPENDENCIES, "deny --locked check bans licenses sources"),
     (
@@ -27,6 +27,11 @@ const STEPS: [Step; 7] = [
     ),
     ("doc", "doc --locked --workspace --no-deps"),
     ("test", "test-all --sample --with-mutants"),
+    // With the features of the previous step, so that nothing is built again.
+    (
+        "examples",
+        "test --locked --workspace --doc --features=wallaby-mutants/enabled",
+    ),
     ("mutants", "test-mutants --fast"),
 ];
 

@@ -27,8 +27,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use archive::{Retention, Store};
+use host::HostConfig;
 use ops::ArchiveOptions;
-use replica::{Node, NodeOptions};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::filter::Targets;
@@ -67,8 +67,8 @@ fn main() -> std::process::ExitCode {
 async fn serve() -> Result<(), Box<dyn std::error::Error>> {
     let (options, http_addr) = options(std::env::args().skip(1))?;
     #[cfg(target_os = "linux")]
-    record(&options.data_dir)?;
-    let control = options.data_dir.with_extension("control");
+    record(&options.database.data_dir)?;
+    let control = options.database.data_dir.with_extension("control");
     // Remove the socket of the previous process, if any.
     let _ = std::fs::remove_file(&control);
     let control = UnixListener::bind(control)?;
@@ -79,11 +79,11 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
         }
     });
     let listener = TcpListener::bind(&http_addr).await?;
-    let node = Node::open(options).await?;
+    let node = host::Host::open(options).await?;
     node.watch_panics();
     let archive = std::env::var("WAL_ARCHIVE").ok();
     let store = archive.map(|url| Store::create(&url)).transpose()?;
-    let _archiver = store.map(|store| ops::archive(&node, store, ARCHIVE_OPTIONS));
+    let _archiver = store.map(|store| ops::archive(node.database(), store, ARCHIVE_OPTIONS));
     let mut terminate = signal(SignalKind::terminate())?;
     let stop = async move {
         terminate.recv().await;
@@ -148,7 +148,7 @@ fn handle_control(mut stream: &UnixStream) -> std::io::Result<()> {
 /// Parses `serve`, flags with their values, and the data directory.
 fn options(
     mut arguments: impl Iterator<Item = String>,
-) -> Result<(NodeOptions, String), Box<dyn std::error::Error>> {
+) -> Result<(HostConfig, String), Box<dyn std::error::Error>> {
     let mut flags = Vec::new();
     let mut data_dir = None;
     while let Some(argument) = arguments.next() {
@@ -160,31 +160,31 @@ fn options(
         }
     }
     let data_dir = data_dir.ok_or("no data directory")?;
-    let mut options = NodeOptions::new(data_dir, String::new(), String::new());
+    let mut options = HostConfig::new(data_dir, String::new(), String::new());
     // Tests inject many faults in a row.
-    options.reopen_backoff_max = Duration::from_millis(100);
+    options.database.reopen_backoff_max = Duration::from_millis(100);
     for (flag, value) in flags {
         match flag.as_str() {
-            "-node-id" => options.name = Some(value),
-            "-http-addr" => options.http_adv_addr = value,
-            "-raft-addr" => options.raft_addr = value,
-            "-join" => options.join = value.split(',').map(str::to_owned).collect(),
-            "-bootstrap-expect" => options.bootstrap_expect = value.parse()?,
-            "-raft-heartbeat-timeout" => options.heartbeat = Some(parse_duration(&value)?),
-            "-raft-election-timeout" => options.election = Some(parse_duration(&value)?),
-            "-log-tail" => options.log_tail_bytes = value.parse()?,
-            "-log-segment" => options.log_segment_bytes = value.parse()?,
-            "-raft-snap-wal-size" => options.checkpoint_wal_bytes = value.parse()?,
-            "-max-transaction-bytes" => options.transaction_bytes_max = value.parse()?,
-            "-raft-non-voter" => options.replica = value.parse()?,
-            "-entry-bytes" => options.entry_bytes_max = value.parse()?,
-            "-spool-bytes" => options.spool_bytes_max = value.parse()?,
-            "-reopen-backoff-max" => options.reopen_backoff_max = parse_duration(&value)?,
+            "-node-id" => options.node.name = Some(value),
+            "-http-addr" => options.node.http_adv_addr = value,
+            "-raft-addr" => options.node.raft_addr = value,
+            "-join" => options.database.join = value.split(',').map(str::to_owned).collect(),
+            "-bootstrap-expect" => options.database.bootstrap_expect = value.parse()?,
+            "-raft-heartbeat-timeout" => options.database.heartbeat = Some(parse_duration(&value)?),
+            "-raft-election-timeout" => options.database.election = Some(parse_duration(&value)?),
+            "-log-tail" => options.database.log_tail_bytes = value.parse()?,
+            "-log-segment" => options.database.log_segment_bytes = value.parse()?,
+            "-raft-snap-wal-size" => options.database.checkpoint_wal_bytes = value.parse()?,
+            "-max-transaction-bytes" => options.database.transaction_bytes_max = value.parse()?,
+            "-raft-non-voter" => options.database.replica = value.parse()?,
+            "-entry-bytes" => options.database.entry_bytes_max = value.parse()?,
+            "-spool-bytes" => options.database.spool_bytes_max = value.parse()?,
+            "-reopen-backoff-max" => options.database.reopen_backoff_max = parse_duration(&value)?,
             "-die-with-parent" => platform::die_with_parent()?,
             _ => return Err(format!("unsupported flag {flag}").into()),
         }
     }
-    let http_addr = options.http_adv_addr.clone();
+    let http_addr = options.node.http_adv_addr.clone();
     Ok((options, http_addr))
 }
 

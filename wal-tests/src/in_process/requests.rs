@@ -4,7 +4,7 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use replica::{
-    Level, Node, Program, RequestError, RequestInfo, RequestKind, Session, SessionRequest,
+    Database, Level, Program, RequestError, RequestInfo, RequestKind, Session, SessionRequest,
     SqlRequest, SqlResponse, Statement, Step,
 };
 use tokio::runtime::Handle;
@@ -15,7 +15,7 @@ use super::{InProcessCluster, SharedNode, WAIT_TIMEOUT};
 /// One run of a node, from start to stop.
 #[derive(Clone)]
 pub struct Incarnation {
-    pub(super) node: Node,
+    pub(super) host: host::Host,
     pub(super) runtime: Handle,
 }
 
@@ -24,9 +24,9 @@ impl Incarnation {
     /// the node is paused and never completes if the node is killed.
     pub fn run<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
         &self,
-        task: impl FnOnce(Node) -> F,
+        task: impl FnOnce(Database) -> F,
     ) -> JoinHandle<T> {
-        self.runtime.spawn(task(self.node.clone()))
+        self.runtime.spawn(task(self.host.database().clone()))
     }
 }
 
@@ -85,7 +85,7 @@ impl InProcessCluster {
     pub fn at<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
         &self,
         node: usize,
-        task: impl FnOnce(Node) -> F,
+        task: impl FnOnce(Database) -> F,
     ) -> JoinHandle<T> {
         self.incarnation(node).run(task)
     }

@@ -17,7 +17,7 @@ use crate::seed::Random;
 
 /// A running switch, which stops on drop.
 pub(super) struct Switch {
-    shared: Arc<Shared>,
+    shared: Arc<SwitchState>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -36,7 +36,7 @@ pub struct Counts {
     pub corrupted: usize,
 }
 
-struct Shared {
+struct SwitchState {
     state: Mutex<State>,
     stop: AtomicBool,
     /// The number of loop iterations in which nothing was read and no frame was scheduled.
@@ -51,7 +51,7 @@ struct State {
 
 /// The private state of the switch thread.
 struct Forwarder {
-    shared: Arc<Shared>,
+    shared: Arc<SwitchState>,
     devices: Vec<Tap>,
     subnet: u8,
     random: Random,
@@ -75,7 +75,7 @@ impl Switch {
     /// Starts a switch between the devices, with all links open.
     pub(super) fn start(devices: Vec<Tap>, subnet: u8, seed: u64) -> Self {
         let ports = devices.len();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SwitchState {
             state: Mutex::new(State {
                 link_conditions: vec![vec![LinkConditions::OPEN; ports]; ports],
                 counts: Counts::default(),
@@ -131,7 +131,7 @@ impl Drop for Switch {
     }
 }
 
-impl Shared {
+impl SwitchState {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -5,11 +5,12 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use archive::{Retention, Store};
+use host::HostConfig;
 use ops::ArchiveOptions;
 use replica::{
-    ChangeEvent, ClusterKey, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Node,
-    NodeCounter, NodeOptions, NodeStatus, RequestError, SessionRequest, SessionResponse,
-    SqlRequest, SqlResponse, StaleSession,
+    ChangeEvent, ClusterKey, Consumer, Database, FeedError, FeedPosition, FeedRequest, FeedStart,
+    NodeCounter, NodeStatus, RequestError, SessionRequest, SessionResponse, SqlRequest,
+    SqlResponse, StaleSession,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -70,7 +71,7 @@ struct Slot {
 struct Incarnation {
     group: u32,
     commands: mpsc::UnboundedSender<Command>,
-    node: Arc<OnceLock<Node>>,
+    node: Arc<OnceLock<Database>>,
     is_paused: bool,
 }
 
@@ -88,7 +89,7 @@ pub struct Counts {
 }
 
 impl Counts {
-    fn add(&mut self, status: &NodeStatus, node: &Node) {
+    fn add(&mut self, status: &NodeStatus, node: &Database) {
         let stage = |name| stage_count(status, name);
         let counters = node.counters().all();
         let installs = NodeCounter::SnapshotsInstalled;
@@ -167,36 +168,36 @@ impl Cluster {
         self.slot(node).incarnation.clone()
     }
 
-    fn options(&self, node: usize, slot: &Slot) -> NodeOptions {
+    fn options(&self, node: usize, slot: &Slot) -> HostConfig {
         let address = |node: usize| Network::address(node).to_string();
         let name = format!("node{}", node + 1);
         let http = format!("{name}:4001");
-        let mut options = NodeOptions::new(slot.dir.clone(), address(node), http);
-        options.name = Some(name);
-        options.join = (0..self.size()).map(address).collect();
-        options.bootstrap_expect = self.size() as u64;
-        options.bootstrap_timeout = Duration::from_secs(60);
+        let mut options = HostConfig::new(slot.dir.clone(), address(node), http);
+        options.node.name = Some(name);
+        options.database.join = (0..self.size()).map(address).collect();
+        options.database.bootstrap_expect = self.size() as u64;
+        options.database.bootstrap_timeout = Duration::from_secs(60);
         options.cluster_key = Some(self.dir.join("key"));
         options.sockets = Arc::new(self.network.clone());
-        options.log_files = Some(Arc::new(slot.disk.clone()));
+        options.database.log_files = Some(Arc::new(slot.disk.clone()));
         options.readers = 2;
-        options.reopen_backoff_max = Duration::from_secs(2);
+        options.database.reopen_backoff_max = Duration::from_secs(2);
         options.heap_bytes_max = 1 << 30;
         // Nodes report their free disk space, capped at what the largest transaction needs. Every
         // disk has more than this, so the reported value is the same in every run.
-        options.transaction_bytes_max = 64 << 20;
+        options.database.transaction_bytes_max = 64 << 20;
         // Small limits make a one-minute run exercise paths that otherwise take weeks to reach.
-        options.entry_bytes_max = 128 << 10;
-        options.log_segment_bytes = 256 << 10;
-        options.log_tail_bytes = 64 << 10;
-        options.log_catch_up_bytes = 256 << 10;
-        options.changes.retention = replica::Retention::Bytes(256 << 10);
-        options.is_archived = self.is_archived;
-        options.checkpoint_wal_bytes = 128 << 10;
-        options.checkpoint_entries = 200;
-        options.checkpoint_interval = Duration::from_secs(2);
-        options.transactions.idle_timeout = super::transactions::IDLE_TIMEOUT;
-        options.transactions.age_max = Duration::from_secs(10);
+        options.database.entry_bytes_max = 128 << 10;
+        options.database.log_segment_bytes = 256 << 10;
+        options.database.log_tail_bytes = 64 << 10;
+        options.database.log_catch_up_bytes = 256 << 10;
+        options.database.changes.retention = replica::Retention::Bytes(256 << 10);
+        options.database.is_archived = self.is_archived;
+        options.database.checkpoint_wal_bytes = 128 << 10;
+        options.database.checkpoint_entries = 200;
+        options.database.checkpoint_interval = Duration::from_secs(2);
+        options.database.transactions.idle_timeout = super::transactions::IDLE_TIMEOUT;
+        options.database.transactions.age_max = Duration::from_secs(10);
         options
     }
 
@@ -343,7 +344,7 @@ impl Cluster {
     #[must_use]
     pub fn reports_ok(&self, node: usize) -> bool {
         let incarnation = self.incarnation(node).filter(|it| !it.is_paused);
-        let health = incarnation.and_then(|it| it.node.get().map(Node::health));
+        let health = incarnation.and_then(|it| it.node.get().map(|it| it.monitor().health()));
         // The warning about an earlier reopening must not excuse a later outage.
         health.is_some_and(|health| health.findings.iter().all(|it| it.check == "reopened"))
     }
@@ -361,7 +362,7 @@ impl Cluster {
         let incarnation = self
             .incarnation(node)
             .filter(|incarnation| !incarnation.is_paused)?;
-        incarnation.node.get().map(Node::status)
+        incarnation.node.get().map(|it| it.monitor().status())
     }
 
     fn count(&self, node: usize) {
@@ -454,10 +455,10 @@ impl Cluster {
 /// The main thread of one incarnation.
 fn run_node(
     number: usize,
-    options: NodeOptions,
+    options: HostConfig,
     archive_url: Option<String>,
     mut asked: mpsc::UnboundedReceiver<Command>,
-    shared: &OnceLock<Node>,
+    shared: &OnceLock<Database>,
     events: &Arc<Events>,
 ) {
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -465,14 +466,15 @@ fn run_node(
         .build();
     let runtime = runtime.expect("failed to start the runtime");
     runtime.block_on(async move {
-        let node = match Node::open(options).await {
-            Ok(node) => node,
+        let host = match host::Host::open(options).await {
+            Ok(host) => host,
             Err(error) => {
                 let what = format!("node {} failed to open: {error}", number + 1);
                 return events.violation(&what);
             }
         };
         events.record(&format!("node {} is open", number + 1));
+        let node = host.database().clone();
         drop(shared.set(node.clone()));
         let archiver = archive_url.map(|url| {
             let store = Store::create(&url).expect("failed to create the archive");
@@ -491,7 +493,7 @@ fn run_node(
                 Command::Close(done) => {
                     // The archiver's last upload needs this runtime, and dropping it blocks.
                     drop(tokio::task::spawn_blocking(move || drop(archiver)).await);
-                    node.close().await;
+                    host.close().await;
                     // The caller may have timed out.
                     let _ = done.send(());
                     return;
@@ -503,7 +505,7 @@ fn run_node(
 }
 
 /// Runs a command. Send errors are ignored, because the caller may have timed out.
-async fn serve(node: Node, command: Command) {
+async fn serve(node: Database, command: Command) {
     match command {
         Command::Changes(from, reply) => {
             let mut events = Vec::new();
@@ -512,7 +514,7 @@ async fn serve(node: Node, command: Command) {
         }
         Command::Close(_) => {}
         Command::EnableCapture(reply) => {
-            drop(reply.send(node.set_capture(true, FEED_TIMEOUT, None).await));
+            drop(reply.send(node.admin().set_capture(true, FEED_TIMEOUT, None).await));
         }
         Command::Execute(write, reply) => drop(reply.send(node.run(write).await)),
         Command::Session(request, mut reply) => {
@@ -529,7 +531,7 @@ async fn serve(node: Node, command: Command) {
 }
 
 async fn read_feed(
-    node: &Node,
+    node: &Database,
     from: FeedPosition,
     events: &mut Vec<ChangeEvent>,
 ) -> Result<FeedPosition, FeedError> {

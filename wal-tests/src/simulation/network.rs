@@ -58,9 +58,9 @@ pub struct Traffic {
 
 /// A handle to the network. Clones share the network.
 #[derive(Clone)]
-pub struct Network(Arc<Shared>);
+pub struct Network(Arc<NetworkState>);
 
-struct Shared {
+struct NetworkState {
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -93,7 +93,7 @@ impl Network {
     /// If the thread cannot be spawned.
     #[must_use]
     pub fn start(nodes: usize, random: Random) -> Self {
-        let network = Self(Arc::new(Shared {
+        let network = Self(Arc::new(NetworkState {
             state: Mutex::new(State {
                 links: vec![vec![Link::GOOD; nodes]; nodes],
                 sockets: BTreeMap::new(),
@@ -227,7 +227,7 @@ impl State {
     }
 }
 
-impl Shared {
+impl NetworkState {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -18,12 +18,12 @@ use crate::workload::{Attempt, History};
 
 /// The running client threads.
 pub(super) struct Clients {
-    shared: Arc<Shared>,
+    shared: Arc<ClientState>,
     threads: Vec<JoinHandle<()>>,
 }
 
 /// The state shared by the clients.
-struct Shared {
+struct ClientState {
     since: Instant,
     stop: AtomicBool,
     next_id: AtomicU64,
@@ -57,7 +57,7 @@ pub struct Counters {
 impl Clients {
     pub(super) fn start(clients: usize, addresses: Vec<String>, random: &mut Random) -> Self {
         let starts = addresses.iter().map(|_| AtomicU32::new(0)).collect();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ClientState {
             since: Instant::now(),
             stop: AtomicBool::new(false),
             next_id: AtomicU64::new(1),
@@ -132,7 +132,7 @@ impl Clients {
 /// One client thread.
 struct Worker {
     number: u32,
-    shared: Arc<Shared>,
+    shared: Arc<ClientState>,
     client: Client,
     random: Random,
     mix: Mix,

@@ -5,8 +5,9 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use archive::{Retention, Store};
+use host::HostConfig;
 use ops::ArchiveOptions;
-use replica::{Check, NodeOptions};
+use replica::Check;
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::scratch;
 use wal_tests::subprocess::simulated;
@@ -17,10 +18,10 @@ const READ_PRICE: f64 = 0.0004 / 1000.0;
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// Rare heartbeats make simulated time cheap.
-fn tune(options: &mut NodeOptions) {
-    options.heartbeat = Some(Duration::from_secs(1));
-    options.election = Some(Duration::from_secs(4));
-    options.is_archived = true;
+fn tune(options: &mut HostConfig) {
+    options.database.heartbeat = Some(Duration::from_secs(1));
+    options.database.election = Some(Duration::from_secs(4));
+    options.database.is_archived = true;
 }
 
 /// Starts the archiver of a node with the default flags. It runs until the node is killed.
@@ -41,7 +42,7 @@ fn start_archiver(cluster: &InProcessCluster, node: usize, store: Store) {
 }
 
 fn failing_checks(cluster: &InProcessCluster, node: usize) -> Vec<String> {
-    let findings = cluster.node(node).health().findings.into_iter();
+    let findings = cluster.node(node).monitor().health().findings.into_iter();
     findings.map(|finding| finding.check).collect()
 }
 

@@ -182,8 +182,14 @@ fn settings_survive_snapshot_rebuild_and_recovery() {
         let (mut cluster, _) = start(|_| {});
         let leader = cluster.wait_leader();
         let [behind, third] = others(leader);
-        let settings =
-            |cluster: &InProcessCluster, node| cluster.node(node).applied_state().unwrap().settings;
+        let settings = |cluster: &InProcessCluster, node| {
+            cluster
+                .node(node)
+                .archiving()
+                .applied_state()
+                .unwrap()
+                .settings
+        };
         cluster.stop(behind);
         let end = cluster.status(leader).last_log_index;
         let secret = cluster.at(
@@ -201,7 +207,11 @@ fn settings_survive_snapshot_rebuild_and_recovery() {
         assert_eq!(settings(&cluster, behind), expected, "after a snapshot");
 
         cluster.stop(third);
-        std::fs::write(cluster.options(third).data_dir.join("settings"), "WBST....").unwrap();
+        std::fs::write(
+            cluster.options(third).database.data_dir.join("settings"),
+            "WBST....",
+        )
+        .unwrap();
         cluster.start_node(third);
         cluster.wait_ready();
         cluster.wait_converged();
@@ -211,14 +221,14 @@ fn settings_survive_snapshot_rebuild_and_recovery() {
             cluster.kill(node);
         }
         let options = cluster.options(behind);
-        let file = options.data_dir.join("peers.json");
+        let file = options.database.data_dir.join("peers.json");
         std::fs::write(&file, "").unwrap();
         let members = vec![RecoveryMember {
-            name: options.name.clone().unwrap(),
-            raft_addr: options.advertised_raft_addr().to_owned(),
+            name: options.node.name.clone().unwrap(),
+            raft_addr: options.node.advertised_raft_addr().to_owned(),
             voter: true,
         }];
-        options.recovery = Some(Recovery { members, file });
+        options.database.recovery = Some(Recovery { members, file });
         cluster.start_node(behind);
         cluster.wait_leader();
         assert_eq!(settings(&cluster, behind), expected, "after a recovery");
@@ -241,16 +251,16 @@ fn position_lost_in_recovery_is_rejected() {
         cluster.kill(leader);
         cluster.kill(third);
         let options = cluster.options(survivor);
-        let file = options.data_dir.join("peers.json");
+        let file = options.database.data_dir.join("peers.json");
         std::fs::write(&file, "").unwrap();
         let members = vec![RecoveryMember {
-            name: options.name.clone().unwrap(),
-            raft_addr: options.advertised_raft_addr().to_owned(),
+            name: options.node.name.clone().unwrap(),
+            raft_addr: options.node.advertised_raft_addr().to_owned(),
             voter: true,
         }];
-        options.recovery = Some(Recovery { members, file });
+        options.database.recovery = Some(Recovery { members, file });
         cluster.start_node(survivor);
-        cluster.options(survivor).recovery = None;
+        cluster.options(survivor).database.recovery = None;
         let recovered = now(&cluster);
         // First the position is beyond the end of the log, then within it.
         for id in 11..=20 {

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use replica::NodeOptions;
+use host::HostConfig;
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::links::Rule;
 use wal_tests::seed::{Random, seed};
@@ -14,11 +14,11 @@ use wal_tests::subprocess::simulated;
 use crate::writers::Writers;
 
 /// Small limits, so that snapshots and chunked transactions also occur.
-fn tune(options: &mut NodeOptions) {
-    options.log_tail_bytes = 64 << 10;
-    options.checkpoint_wal_bytes = 256 << 10;
-    options.log_segment_bytes = 1 << 20;
-    options.entry_bytes_max = 128 << 10;
+fn tune(options: &mut HostConfig) {
+    options.database.log_tail_bytes = 64 << 10;
+    options.database.checkpoint_wal_bytes = 256 << 10;
+    options.database.log_segment_bytes = 1 << 20;
+    options.database.entry_bytes_max = 128 << 10;
 }
 
 /// Injects one fault and usually heals it. Otherwise the link faults last into the next round.

@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-use replica::{NodeOptions, RequestError, SqlResponse};
+use host::HostConfig;
+use replica::{RequestError, SqlResponse};
 use wal_tests::in_process::{InProcessCluster, Pending, WAIT_TIMEOUT};
 use wal_tests::seed::{Random, seed};
 use wal_tests::subprocess::simulated;
@@ -21,12 +22,12 @@ fn attempts(default: usize) -> usize {
 
 /// Small chunks give many points at which to inject a fault. With small segments and no log tail, a
 /// node that was down for a while needs a snapshot.
-fn tune(options: &mut NodeOptions) {
-    options.entry_bytes_max = 128 << 10;
-    options.spool_bytes_max = 1 << 20;
-    options.log_tail_bytes = 0;
-    options.log_segment_bytes = 1 << 20;
-    options.checkpoint_wal_bytes = 1 << 20;
+fn tune(options: &mut HostConfig) {
+    options.database.entry_bytes_max = 128 << 10;
+    options.database.spool_bytes_max = 1 << 20;
+    options.database.log_tail_bytes = 0;
+    options.database.log_segment_bytes = 1 << 20;
+    options.database.checkpoint_wal_bytes = 1 << 20;
 }
 
 fn start(nodes: usize, spares: usize) -> InProcessCluster {

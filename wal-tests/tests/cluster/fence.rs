@@ -11,11 +11,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use host::HostConfig;
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use raft::log::{Log, LogIdentity, LogOptions, RealFiles};
 use raft::{Entry, Member, Payload, log_id_of, position_of};
-use replica::{Level, NodeOptions};
+use replica::Level;
 use wal::{
     Chunk, ClusterId, CommitTime, DatabaseHash, Delta, DeltaHeader, DeltaWriter, Encoding,
     PageCount, PageNumber, PageSize, Position,
@@ -29,10 +30,10 @@ type Content = EntryPayload<Payload, u64, Member>;
 
 const SEGMENT_BYTES: u64 = 1 << 20;
 
-fn tune(options: &mut NodeOptions) {
-    options.log_segment_bytes = SEGMENT_BYTES;
-    options.log_tail_bytes = 64 << 10;
-    options.checkpoint_wal_bytes = 256 << 10;
+fn tune(options: &mut HostConfig) {
+    options.database.log_segment_bytes = SEGMENT_BYTES;
+    options.database.log_tail_bytes = 64 << 10;
+    options.database.checkpoint_wal_bytes = 256 << 10;
 }
 
 /// Forges entries that look like a leader's but must have no effect.
@@ -194,7 +195,7 @@ fn forge(cluster: &mut InProcessCluster, forger: &mut Forger) {
         cluster.stop(node);
     }
     let dirs: Vec<_> = (0..3)
-        .map(|node| cluster.options(node).data_dir.clone())
+        .map(|node| cluster.options(node).database.data_dir.clone())
         .collect();
     let (last, base) = ends(&dirs[0], identities[0], data_index);
     forger.hashes = hashes(&dirs[0], identities[0], data_index);
@@ -247,7 +248,7 @@ pub(crate) fn append_copies(cluster: &mut InProcessCluster, indexes: RangeInclus
             cluster: ClusterId(u128::from_str_radix(&status.cluster_id, 16).unwrap()),
             node: status.raft_id,
         };
-        let dir = cluster.options(node).data_dir.clone();
+        let dir = cluster.options(node).database.data_dir.clone();
         let log = open(&dir, identity);
         let mut last = log.last().unwrap();
         let read = log.read_blocking(*indexes.start(), *indexes.end(), usize::MAX);

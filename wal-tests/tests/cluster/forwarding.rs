@@ -76,8 +76,14 @@ fn leader_authorizes_forwarded_requests() {
             let writer = || Some(caller("w"));
             let name = "node1".to_owned();
             (
-                follower.remove_member(name, false, TIMEOUT, writer()).await,
-                follower.step_down(None, true, TIMEOUT, writer()).await,
+                follower
+                    .admin()
+                    .remove_member(name, false, TIMEOUT, writer())
+                    .await,
+                follower
+                    .admin()
+                    .step_down(None, true, TIMEOUT, writer())
+                    .await,
             )
         }));
         let rejected = |what: &str| Err(RequestError::NotPermitted(what.to_owned()));

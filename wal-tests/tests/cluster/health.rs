@@ -3,7 +3,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use replica::{Check, Node, Problem, Severity};
+use replica::{Check, Database, Problem, Severity};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::subprocess::simulated;
@@ -19,7 +19,12 @@ fn problem(
     node: usize,
 ) -> Option<Problem> {
     let name = cluster.status(node).name;
-    let mut findings = cluster.node(observer).health().findings.into_iter();
+    let mut findings = cluster
+        .node(observer)
+        .monitor()
+        .health()
+        .findings
+        .into_iter();
     let found = findings.find(|it| it.check == check.name() && it.node == name);
     found.map(|finding| finding.problem)
 }
@@ -36,16 +41,18 @@ fn problems_propagate_while_member_is_down() {
         let hangs = Problem::critical("the upload hangs", "check the store");
         let fails = Problem::critical("access denied", "check the credentials");
         let (node, timeout) = (cluster.node(0), Duration::from_secs(5));
-        let watchdog = node.watchdog(Check::Archive, timeout, hangs.clone());
+        let watchdog = node
+            .monitor()
+            .watchdog(Check::Archive, timeout, hangs.clone());
         for _ in 0..3 {
             assert_eq!(seen(), None);
             watchdog.reset();
         }
         sleep(timeout);
         assert_eq!(seen(), Some(hangs.clone()));
-        node.report(Check::Archive, Some(fails.clone()));
+        node.monitor().report(Check::Archive, Some(fails.clone()));
         assert_eq!(seen(), Some(fails));
-        node.report(Check::Archive, None);
+        node.monitor().report(Check::Archive, None);
         assert_eq!(seen(), Some(hangs));
         drop(watchdog);
         assert_eq!(seen(), None);
@@ -55,16 +62,19 @@ fn problems_propagate_while_member_is_down() {
 #[test]
 fn follower_reports_leader_archive_status() {
     simulated(|| {
-        let cluster = InProcessCluster::start(3, 0, |options| options.is_archived = true);
+        let cluster = InProcessCluster::start(3, 0, |options| options.database.is_archived = true);
         let leader = cluster.wait_leader();
         let follower = (leader + 1) % 3;
-        cluster.node(leader).update_archive_status(|status| {
-            status.recovery_window = Some((UNIX_EPOCH, UNIX_EPOCH + Duration::from_secs(1)));
-            status.unarchived_since = Some(Instant::now());
-        });
+        cluster
+            .node(leader)
+            .archiving()
+            .update_archive_status(|status| {
+                status.recovery_window = Some((UNIX_EPOCH, UNIX_EPOCH + Duration::from_secs(1)));
+                status.unarchived_since = Some(Instant::now());
+            });
         let lag = || problem(&cluster, follower, Check::ArchiveLag, leader).map(|it| it.severity);
         sleep(PROPAGATION);
-        let archive = cluster.node(follower).health().archive.unwrap();
+        let archive = cluster.node(follower).monitor().health().archive.unwrap();
         assert_eq!(archive.recovery_window_us, Some((0, 1_000_000)));
         assert!(archive.unarchived_ms.is_some());
         assert_eq!(lag(), None);
@@ -129,7 +139,7 @@ fn rare_failing_writes_are_reported_and_forgotten_without_traffic() {
         }
         cluster.heal();
         sleep(Duration::from_secs(12));
-        let health = cluster.node(follower).health();
+        let health = cluster.node(follower).monitor().health();
         assert!(
             health.findings.is_empty() && health.pending.is_empty(),
             "{health:?}"
@@ -145,7 +155,9 @@ fn minority_is_not_ready() {
         let leader = cluster.wait_leader();
         let minority = [leader, (leader + 1) % 5];
         let is_ready = |node| {
-            let check = |node: Node| async move { node.check_leader_reachable(WAIT_TIMEOUT).await };
+            let check = |node: Database| async move {
+                node.monitor().check_leader_reachable(WAIT_TIMEOUT).await
+            };
             cluster.join(cluster.at(node, check)).is_ok()
         };
         assert_eq!(minority.map(is_ready), [true, true]);

@@ -78,7 +78,9 @@ impl Attacker {
         kind: u8,
         body: Vec<u8>,
     ) -> Option<Bytes> {
-        let peer = self.endpoint.peer(&cluster.options(to).raft_addr, None);
+        let peer = self
+            .endpoint
+            .peer(&cluster.options(to).node.raft_addr, None);
         let body = Bytes::from(body);
         let request = async move { peer.request(kind, Priority::Control, body, TIMEOUT).await };
         cluster.join(cluster.spawn(request)).ok()
@@ -92,7 +94,9 @@ impl Attacker {
         (kind, first): (u8, Vec<u8>),
         frames: Vec<Vec<u8>>,
     ) -> Vec<Bytes> {
-        let peer = self.endpoint.peer(&cluster.options(to).raft_addr, None);
+        let peer = self
+            .endpoint
+            .peer(&cluster.options(to).node.raft_addr, None);
         let exchange = async move {
             let opened = peer.open_stream(kind, Priority::Data, Bytes::from(first));
             let Ok((mut writer, mut reader)) = opened.await else {
@@ -382,7 +386,7 @@ fn incompatible_peer_fails_a_health_check() {
     simulated(|| {
         let (mut cluster, leader, _) = start();
         let finding = |cluster: &InProcessCluster| {
-            let mut findings = cluster.node(leader).health().findings.into_iter();
+            let mut findings = cluster.node(leader).monitor().health().findings.into_iter();
             findings.find(|finding| finding.check == "protocol_version")
         };
         assert!(finding(&cluster).is_none());

@@ -212,10 +212,10 @@ fn leader_crashes_neither_lose_nor_duplicate_writes() {
 #[test]
 fn snapshot_includes_cached_replies() {
     simulated(|| {
-        let tune = |options: &mut replica::NodeOptions| {
-            options.log_tail_bytes = 0;
-            options.log_segment_bytes = 64 << 10;
-            options.checkpoint_wal_bytes = 64 << 10;
+        let tune = |options: &mut host::HostConfig| {
+            options.database.log_tail_bytes = 0;
+            options.database.log_segment_bytes = 64 << 10;
+            options.database.checkpoint_wal_bytes = 64 << 10;
         };
         let mut cluster = InProcessCluster::start(3, 0, tune);
         let leader = cluster.wait_leader();
@@ -232,7 +232,7 @@ fn snapshot_includes_cached_replies() {
         let step_down = |cluster: &InProcessCluster| {
             let to = Some(cluster.status(lost).name);
             cluster.join(cluster.at(cluster.wait_leader(), |node| async move {
-                node.step_down(to, true, WAIT_TIMEOUT, None).await
+                node.admin().step_down(to, true, WAIT_TIMEOUT, None).await
             }))
         };
         cluster.wait("the wiped node to lead", |cluster| {

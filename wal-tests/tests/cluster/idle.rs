@@ -40,7 +40,7 @@ fn wait_for_election_survives_reopening() {
         let mut cluster = InProcessCluster::prepare(3, 0, |_| {});
         let disks = [(); 3].map(|()| Disk::new(false));
         for (node, disk) in disks.iter().enumerate() {
-            cluster.options(node).log_files = Some(Arc::new(disk.clone()));
+            cluster.options(node).database.log_files = Some(Arc::new(disk.clone()));
             cluster.start_node(node);
         }
         cluster.wait_ready();

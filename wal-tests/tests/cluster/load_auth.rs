@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use replica::{
-    BackupFormat, BackupRequest, CredentialStore, Credentials, Node, PasswordCheck, Permission,
+    BackupFormat, BackupRequest, CredentialStore, Credentials, Database, PasswordCheck, Permission,
     RequestError, SqlResponse,
 };
 use wal_tests::in_process::InProcessCluster;
@@ -30,7 +30,7 @@ impl CredentialStore for ToggleStore {
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-async fn load(node: Node, caller: Option<Credentials>) -> Result<SqlResponse, RequestError> {
+async fn load(node: Database, caller: Option<Credentials>) -> Result<SqlResponse, RequestError> {
     let upload = node.upload().await?;
     let upload = upload.push(b"CREATE TABLE loaded(a)").await?;
     node.load(
@@ -43,7 +43,7 @@ async fn load(node: Node, caller: Option<Credentials>) -> Result<SqlResponse, Re
     .await
 }
 
-async fn back_up(node: Node, caller: Option<Credentials>) -> Result<usize, RequestError> {
+async fn back_up(node: Database, caller: Option<Credentials>) -> Result<usize, RequestError> {
     let request = BackupRequest {
         format: BackupFormat::Sql(Vec::new()),
         is_compressed: false,
@@ -65,7 +65,7 @@ fn leader_authorizes_forwarded_backup_and_load() {
         let cluster = InProcessCluster::start(3, 0, |options| {
             options.credential_store = Some(Arc::clone(&store));
             // A busy machine may not schedule a node for a while.
-            options.election = Some(Duration::from_secs(2));
+            options.database.election = Some(Duration::from_secs(2));
         });
         let follower = (cluster.wait_leader() + 1) % 3;
         let node = || cluster.node(follower);

@@ -5,7 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use replica::{CredentialStore, Credentials, LoginError, Node, PasswordCheck, Permission};
+use host::Host;
+use replica::{CredentialStore, Credentials, LoginError, PasswordCheck, Permission};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use wal_tests::in_process::InProcessCluster;
@@ -58,7 +59,7 @@ impl CredentialStore for Store {
     }
 }
 
-fn with_node<F>(memory_bytes: u64, test: impl FnOnce(Node, Arc<Store>) -> F)
+fn with_node<F>(memory_bytes: u64, test: impl FnOnce(Host, Arc<Store>) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
 {
@@ -67,32 +68,32 @@ where
         options.credential_store = Some(store.clone());
         options.memory = replica::MemoryLimit::new(memory_bytes);
     });
-    cluster.join(cluster.spawn(test(cluster.node(0), store)));
+    cluster.join(cluster.spawn(test(cluster.host(0), store)));
 }
 
 /// Logs in from the host with this number, as the HTTP server does. Returns the error and the time.
 async fn log_in(
-    node: Node,
+    node: Host,
     host: u8,
     username: String,
     password: String,
 ) -> (Option<LoginError>, Duration) {
     let (started, address) = (Instant::now(), IpAddr::from(Ipv4Addr::new(10, 0, 0, host)));
     let credentials = Some(Credentials { username, password });
-    let client = node.log_in(credentials, address).await;
+    let client = node.users().log_in(credentials, Some(address)).await;
     client.delay_rejection().await;
     (client.login_error(), started.elapsed())
 }
 
 /// Returns the time that a login with the right password takes.
-async fn succeed(node: &Node, host: u8, username: &str) -> Duration {
+async fn succeed(node: &Host, host: u8, username: &str) -> Duration {
     let (error, time) = log_in(node.clone(), host, username.into(), "secret".into()).await;
     assert_eq!(error, None, "{username}");
     time
 }
 
 /// Starts connections from host 1 that guess forever, and abandon each guess after `guess_timeout`.
-fn guess(node: &Node, count: u32, guess_timeout: Duration, name: fn(u32) -> String) -> JoinSet<()> {
+fn guess(node: &Host, count: u32, guess_timeout: Duration, name: fn(u32) -> String) -> JoinSet<()> {
     let guesser = |number: u32| {
         let node = node.clone();
         async move {

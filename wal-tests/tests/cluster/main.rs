@@ -9,6 +9,7 @@ mod archive_cost;
 mod changes;
 mod chaos;
 mod chunks;
+mod databases;
 mod fence;
 mod formation;
 mod forwarding;

@@ -41,9 +41,9 @@ const ALL: [(&str, MemberRole); 4] = [
 fn unreachable_members_are_reaped_after_timeout() {
     simulated(|| {
         let mut cluster = InProcessCluster::prepare(1, 3, |options| {
-            options.reap_voters = Duration::from_secs(30);
-            options.reap_replicas = Duration::from_secs(20);
-            options.replica = options.name.as_deref() == Some("node4");
+            options.database.reap_voters = Duration::from_secs(30);
+            options.database.reap_replicas = Duration::from_secs(20);
+            options.database.replica = options.node.name.as_deref() == Some("node4");
         });
         (0..4).for_each(|node| cluster.start_node(node));
         wait_members(&cluster, &[0, 1, 2, 3], &ALL);
@@ -126,7 +126,8 @@ fn new_leader_completes_interrupted_membership_change() {
             .for_each(|&node| cluster.links().set_around(node, Rule::Cut));
         let (node, name) = (cluster.node(leader), format!("node{}", removed + 1));
         let removal = cluster.spawn(async move {
-            node.remove_member(name, true, Duration::from_millis(500), None)
+            node.admin()
+                .remove_member(name, true, Duration::from_millis(500), None)
                 .await
         });
         assert!(

@@ -50,7 +50,9 @@ fn leadership_transfer_fails_no_write() {
                 .map(|node| cluster.begin(node, &["INSERT INTO t VALUES(1)"], WAIT_TIMEOUT))
                 .collect();
             let transferred = cluster.join(cluster.at(leader, |node| async move {
-                node.step_down(None, false, WAIT_TIMEOUT, None).await
+                node.admin()
+                    .step_down(None, false, WAIT_TIMEOUT, None)
+                    .await
             }));
             let more: Vec<_> = (0..3)
                 .map(|node| cluster.begin(node, &["INSERT INTO t VALUES(1)"], WAIT_TIMEOUT))

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use replica::{Level, MemberRole, NodeOptions, RequestError};
+use host::HostConfig;
+use replica::{Level, MemberRole, RequestError};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
@@ -18,7 +19,7 @@ use crate::writers::Writers;
 /// Enough rows for every writer to take part in several batches.
 const ROWS: usize = 40;
 
-fn begin(tune: impl Fn(&mut NodeOptions)) -> (InProcessCluster, Writers) {
+fn begin(tune: impl Fn(&mut HostConfig)) -> (InProcessCluster, Writers) {
     let cluster = InProcessCluster::start(3, 0, tune);
     let writers = Writers::start(&cluster, 4, &mut Random::new(seed()));
     (cluster, writers)
@@ -105,7 +106,9 @@ fn writes_continue_under_bridge_partition() {
         cluster.wait("the bridge to lead", |cluster| {
             let to = Some(format!("node{}", bridge + 1));
             let transfer = cluster.at(bridge, |node| async move {
-                node.step_down(to, true, Duration::from_secs(2), None).await
+                node.admin()
+                    .step_down(to, true, Duration::from_secs(2), None)
+                    .await
             });
             let result = cluster.join(transfer);
             let leads = cluster.leader() == Some(bridge);
@@ -137,8 +140,8 @@ fn paused_leader_is_replaced() {
 fn wiped_node_recovers_and_restores_quorum() {
     simulated(|| {
         let (mut cluster, writers) = begin(|options| {
-            options.log_segment_bytes = 1 << 20;
-            options.log_tail_bytes = 0;
+            options.database.log_segment_bytes = 1 << 20;
+            options.database.log_tail_bytes = 0;
         });
         let leader = cluster.wait_leader();
         let (wiped, other) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -183,7 +186,7 @@ fn reconnect_backs_off_after_refused_connection() {
         let mut cluster = InProcessCluster::start(3, 0, |_| {});
         let follower = (cluster.wait_leader() + 1) % 3;
         cluster.stop(follower);
-        let addr = cluster.options(follower).raft_addr.parse().unwrap();
+        let addr = cluster.options(follower).node.raft_addr.parse().unwrap();
         let refused = Arc::new(AtomicUsize::new(0));
         cluster.spawn(refuse(addr, Arc::clone(&refused)));
         std::thread::sleep(Duration::from_secs(10));

@@ -3,8 +3,9 @@
 use std::thread::sleep;
 use std::time::Duration;
 
+use host::HostConfig;
 use ops::{Webhook, WebhookOptions};
-use replica::{Check, NodeOptions, Problem, Retention, Severity};
+use replica::{Check, Problem, Retention, Severity};
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::subprocess::simulated;
 use wal_tests::webhook::{Mode, Receiver};
@@ -16,15 +17,15 @@ const FAILOVER: Duration = Duration::from_secs(6);
 const REPORTED: Duration = Duration::from_secs(36);
 
 /// Rare heartbeats make simulated time cheap. Only the backlog keeps the log from being purged.
-fn tune(options: &mut NodeOptions) {
-    options.heartbeat = Some(Duration::from_millis(300));
-    options.election = Some(Duration::from_secs(1));
-    options.changes.has_webhook = true;
-    options.changes.retention = Retention::Bytes(0);
-    options.log_segment_bytes = 1 << 20;
-    options.log_tail_bytes = 0;
-    options.log_catch_up_bytes = 0;
-    options.checkpoint_entries = 8;
+fn tune(options: &mut HostConfig) {
+    options.database.heartbeat = Some(Duration::from_millis(300));
+    options.database.election = Some(Duration::from_secs(1));
+    options.database.changes.has_webhook = true;
+    options.database.changes.retention = Retention::Bytes(0);
+    options.database.log_segment_bytes = 1 << 20;
+    options.database.log_tail_bytes = 0;
+    options.database.log_catch_up_bytes = 0;
+    options.database.checkpoint_entries = 8;
 }
 
 /// Starts the webhook of a node with the default settings. It runs until the node is killed.
@@ -46,7 +47,7 @@ fn insert(cluster: &InProcessCluster, id: u64) {
 /// The `cdc_delivery` problem of a node.
 fn problem(cluster: &InProcessCluster, node: usize) -> Option<Problem> {
     let name = cluster.status(node).name;
-    let mut findings = cluster.node(node).health().findings.into_iter();
+    let mut findings = cluster.node(node).monitor().health().findings.into_iter();
     let found = findings.find(|it| it.check == Check::ChangeDelivery.name() && it.node == name);
     found.map(|finding| finding.problem)
 }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use replica::{Level, NodeOptions};
+use host::HostConfig;
+use replica::Level;
 use transport::{Resolver, Sockets, SystemSockets};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::{Path, Rule};
@@ -41,7 +42,7 @@ impl Sockets for SlowDns {
 fn start(
     round_trip_ms: u64,
     rule: Rule,
-    tune: impl Fn(&mut NodeOptions),
+    tune: impl Fn(&mut HostConfig),
 ) -> (InProcessCluster, usize) {
     let mut cluster = InProcessCluster::prepare(3, 1, tune);
     let delay = Duration::from_millis(round_trip_ms) / 2;
@@ -66,7 +67,7 @@ fn term(cluster: &InProcessCluster, node: usize) -> u64 {
 #[test]
 fn cluster_works_across_continents() {
     simulated(|| {
-        let tune = |options: &mut NodeOptions| options.sockets = Arc::new(SlowDns);
+        let tune = |options: &mut HostConfig| options.sockets = Arc::new(SlowDns);
         let (mut cluster, old) = start(300, Rule::Lossy(1), tune);
         let first_term = term(&cluster, old);
         for node in (0..3).cycle().take(9) {
@@ -85,8 +86,8 @@ fn cluster_works_across_continents() {
         cluster.start_node(3);
         cluster.wait_ready();
         cluster.wait_converged();
-        let transfer = |node: replica::Node| async move {
-            node.step_down(None, true, WAIT_TIMEOUT, None).await
+        let transfer = |node: replica::Database| async move {
+            node.admin().step_down(None, true, WAIT_TIMEOUT, None).await
         };
         cluster
             .join(cluster.at(cluster.wait_leader(), transfer))

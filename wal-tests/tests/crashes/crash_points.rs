@@ -140,7 +140,10 @@ impl Checker {
         let dir = self.write(image);
         let recording = recorder::watch(&dir, fault);
         let options = node_trace.options(dir.clone());
-        let recover = || self.runtime.block_on(replica::recover_offline(&options));
+        let recover = || {
+            self.runtime
+                .block_on(replica::recover_offline(&options.node, &options.database))
+        };
         let close = |offline: Option<replica::Offline>| {
             offline.iter().for_each(|offline| offline.log.close());
         };

@@ -12,6 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use host::{Host, HostConfig};
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
@@ -19,9 +20,7 @@ use pages::CheckpointRecord;
 use raft::codec::decode_membership;
 use raft::log::{Log, LogIdentity, LogOptions, RealFiles};
 use raft::{Entry, LeaderId, LogId, Member, Membership, Payload, TypeConfig, Vote, position_of};
-use replica::{
-    Level, Node, NodeOptions, Program, RequestKind, SqlRequest, Statement, StatementResult, Value,
-};
+use replica::{Level, Program, RequestKind, SqlRequest, Statement, StatementResult, Value};
 use tokio::runtime::Runtime;
 use wal::{
     Chunk, ClusterId, DatabaseHash, Delta, DeltaError, DeltaHeader, DeltaWriter, Encoding,
@@ -58,17 +57,17 @@ struct Fixture {
     after: Content,
 }
 
-fn options(dir: &Path) -> NodeOptions {
-    let mut options = NodeOptions::new(
+fn options(dir: &Path) -> HostConfig {
+    let mut options = HostConfig::new(
         dir.to_owned(),
         "127.0.0.1:0".to_owned(),
         "127.0.0.1:1".to_owned(),
     );
-    options.name = Some("n1".to_owned());
-    options.entry_bytes_max = 128 << 10;
+    options.node.name = Some("n1".to_owned());
+    options.database.entry_bytes_max = 128 << 10;
     // Some chunks are staged in memory and the rest in the spool file.
-    options.spool_bytes_max = 300 << 10;
-    options.log_segment_bytes = 1 << 20;
+    options.database.spool_bytes_max = 300 << 10;
+    options.database.log_segment_bytes = 1 << 20;
     options
 }
 
@@ -84,25 +83,34 @@ fn request(sql: &str, kind: RequestKind) -> Program {
 }
 
 /// Opens a node and waits until it is ready.
-async fn open(dir: &Path) -> Node {
-    let node = Node::open(options(dir)).await.unwrap();
+async fn open(dir: &Path) -> Host {
+    let node = Host::open(options(dir)).await.unwrap();
     let deadline = Instant::now() + TIMEOUT;
     while !is_ready(&node).await {
-        assert_eq!(node.status().out_of_service, None);
-        assert!(Instant::now() < deadline, "not ready: {:?}", node.status());
+        assert_eq!(node.database().monitor().status().out_of_service, None);
+        assert!(
+            Instant::now() < deadline,
+            "not ready: {:?}",
+            node.database().monitor().status()
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     node
 }
 
-async fn is_ready(node: &Node) -> bool {
-    let status = node.status();
+async fn is_ready(node: &Host) -> bool {
+    let status = node.database().monitor().status();
     let has_leader = status.ready && status.leader.is_some();
-    has_leader && node.catch_up(Duration::from_secs(1)).await.is_ok()
+    has_leader
+        && node
+            .database()
+            .catch_up(Duration::from_secs(1))
+            .await
+            .is_ok()
 }
 
 /// Closes the node and waits until its last task has released the log files.
-async fn close(node: Node, dir: &Path) {
+async fn close(node: Host, dir: &Path) {
     node.close().await;
     drop(node);
     let deadline = Instant::now() + TIMEOUT;
@@ -112,8 +120,10 @@ async fn close(node: Node, dir: &Path) {
     }
 }
 
-async fn execute(node: &Node, sql: &str) {
-    let served = node.run(SqlRequest::new(request(sql, RequestKind::Execute), TIMEOUT));
+async fn execute(node: &Host, sql: &str) {
+    let served = node
+        .database()
+        .run(SqlRequest::new(request(sql, RequestKind::Execute), TIMEOUT));
     let reply = served.await.unwrap().reply;
     for outcome in reply.outcomes {
         assert!(
@@ -123,9 +133,11 @@ async fn execute(node: &Node, sql: &str) {
     }
 }
 
-async fn rows(node: &Node, level: Level) -> i64 {
+async fn rows(node: &Host, level: Level) -> i64 {
     let request = request("SELECT count(*) FROM big", RequestKind::Query);
-    let served = node.run(SqlRequest::read(request, level, TIMEOUT));
+    let served = node
+        .database()
+        .run(SqlRequest::read(request, level, TIMEOUT));
     match &served.await.unwrap().reply.outcomes[0].result {
         StatementResult::Rows(rows) => match rows.values.to_vec()[0][0] {
             Value::Integer(count) => count,
@@ -136,9 +148,9 @@ async fn rows(node: &Node, level: Level) -> i64 {
 }
 
 /// Reads the node's content, and verifies the reported hash and the integrity of its pages.
-async fn content(node: &Node) -> Content {
+async fn content(node: &Host) -> Content {
     let rows = rows(node, Level::Strong).await;
-    let mut image = node.snapshot_reader().await.unwrap();
+    let mut image = node.database().snapshot_reader().await.unwrap();
     let (hash, page_bytes) = (image.database_hash(), image.page_size() as usize);
     let mut bytes = Vec::new();
     while let Some(run) = image.next().await {
@@ -187,7 +199,7 @@ impl Fixture {
             );
             execute(&node, &sql).await;
             let after = content(&node).await;
-            let status = node.status();
+            let status = node.database().monitor().status();
             close(node, dir.path()).await;
             (status, before, after)
         });
@@ -325,9 +337,9 @@ impl Fixture {
     ) -> Vec<String> {
         let dir = self.directory(runtime, history, committed);
         runtime.block_on(async {
-            let node = Node::open(options(dir.path())).await.unwrap();
+            let node = Host::open(options(dir.path())).await.unwrap();
             // A partial transaction must not be visible between redo and the first election either.
-            if node.status().ready {
+            if node.database().monitor().status().ready {
                 let seen = rows(&node, Level::None).await;
                 assert!(seen == 0 || seen == ROWS, "{seen} rows");
             }

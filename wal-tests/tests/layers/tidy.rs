@@ -22,6 +22,16 @@ fn dependency_cycles_are_small() {
 }
 
 #[test]
+fn types_are_implemented_in_few_files() {
+    assert_none(rules::spread_types(sources()));
+}
+
+#[test]
+fn state_has_named_owners() {
+    assert_none(each(rules::vague_owners));
+}
+
+#[test]
 fn wal_crate_does_no_io() {
     assert_none(each(rules::wal_is_pure));
 }

@@ -64,14 +64,17 @@ fn panic_outside_replica_stays_visible() {
     let mut node = FaultyCluster::start(BINARY, 1, &[]);
     node.write_ok(0);
     command(&node, 0, "panic");
-    node.expect_reopening(0);
     let mut status = Command::new(binary());
     status.args(["status", "-host", node.cluster.address(0)]);
-    let status = status.output().unwrap();
-    let text = String::from_utf8_lossy(&status.stdout);
-    for part in ["was reopened after a failure", "may have stopped"] {
-        assert!(text.contains(part), "{status:?}");
-    }
+    let text = node.cluster.wait("the warning", |_| {
+        let text = String::from_utf8(status.output().unwrap().stdout).unwrap();
+        if text.contains("may have stopped") {
+            Ok(text)
+        } else {
+            Err(text)
+        }
+    });
+    assert!(!text.contains("was reopened"), "{text}");
     node.write_ok(0);
     node.check_data(0);
 }

@@ -116,7 +116,7 @@ impl Task {
     }
 
     async fn take_finished_spans(&self) -> Vec<Span> {
-        let (stages, stages_lost) = self.server.node.traced();
+        let (stages, stages_lost) = self.server.database.monitor().traced();
         let tracer = self.server.traced.as_ref();
         let (requests, requests_lost) = tracer.map(|it| it.finished.take()).unwrap_or_default();
         self.count_lost(stages_lost + requests_lost);

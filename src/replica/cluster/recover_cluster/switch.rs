@@ -26,8 +26,8 @@ use openraft::storage::{IOFlushed, RaftLogStorage as _};
 use openraft::{EntryPayload, RaftLogReader as _};
 
 use crate::api::blocking::blocking;
+use crate::api::config::DatabaseConfig;
 use crate::api::error::{Error, REBUILD};
-use crate::api::options::NodeOptions;
 use crate::store::identity::{Identity, write_durably};
 use crate::store::recovery::Recovered;
 use crate::store::replay::READ_BYTES;
@@ -77,7 +77,7 @@ const STEPS: [Step; 4] = [change_record, change_identity, change_logs, mark_comp
 
 /// Completes a switch that was committed before a crash, or cleans up an uncommitted one.
 pub(super) fn finish_interrupted(
-    options: &NodeOptions,
+    options: &DatabaseConfig,
     identity: Identity,
 ) -> Result<Identity, Error> {
     let dir = &options.data_dir;
@@ -120,7 +120,7 @@ impl Switch {
     /// Writes the log of the new cluster to `log.new`.
     pub(super) async fn prepare(
         &self,
-        options: &NodeOptions,
+        options: &DatabaseConfig,
         raft_id: u64,
         recovered: &Recovered,
     ) -> Result<(), Error> {
@@ -430,11 +430,11 @@ mod tests {
     }
 
     /// Creates a directory with a committed switch whose first `done` steps have run.
-    fn interrupted(done: usize) -> (Scratch, NodeOptions, Identity) {
+    fn interrupted(done: usize) -> (Scratch, DatabaseConfig, Identity) {
         let name = format!("wallaby-switch-{}", random_u64().unwrap());
         let dir = Scratch(std::env::temp_dir().join(name));
         fs::create_dir(dir.path()).unwrap();
-        let options = NodeOptions::new(dir.path().to_owned(), "h:1".into(), "h:2".into());
+        let options = DatabaseConfig::new(dir.path().to_owned());
         let mut identity = Identity::load_or_create(dir.path(), Some("n1"), "").unwrap();
         identity.cluster = Some(ClusterId(1));
         identity.save(dir.path()).unwrap();

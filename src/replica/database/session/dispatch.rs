@@ -12,7 +12,8 @@ use crate::api::auth::Permission;
 use crate::api::outcomes::{Attempt, RequestClass, first_fault};
 use crate::api::session::{TransactionHandle, TransactionId, TransactionState};
 use crate::api::{RequestError, SqlRequest};
-use crate::database::routing::{NoLeaderPolicy, RequestKey};
+use crate::database::read_index::catch_up_with_leader;
+use crate::database::routing::{NoLeaderPolicy, RequestKey, route_to_leader};
 use crate::parts::reads::ReadIndexKey;
 use crate::peers::forward::ReadPurpose;
 use crate::peers::session::{Continuation, SessionOperation, SessionReply};
@@ -45,7 +46,7 @@ impl Runner {
             Plan::Batch | Plan::Vacuum => (Permission::Execute, true),
         };
         self.may_commit = may_commit;
-        // `Node::run` counts the others.
+        // `Database::run` counts the others.
         let attempt = matches!(plan, Plan::Read | Plan::Interactive).then(|| {
             let is_write = may_commit || (held.is_none() && plan == Plan::Interactive);
             let class = if is_write {
@@ -53,7 +54,7 @@ impl Runner {
             } else {
                 RequestClass::Read
             };
-            self.node.outcomes().begin(class, self.timeout)
+            self.database.outcomes().begin(class, self.timeout)
         });
         // Rare paths are boxed, to keep the future of every request small.
         let work = pin!(async {
@@ -107,9 +108,7 @@ impl Runner {
         };
         // libSQL's clients do not try another node, so the read waits until a leader is elected.
         loop {
-            match self
-                .node
-                .catch_up_with_leader(&index_key, self.timeout, deadline)
+            match catch_up_with_leader(&self.database.slot, &index_key, self.timeout, deadline)
                 .await
             {
                 Err(RequestError::LeaderNotFound) if Instant::now() < deadline => {}
@@ -118,7 +117,7 @@ impl Runner {
         }
         let mut slot = None;
         loop {
-            let replica = &self.node.replica()?;
+            let replica = &self.database.slot.replica()?;
             replica.restore.check_readable()?;
             let (reply, held) = replica
                 .reads
@@ -175,13 +174,13 @@ impl Runner {
             caller: self.owner.caller.clone(),
             ..SqlRequest::new(program, self.timeout)
         };
-        Ok(self.node.run(request).await?.reply)
+        Ok(self.database.run(request).await?.reply)
     }
 
     /// Begins a transaction on the leader. If the reply is lost, a new transaction replaces the
     /// first one, which cannot commit without its handle.
     async fn begin(&self, deadline: Instant) -> Dispatched {
-        let retry_key = self.node.replica()?.router.keys.generate(false);
+        let retry_key = self.database.slot.replica()?.router.keys.generate(false);
         let key = RequestKey::new((!self.may_commit).then_some(retry_key));
         let attempt = |replica: Arc<Replica>, route, wait| async move {
             let id = TransactionId(replica.router.keys.generate(false).id);
@@ -201,9 +200,14 @@ impl Runner {
             );
             Ok((reply.await?, Some(TransactionHandle::new(id, None, 1))))
         };
-        self.node
-            .route_to_leader(deadline, NoLeaderPolicy::Wait, &key, attempt)
-            .await
+        route_to_leader(
+            &self.database.slot,
+            deadline,
+            NoLeaderPolicy::Wait,
+            &key,
+            attempt,
+        )
+        .await
     }
 
     /// Runs steps in the session's transaction.
@@ -225,7 +229,7 @@ impl Runner {
             }
         };
         let caller = || self.owner.caller.clone();
-        let replica = &self.node.replica()?;
+        let replica = &self.database.slot.replica()?;
         let reply = if let Some(node) = handle.reader {
             let reply = send_to_member(
                 replica,
@@ -244,9 +248,14 @@ impl Runner {
                 send(replica, route, work(wait), self.reply_timeout(), caller())
             };
             let key = RequestKey::new(key);
-            self.node
-                .route_to_leader(deadline, NoLeaderPolicy::Wait, &key, attempt)
-                .await?
+            route_to_leader(
+                &self.database.slot,
+                deadline,
+                NoLeaderPolicy::Wait,
+                &key,
+                attempt,
+            )
+            .await?
         };
         if matches!(reply, SessionReply::Stale) && attempts.into_inner() > 1 {
             return Ok((
@@ -263,14 +272,15 @@ impl Runner {
 
     /// How long another node may take for a segment of a transaction. That node enforces limits.
     fn reply_timeout(&self) -> Duration {
-        self.timeout + self.node.options().transactions.age_max
+        self.timeout + self.database.config().transactions.age_max
     }
 
     /// Rolls a transaction back in the background. If that fails, its limits end it.
     pub(super) fn release(&self, handle: TransactionHandle) {
-        let Ok(replica) = self.node.replica() else {
+        let Ok(replica) = self.database.slot.replica() else {
             return;
         };
+        let replica = Arc::clone(&replica);
         let (work, timeout) = (SessionOperation::Abort(handle.id), self.timeout);
         replica
             .cluster

@@ -8,8 +8,8 @@ use super::memory::MemoryMonitor;
 use super::write_wait::{WriteWait, is_writer_busy};
 use super::{HealthMonitor, dangling_keys, schema_read};
 use crate::api::checks::{Check, Problem};
+use crate::api::config::DatabaseConfig;
 use crate::api::health_report::{ArchiveSummary, HealthReport};
-use crate::api::options::NodeOptions;
 use crate::api::outcomes::RequestClass;
 use crate::api::timers::Timer;
 use crate::api::{ArchiveStatus, MemberRole};
@@ -121,7 +121,7 @@ impl HealthMonitor {
                 mismatch.as_ref().map(version_mismatch),
             ),
             (Check::Reopened, cluster.health.incidents.reopening()),
-            (Check::Panic, cluster.health.incidents.panic()),
+            (Check::Panic, cluster.health.host.panic()),
         ];
         let mut problems = cluster.health.reported.evaluate();
         for (check, problem) in derived {
@@ -171,7 +171,7 @@ impl HealthMonitor {
 
 /// The checks whose first result takes time, on a node with these options. `archive_verification`
 /// is not among them, because it has a schedule of hours.
-fn background_checks(options: &NodeOptions, on_leader: bool) -> impl Iterator<Item = Check> {
+fn background_checks(options: &DatabaseConfig, on_leader: bool) -> impl Iterator<Item = Check> {
     let (is_archived, has_webhook) = (options.is_archived, options.changes.has_webhook);
     let checks = [
         (Check::SchemaRead, true),

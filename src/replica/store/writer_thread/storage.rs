@@ -97,7 +97,6 @@ impl<'a> Storage<'a> {
         if let Some(readers) = self.context.watch_senders.readers.get() {
             readers.close();
         }
-        self.context.readers.threads.close();
         if let DatabaseState::Open(open) =
             std::mem::replace(&mut self.state, DatabaseState::Closed(None))
         {

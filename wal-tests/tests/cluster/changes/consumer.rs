@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use replica::{
-    BackupFormat, BackupRequest, Change, ChangeEvent, FeedError, FeedPosition, FeedStart, Gone,
-    Node, ResetReason,
+    BackupFormat, BackupRequest, Change, ChangeEvent, Database, FeedError, FeedPosition, FeedStart,
+    Gone, ResetReason,
 };
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use wal_tests::consumers::Mirror;
@@ -235,7 +235,7 @@ impl Consumer {
 
 /// Sends a node's feed to the consumer until the consumer disconnects.
 async fn follow(
-    node: &Node,
+    node: &Database,
     start: FeedStart,
     sender: &UnboundedSender<Batch>,
 ) -> Result<(), FeedError> {

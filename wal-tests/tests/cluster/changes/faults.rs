@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use replica::{LoadOptions, Node, RequestError};
+use replica::{Database, LoadOptions, RequestError};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::seed::{Random, seed};
@@ -203,7 +203,7 @@ impl Trial {
     }
 }
 
-async fn load(node: Node, bytes: Vec<u8>, options: LoadOptions) -> Result<(), RequestError> {
+async fn load(node: Database, bytes: Vec<u8>, options: LoadOptions) -> Result<(), RequestError> {
     let upload = node.upload().await?.push(&bytes).await?.finish().await?;
     node.load(upload, options, None, Duration::from_secs(10), None)
         .await
@@ -219,8 +219,8 @@ fn mirror_equals_cluster_after_faults() {
         let mut random = Random::new(seed());
         let cluster = InProcessCluster::start(3, 0, |options| {
             small_log(options);
-            options.spool_bytes_max = 256 << 10;
-            options.transactions.idle_timeout = Duration::from_secs(1);
+            options.database.spool_bytes_max = 256 << 10;
+            options.database.transactions.idle_timeout = Duration::from_secs(1);
         });
         let _ = cluster.commit(cluster.wait_leader(), &SCHEMA[..1]);
         let _ = cluster.commit(cluster.wait_leader(), &SCHEMA[1..]);

@@ -1,22 +1,23 @@
 //! Shared setup and feed readers for the tests of change data capture.
 
+use host::HostConfig;
 use replica::{
     Change, ChangeEvent, ChangeFeed, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart,
-    Gone, NodeOptions, Value,
+    Gone, Value,
 };
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 
 use crate::in_flight::catch_up::purge_eagerly;
 
 /// Small log entries, and no log retention except that of the feed.
-pub(super) fn small_log(options: &mut NodeOptions) {
+pub(super) fn small_log(options: &mut HostConfig) {
     purge_eagerly(options);
-    options.entry_bytes_max = 128 << 10;
+    options.database.entry_bytes_max = 128 << 10;
 }
 
 /// Starts three nodes and a spare one, enables capture and creates the table `t`. Also returns the
 /// position after that.
-pub(super) fn start(tune: impl Fn(&mut NodeOptions)) -> (InProcessCluster, FeedPosition) {
+pub(super) fn start(tune: impl Fn(&mut HostConfig)) -> (InProcessCluster, FeedPosition) {
     let cluster = InProcessCluster::start(3, 1, |options| {
         small_log(options);
         tune(options);
@@ -30,7 +31,9 @@ pub(super) fn start(tune: impl Fn(&mut NodeOptions)) -> (InProcessCluster, FeedP
 #[track_caller]
 pub(super) fn set_capture(cluster: &InProcessCluster, is_enabled: bool) {
     let task = cluster.at(cluster.wait_leader(), |node| async move {
-        node.set_capture(is_enabled, WAIT_TIMEOUT, None).await
+        node.admin()
+            .set_capture(is_enabled, WAIT_TIMEOUT, None)
+            .await
     });
     cluster.join(task).unwrap();
 }
@@ -61,7 +64,10 @@ pub(super) fn large_insert(first: i64, last: i64) -> String {
 #[track_caller]
 pub(super) fn purge(cluster: &InProcessCluster, node: usize, trailing: u64, index: u64) {
     cluster.wait("the log to be purged", |cluster| {
-        let task = cluster.at(node, |node| async move { node.snapshot(trailing).await });
+        let task = cluster.at(
+            node,
+            |node| async move { node.admin().snapshot(trailing).await },
+        );
         let outcome = cluster.join(task);
         match cluster.status(node).purged_index {
             purged if purged >= index => Ok(()),

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use replica::{FeedPosition, FeedStart, Gone, NodeOptions, Retention};
+use host::HostConfig;
+use replica::{FeedPosition, FeedStart, Gone, Retention};
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::subprocess::simulated;
 
@@ -40,6 +41,7 @@ fn acknowledge(cluster: &InProcessCluster, index: u64) {
         let known = |node| {
             cluster
                 .node(node)
+                .monitor()
                 .change_status()
                 .unwrap()
                 .acknowledged_index
@@ -145,24 +147,29 @@ fn node_filled_by_snapshot_reads_from_peer() {
 #[test]
 fn setting_and_acknowledged_index_survive_restart_and_snapshot() {
     simulated(|| {
-        let (mut cluster, _) = start(|options| options.changes.has_webhook = true);
+        let (mut cluster, _) = start(|options| options.database.changes.has_webhook = true);
         let acknowledged = insert(&cluster, 1);
         acknowledge(&cluster, acknowledged);
-        let enabled = cluster.node(0).change_status().unwrap().enabled_index;
+        let enabled = cluster
+            .node(0)
+            .monitor()
+            .change_status()
+            .unwrap()
+            .enabled_index;
         assert!(enabled.is_some());
         let check = |cluster: &InProcessCluster, id: i64| {
             let position = now(cluster);
             let index = insert(cluster, id);
             assert_feed(cluster, position, &[id]);
             for node in cluster.running() {
-                let status = cluster.node(node).change_status().unwrap();
+                let status = cluster.node(node).monitor().change_status().unwrap();
                 let found = (status.enabled_index, status.acknowledged_index);
                 assert_eq!(found, (enabled, Some(acknowledged)), "node {}", node + 1);
             }
             index
         };
         // With a webhook, a node would enable capture again, and would retain the log.
-        (0..4).for_each(|node| cluster.options(node).changes.has_webhook = false);
+        (0..4).for_each(|node| cluster.options(node).database.changes.has_webhook = false);
         crash_all(&mut cluster);
         purge_all(&cluster, check(&cluster, 2));
         crash_all(&mut cluster);
@@ -180,7 +187,7 @@ fn setting_and_acknowledged_index_survive_restart_and_snapshot() {
 /// Asserts that the oldest time of each node is that of its first event. Returns the first rows.
 #[track_caller]
 fn assert_oldest_time(cluster: &InProcessCluster) -> Vec<i64> {
-    let status = |node| cluster.node(node).change_status().unwrap();
+    let status = |node| cluster.node(node).monitor().change_status().unwrap();
     let first_rows = cluster.running().into_iter().map(|node| {
         let delivery = read_from(cluster, node, FeedStart::Earliest);
         // The feed also has what only a peer retains.
@@ -193,7 +200,7 @@ fn assert_oldest_time(cluster: &InProcessCluster) -> Vec<i64> {
 }
 
 /// Checks a configuration that retains 5 MiB.
-fn assert_retained_up_to_size(tune: fn(&mut NodeOptions)) {
+fn assert_retained_up_to_size(tune: fn(&mut HostConfig)) {
     let (cluster, position) = start(tune);
     fill(&cluster, 1, 150);
     std::thread::sleep(PURGE_INTERVALS);
@@ -213,14 +220,16 @@ fn assert_retained_up_to_size(tune: fn(&mut NodeOptions)) {
 #[ignore = "long: cargo test-all"]
 fn log_is_retained_up_to_retention() {
     simulated(|| {
-        assert_retained_up_to_size(|it| it.changes.retention = Retention::Bytes(5 << 20));
+        assert_retained_up_to_size(|it| it.database.changes.retention = Retention::Bytes(5 << 20));
     });
 }
 
 #[test]
 #[ignore = "long: cargo test-all"]
 fn retention_by_time_is_bounded_by_size() {
-    simulated(|| assert_retained_up_to_size(|it| it.changes.backlog_bytes_max = Some(5 << 20)));
+    simulated(|| {
+        assert_retained_up_to_size(|it| it.database.changes.backlog_bytes_max = Some(5 << 20));
+    });
 }
 
 #[test]
@@ -229,10 +238,10 @@ fn changes_expire_by_age_across_a_restart() {
     simulated(|| {
         let age = Duration::from_secs(60);
         let (mut cluster, position) = start(|options| {
-            options.changes.retention = Retention::Time(age);
+            options.database.changes.retention = Retention::Time(age);
             // Rare heartbeats make simulated time cheap.
-            options.heartbeat = Some(Duration::from_millis(300));
-            options.election = Some(Duration::from_secs(1));
+            options.database.heartbeat = Some(Duration::from_millis(300));
+            options.database.election = Some(Duration::from_secs(1));
         });
         fill(&cluster, 1, 150);
         let middle = now(&cluster);
@@ -251,7 +260,7 @@ fn changes_expire_by_age_across_a_restart() {
         fill(&cluster, 301, 600);
         std::thread::sleep(PURGE_INTERVALS);
         for node in 0..3 {
-            let status = cluster.node(node).change_status().unwrap();
+            let status = cluster.node(node).monitor().change_status().unwrap();
             assert!(status.retained_index > end, "{status:?}");
             assert_eq!(status.oldest_time, None);
         }
@@ -279,9 +288,9 @@ fn oldest_time_skips_a_partly_purged_transaction() {
 fn log_is_retained_for_webhook_up_to_backlog_limit() {
     simulated(|| {
         let (cluster, _) = start(|options| {
-            options.changes.has_webhook = true;
-            options.changes.retention = Retention::Bytes(0);
-            options.changes.backlog_bytes_max = Some(5 << 20);
+            options.database.changes.has_webhook = true;
+            options.database.changes.retention = Retention::Bytes(0);
+            options.database.changes.backlog_bytes_max = Some(5 << 20);
         });
         let acknowledged = insert(&cluster, 0);
         let position = now(&cluster);
@@ -291,7 +300,16 @@ fn log_is_retained_for_webhook_up_to_backlog_limit() {
         purge_all(&cluster, acknowledged - 1);
         for node in 0..3 {
             assert!(cluster.status(node).purged_index <= acknowledged);
-            assert!(cluster.node(node).change_status().unwrap().backlog.bytes > 1_500_000);
+            assert!(
+                cluster
+                    .node(node)
+                    .monitor()
+                    .change_status()
+                    .unwrap()
+                    .backlog
+                    .bytes
+                    > 1_500_000
+            );
         }
         assert_feed(&cluster, position, &Vec::from_iter(1..=150));
         // Writes do not wait for the webhook, and the log does not outgrow the limit.

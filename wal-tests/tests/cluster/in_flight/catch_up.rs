@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use replica::{NodeOptions, RequestKind, SqlRequest};
+use host::HostConfig;
+use replica::{RequestKind, SqlRequest};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
 use wal_tests::links::{Path, Rule};
 use wal_tests::subprocess::simulated;
@@ -12,10 +13,10 @@ use wal_tests::subprocess::simulated;
 use crate::in_flight::fixture::{count, long_lease, others, three_nodes};
 
 /// Checkpoints and purges the log as early as possible.
-pub(crate) fn purge_eagerly(options: &mut NodeOptions) {
-    options.log_tail_bytes = 64 << 10;
-    options.checkpoint_wal_bytes = 256 << 10;
-    options.log_segment_bytes = 1 << 20;
+pub(crate) fn purge_eagerly(options: &mut HostConfig) {
+    options.database.log_tail_bytes = 64 << 10;
+    options.database.checkpoint_wal_bytes = 256 << 10;
+    options.database.log_segment_bytes = 1 << 20;
 }
 
 /// Stops a follower and writes until the leader has purged the next entry that the follower needs.

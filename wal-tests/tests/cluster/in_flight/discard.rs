@@ -85,7 +85,7 @@ fn all_chunks_of_proposal_are_discarded() {
     simulated(|| {
         let cluster = three_nodes(|options| {
             long_lease(options);
-            options.entry_bytes_max = 128 << 10;
+            options.database.entry_bytes_max = 128 << 10;
         });
         let old = cluster.wait_leader();
         let sql = "INSERT INTO t(v) WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 3000) \
@@ -111,9 +111,9 @@ fn proposal_is_discarded_by_snapshot() {
     simulated(|| {
         let cluster = three_nodes(|options| {
             long_lease(options);
-            options.log_tail_bytes = 64 << 10;
-            options.checkpoint_wal_bytes = 256 << 10;
-            options.log_segment_bytes = 1 << 20;
+            options.database.log_tail_bytes = 64 << 10;
+            options.database.checkpoint_wal_bytes = 256 << 10;
+            options.database.log_segment_bytes = 1 << 20;
         });
         let old = cluster.wait_leader();
         let sql = ["INSERT INTO t(v) VALUES('in flight')"];

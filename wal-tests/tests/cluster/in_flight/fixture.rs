@@ -2,22 +2,23 @@
 
 use std::time::Duration;
 
-use replica::{Level, NodeOptions, RequestError, SqlResponse, StatementResult, Value};
+use host::HostConfig;
+use replica::{Level, RequestError, SqlResponse, StatementResult, Value};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 
 /// Sets an election timeout, and therefore a lease, long enough to execute a batch after the links
 /// are cut, even on a busy machine. A leader without a lease appends nothing.
-pub(crate) fn long_lease(options: &mut NodeOptions) {
-    options.election = Some(Duration::from_secs(2));
+pub(crate) fn long_lease(options: &mut HostConfig) {
+    options.database.election = Some(Duration::from_secs(2));
 }
 
 /// For tests in which the first leader must never be replaced.
-pub(crate) fn no_elections(options: &mut NodeOptions) {
-    options.election = Some(Duration::from_secs(15));
+pub(crate) fn no_elections(options: &mut HostConfig) {
+    options.database.election = Some(Duration::from_secs(15));
 }
 
 /// Starts three nodes and creates a table with one row.
-pub(crate) fn three_nodes(tune: impl Fn(&mut NodeOptions)) -> InProcessCluster {
+pub(crate) fn three_nodes(tune: impl Fn(&mut HostConfig)) -> InProcessCluster {
     let cluster = InProcessCluster::start(3, 0, tune);
     let leader = cluster.wait_leader();
     let _ = cluster.commit(leader, &["CREATE TABLE t(id INTEGER PRIMARY KEY, v TEXT)"]);

@@ -90,7 +90,7 @@ fn leadership_transfer_lets_holder_finish() {
         let begin = waiter.send(&cluster, old, "BEGIN");
         wait_transactions(&cluster, old, [1, 0, 1]);
         let transfer = cluster.at(old, |node| async move {
-            node.step_down(None, true, WAIT_TIMEOUT, None).await
+            node.admin().step_down(None, true, WAIT_TIMEOUT, None).await
         });
         sleep(Duration::from_secs(1));
         assert!(!transfer.is_finished());
@@ -111,7 +111,8 @@ fn abandoned_transaction_does_not_block_leadership_transfer() {
         let (cluster, old) = start(|_| {});
         let mut holder = Connection::writing(&cluster, old, 1);
         let transfer = cluster.at(old, |node| async move {
-            node.step_down(None, true, Duration::from_secs(4), None)
+            node.admin()
+                .step_down(None, true, Duration::from_secs(4), None)
                 .await
         });
         cluster.join(transfer).unwrap();

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use replica::{ErrorCode, NodeOptions, Session, StepOutcome, Value};
+use host::HostConfig;
+use replica::{ErrorCode, Session, StepOutcome, Value};
 use tokio::task::JoinHandle;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, session_request, step};
 
@@ -17,7 +18,7 @@ pub(crate) type Outcome = Result<Vec<i64>, ErrorCode>;
 pub(crate) type Pending = JoinHandle<(Session, StepOutcome)>;
 
 /// Starts three nodes and creates an empty table. Also returns the leader.
-pub(crate) fn start(tune: impl Fn(&mut NodeOptions)) -> (InProcessCluster, usize) {
+pub(crate) fn start(tune: impl Fn(&mut HostConfig)) -> (InProcessCluster, usize) {
     let cluster = InProcessCluster::start(3, 0, tune);
     let leader = cluster.wait_leader();
     let _ = cluster.commit(leader, &["CREATE TABLE t(n INTEGER)"]);
@@ -26,8 +27,8 @@ pub(crate) fn start(tune: impl Fn(&mut NodeOptions)) -> (InProcessCluster, usize
 }
 
 /// For tests in which only the event under test may end a transaction.
-pub(crate) fn no_idle_timeout(options: &mut NodeOptions) {
-    options.transactions.idle_timeout = WAIT_TIMEOUT * 100;
+pub(crate) fn no_idle_timeout(options: &mut HostConfig) {
+    options.database.transactions.idle_timeout = WAIT_TIMEOUT * 100;
 }
 
 /// Asserts that all running nodes are identical and have these rows.
@@ -43,7 +44,7 @@ pub(crate) fn assert_rows(cluster: &InProcessCluster, expected: &[i64]) {
 #[track_caller]
 pub(crate) fn wait_transactions(cluster: &InProcessCluster, node: usize, expected: [usize; 3]) {
     cluster.wait("the number of transactions", |cluster| {
-        let stats = cluster.node(node).transaction_stats();
+        let stats = cluster.node(node).monitor().transaction_stats();
         match [stats.writing, stats.reading, stats.waiting] {
             found if found == expected => Ok(()),
             found => Err(format!("{found:?} instead of {expected:?}")),

@@ -17,7 +17,8 @@ const READONLY: &str = "BEGIN TRANSACTION READONLY";
 fn idle_time_counts_only_while_others_wait() {
     simulated(|| {
         let idle_timeout = Duration::from_secs(1);
-        let (cluster, leader) = start(|options| options.transactions.idle_timeout = idle_timeout);
+        let (cluster, leader) =
+            start(|options| options.database.transactions.idle_timeout = idle_timeout);
         let mut client = Connection::writing(&cluster, leader, 1);
         sleep(idle_timeout * 3);
         let waiting = cluster.begin(leader, &["INSERT INTO t VALUES(2)"], WAIT_TIMEOUT);
@@ -35,8 +36,8 @@ fn active_holder_is_bounded_by_the_hold_timeout() {
     simulated(|| {
         let idle_timeout = Duration::from_secs(1);
         let (cluster, leader) = start(|options| {
-            options.transactions.idle_timeout = idle_timeout;
-            options.transactions.hold_timeout = idle_timeout * 3;
+            options.database.transactions.idle_timeout = idle_timeout;
+            options.database.transactions.hold_timeout = idle_timeout * 3;
         });
         let timed_out = Err(ErrorCode::TransactionTimeout);
         for (n, pauses, commit) in [(1, 7, Ok(vec![])), (2, 8, timed_out)] {
@@ -57,7 +58,7 @@ fn active_holder_is_bounded_by_the_hold_timeout() {
 fn age_limit_ends_active_and_abandoned_transactions() {
     simulated(|| {
         let age_max = Duration::from_secs(2);
-        let (cluster, leader) = start(|options| options.transactions.age_max = age_max);
+        let (cluster, leader) = start(|options| options.database.transactions.age_max = age_max);
         let [follower, _] = others(leader);
         for begin in ["BEGIN IMMEDIATE", READONLY] {
             let began = Instant::now();
@@ -138,7 +139,7 @@ fn waiters_are_bounded_in_number_and_time() {
     simulated(|| {
         let (cluster, leader) = start(|options| {
             no_idle_timeout(options);
-            options.transactions.waiters_max = 2;
+            options.database.transactions.waiters_max = 2;
         });
         let mut holder = Connection::writing(&cluster, leader, 1);
         let mut client = Connection::default();
@@ -172,10 +173,10 @@ fn only_idle_readers_lose_their_slots() {
     simulated(|| {
         let idle_timeout = Duration::from_secs(1);
         let (cluster, leader) = start(|options| {
-            options.transactions = TransactionLimits {
+            options.database.transactions = TransactionLimits {
                 idle_timeout,
                 readers_max: 2,
-                ..options.transactions
+                ..options.database.transactions
             };
         });
         let [follower, _] = others(leader);
@@ -205,8 +206,8 @@ fn readers_wait_for_a_slot_in_order_of_arrival() {
     simulated(|| {
         let (cluster, leader) = start(|options| {
             no_idle_timeout(options);
-            options.transactions.readers_max = 1;
-            options.transactions.waiters_max = 3;
+            options.database.transactions.readers_max = 1;
+            options.database.transactions.waiters_max = 3;
         });
         let [follower, _] = others(leader);
         let mut reader = Connection::begin(&cluster, follower, READONLY);

@@ -67,7 +67,7 @@ fn follower_installs_snapshot_despite_open_reader() {
     simulated(|| {
         let (cluster, leader) = start(|options| {
             purge_eagerly(options);
-            options.log_catch_up_bytes = 64 << 10;
+            options.database.log_catch_up_bytes = 64 << 10;
         });
         let [lagging, _] = others(leader);
         let sql = ["CREATE TABLE padding(v)", "INSERT INTO t VALUES(1)"];
@@ -99,7 +99,7 @@ fn follower_installs_snapshot_despite_open_reader() {
 fn checkpoints_run_between_back_to_back_transactions() {
     simulated(|| {
         let limit = 128 << 10;
-        let (cluster, leader) = start(|options| options.checkpoint_wal_bytes = limit);
+        let (cluster, leader) = start(|options| options.database.checkpoint_wal_bytes = limit);
         let _ = cluster.commit(leader, &["CREATE TABLE padding(v)"]);
         let first = cluster.status(leader).last_log_index;
         let mut holder = Connection::begin(&cluster, leader, "BEGIN");
@@ -127,7 +127,10 @@ fn requested_checkpoint_ends_only_abandoned_readers() {
     simulated(|| {
         let (cluster, leader) = start(|_| {});
         let checkpoint = || {
-            let task = cluster.at(leader, |node| async move { node.checkpoint().await });
+            let task = cluster.at(
+                leader,
+                |node| async move { node.admin().checkpoint().await },
+            );
             cluster.join(task).map_err(|error| error.to_string())
         };
         let mut client = Connection::begin(&cluster, others(leader)[0], "BEGIN");

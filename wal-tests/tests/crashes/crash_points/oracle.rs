@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use host::HostConfig;
 use openraft::EntryPayload;
 use pages::CheckpointRecord;
 use raft::codec::decode_membership;
 use raft::{Membership, position_of};
-use replica::{NodeOptions, Offline, recover_offline};
+use replica::{Offline, recover_offline};
 use rusqlite::{Connection, OpenFlags};
 use wal::{DatabaseHash, Delta, DeltaError, PageHash, PageNumber, PageSize, Position};
 
@@ -46,13 +47,13 @@ pub(crate) struct Found {
 /// Recovers the data directory and runs all checks.
 pub(crate) fn check(
     runtime: &tokio::runtime::Runtime,
-    options: &NodeOptions,
+    options: &HostConfig,
     hashes: &Hashes,
     expected: &Expectation,
 ) -> Result<Found, String> {
     let begin = Instant::now();
     let recovered = loop {
-        let recovered = runtime.block_on(recover_offline(options));
+        let recovered = runtime.block_on(recover_offline(&options.node, &options.database));
         // A child process that another thread has forked inherits our locks until it calls exec.
         let is_locked = recovered.as_ref().is_err_and(is_locked);
         if !is_locked || begin.elapsed() > LOCK_TIMEOUT {
@@ -68,7 +69,7 @@ pub(crate) fn check(
             )),
         };
     };
-    let result = check_recovered(&options.data_dir, &offline, hashes, expected);
+    let result = check_recovered(&options.database.data_dir, &offline, hashes, expected);
     // The log stays locked until its writer thread has exited.
     offline.log.close();
     result

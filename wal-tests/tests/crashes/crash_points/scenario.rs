@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use replica::NodeOptions;
+use host::HostConfig;
 use rusqlite::Connection;
 use wal::DatabaseHash;
 use wal_tests::client::{Client, Outcome, Response};
@@ -64,13 +64,13 @@ impl NodeTrace {
     }
 
     /// Returns options for recovering this node in `data_dir`.
-    pub(crate) fn options(&self, data_dir: PathBuf) -> NodeOptions {
+    pub(crate) fn options(&self, data_dir: PathBuf) -> HostConfig {
         let nowhere = "127.0.0.1:1".to_owned();
-        let mut options = NodeOptions::new(data_dir, nowhere.clone(), nowhere);
-        options.name = Some(self.node.clone());
-        options.log_segment_bytes = SEGMENT_BYTES;
-        options.spool_bytes_max = 65_536;
-        options.open_timeout = Duration::ZERO;
+        let mut options = HostConfig::new(data_dir, nowhere.clone(), nowhere);
+        options.node.name = Some(self.node.clone());
+        options.database.log_segment_bytes = SEGMENT_BYTES;
+        options.database.spool_bytes_max = 65_536;
+        options.database.open_timeout = Duration::ZERO;
         options
     }
 }

@@ -6,8 +6,8 @@ use super::source::Source;
 
 /// The modules of `wallaby-replica`, lowest first. Each may use only those before it. Between crates,
 /// the compiler enforces the direction of dependencies.
-const REPLICA_LAYERS: [&str; 7] = [
-    "api", "store", "peers", "cluster", "parts", "replica", "database",
+const REPLICA_LAYERS: [&str; 9] = [
+    "api", "store", "peers", "cluster", "parts", "replica", "slot", "database", "decoders",
 ];
 
 /// The largest allowed number of modules in a dependency cycle.
@@ -46,6 +46,7 @@ const PORTABLE_RUSTIX: [(&str, &[&str]); 7] = [
     ("system", &["uname"]),
 ];
 
+const IMPL_FILES_MAX: usize = 3;
 const FILE_LINES_MAX: usize = 1000;
 const FUNCTION_LINES_MAX: usize = 70;
 const LINE_COLUMNS_MAX: usize = 100;
@@ -137,6 +138,63 @@ fn cycles_of(uses: &BTreeMap<Vec<String>, BTreeSet<Vec<String>>>) -> Vec<BTreeSe
         cycles.insert(others.cloned().collect());
     }
     cycles.into_iter().collect()
+}
+
+/// Reports types whose `impl` blocks are spread over more than `IMPL_FILES_MAX` files of a crate.
+/// Types of one crate that have the same name count as one.
+pub(crate) fn spread_types(sources: &[Source]) -> Vec<String> {
+    let mut files: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
+    for source in sources {
+        let Some(layer) = source.layer() else {
+            continue;
+        };
+        let headers = source
+            .code
+            .match_indices("\nimpl")
+            .map(|(at, _)| &source.code[at + 5..]);
+        for header in headers.filter_map(|rest| rest.split('{').next()) {
+            let name = implemented_type(header);
+            files.entry((layer, name)).or_default().insert(&source.path);
+        }
+    }
+    let spread = files
+        .into_iter()
+        .filter(|(_, it)| it.len() > IMPL_FILES_MAX);
+    spread
+        .map(|((_, name), files)| format!("spread type: {name} is implemented in {files:?}"))
+        .collect()
+}
+
+/// The name of the type in the text between `impl` and its brace.
+fn implemented_type(header: &str) -> &str {
+    let mut depth = 0;
+    let end_of_generics = header.find(|it| {
+        depth += i32::from(it == '<') - i32::from(it == '>');
+        depth == 0
+    });
+    let header = &header[end_of_generics.unwrap_or(0) + 1..];
+    let target = header
+        .split_once(" for ")
+        .map_or(header, |(_, target)| target);
+    let path = target
+        .trim()
+        .split(['<', ' ', '\n'])
+        .next()
+        .unwrap_or_default();
+    path.rsplit("::").next().unwrap_or(path)
+}
+
+/// Reports names that say nothing about a type, and references that are bound after startup.
+pub(crate) fn vague_owners(source: &Source) -> Vec<String> {
+    let names = ["Inner", "Shell", "Shared"].into_iter();
+    let types = names.flat_map(|name| ["struct", "enum", "type"].map(|it| format!("{it} {name}")));
+    let words = types.chain(["OnceLock<Weak".to_owned()]);
+    let is_used = |word: &String| {
+        let mut rests = source.code.split(word.as_str()).skip(1);
+        rests.any(|rest| !rest.starts_with(char::is_alphanumeric))
+    };
+    let finding = |word| format!("vague owner: {}: {word}", source.path);
+    words.filter(is_used).map(finding).collect()
 }
 
 pub(crate) fn wal_is_pure(source: &Source) -> Vec<String> {
@@ -265,7 +323,7 @@ pub(crate) fn watches(source: &Source) -> Vec<String> {
         let value = value.and_then(|rest| rest.split_once(" = "));
         value.is_some_and(|(_, value)| value.ends_with(".borrow();") && !value.starts_with('*'))
     });
-    let in_node = ["parts", "replica", "database"]
+    let in_node = ["parts", "replica", "slot", "database"]
         .iter()
         .any(|layer| source.path.starts_with(&format!("src/replica/{layer}/")));
     let path = &source.path;

@@ -55,6 +55,41 @@ fn detects_large_dependency_cycle() {
 }
 
 #[test]
+fn detects_spread_type() {
+    let headers = [
+        "impl Big",
+        "impl<'a> Big<'a>",
+        "impl<T: Into<U>> Drop for Big<T>",
+        "impl a::Big",
+    ];
+    let file = |(number, header)| {
+        at(
+            &format!("src/sql/m{number}.rs"),
+            &format!("\n{header} {{}}"),
+        )
+    };
+    let sources: Vec<Source> = headers.into_iter().enumerate().map(file).collect();
+    assert_eq!(rules::spread_types(&sources[1..]), [""; 0]);
+    assert_eq!(rules::spread_types(&sources).len(), 1);
+}
+
+#[test]
+fn detects_vague_owner() {
+    for bad in [
+        "struct Inner {}",
+        "enum Shared<T> {}",
+        "struct A(OnceLock<Weak<B>>);",
+    ] {
+        assert_detects(
+            rules::vague_owners,
+            "src/sql/a.rs",
+            bad,
+            "struct SharedNode;",
+        );
+    }
+}
+
+#[test]
 fn detects_held_watch_borrow() {
     assert_detects(
         rules::watches,

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::sync::watch;
 
+use super::{Slot, tasks};
 use crate::api::blocking::blocking;
 use crate::api::error::Error;
 use crate::api::health::Health;
@@ -17,8 +18,6 @@ use crate::cluster::progress::MembersProgress;
 use crate::cluster::raft_config::raft_config;
 use crate::cluster::rounds::Confirmations;
 use crate::cluster::validation::MessageValidator;
-use crate::database::node::Host;
-use crate::database::tasks;
 use crate::parts::changes::Changes;
 use crate::parts::health::HealthMonitor;
 use crate::parts::holder::Holder;
@@ -52,14 +51,14 @@ use crate::store::transactions::Transactions;
 use crate::store::watches::{DurableCheckpoint, WatchSenders, Watches};
 use crate::store::write::{Leadership, WriteQueue};
 use crate::store::writer_thread::{WriterContext, WriterHandle};
-use pages::{DatabaseOptions, StartLock, limit_heap};
+use pages::{DatabaseOptions, StartLock, heap_bytes_max};
 use raft::log::Log;
 use sql::{Limits, ReadersOptions, WriterOptions};
 use wal::ClusterId;
 
 /// The parts of a replica that precede Raft, because its network or its state machine uses them.
 pub(super) struct Assembly<'a> {
-    host: &'a Host,
+    slot: &'a Slot,
     health: Arc<Health>,
     tasks: Tasks,
     view: MembershipView,
@@ -72,14 +71,14 @@ pub(super) struct Assembly<'a> {
 }
 
 impl<'a> Assembly<'a> {
-    pub(super) fn new(host: &'a Host) -> Self {
-        let (view, raft_id) = (MembershipView::default(), host.membership.raft_id());
-        let health = Arc::new(Health::of_replica(&host.health));
+    pub(super) fn new(slot: &'a Slot) -> Self {
+        let (view, raft_id) = (MembershipView::default(), slot.membership.raft_id());
+        let health = Arc::new(Health::of_replica(&slot.health));
         Self {
-            host,
+            slot,
             tasks: Tasks::new(&health),
             addresses: Addresses::new(&view),
-            hash_chain: HashChain::new(&host.options.data_dir, &health, &view),
+            hash_chain: HashChain::new(&slot.options.data_dir, &health, &view),
             validator: MessageValidator::new(raft_id, &view),
             awaited: AwaitedIndex::default(),
             quorum: Quorum::default(),
@@ -98,7 +97,7 @@ impl<'a> Assembly<'a> {
         if let (Some(data), Some(hashes)) = (from.fence.last_data, &from.hashes) {
             self.hash_chain.record(data, hashes.sum());
         }
-        let stages = Arc::new(Stages::new(self.host.options.traces));
+        let stages = Arc::new(Stages::new(self.slot.options.traces));
         let clock = Arc::clone(&from.settings.clock);
         let applied_state = AppliedStateTracker::new(from.fence, from.membership.clone(), clock);
         let applied_state = Arc::new(applied_state);
@@ -131,17 +130,17 @@ impl<'a> Assembly<'a> {
         writer: Arc<WriterHandle>,
         cache: Arc<ReplyCache>,
     ) -> Result<Arc<Replica>, Error> {
-        let (host, settings, stages) = (self.host, &gate.settings, &gate.stages);
+        let (slot, settings, stages) = (self.slot, &gate.settings, &gate.stages);
         let leadership = Arc::clone(&cluster) as Arc<dyn Leadership>;
         let writes = WriteQueue::new(
             &writer,
             leadership,
-            &host.options,
+            &slot.options,
             stages,
             &self.health,
             &self.tasks,
         );
-        let restore = Restore::new(&cluster, settings, &host.awaits_restore);
+        let restore = Restore::new(&cluster, settings, &slot.awaits_restore);
         let router = Router::new(&cluster, KeyGenerator::new(random_u64()?, random_u64()?));
         let (read_index_batcher, read_index_runner) = ReadIndexBatcher::new();
         let reads = Reads::new(&cluster, &restore, read_index_batcher);
@@ -154,7 +153,7 @@ impl<'a> Assembly<'a> {
         );
         let changes = Changes::new(&cluster, settings, &self.hash_chain);
         let maintenance = Maintenance::new(&cluster, &changes, &writer);
-        let active_requests = Arc::clone(&host.active_requests);
+        let active_requests = Arc::clone(&slot.active_requests);
         let monitor = HealthMonitor::new(
             &cluster,
             &restore,
@@ -182,11 +181,11 @@ impl<'a> Assembly<'a> {
             stages: Arc::clone(stages),
             hash_chain: Arc::clone(&self.hash_chain),
             pinned_snapshots: Arc::clone(&gate.pinned_snapshots),
-            snapshots: Arc::clone(&host.snapshots),
+            snapshots: Arc::clone(&slot.snapshots),
             validator: Arc::clone(&self.validator),
             awaited: self.awaited.clone(),
             sqlite_info: OnceLock::new(),
-            authorizer: Arc::clone(&host.authorizer),
+            authorizer: Arc::clone(&slot.resources.authorizer),
             active_requests,
         });
         let requests = send_requests(Arc::clone(&replica), read_index_runner);
@@ -202,7 +201,7 @@ impl<'a> Assembly<'a> {
         watches: Watches,
         repairs: Arc<Repairs>,
     ) -> Arc<Cluster> {
-        let (endpoint, counters) = (&self.host.endpoint, &self.host.counters);
+        let (endpoint, counters) = (&self.slot.endpoint, &self.slot.resources.counters);
         let member_changes = MemberChanges::new(
             &raft,
             &self.tasks,
@@ -215,22 +214,25 @@ impl<'a> Assembly<'a> {
             &self.tasks,
             raft.clone(),
             self.quorum.clone(),
-            self.host.options.election_timeout() * 2,
+            self.slot.options.election_timeout() * 2,
             Arc::clone(counters),
         );
         Arc::new(Cluster {
-            options: self.host.options.clone(),
-            membership: Arc::clone(&self.host.membership),
+            options: self.slot.options.clone(),
+            membership: Arc::clone(&self.slot.membership),
             health: Arc::clone(&self.health),
-            endpoint: self.host.endpoint.clone(),
+            endpoint: self.slot.endpoint.clone(),
             tasks: self.tasks.clone(),
             raft,
             view: self.view.clone(),
             log,
             in_flight: Arc::clone(&gate_state.in_flight),
-            transactions: Transactions::new(self.host.options.transactions, &self.host.counters),
+            transactions: Transactions::new(
+                self.slot.options.transactions,
+                &self.slot.resources.counters,
+            ),
             applied_state: Arc::clone(&gate_state.applied_state),
-            counters: Arc::clone(&self.host.counters),
+            counters: Arc::clone(&self.slot.resources.counters),
             confirmations,
             leader_view: watch::Sender::default(),
             quorum: self.quorum.clone(),
@@ -238,12 +240,12 @@ impl<'a> Assembly<'a> {
             member_changes,
             addresses: Arc::clone(&self.addresses),
             contact: LeaderContact::default(),
-            disk_space: Arc::clone(&self.host.disk_space),
+            disk_space: Arc::clone(&self.slot.disk_space),
             progress: MembersProgress::default(),
             transfer_term: AtomicU64::new(0),
-            archive: self.host.archive.clone(),
+            archive: self.slot.archive.clone(),
             repairs,
-            transfers: Arc::clone(&self.host.snapshots.transfers),
+            transfers: Arc::clone(&self.slot.snapshots.transfers),
             is_closing: AtomicBool::new(false),
         })
     }
@@ -260,7 +262,7 @@ impl<'a> Assembly<'a> {
             Arc::clone(applied_state),
             Proposer::new(self.tasks.clone(), Arc::default(), Arc::clone(stages)),
             Arc::clone(&self.hash_chain),
-            self.host.options.entry_bytes_max,
+            self.slot.options.entry_bytes_max,
             Arc::clone(settings),
         )
     }
@@ -285,21 +287,21 @@ impl<'a> Assembly<'a> {
             reply_cache: Arc::clone(reply_cache),
             settings: Arc::clone(&gate_state.settings),
             stages: Arc::clone(&gate_state.stages),
-            disk_space: Arc::clone(&self.host.disk_space),
+            disk_space: Arc::clone(&self.slot.disk_space),
             recorded: watches.recorded.clone(),
-            dir: self.host.options.data_dir.clone(),
+            dir: self.slot.options.data_dir.clone(),
             repairs: Arc::clone(repairs),
-            spool_bytes_max: self.host.options.spool_bytes_max,
+            spool_bytes_max: self.slot.options.spool_bytes_max,
             chunks: None,
-            counters: Arc::clone(&self.host.counters),
-            admitted_flag: self.host.membership.admitted_flag(),
+            counters: Arc::clone(&self.slot.resources.counters),
+            admitted_flag: self.slot.membership.admitted_flag(),
             last_at_startup: log.last(),
         }
     }
 
     fn repairs(&self, applied_state: &Arc<AppliedStateTracker>, log: &Log) -> Arc<Repairs> {
         Repairs::new(
-            self.host.endpoint.clone(),
+            self.slot.endpoint.clone(),
             self.raft_id,
             self.view.clone(),
             Arc::clone(applied_state),
@@ -313,7 +315,7 @@ impl<'a> Assembly<'a> {
         from: Recovered,
         repairs: Arc<Repairs>,
     ) -> Result<(Arc<WriterHandle>, Watches), Error> {
-        let options = &self.host.options;
+        let options = &self.slot.options;
         let recorded = from.recorded.map(|applied| DurableCheckpoint {
             applied,
             membership: from.membership,
@@ -322,11 +324,12 @@ impl<'a> Assembly<'a> {
         let limits = Limits {
             result_bytes_max: options.result_bytes_max,
             row_bytes_max: options.memory.row_bytes(),
-            cache_bytes_max: usize::try_from(options.heap_bytes_max / CACHES_PER_HEAP)
-                .unwrap_or(usize::MAX),
+            cache_bytes_max: usize::try_from(
+                heap_bytes_max().unwrap_or(u64::MAX) / CACHES_PER_HEAP,
+            )
+            .unwrap_or(usize::MAX),
             ..Limits::default()
         };
-        limit_heap(options.heap_bytes_max);
         let foreign_keys = &from.settings.foreign_keys;
         let context = WriterContext {
             database: DatabaseOptions {
@@ -342,8 +345,7 @@ impl<'a> Assembly<'a> {
             },
             readers: ReadersOptions {
                 foreign_keys: Arc::clone(foreign_keys),
-                threads: sql::ReaderThreads::start(options.readers, || ())
-                    .map_err(Error::io("start the read threads"))?,
+                threads: self.slot.resources.readers.clone(),
                 path: options.data_dir.join(StartLock::FILE_NAME),
                 queue_max: READS_WAITING_MAX,
                 limits,
@@ -353,8 +355,8 @@ impl<'a> Assembly<'a> {
             log: from.log,
             reply_cache: from.reply_cache,
             health: Arc::clone(&self.health),
-            disk_space: Arc::clone(&self.host.disk_space),
-            counters: Arc::clone(&self.host.counters),
+            disk_space: Arc::clone(&self.slot.disk_space),
+            counters: Arc::clone(&self.slot.resources.counters),
             checkpoint_wal_bytes: options.checkpoint_wal_bytes,
             checkpoint_entries: options.checkpoint_entries,
             dir: options.data_dir.clone(),
@@ -377,24 +379,24 @@ impl<'a> Assembly<'a> {
         machine: StateMachine,
     ) -> Result<Raft, Error> {
         let network = Network {
-            endpoint: self.host.endpoint.clone(),
+            endpoint: self.slot.endpoint.clone(),
             addresses: Arc::clone(&self.addresses),
             hash_chain: Arc::clone(&self.hash_chain),
             validator: Arc::clone(&self.validator) as Arc<dyn ReplyValidator>,
             snapshots: SnapshotSender {
                 writer_thread: Arc::clone(writer_thread),
                 reply_cache: Arc::clone(&machine.reply_cache),
-                transfers: Arc::clone(&self.host.snapshots.transfers),
-                counters: Arc::clone(&self.host.counters),
+                transfers: Arc::clone(&self.slot.snapshots.transfers),
+                counters: Arc::clone(&self.slot.resources.counters),
             },
-            heartbeat_interval: self.host.options.heartbeat(),
-            lease: self.host.options.election_timeout(),
+            heartbeat_interval: self.slot.options.heartbeat(),
+            lease: self.slot.options.election_timeout(),
             awaited: self.awaited.clone(),
             quorum: self.quorum.clone(),
             health: Arc::clone(&self.health),
             tasks: self.tasks.clone(),
         };
-        let config = Arc::new(raft_config(&self.host.options)?);
+        let config = Arc::new(raft_config(&self.slot.options)?);
         let raft = Raft::new(self.raft_id, config, network, log, machine).await;
         let raft = raft.map_err(|error| Error::Raft(error.to_string()))?;
         // Raft's metrics are empty until its core has served one request, and the validation of

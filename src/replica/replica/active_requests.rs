@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::node::Node;
-use crate::api::active_requests::{ActiveRequestReport, ActiveRequests, RequestInfo};
+use crate::api::active_requests::{ActiveRequestReport, RequestInfo};
 use crate::api::auth::{Credentials, Permission};
 use crate::api::call::{call, request};
 use crate::replica::Replica;
@@ -23,47 +22,34 @@ pub(crate) struct ActiveRequestsQuery {
     cancel: Option<String>,
 }
 
-impl Node {
-    /// The registry of the client requests that this node is serving.
-    #[must_use]
-    pub fn active_requests(&self) -> &ActiveRequests {
-        &self.host.active_requests
-    }
-
-    /// Lists the active requests of all nodes that reply within `timeout`, oldest first. With
-    /// `cancel`, cancels and lists only the requests that have this id. Users can list and cancel
-    /// their own requests, or all requests with the `statements` permission.
-    pub async fn list_active_requests(
-        &self,
-        cancel: Option<String>,
-        timeout: Duration,
-        caller: Option<Credentials>,
-    ) -> Vec<ActiveRequestReport> {
-        let Ok(replica) = self.replica() else {
-            return Vec::new();
-        };
-        let query = ActiveRequestsQuery { caller, cancel };
-        let own_id = replica.cluster.membership.raft_id();
-        let mut others = tokio::task::JoinSet::new();
-        for member in replica.cluster.known_members() {
-            if member.raft_id == own_id {
-                continue;
-            }
-            let peer = replica
-                .cluster
-                .endpoint
-                .peer(&member.raft_addr, Some(member.raft_id));
-            let query = query.clone();
-            // A stopped node has no clients.
-            others.spawn(async move { call(&peer, &query, timeout).await.ok() });
+/// Lists or cancels the requests on all members that reply within `timeout`, oldest first.
+pub(crate) async fn list_active_requests(
+    replica: &Replica,
+    cancel: Option<String>,
+    timeout: Duration,
+    caller: Option<Credentials>,
+) -> Vec<ActiveRequestReport> {
+    let query = ActiveRequestsQuery { caller, cancel };
+    let own_id = replica.cluster.membership.raft_id();
+    let mut others = tokio::task::JoinSet::new();
+    for member in replica.cluster.known_members() {
+        if member.raft_id == own_id {
+            continue;
         }
-        let mut requests = report_active_requests(&replica, query).await;
-        while let Some(joined) = others.join_next().await {
-            requests.extend(joined.ok().flatten().into_iter().flatten());
-        }
-        requests.sort_by_key(|request| std::cmp::Reverse(request.age_ms));
-        requests
+        let peer = replica
+            .cluster
+            .endpoint
+            .peer(&member.raft_addr, Some(member.raft_id));
+        let query = query.clone();
+        // A stopped node has no clients.
+        others.spawn(async move { call(&peer, &query, timeout).await.ok() });
     }
+    let mut requests = report_active_requests(replica, query).await;
+    while let Some(joined) = others.join_next().await {
+        requests.extend(joined.ok().flatten().into_iter().flatten());
+    }
+    requests.sort_by_key(|request| std::cmp::Reverse(request.age_ms));
+    requests
 }
 
 /// Lists or cancels this node's requests and transactions, as far as the caller may see them.

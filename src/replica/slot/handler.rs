@@ -12,16 +12,15 @@ use openraft::raft::{
 };
 use tokio::sync::mpsc;
 
+use super::Slot;
 use super::install_snapshot::install;
-use super::slot::Slot;
+use super::state::UsedReplica;
 use crate::api::RequestError;
 use crate::api::auth::Permission;
 use crate::api::blocking::blocking;
 use crate::api::call::{Call as _, Incoming, Kind, Rejection};
-use crate::api::counters::{Counters, NodeCounter};
+use crate::api::counters::NodeCounter;
 use crate::api::health_report::HealthReport;
-use crate::cluster::join_auth::JoinAuthorizer;
-use crate::cluster::membership::Membership;
 use crate::cluster::progress::{ProgressReport, ProgressRequest};
 use crate::parts::changes::log_page::{LogPage, PageRequest};
 use crate::parts::forward_stream;
@@ -32,7 +31,6 @@ use crate::peers::forward::{
 };
 use crate::peers::snapshot_error::SnapshotReceiveError;
 use crate::peers::snapshot_frame::ReceiverFrame;
-use crate::peers::snapshot_receiver::SnapshotReceiver;
 use crate::peers::transfers::Transfer;
 use crate::peers::wire::{
     AdoptRequest, AppendReply, AppendStream, Greeting, GreetingReply, Heartbeat, JoinReply,
@@ -40,6 +38,7 @@ use crate::peers::wire::{
 };
 use crate::peers::{append_frame, wire};
 use crate::replica::Replica;
+use crate::replica::active_requests::report_active_requests;
 use crate::store::hash_chain::HashConflict;
 use crate::store::manifest::Manifest;
 use crate::store::members::leader_addr;
@@ -48,18 +47,13 @@ use raft::{TypeConfig, Vote, log_id_of};
 use sql::RequestKind;
 use transport::{BoxFuture, FRAME_BYTES_MAX, FrameReader, FrameWriter, Handler, PeerReplica};
 
-/// The state behind the transport's handler. It is created before Raft starts.
-pub(crate) struct Peers {
-    pub(crate) gate: JoinAuthorizer,
-    pub(crate) membership: Arc<Membership>,
-    pub(crate) counters: Arc<Counters<NodeCounter>>,
-    pub(crate) snapshots: Arc<SnapshotReceiver>,
-    pub(crate) slot: Arc<Slot>,
-}
+/// Serves the peers of one slot, also while it has no replica.
+#[derive(Clone)]
+pub(super) struct PeerHandler(pub(super) Arc<Slot>);
 
 impl Handler for PeerHandler {
     fn request(&self, peer: PeerReplica, kind: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
-        let peers = Arc::clone(&self.0);
+        let peers = self.clone();
         Box::pin(async move {
             let served = async { peers.serve_call(&peer, admit(&peer, kind, body)?).await };
             Bytes::from(respond(&peer, kind, served.await))
@@ -74,7 +68,7 @@ impl Handler for PeerHandler {
         frames: FrameReader,
         replies: FrameWriter,
     ) -> BoxFuture<'static, ()> {
-        let peers = Arc::clone(&self.0);
+        let peers = self.clone();
         let replica = peers.replica();
         let tasks = replica.as_ref().ok().map(|it| it.cluster.tasks.clone());
         let serve = async move {
@@ -94,9 +88,6 @@ impl Handler for PeerHandler {
         }
     }
 }
-
-/// Implements the transport's [`Handler`], whose futures must own their state.
-pub(crate) struct PeerHandler(pub(crate) Arc<Peers>);
 
 /// Rejects a request of an unknown kind, or of one that the peer may not send yet.
 fn admit(peer: &PeerReplica, kind: u8, body: Bytes) -> Result<Incoming, Rejection> {
@@ -129,8 +120,8 @@ fn respond(peer: &PeerReplica, kind: u8, served: Result<Vec<u8>, Rejection>) -> 
 }
 
 async fn serve_stream(
-    peers: &Arc<Peers>,
-    replica: Arc<Replica>,
+    peers: &PeerHandler,
+    replica: UsedReplica,
     peer: PeerReplica,
     request: Incoming,
     frames: FrameReader,
@@ -162,9 +153,13 @@ async fn serve_stream(
     }
 }
 
-impl Peers {
-    fn replica(&self) -> Result<Arc<Replica>, Rejection> {
-        self.slot.get().ok_or(Rejection::NotRunning)
+impl PeerHandler {
+    fn replica(&self) -> Result<UsedReplica, Rejection> {
+        self.0
+            .cell
+            .get()
+            .map(UsedReplica::new)
+            .ok_or(Rejection::NotRunning)
     }
 
     /// Serves a call. The parameter of each handler determines the request's type.
@@ -204,7 +199,7 @@ impl Peers {
             }
             Kind::ActiveRequests => {
                 let node = self.replica()?;
-                call.serve(|it| super::active_requests::report_active_requests(&node, it).map(Ok))
+                call.serve(|it| report_active_requests(&node, it).map(Ok))
                     .await
             }
             Kind::Append | Kind::Snapshot | Kind::Load | Kind::ForwardStream => {
@@ -231,7 +226,7 @@ impl Peers {
         if let Operation::Run(run) = &forwarded.work
             && !run.program.is_session
         {
-            self.counters.count(received(run.program.kind));
+            self.0.resources.counters.count(received(run.program.kind));
         }
         let result: ForwardedReply = self.replica()?.serve_forwarded(forwarded).await;
         let reply = encode_reply(result, version).await;
@@ -252,15 +247,16 @@ impl Peers {
 
     async fn adopt(&self, peer: &PeerReplica, request: AdoptRequest) -> Result<(), Rejection> {
         let (addr, caller) = (peer.host.addr.to_string(), request.caller.as_ref());
-        let admitted = self.gate.admit(&addr, caller, &[Permission::Join]).await;
+        let admitted = self.0.gate.admit(&addr, caller, &[Permission::Join]).await;
         admitted.map_err(Rejection::declined)?;
-        self.membership
+        self.0
+            .membership
             .adopt(request.cluster)
             .map_err(Rejection::declined)
     }
 
     async fn join(&self, peer: &PeerReplica, joining: JoinRequest) -> Result<JoinReply, Rejection> {
-        self.counters.count(NodeCounter::JoinsReceived);
+        self.0.resources.counters.count(NodeCounter::JoinsReceived);
         if joining.raft_id != peer.raft_id {
             return Err(Rejection::WrongSender);
         }
@@ -270,20 +266,27 @@ impl Peers {
     /// Replies to a greeting. A peer needs the `join` permission only if it wants to bootstrap a
     /// cluster with this node.
     async fn handle_greeting(&self, greeting: Greeting) -> Result<GreetingReply, Rejection> {
-        self.counters.count(NodeCounter::GreetingsReceived);
+        self.0
+            .resources
+            .counters
+            .count(NodeCounter::GreetingsReceived);
         let rejected = if greeting.bootstrap_expect > 0 {
             let addr = &greeting.member.raft_addr;
             let caller = greeting.caller.as_ref();
-            let admitted = self.gate.admit(addr, caller, &[Permission::Join]).await;
+            let admitted = self.0.gate.admit(addr, caller, &[Permission::Join]).await;
             let checked = to_wire(admitted).and_then(|()| to_wire(greeting.member.check()));
             checked.err()
         } else {
             None
         };
         Ok(GreetingReply {
-            leader: self.slot.get().and_then(|it| leader_addr(&it.cluster.raft)),
-            catch_up: self.snapshots.transfers.catch_up(),
-            ..self.membership.handle_greeting(&greeting, rejected)
+            leader: self
+                .0
+                .cell
+                .get()
+                .and_then(|it| leader_addr(&it.cluster.raft)),
+            catch_up: self.0.snapshots.transfers.catch_up(),
+            ..self.0.membership.handle_greeting(&greeting, rejected)
         })
     }
 
@@ -292,7 +295,7 @@ impl Peers {
         if let Err(reason) = joining.member.check() {
             return JoinReply::Rejected(reason.to_string());
         }
-        let Some(replica) = self.slot.get() else {
+        let Ok(replica) = self.replica() else {
             return JoinReply::NotLeader(None);
         };
         let member_changes = &replica.cluster.member_changes;
@@ -318,7 +321,7 @@ impl Peers {
             } else {
                 &[Permission::Join]
             };
-            if let Err(reason) = self.gate.admit(addr, caller, one_of).await {
+            if let Err(reason) = self.0.gate.admit(addr, caller, one_of).await {
                 return JoinReply::Unauthorized(reason.to_string());
             }
         }
@@ -416,7 +419,7 @@ impl Peers {
         peer: &PeerReplica,
         Heartbeat(frame): Heartbeat,
     ) -> Result<AppendReply, Rejection> {
-        let Some(replica) = self.slot.get() else {
+        let Ok(replica) = self.replica() else {
             return Ok(AppendReply::Stopped);
         };
         let request = match Self::validate_append(&replica, peer, &frame.0.into()).await {
@@ -445,7 +448,7 @@ impl Peers {
 }
 
 async fn progress(
-    node: Result<Arc<Replica>, Rejection>,
+    node: Result<UsedReplica, Rejection>,
     request: ProgressRequest,
 ) -> Result<(ProgressReport, HealthReport), Rejection> {
     let node = node?;
@@ -457,7 +460,7 @@ async fn progress(
 }
 
 async fn log_page(
-    node: Result<Arc<Replica>, Rejection>,
+    node: Result<UsedReplica, Rejection>,
     request: PageRequest,
 ) -> Result<LogPage, Rejection> {
     blocking(move || {
@@ -529,7 +532,7 @@ async fn append(
         move |state| async move {
             let (mut frames, note, arriving, rejecting) = state;
             let frame = frames.next().await.ok().flatten()?;
-            match Peers::validate_append(&arriving, &peer, &frame).await {
+            match PeerHandler::validate_append(&arriving, &peer, &frame).await {
                 Ok(request) => {
                     // If the receiver is gone, no more replies are sent.
                     let _ = note.send(LeaderMessage::now(&request, &arriving));

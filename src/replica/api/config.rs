@@ -1,10 +1,10 @@
-//! The configuration of a node, with its defaults and validation.
+//! The configuration of a database, with its defaults and validation.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::auth::{CredentialStore, Credentials};
+use super::auth::Credentials;
 use super::changes::ChangeOptions;
 use super::error::Error;
 use super::health_report::BackupSettings;
@@ -14,13 +14,10 @@ use crate::api::Discovery;
 use crate::api::Recovery;
 use raft::log::{Files, LogOptions};
 use sql::{Extensions, Limits};
-use transport::{CertificateOptions, Sockets, SystemSockets};
 
-/// The options of a node; `wallaby serve` fills them from its flags.
+/// The name and the addresses under which a node is a member of the Raft groups of its databases.
 #[derive(Clone, Debug)]
-pub struct NodeOptions {
-    /// The directory for all durable state.
-    pub data_dir: PathBuf,
+pub struct NodeConfig {
     /// The node's name; defaults to the advertised Raft address. It cannot change once the data
     /// directory exists.
     pub name: Option<String>,
@@ -30,6 +27,32 @@ pub struct NodeOptions {
     pub raft_adv_addr: Option<String>,
     /// The HTTP address advertised to clients and other nodes.
     pub http_adv_addr: String,
+}
+
+impl NodeConfig {
+    /// A node that is named after its Raft address.
+    #[must_use]
+    pub const fn new(raft_addr: String, http_adv_addr: String) -> Self {
+        Self {
+            name: None,
+            raft_addr,
+            raft_adv_addr: None,
+            http_adv_addr,
+        }
+    }
+
+    /// The Raft address advertised to other nodes.
+    #[must_use]
+    pub fn advertised_raft_addr(&self) -> &str {
+        self.raft_adv_addr.as_deref().unwrap_or(&self.raft_addr)
+    }
+}
+
+/// The configuration of one database on one node.
+#[derive(Clone, Debug)]
+pub struct DatabaseConfig {
+    /// The directory for all durable state.
+    pub data_dir: PathBuf,
     /// Raft addresses of nodes to join or, with `bootstrap_expect`, to bootstrap a cluster with.
     pub join: Vec<String>,
     /// Finds further peers, and may allow this node to bootstrap a cluster alone.
@@ -40,18 +63,8 @@ pub struct NodeOptions {
     pub recovery: Option<Recovery>,
     /// Whether foreign keys are enforced, until a client sets that for the cluster.
     pub foreign_keys: bool,
-    /// The file with the cluster key.
-    pub cluster_key: Option<PathBuf>,
-    /// The operator's own certificates, used instead of the cluster key.
-    pub node_certificates: Option<CertificateOptions>,
-    /// Whether to allow unauthenticated connections to peers on other machines.
-    pub insecure_cluster: bool,
-    /// The maximum number of reader threads.
-    pub readers: usize,
-    /// The memory of the whole process, which sets every limit that has no option of its own.
+    /// The memory from which the database derives every limit that has no option of its own.
     pub memory: MemoryLimit,
-    /// Bytes that SQLite may allocate in this process.
-    pub heap_bytes_max: u64,
     /// How long to wait for another process to release the database file.
     pub open_timeout: Duration,
     /// The longest pause before a database that keeps failing is reopened.
@@ -97,8 +110,6 @@ pub struct NodeOptions {
     pub heartbeat: Option<Duration>,
     /// See [`Self::election_timeout`]; `None`: 650 ms.
     pub election: Option<Duration>,
-    /// The timeout for connecting to a peer, not counting the DNS lookup.
-    pub connect_timeout: Duration,
     /// The maximum size of a log entry. A larger transaction is replicated in chunks.
     pub entry_bytes_max: usize,
     /// The maximum size of a transaction. A larger one is rejected and rolled back.
@@ -109,8 +120,6 @@ pub struct NodeOptions {
     pub transactions: TransactionLimits,
     /// The memory limit for the pages of one transaction. Further pages go to a spool file.
     pub spool_bytes_max: u64,
-    /// The disk space for large results, sorts and statement journals.
-    pub spill_bytes_max: u64,
     /// Bytes of checkpointed log that are retained for lagging followers.
     pub log_tail_bytes: u64,
     /// Additional bytes of log that are retained while a node is actively catching up.
@@ -122,8 +131,6 @@ pub struct NodeOptions {
     pub log_segment_bytes: u64,
     /// The SQLite extensions loaded into every connection that runs client statements.
     pub extensions: Extensions,
-    /// Authorizes requests, including forwarded ones. `None` allows every request.
-    pub credential_store: Option<Arc<dyn CredentialStore>>,
     /// The credentials with which this node joins or bootstraps a cluster that requires
     /// authentication.
     pub join_as: Option<Credentials>,
@@ -134,36 +141,25 @@ pub struct NodeOptions {
     pub scrub_rate: u64,
     /// The time between the starts of two scrub passes.
     pub scrub_interval: Duration,
-    /// Whether to record the stages of traced writes, for `Node::traced`.
+    /// Whether to record the stages of traced writes, for `Monitor::traced`.
     pub traces: bool,
-    /// Creates the socket for peer connections.
-    pub sockets: Arc<dyn Sockets>,
     /// The storage for the Raft log; defaults to the directory `log` in the data directory.
     pub log_files: Option<Arc<dyn Files>>,
 }
 
-impl NodeOptions {
-    /// The defaults of `wallaby serve` for a node on these addresses, with 8 GiB of memory.
+impl DatabaseConfig {
+    /// The defaults of `wallaby serve` for a database in this directory, with 8 GiB of memory.
     #[must_use]
-    pub fn new(data_dir: PathBuf, raft_addr: String, http_adv_addr: String) -> Self {
+    pub fn new(data_dir: PathBuf) -> Self {
         let memory = MemoryLimit::new(8 << 30);
         Self {
             data_dir,
-            name: None,
-            raft_addr,
-            raft_adv_addr: None,
-            http_adv_addr,
             join: Vec::new(),
             discovery: None,
             bootstrap_expect: 0,
             recovery: None,
             foreign_keys: false,
-            cluster_key: None,
-            node_certificates: None,
-            insecure_cluster: false,
-            readers: memory.readers(),
             memory,
-            heap_bytes_max: memory.heap_bytes(),
             open_timeout: Duration::from_secs(10),
             reopen_backoff_max: Duration::from_secs(30),
             checkpoint_wal_bytes: CHECKPOINT_WAL_BYTES,
@@ -185,33 +181,23 @@ impl NodeOptions {
             reap_replicas: Duration::ZERO,
             heartbeat: None,
             election: None,
-            connect_timeout: CONNECT_TIMEOUT,
             entry_bytes_max: ENTRY_BYTES_MAX,
             transaction_bytes_max: TRANSACTION_BYTES_MAX,
             changes: ChangeOptions::default(),
             transactions: TransactionLimits::default(),
             spool_bytes_max: memory.spool_bytes(),
-            spill_bytes_max: SPILL_BYTES_MAX,
             log_tail_bytes: LOG_TAIL_BYTES,
             log_catch_up_bytes: LOG_CATCH_UP_BYTES,
             snapshot_wal_bytes_max: SNAPSHOT_WAL_BYTES_MAX,
             log_segment_bytes: LogOptions::default().segment_bytes,
             extensions: Extensions::default(),
-            credential_store: None,
             join_as: None,
             result_bytes_max: Limits::default().result_bytes_max,
             scrub_rate: SCRUB_RATE,
             scrub_interval: SCRUB_INTERVAL,
             traces: false,
-            sockets: Arc::new(SystemSockets),
             log_files: None,
         }
-    }
-
-    /// The Raft address advertised to other nodes.
-    #[must_use]
-    pub fn advertised_raft_addr(&self) -> &str {
-        self.raft_adv_addr.as_deref().unwrap_or(&self.raft_addr)
     }
 
     /// Time between heartbeats.
@@ -253,9 +239,6 @@ pub(super) const ENTRY_BYTES_MAX: usize = 2 << 20;
 /// 4 GiB for one transaction.
 pub(super) const TRANSACTION_BYTES_MAX: u64 = 4 << 30;
 
-/// Enough to sort the largest transaction, and to keep its journal.
-const SPILL_BYTES_MAX: u64 = 4 * TRANSACTION_BYTES_MAX;
-
 /// 1 GiB: about what a busy cluster writes in the minute that a node needs to install a snapshot.
 const LOG_CATCH_UP_BYTES: u64 = 1 << 30;
 
@@ -268,11 +251,8 @@ pub(super) const LOG_TAIL_BYTES: u64 = 256 << 20;
 const HEARTBEAT: Duration = Duration::from_millis(90);
 /// Twice the round trip between distant continents, and short enough for a failover within 1 s.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(650);
-/// A connection takes two or three round trips, and a lost packet adds about three.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-
 /// Validates the constraints that flag parsing does not check.
-pub(crate) fn check(options: &NodeOptions) -> Result<(), Error> {
+pub(crate) fn check(options: &DatabaseConfig) -> Result<(), Error> {
     let invalid = |what: String| Err(Error::Configuration(what));
     if options.heartbeat() * 2 > options.election_timeout() {
         return invalid(format!(

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::active_requests::ActiveRequestsQuery;
 use crate::api::call::{Call, CallError, Kind, Request};
 use crate::cluster::progress::ProgressRequest;
 use crate::parts::changes::log_page::PageRequest;
@@ -22,6 +21,7 @@ use crate::peers::wire::{
     self, AdoptRequest, AppendReply, AppendStream, Greeting, Heartbeat, JoinRequest, PreVote,
     SnapshotReply, SnapshotStream, TransferMessage, VoteMessage,
 };
+use crate::replica::active_requests::ActiveRequestsQuery;
 use crate::store::identity::Identity;
 use crate::store::manifest::Manifest;
 use crate::store::repair::{

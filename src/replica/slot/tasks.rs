@@ -13,7 +13,7 @@ use crate::cluster::{
 use crate::parts::maintenance::purge;
 use crate::parts::{health, holder, restore};
 use crate::peers::snapshot_receiver::SPOOL_RETENTION;
-use crate::replica::Replica;
+use crate::replica::{Replica, flags};
 use crate::store::gate::Origin;
 use crate::store::repair_task;
 use pages::{AutoVacuum, genesis_page};
@@ -41,7 +41,7 @@ pub(crate) fn start(replica: &Arc<Replica>, origin: Origin, was_closed: bool) {
     tasks.spawn("repair pages", repair);
     tasks.spawn("scrub", scrub::run(cluster(), was_closed));
     tasks.spawn("create database", create_database(whole(), origin));
-    tasks.spawn("follow flags", super::settings::follow_flags(whole()));
+    tasks.spawn("follow flags", flags::follow_flags(whole()));
     tasks.spawn(
         "await restore",
         restore::monitor(Arc::clone(&replica.restore)),

@@ -1,17 +1,19 @@
-//! The place through which clients and peers reach a replica.
+//! The stage of a slot, and the replica in it.
 //!
 //! A replica enters its slot as the last step of opening, when all its parts exist. Nothing in a
 //! replica refers to the slot, so emptying it releases the replica.
 
+use std::ops::Deref;
 use std::sync::Arc;
 
 use tokio::sync::watch;
 
+use crate::api::health::PanicGuard;
 use crate::replica::Replica;
 
 /// Holds a replica while it is open.
 #[derive(Default)]
-pub(crate) struct Slot(watch::Sender<SlotState>);
+pub(crate) struct ReplicaCell(watch::Sender<SlotState>);
 
 /// The stage of a replica's life.
 #[derive(Clone, Default)]
@@ -41,7 +43,7 @@ impl SlotState {
     }
 }
 
-impl Slot {
+impl ReplicaCell {
     pub(crate) fn state(&self) -> SlotState {
         self.0.borrow().clone()
     }
@@ -85,5 +87,26 @@ impl Slot {
                 Some(()) = elected => return,
             }
         }
+    }
+}
+
+/// A replica that a request is using. A panic of that request fails it.
+pub(crate) struct UsedReplica {
+    replica: Arc<Replica>,
+    _guard: PanicGuard,
+}
+
+impl UsedReplica {
+    pub(crate) fn new(replica: Arc<Replica>) -> Self {
+        let _guard = replica.cluster.health.panic_guard("a request");
+        Self { replica, _guard }
+    }
+}
+
+impl Deref for UsedReplica {
+    type Target = Arc<Replica>;
+
+    fn deref(&self) -> &Arc<Replica> {
+        &self.replica
     }
 }

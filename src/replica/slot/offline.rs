@@ -2,16 +2,13 @@
 //!
 //! Crash tests use it to inspect thousands of data directories quickly.
 
+use super::claim::ClaimedDirectory;
 use crate::api::blocking::blocking;
+use crate::api::config::{DatabaseConfig, NodeConfig};
 use crate::api::error::Error;
-use crate::api::options::NodeOptions;
-use crate::cluster::recover_cluster::recover_from_peers_file;
-use crate::store::data_dir::take_data_dir;
-use crate::store::identity::Identity;
-use crate::store::rebuild;
 use crate::store::recovery::{reconcile, recover};
 use raft::log::Log;
-use transport::BoxFuture;
+use transport::{BoxFuture, DatabaseId};
 use wal::Position;
 
 /// The state of a data directory after crash recovery.
@@ -31,17 +28,17 @@ pub struct Offline {
 ///
 /// # Errors
 ///
-/// As for [`Node::open`](crate::Node::open), except that corruption is only reported and no files
+/// As for [`Slot::open`](crate::Slot::open), except that corruption is only reported and no files
 /// are moved aside.
-pub fn recover_offline(options: &NodeOptions) -> BoxFuture<'_, Result<Option<Offline>, Error>> {
+pub fn recover_offline(
+    node: &NodeConfig,
+    options: &DatabaseConfig,
+) -> BoxFuture<'static, Result<Option<Offline>, Error>> {
+    let claimed = ClaimedDirectory::claim(DatabaseId::DEFAULT, node.clone(), options.clone());
     Box::pin(async move {
-        take_data_dir(options)?;
-        let mut options = options.clone();
-        rebuild::resume(&mut options)?;
-        let name = options.name.as_deref();
-        let identity =
-            Identity::load_or_create(&options.data_dir, name, options.advertised_raft_addr())?;
-        let identity = recover_from_peers_file(&options, identity).await?;
+        let ClaimedDirectory {
+            options, identity, ..
+        } = claimed.await?;
         let Some(cluster) = identity.cluster else {
             return Ok(None);
         };

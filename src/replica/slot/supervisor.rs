@@ -7,54 +7,31 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::{Opened, open_replica, recover_files, recover_when_space_available};
+use super::Slot;
+use super::open::{open_replica, recover_files, recover_when_space_available};
+use super::state::SlotState;
 use crate::api::counters::NodeCounter;
 use crate::api::error::Error;
-use crate::database::node::{Host, Node};
-use crate::database::slot::SlotState;
+use crate::replica::Replica;
 use crate::store::disk_space::BlockedOperation;
 
-impl Node {
-    /// Extends the panic hook of the process, so that a panic on any thread fails the replica and
-    /// shows in the node's health. A program that runs one node should call this once.
-    pub fn watch_panics(&self) {
-        let (host, previous) = (Arc::downgrade(&self.host), std::panic::take_hook());
-        std::panic::set_hook(Box::new(move |panic| {
-            if let Some(host) = host.upgrade() {
-                // The message may contain data, so only the log gets it.
-                let thread = std::thread::current();
-                let name = thread.name().unwrap_or("unnamed");
-                let at = panic.location().map(|at| format!(" at {at}"));
-                let at = at.unwrap_or_default();
-                let cause = format!("the thread \"{name}\" has panicked{at}");
-                host.health.incidents.record_panic(cause.clone());
-                // Any thread may have been changing the replica's state.
-                if let Some(replica) = host.slot.get() {
-                    replica.cluster.health.fail(cause);
-                }
-            }
-            previous(panic);
-        }));
-    }
-}
-
-/// Reopens the replica whenever it fails, until the host fails.
-pub(super) async fn run(host: Arc<Host>, mut opened: Opened) {
+/// Reopens the replica whenever it fails, until the slot fails.
+pub(super) async fn run(slot: Arc<Slot>, mut opened: Arc<Replica>) {
     let mut backoff = Duration::ZERO;
     loop {
-        let (health, since) = (Arc::clone(&opened.replica.cluster.health), Instant::now());
+        let (health, since) = (Arc::clone(&opened.cluster.health), Instant::now());
         // `health` owns the sender, so the channel cannot close.
         drop(health.watch().wait_for(Option::is_some).await);
         let Some(cause) = health.failure() else {
             return;
         };
-        backoff = next_backoff(backoff, since.elapsed(), host.options.reopen_backoff_max);
-        opened = match reopen(&host, opened, cause, backoff).await {
+        backoff = next_backoff(backoff, since.elapsed(), slot.options.reopen_backoff_max);
+        opened = match reopen(&slot, opened, cause, backoff).await {
             Ok(Some(reopened)) => reopened,
             Ok(None) => return,
             Err(error) => {
                 let reason = format!("cannot reopen the database: {error}");
-                return host.health.fail(reason);
+                return slot.health.fail(reason);
             }
         };
     }
@@ -62,17 +39,16 @@ pub(super) async fn run(host: Arc<Host>, mut opened: Opened) {
 
 /// Replaces the failed replica. Returns `None` if the failure is permanent.
 async fn reopen(
-    host: &Host,
-    failed: Opened,
+    slot: &Slot,
+    replica: Arc<Replica>,
     cause: String,
     backoff: Duration,
-) -> Result<Option<Opened>, Error> {
-    let Opened { replica, log_files } = failed;
+) -> Result<Option<Arc<Replica>>, Error> {
     let publish = |closing| {
         let cause = cause.clone();
-        host.slot.set(SlotState::Failed { cause, closing });
+        slot.cell.set(SlotState::Failed { cause, closing });
     };
-    if host.health.failure().is_some() {
+    if slot.health.failure().is_some() {
         return Ok(None);
     }
     publish(Some(Arc::clone(&replica)));
@@ -82,32 +58,32 @@ async fn reopen(
     drop(replica);
     publish(None);
     for operation in [BlockedOperation::Apply, BlockedOperation::Append] {
-        host.disk_space.set_blocked(operation, None);
+        slot.disk_space.set_blocked(operation, None);
     }
     tokio::time::sleep(backoff).await;
     // The replica may have found a permanent failure while it was closing.
-    let (None, Some(cluster)) = (host.health.failure(), host.membership.cluster()) else {
+    let (None, Some(cluster)) = (slot.health.failure(), slot.membership.cluster()) else {
         return Ok(None);
     };
     tracing::info!("reopening the database");
     let recovered = loop {
-        match recover_files(host, cluster, Some(&log_files)).await {
+        match recover_files(slot, cluster).await {
             Err(error) if error.is_disk_full() => {
-                break recover_when_space_available(host, cluster, Some(&log_files)).await?;
+                break recover_when_space_available(slot, cluster).await?;
             }
             // A restart would meet the same reader, so exiting would not help.
             Err(Error::Sqlite(error @ pages::Error::InUse { .. })) => {
                 let (cause, closing) = (format!("{cause}; {error}"), None);
-                host.slot.set(SlotState::Failed { cause, closing });
+                slot.cell.set(SlotState::Failed { cause, closing });
                 tokio::time::sleep(BACKOFF_MIN).await;
             }
             recovered => break recovered?,
         }
     };
     *recovered.settings.history.lock() = history;
-    host.health.incidents.record_reopening(cause);
-    host.counters.count(NodeCounter::Reopenings);
-    let reopened = open_replica(host, Some(recovered)).await?;
+    slot.health.incidents.record_reopening(cause);
+    slot.resources.counters.count(NodeCounter::Reopenings);
+    let reopened = open_replica(slot, Some(recovered)).await?;
     tracing::info!("the database is open again");
     Ok(Some(reopened))
 }

@@ -3,48 +3,44 @@
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
-use super::recover_cluster::recovered_from;
-use crate::api::error::Error;
-use crate::api::options::NodeOptions;
-use crate::store::identity::Identity;
+use crate::config::HostConfig;
+use replica::{ClaimedDirectory, Error};
 use transport::{ClusterKey, Endpoint, EndpointOptions, Security, VersionRange};
 
-/// Binds the node's Raft address.
-pub(crate) fn listen(options: &NodeOptions, identity: &Identity) -> Result<Endpoint, Error> {
-    let security = match (&options.cluster_key, &options.node_certificates) {
+/// Binds the node's Raft address. The node has the identity of its `default` database.
+pub(crate) fn listen(config: &HostConfig, default: &ClaimedDirectory) -> Result<Endpoint, Error> {
+    let security = match (&config.cluster_key, &config.node_certificates) {
         (Some(file), _) => Security::Key(ClusterKey::read(file)?),
         (None, Some(certificates)) => Security::Certificates(certificates.clone()),
-        (None, None) if options.insecure_cluster => Security::Insecure,
+        (None, None) if config.insecure_cluster => Security::Insecure,
         (None, None) => Security::Loopback,
     };
-    let bind = resolve(&options.raft_addr)?;
+    let bind = resolve(&config.node.raft_addr)?;
     if let Security::Certificates(certificates) = &security
         && !certificates.verify_client
         && !bind.ip().is_loopback()
     {
         tracing::warn!(
-            raft_addr = options.raft_addr,
+            raft_addr = config.node.raft_addr,
             "-node-verify-client is not set: anyone who can reach this address can act as a \
              cluster node and read or modify the database"
         );
     }
-    let idle_timeout = options.election_timeout().max(IDLE_MIN);
+    let idle_timeout = config.database.election_timeout().max(IDLE_MIN);
     let opened = EndpointOptions {
         bind,
         security,
-        node: identity.raft_id,
+        node: default.raft_id(),
         versions: VersionRange::SUPPORTED,
-        cluster: identity.cluster,
+        cluster: default.cluster(),
         // A lost keep-alive is retransmitted, so a few per timeout are enough.
         keep_alive: idle_timeout / 4,
         idle_timeout,
-        connect_timeout: options.connect_timeout,
+        connect_timeout: config.connect_timeout,
     };
-    let endpoint = Endpoint::bind_over(options.sockets.as_ref(), &opened)?;
-    endpoint.limit_requests(options.memory.forwarded_bytes());
-    if let Some(cluster) = identity.cluster
-        && let Some(predecessor) = recovered_from(&options.data_dir, cluster)?
-    {
+    let endpoint = Endpoint::bind_over(config.sockets.as_ref(), &opened)?;
+    endpoint.limit_requests(config.memory.forwarded_bytes());
+    if let Some(predecessor) = default.predecessor()? {
         endpoint.set_predecessor(predecessor);
     }
     Ok(endpoint)

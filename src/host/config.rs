@@ -1,0 +1,65 @@
+//! The configuration of a host.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use replica::{CredentialStore, DatabaseConfig, MemoryLimit, NodeConfig};
+use transport::{CertificateOptions, Sockets, SystemSockets};
+
+/// The configuration of a process; `wallaby serve` fills it from its flags.
+#[derive(Clone, Debug)]
+pub struct HostConfig {
+    /// The node's name and addresses.
+    pub node: NodeConfig,
+    /// The default database. Its directory also holds the temporary files of the process.
+    pub database: DatabaseConfig,
+    /// The memory of the whole process, which sets every budget that has no option of its own.
+    pub memory: MemoryLimit,
+    /// The file with the cluster key.
+    pub cluster_key: Option<PathBuf>,
+    /// The operator's own certificates, used instead of the cluster key.
+    pub node_certificates: Option<CertificateOptions>,
+    /// Whether to allow unauthenticated connections to peers on other machines.
+    pub insecure_cluster: bool,
+    /// The timeout for connecting to a peer, not counting the DNS lookup.
+    pub connect_timeout: Duration,
+    /// Creates the socket for peer connections.
+    pub sockets: Arc<dyn Sockets>,
+    /// Authorizes requests, including forwarded ones. `None` allows every request.
+    pub credential_store: Option<Arc<dyn CredentialStore>>,
+    /// The maximum number of reader threads.
+    pub readers: usize,
+    /// Bytes that SQLite may allocate in this process.
+    pub heap_bytes_max: u64,
+    /// The disk space for large results, sorts and statement journals.
+    pub spill_bytes_max: u64,
+}
+
+impl HostConfig {
+    /// The defaults of `wallaby serve` for a node on these addresses, with 8 GiB of memory.
+    #[must_use]
+    pub fn new(data_dir: PathBuf, raft_addr: String, http_adv_addr: String) -> Self {
+        let database = DatabaseConfig::new(data_dir);
+        let memory = database.memory;
+        Self {
+            node: NodeConfig::new(raft_addr, http_adv_addr),
+            database,
+            memory,
+            cluster_key: None,
+            node_certificates: None,
+            insecure_cluster: false,
+            connect_timeout: CONNECT_TIMEOUT,
+            sockets: Arc::new(SystemSockets),
+            credential_store: None,
+            readers: memory.readers(),
+            heap_bytes_max: memory.heap_bytes(),
+            spill_bytes_max: SPILL_BYTES_MAX,
+        }
+    }
+}
+
+/// A connection takes two or three round trips, and a lost packet adds about three.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Enough to sort the largest transaction of 4 GiB, and to keep its journal.
+const SPILL_BYTES_MAX: u64 = 16 << 30;

@@ -1,0 +1,52 @@
+//! The thread that has each database look for calls to the disk that do not return.
+//!
+//! It reads memory only and uses no async runtime, so nothing that waits for the disk can delay it.
+
+use std::io;
+use std::sync::{Arc, mpsc};
+use std::thread::JoinHandle;
+
+use tokio::runtime::Handle;
+
+use crate::slots::Slots;
+use replica::{DISK_WATCH_INTERVAL, HostHealth};
+
+/// Owns the thread, and stops it when dropped.
+pub(crate) struct DiskWatch {
+    stop: mpsc::Sender<()>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl DiskWatch {
+    /// Starts the thread. `runtimes` are the runtimes whose workers run queries.
+    pub(crate) fn start(
+        slots: Arc<Slots>,
+        health: Arc<HostHealth>,
+        runtimes: [Handle; 2],
+    ) -> io::Result<Self> {
+        let (stop, stopped) = mpsc::channel();
+        let watch = move || {
+            while stopped.recv_timeout(DISK_WATCH_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout)
+            {
+                slots.all().iter().for_each(|slot| slot.observe_disk());
+                // The other workers sleep on if the one that polled the sockets and timers blocks.
+                if health.has_inline_reads() {
+                    for runtime in &runtimes {
+                        drop(runtime.spawn(async {}));
+                    }
+                }
+            }
+        };
+        let thread = std::thread::Builder::new().name("disk watch".to_owned());
+        let thread = Some(thread.spawn(watch)?);
+        Ok(Self { stop, thread })
+    }
+}
+
+impl Drop for DiskWatch {
+    fn drop(&mut self) {
+        // Both fail only after a panic, which the panic hook has reported.
+        let _ = self.stop.send(());
+        drop(self.thread.take().map(JoinHandle::join));
+    }
+}

@@ -1,0 +1,298 @@
+//! Starts and stops a host, and opens and closes its databases.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::runtime::{Handle, Runtime};
+use tokio::sync::Semaphore;
+
+use crate::config::HostConfig;
+use crate::disk_watch::DiskWatch;
+use crate::listen::listen;
+use crate::slots::{Slots, open_or_rebuild};
+use pages::SpillOptions;
+use replica::{Authorizer, BACKUPS_MAX, ClaimedDirectory, Database, DatabaseConfig, DatabaseId};
+use replica::{Error, HostHealth, Resources, blocking};
+use sql::{ReaderThreads, STACK_BYTES};
+use transport::BoxFuture;
+
+/// A running node. Clones refer to the same node.
+///
+/// Call [`Self::close`] before dropping the last one. Otherwise the next start recovers as after a
+/// crash.
+#[derive(Clone)]
+pub struct Host {
+    config: Arc<HostConfig>,
+    resources: Resources,
+    slots: Arc<Slots>,
+    default: Database,
+    /// Runs Raft and QUIC, isolated from the load of HTTP clients.
+    runtime: Handle,
+    threads: Arc<Mutex<Option<Threads>>>,
+}
+
+/// Stops the host's threads when dropped, which blocks.
+struct Threads {
+    runtime: Runtime,
+    _disk_watch: DiskWatch,
+}
+
+impl Host {
+    /// Starts the node and opens its default database. If the node must first find a cluster, the
+    /// search continues in the background, and requests fail with `NotReady` until it succeeds.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`] describes the problem with the configuration or the directory, and the remedy.
+    pub fn open(config: HostConfig) -> BoxFuture<'static, Result<Self, Error>> {
+        Box::pin(async move {
+            configure_sqlite(&config)?;
+            let config = Arc::new(config);
+            // A rebuilt node has a new id, so it needs a new endpoint too.
+            open_or_rebuild(&config.node, &config.database, || Self::start(&config)).await
+        })
+    }
+
+    async fn start(config: &Arc<HostConfig>) -> Result<Self, Error> {
+        let (slots, health) = (Arc::<Slots>::default(), Arc::<HostHealth>::default());
+        let threads = Threads::start(&slots, &health)?;
+        let runtime = threads.runtime.handle().clone();
+        let opening = open_default(Arc::clone(config), Arc::clone(&slots), health);
+        match runtime
+            .spawn(opening)
+            .await
+            .unwrap_or_else(|it| Err(stopped(&it)))
+        {
+            Ok((resources, default)) => Ok(Self {
+                config: Arc::clone(config),
+                resources,
+                slots,
+                default,
+                runtime,
+                threads: Arc::new(Mutex::new(Some(threads))),
+            }),
+            Err(error) => {
+                // The next attempt uses the same port.
+                blocking(|| threads.runtime.shutdown_timeout(TASK_SHUTDOWN_TIMEOUT)).await;
+                Err(error)
+            }
+        }
+    }
+
+    /// The configuration that the host was opened with.
+    #[must_use]
+    pub fn config(&self) -> &HostConfig {
+        &self.config
+    }
+
+    /// The users, which all databases share.
+    #[must_use]
+    pub fn users(&self) -> &Arc<Authorizer> {
+        &self.resources.authorizer
+    }
+
+    /// The default database. Every node has it, and its Raft group defines the cluster.
+    #[must_use]
+    pub const fn database(&self) -> &Database {
+        &self.default
+    }
+
+    /// Opens a replica of another database, in a directory of its own. In an empty directory, the
+    /// replica joins the database's Raft group on the nodes in [`DatabaseConfig::join`]. If that is
+    /// empty it starts the group, which only one node of the cluster may ever do for an `id`.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::open`], or the database is open already.
+    pub fn open_database(
+        &self,
+        id: DatabaseId,
+        config: DatabaseConfig,
+    ) -> BoxFuture<'static, Result<Database, Error>> {
+        let (slots, resources) = (Arc::clone(&self.slots), self.resources.clone());
+        let node = self.config.node.clone();
+        let opening = self.runtime.spawn(async move {
+            slots.reserve(id)?;
+            let open = || async {
+                let claimed = ClaimedDirectory::claim(id, node.clone(), config.clone()).await?;
+                slots.fill(id, claimed, &resources).await
+            };
+            let opened = open_or_rebuild(&node, &config, open).await;
+            opened.inspect_err(|_| slots.remove(id))
+        });
+        Box::pin(async { opening.await.unwrap_or_else(|it| Err(stopped(&it))) })
+    }
+
+    /// Closes the replica of a database from [`Self::open_database`], and waits until none of its
+    /// threads, tasks and files is left. A hung disk delays only this call.
+    ///
+    /// # Errors
+    ///
+    /// The database is not open, is the default one, or the host has been closed.
+    pub fn close_database(&self, id: DatabaseId) -> BoxFuture<'static, Result<(), Error>> {
+        let slots = Arc::clone(&self.slots);
+        let closing = self.runtime.spawn(async move {
+            let slot = slots.get(id).filter(|_| id != DatabaseId::DEFAULT);
+            let what = || {
+                format!(
+                    "the database {:032x} is not open, or is the default one",
+                    id.0
+                )
+            };
+            let slot = slot.ok_or_else(|| Error::Configuration(what()))?;
+            slot.close(Instant::now() + CLOSE_TIMEOUT)
+                .await
+                .release()
+                .await;
+            slots.remove(id);
+            Ok(())
+        });
+        Box::pin(async { closing.await.unwrap_or_else(|it| Err(stopped(&it))) })
+    }
+
+    /// Waits until no database serves any more or will reopen. The process should then exit with
+    /// the [`Database::failure`] of the default one, so that its supervisor notices.
+    pub async fn wait_failed(&self) {
+        self.slots.wait_none_serves().await;
+    }
+
+    /// Extends the panic hook of the process, so that a panic on any thread shows in the node's
+    /// health. A program that runs one node should call this once.
+    pub fn watch_panics(&self) {
+        let (health, previous) = (Arc::clone(&self.resources.health), std::panic::take_hook());
+        std::panic::set_hook(Box::new(move |panic| {
+            // The message may contain data, so only the log gets it.
+            let thread = std::thread::current();
+            let name = thread.name().unwrap_or("unnamed");
+            let at = panic.location().map(|at| format!(" at {at}"));
+            let at = at.unwrap_or_default();
+            health.record_panic(format!("the thread \"{name}\" has panicked{at}"));
+            previous(panic);
+        }));
+    }
+
+    /// Shuts the node down: transfers leadership if configured, checkpoints, and closes all files.
+    /// Waits at most a few seconds for other nodes.
+    pub fn close(&self) -> BoxFuture<'_, ()> {
+        self.close_by(Instant::now() + CLOSE_TIMEOUT)
+    }
+
+    /// Like [`Self::close`], with an explicit deadline. Only disk I/O may take longer.
+    pub fn close_by(&self, deadline: Instant) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // The other databases need the endpoint, which closes with the default one.
+            let (default, mut others) = (self.slots.get(DatabaseId::DEFAULT), self.slots.all());
+            others.retain(|it| {
+                default
+                    .as_ref()
+                    .is_none_or(|default| !Arc::ptr_eq(it, default))
+            });
+            join_all(others.iter().map(|slot| slot.close(deadline))).await;
+            if self.config.database.leaves_on_close {
+                self.default.admin().leave(deadline).await;
+            }
+            if let Some(default) = default {
+                default.close(deadline).await;
+            }
+            let (threads, readers) = (self.threads.lock().take(), self.resources.readers.clone());
+            if let Some(threads) = threads {
+                // Running tasks hold the socket, and reopening the node needs its port. Tasks stop
+                // at their next await; only file I/O can take longer.
+                let left = deadline.saturating_duration_since(Instant::now());
+                blocking(move || {
+                    threads.runtime.shutdown_timeout(left);
+                    readers.close();
+                })
+                .await;
+            }
+        })
+    }
+}
+
+impl Threads {
+    fn start(slots: &Arc<Slots>, health: &Arc<HostHealth>) -> Result<Self, Error> {
+        let attaching = Arc::clone(health);
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .on_thread_start(move || attaching.attach_thread())
+            .worker_threads(RAFT_THREADS)
+            .thread_name("raft")
+            .thread_stack_size(STACK_BYTES)
+            .enable_all()
+            .build()
+            .map_err(Error::io("start the Raft runtime"))?;
+        let runtimes = [Handle::current(), runtime.handle().clone()];
+        match DiskWatch::start(Arc::clone(slots), Arc::clone(health), runtimes) {
+            Ok(_disk_watch) => Ok(Self {
+                runtime,
+                _disk_watch,
+            }),
+            Err(error) => {
+                // Dropping the runtime would block this async worker.
+                runtime.shutdown_background();
+                Err(Error::io("start the disk watch thread")(error))
+            }
+        }
+    }
+}
+
+/// Applies the settings that SQLite has once per process.
+fn configure_sqlite(config: &HostConfig) -> Result<(), Error> {
+    pages::assert_version()?;
+    pages::limit_heap(config.heap_bytes_max);
+    sql::set_temp_directory(&config.database.data_dir);
+    let spill = SpillOptions {
+        dir: config.database.data_dir.clone(),
+        memory_bytes_max: config.memory.spill_bytes(),
+        disk_bytes_max: config.spill_bytes_max,
+        disk_reserve_bytes: replica::disk_reserve_bytes(&config.database),
+    };
+    spill.install();
+    Ok(())
+}
+
+/// Creates what the databases share, and opens the first. Runs on the Raft runtime, so that all
+/// tasks that it spawns run there too.
+async fn open_default(
+    config: Arc<HostConfig>,
+    slots: Arc<Slots>,
+    health: Arc<HostHealth>,
+) -> Result<(Resources, Database), Error> {
+    let id = DatabaseId::DEFAULT;
+    let claimed = ClaimedDirectory::claim(id, config.node.clone(), config.database.clone()).await?;
+    // A slot writes to the audit log, and must not keep itself alive through it.
+    let listed = Arc::downgrade(&slots);
+    let applied_index = move || {
+        let slot = listed.upgrade().and_then(|slots| slots.get(id));
+        slot.map_or(0, |slot| slot.applied_index())
+    };
+    let users = Authorizer::new(
+        config.credential_store.clone(),
+        config.memory,
+        applied_index,
+    );
+    let attaching = Arc::clone(&health);
+    let readers = ReaderThreads::start(config.readers, move || attaching.attach_thread());
+    let resources = Resources {
+        endpoint: listen(&config, &claimed)?,
+        authorizer: Arc::new(users),
+        readers: readers.map_err(Error::io("start the reader threads"))?,
+        backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
+        counters: Arc::default(),
+        health,
+    };
+    let default = slots.fill(id, claimed, &resources).await?;
+    Ok((resources, default))
+}
+
+fn stopped(error: &tokio::task::JoinError) -> Error {
+    Error::Raft(error.to_string())
+}
+
+/// Raft and QUIC. A third thread would mostly be woken to find no work, at each commit.
+const RAFT_THREADS: usize = 2;
+/// Tasks stop at their next await. Only file I/O can take longer, and is not awaited beyond this.
+const TASK_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// A reachable quorum replies in milliseconds, and a leadership transfer takes one round of votes.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);

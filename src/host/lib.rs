@@ -1,0 +1,52 @@
+//! One Wallaby process: a [`Host`] owns what its databases share, and a slot for each of them.
+//!
+//! Only the host touches the state of the process: the runtime for Raft, the endpoint, the users,
+//! the reader threads, SQLite's heap limit and temporary files, and the panic hook. Everything that
+//! concerns one database is in the crate [`replica`], whose [`Database`](replica::Database) is the
+//! handle for requests.
+//!
+//! # Example
+//!
+//! This starts a cluster of one node, writes a row and reads it.
+//!
+//! ```
+//! use std::time::Duration;
+//!
+//! use replica::{Program, RequestKind, SqlRequest, StatementResult, Value};
+//! use wallaby_host::{Host, HostConfig};
+//!
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let dir = tempfile::tempdir()?;
+//! let (raft_addr, http_addr) = ("127.0.0.1:0".to_owned(), "localhost:4001".to_owned());
+//! let host = Host::open(HostConfig::new(dir.path().to_owned(), raft_addr, http_addr)).await?;
+//! let (database, timeout) = (host.database(), Duration::from_secs(60));
+//! // A new node must first elect itself and create the database.
+//! database.catch_up(timeout).await?;
+//!
+//! let sql = ["CREATE TABLE animals(name)", "INSERT INTO animals VALUES ('wallaby')"];
+//! let write = Program::of_sql(RequestKind::Execute, sql);
+//! let written = database.run(SqlRequest::new(write, timeout)).await?;
+//! assert_eq!(written.reply.errors().count(), 0);
+//!
+//! let query = Program::of_sql(RequestKind::Query, ["SELECT name FROM animals"]);
+//! let read = database.run(SqlRequest::new(query, timeout)).await?;
+//! let StatementResult::Rows(rows) = &read.reply.outcomes[0].result else {
+//!     return Err("the query has failed".into());
+//! };
+//! let values: Vec<Value> = rows.values.iter().flatten().collect();
+//! assert_eq!(values, [Value::Text(b"wallaby".to_vec())]);
+//!
+//! host.close().await;
+//! # Ok(())
+//! # }
+//! ```
+
+mod config;
+mod disk_watch;
+mod host;
+mod listen;
+mod slots;
+
+pub use config::HostConfig;
+pub use host::Host;

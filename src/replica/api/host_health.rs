@@ -1,0 +1,77 @@
+//! The state of the threads that all databases of a host share.
+
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
+use tokio::runtime::Handle;
+
+use super::checks::Problem;
+use pages::DiskCalls;
+
+/// What a host observes about its threads. It affects the health of each of its databases.
+#[derive(Default)]
+pub struct HostHealth {
+    pub(super) disk_calls: DiskCalls,
+    /// The first panic.
+    panic: Mutex<Option<String>>,
+    inline_reads: Mutex<usize>,
+    inline_read_ended: Condvar,
+}
+
+/// Counts a query that runs on a worker thread of an async runtime.
+pub(crate) struct InlineRead<'a>(&'a HostHealth);
+
+impl HostHealth {
+    /// Has the calling thread's later calls to the disk watched on behalf of all databases.
+    pub fn attach_thread(&self) {
+        self.disk_calls.attach_thread();
+    }
+
+    /// Remembers a panic for the health checks. `cause` must contain no client data.
+    pub fn record_panic(&self, cause: String) {
+        self.panic.lock().get_or_insert(cause);
+    }
+
+    /// The warning about a panic. It lasts, because only a replica's threads are restarted.
+    pub(crate) fn panic(&self) -> Option<Problem> {
+        let cause = self.panic.lock().clone()?;
+        Some(Problem::warning(
+            format!("A background job may have stopped, because {cause}."),
+            "Restart the node, and report this bug with the backtrace in the node's log.",
+        ))
+    }
+
+    /// Permits a query on the calling worker thread. Returns `None` if that could leave the runtime
+    /// without a worker, because any query may meet a hung disk.
+    pub(crate) fn inline_read(&self) -> Option<InlineRead<'_>> {
+        // A program that chooses a single thread has no worker to keep free.
+        let workers = Handle::current().metrics().num_workers().max(2);
+        let is_full = |others: &mut usize| *others + 1 >= workers;
+        let mut others = self.inline_reads.lock();
+        if is_full(&mut others) {
+            // They end within microseconds, which costs less than a handoff to the reader pool.
+            let ended = &self.inline_read_ended;
+            ended.wait_while_for(&mut others, is_full, INLINE_WAIT);
+        }
+        (!is_full(&mut others)).then(|| {
+            *others += 1;
+            InlineRead(self)
+        })
+    }
+
+    /// Whether a query runs on a worker thread of an async runtime.
+    #[must_use]
+    pub fn has_inline_reads(&self) -> bool {
+        *self.inline_reads.lock() > 0
+    }
+}
+
+impl Drop for InlineRead<'_> {
+    fn drop(&mut self) {
+        *self.0.inline_reads.lock() -= 1;
+        self.0.inline_read_ended.notify_one();
+    }
+}
+
+/// As long as an inline read may itself occupy a worker.
+const INLINE_WAIT: Duration = Duration::from_millis(1);

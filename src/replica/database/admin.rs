@@ -1,0 +1,230 @@
+//! The operations of operators: membership, leadership, checkpoints, capture and cancellation.
+
+use std::time::{Duration, Instant};
+
+use openraft::async_runtime::WatchReceiver as _;
+use tokio::time::timeout_at;
+
+use super::read_index::{READINESS, catch_up_with_leader};
+use super::routing::run_on_leader;
+use crate::api::active_requests::ActiveRequestReport;
+use crate::api::auth::Credentials;
+use crate::api::{CheckpointResult, RequestError};
+use crate::parts::maintenance::MaintenanceError;
+use crate::peers::forward::{Operation, SettingsRequest};
+use crate::replica::active_requests::list_active_requests;
+use crate::replica::close::share;
+use crate::slot::Slot;
+use transport::BoxFuture;
+
+/// Why a node is not the leader of a single-node cluster. rqlite defines the messages of the first
+/// two variants.
+#[derive(Debug, thiserror::Error)]
+pub enum SingleNodeError {
+    /// The node is not the leader.
+    #[error("not leader")]
+    NotLeader,
+    /// The cluster has other members.
+    #[error("not single-node")]
+    NotSingleNode,
+    /// The node is not serving.
+    #[error(transparent)]
+    Unavailable(#[from] RequestError),
+}
+
+/// The operations of operators on a database.
+#[derive(Clone, Copy)]
+pub struct Admin<'a> {
+    pub(super) slot: &'a Slot,
+}
+
+impl<'a> Admin<'a> {
+    /// Removes the named member from the cluster. An unknown name is not an error. If the member is
+    /// the leader, it transfers leadership first.
+    ///
+    /// With `force`, the removal starts even if the reachable remaining voters are not a majority.
+    /// It then completes only once a majority responds.
+    ///
+    /// # Errors
+    ///
+    /// See [`RequestError`]; `Failed` if the member cannot be removed.
+    pub fn remove_member(
+        self,
+        name: String,
+        force: bool,
+        timeout: Duration,
+        caller: Option<Credentials>,
+    ) -> BoxFuture<'a, Result<(), RequestError>> {
+        Box::pin(async move {
+            let work = Operation::Remove { name, force };
+            run_on_leader(self.slot, work, timeout, caller)
+                .await
+                .map(drop)
+        })
+    }
+
+    /// Promotes the named non-voter to a voter. Does nothing if the member already votes.
+    ///
+    /// # Errors
+    ///
+    /// See [`RequestError`]; `Failed` if the member cannot be promoted.
+    pub fn promote_member(
+        self,
+        name: String,
+        timeout: Duration,
+        caller: Option<Credentials>,
+    ) -> BoxFuture<'a, Result<(), RequestError>> {
+        Box::pin(async move {
+            let work = Operation::Promote { name };
+            run_on_leader(self.slot, work, timeout, caller)
+                .await
+                .map(drop)
+        })
+    }
+
+    /// Transfers leadership to the named member, or to any up-to-date voter. Returns when the
+    /// transfer has been accepted or, with `wait`, when another node is the leader.
+    ///
+    /// # Errors
+    ///
+    /// See [`RequestError`]; `Failed` if leadership cannot be transferred.
+    pub fn step_down(
+        self,
+        to: Option<String>,
+        wait: bool,
+        timeout: Duration,
+        caller: Option<Credentials>,
+    ) -> BoxFuture<'a, Result<(), RequestError>> {
+        Box::pin(async move {
+            let work = Operation::StepDown { to, wait };
+            run_on_leader(self.slot, work, timeout, caller)
+                .await
+                .map(drop)
+        })
+    }
+
+    /// Checkpoints all applied entries into the database file, then purges the log except for
+    /// `trailing` entries. Returns `false` if there was nothing to do.
+    ///
+    /// # Errors
+    ///
+    /// See [`MaintenanceError`].
+    pub async fn snapshot(self, trailing: u64) -> Result<bool, MaintenanceError> {
+        let replica = self.slot.replica()?;
+        let checkpointed = replica.maintenance.checkpoint().await?;
+        let recorded = replica.cluster.watches.recorded.borrow().clone();
+        let recorded = recorded.map_or(0, |recorded| recorded.applied.index);
+        let has_purged = replica
+            .maintenance
+            .purge_to(recorded, recorded.saturating_sub(trailing))
+            .await?;
+        Ok(checkpointed.has_recorded || has_purged)
+    }
+
+    /// Checkpoints all applied entries into the database file.
+    ///
+    /// # Errors
+    ///
+    /// See [`MaintenanceError`].
+    pub async fn checkpoint(self) -> Result<CheckpointResult, MaintenanceError> {
+        self.slot.replica()?.maintenance.checkpoint().await
+    }
+
+    /// Enables or disables change data capture for the cluster.
+    ///
+    /// # Errors
+    ///
+    /// See [`RequestError`]; `InvalidInput` if a member needs capture for its webhook.
+    pub fn set_capture(
+        self,
+        is_enabled: bool,
+        timeout: Duration,
+        caller: Option<Credentials>,
+    ) -> BoxFuture<'a, Result<(), RequestError>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + timeout;
+            let work = Operation::Settings(SettingsRequest::Capture(is_enabled));
+            run_on_leader(self.slot, work, timeout, caller).await?;
+            // The caller expects this node's status to show the change.
+            catch_up_with_leader(self.slot, &READINESS, timeout, deadline).await
+        })
+    }
+
+    /// Lists the active requests of all nodes that reply within `timeout`, oldest first. With
+    /// `cancel`, cancels and lists only the requests that have this id. Users can list and cancel
+    /// their own requests, or all requests with the `statements` permission.
+    pub async fn list_active_requests(
+        self,
+        cancel: Option<String>,
+        timeout: Duration,
+        caller: Option<Credentials>,
+    ) -> Vec<ActiveRequestReport> {
+        let Ok(replica) = self.slot.replica() else {
+            return Vec::new();
+        };
+        list_active_requests(&replica, cancel, timeout, caller).await
+    }
+
+    /// Checks that this node is the leader and the only member of its cluster.
+    ///
+    /// # Errors
+    ///
+    /// See [`SingleNodeError`].
+    pub fn check_single_node_leader(self) -> Result<(), SingleNodeError> {
+        let replica = self.slot.replica()?;
+        if replica.cluster.leading().is_none() {
+            return Err(SingleNodeError::NotLeader);
+        }
+        let metrics = replica.cluster.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let members = metrics.membership_config.membership().nodes().count();
+        if members > 1 {
+            return Err(SingleNodeError::NotSingleNode);
+        }
+        Ok(())
+    }
+
+    /// Removes this node from the cluster before a shutdown that must end by `deadline`, and logs
+    /// the result.
+    pub fn leave(self, deadline: Instant) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            if self.slot.replica().is_err() {
+                return;
+            }
+            match timeout_at(share(deadline, 3).into(), self.remove_self()).await {
+                Ok(Ok(())) => tracing::info!("this node has left its cluster"),
+                Ok(Err(error)) => {
+                    tracing::warn!(%error, "failed to leave the cluster; still a member");
+                }
+                Err(_) => {
+                    tracing::warn!(
+                        "timed out leaving the cluster; this node may still be a member"
+                    );
+                }
+            }
+        })
+    }
+
+    /// Tries a few times, as rqlite does, and returns the last error.
+    async fn remove_self(self) -> Result<(), RequestError> {
+        let name = &self.slot.membership.member.name;
+        let caller = &self.slot.options.join_as;
+        let mut tries = 1;
+        loop {
+            let removal = self.remove_member(name.clone(), false, LEAVE_TIMEOUT, caller.clone());
+            match removal.await {
+                // The leader replies once the other members have committed the removal.
+                Ok(()) => return Ok(()),
+                Err(error @ RequestError::Failed(_)) => return Err(error),
+                Err(error) if tries >= LEAVE_ATTEMPTS => return Err(error),
+                Err(_) => {}
+            }
+            tries += 1;
+            tokio::time::sleep(LEAVE_INTERVAL).await;
+        }
+    }
+}
+
+const LEAVE_ATTEMPTS: u32 = 5;
+const LEAVE_INTERVAL: Duration = Duration::from_millis(250);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,0 +1,74 @@
+//! Has the leader apply this node's flags to the replicated settings.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::api::checks::{Check, Problem};
+use crate::api::{LeaderError, RequestError};
+use crate::parts::settings_leader::WRITE_TIMEOUT;
+use crate::peers::forward::{ForwardedRequest, Operation, SettingsRequest};
+use crate::replica::Replica;
+
+/// Asks the leader to apply this node's flags whenever the settings or the leader change, so that
+/// they take effect on a cluster without writes. Maintains the flags' health checks.
+pub(crate) async fn follow_flags(replica: Arc<Replica>) {
+    let (options, reported) = (&replica.cluster.options, &replica.cluster.health.reported);
+    if !options.foreign_keys && !options.changes.has_webhook {
+        return;
+    }
+    let (mut settings, mut leader) = (
+        replica.settings.watch(),
+        replica.cluster.leader_view.subscribe(),
+    );
+    loop {
+        // An empty commit would make the archive treat an unused cluster as a conflicting timeline.
+        // With an archive, the first write or the first consumer enables capture instead.
+        let started = match options.is_archived {
+            true => Ok(()),
+            false => request_webhook_start(&replica).await,
+        };
+        let restored = match replica.settings_leader.awaits_foreign_keys() {
+            true => ask_leader(&replica, SettingsRequest::RestoreForeignKeys).await,
+            false => Ok(()),
+        };
+        let not_captured = match &started {
+            Err(LeaderError::Rejected(error @ RequestError::NotCommitted(_))) => {
+                let cause = format!("Changes are not captured despite -cdc-config: {error}.");
+                Some(Problem::critical(cause, "Check the leader's disk space."))
+            }
+            _ => None,
+        };
+        reported.set(Check::ChangeCapture, not_captured);
+        let not_enforced = replica.settings.contradicts_flag().then(|| {
+            Problem::warning(
+                "Foreign keys are not enforced despite -fk: a client ran PRAGMA foreign_keys=OFF.",
+                "Send PRAGMA foreign_keys=ON to /db/execute, or restart all voters with -fk. Then \
+                 run PRAGMA foreign_key_check.",
+            )
+        });
+        reported.set(Check::ForeignKeys, not_enforced);
+        // `replica` owns both senders, so neither wait can fail.
+        tokio::select! {
+            _ = settings.changed() => {}
+            _ = leader.changed() => {}
+            () = tokio::time::sleep(RETRY_DELAY), if started.is_err() || restored.is_err() => {}
+        }
+    }
+}
+
+/// On any node, asks the leader to enable capture for `-cdc-config` if that is due.
+pub(crate) async fn request_webhook_start(replica: &Arc<Replica>) -> Result<(), LeaderError> {
+    if !replica.settings_leader.awaits_webhook() {
+        return Ok(());
+    }
+    replica.restore.check_restored()?;
+    ask_leader(replica, SettingsRequest::StartWebhook).await
+}
+
+async fn ask_leader(replica: &Arc<Replica>, request: SettingsRequest) -> Result<(), LeaderError> {
+    let route = replica.router.route().ok_or(LeaderError::NotLeader)?;
+    let forwarded = ForwardedRequest::new(Operation::Settings(request), WRITE_TIMEOUT, None);
+    replica.dispatch(route, forwarded).await.map(drop)
+}
+
+const RETRY_DELAY: Duration = Duration::from_millis(500);

@@ -1,0 +1,222 @@
+//! The place of one database on a host: it opens a replica, replaces it after a failure, and
+//! closes it.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `claim`, `offline` | takes the data directory; recovers it without starting anything |
+//! | `open`, `assemble`, `tasks` | finds the cluster, builds a replica, and starts its tasks |
+//! | `state`, `supervisor` | holds the replica; reopens it |
+//! | `handler`, `install_snapshot` | serves the requests of peers |
+
+mod assemble;
+pub(crate) mod claim;
+mod handler;
+mod install_snapshot;
+pub(crate) mod offline;
+mod open;
+pub(crate) mod state;
+mod supervisor;
+mod tasks;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use crate::api::active_requests::ActiveRequests;
+use crate::api::authorizer::Authorizer;
+use crate::api::config::{DatabaseConfig, NodeConfig};
+use crate::api::counters::{Counters, NodeCounter};
+use crate::api::health::Health;
+use crate::api::host_health::HostHealth;
+use crate::api::tasks::Tasks;
+use crate::api::{ArchiveStatus, RequestError};
+use crate::cluster::join_auth::JoinAuthorizer;
+use crate::cluster::membership::Membership;
+use crate::cluster::search::ClusterSearch;
+use crate::peers::snapshot_receiver::SnapshotReceiver;
+use crate::store::disk_space::DiskSpace;
+use crate::store::disk_watch::CallAges;
+use claim::ClaimedDirectory;
+use raft::log::Files;
+use sql::ReaderThreads;
+use state::{ReplicaCell, SlotState, UsedReplica};
+use transport::{DatabaseId, Endpoint};
+
+/// The maximum number of concurrent backups of a host. Each keeps a copy of a database on disk.
+pub const BACKUPS_MAX: usize = 4;
+
+/// What a host lends to each of its databases, besides its runtime.
+#[derive(Clone)]
+pub struct Resources {
+    /// The endpoint for peers.
+    pub endpoint: Endpoint,
+    /// The users.
+    pub authorizer: Arc<Authorizer>,
+    /// The threads that run queries.
+    pub readers: ReaderThreads,
+    /// One permit for each of the [`BACKUPS_MAX`] backups. A download outlives its replica.
+    pub backups: Arc<Semaphore>,
+    /// The counters, which add up the events of all databases.
+    pub counters: Arc<Counters<NodeCounter>>,
+    /// The state of the host's threads.
+    pub health: Arc<HostHealth>,
+}
+
+/// What a database keeps on a host while its replica is opened, reopened and closed. The host owns
+/// the slot. Clients use it through a [`Database`](crate::Database).
+pub struct Slot {
+    pub(crate) id: DatabaseId,
+    pub(crate) node: NodeConfig,
+    pub(crate) options: DatabaseConfig,
+    pub(crate) resources: Resources,
+    /// The host's endpoint, as this replica uses it.
+    endpoint: Endpoint,
+    pub(crate) membership: Arc<Membership>,
+    gate: JoinAuthorizer,
+    pub(crate) health: Arc<Health>,
+    call_ages: Mutex<CallAges>,
+    pub(crate) disk_space: Arc<DiskSpace>,
+    pub(crate) active_requests: Arc<ActiveRequests>,
+    snapshots: Arc<SnapshotReceiver>,
+    pub(crate) cell: ReplicaCell,
+    /// Kept between two openings, so that no other process can take the directory.
+    log_files: Mutex<Option<Arc<dyn Files>>>,
+    /// Whether this node must still restore the database from a backup.
+    pub(crate) awaits_restore: Arc<AtomicBool>,
+    /// The archiver's status, or `None` if archiving is not configured.
+    archive: Option<Arc<Mutex<ArchiveStatus>>>,
+    /// The tasks that outlive a replica, or precede it.
+    tasks: Tasks,
+}
+
+/// The lock on the directory of a closed slot.
+pub struct DirectoryLock(Option<Arc<dyn Files>>);
+
+impl Slot {
+    /// An empty slot, whose tasks will run on the current runtime.
+    #[must_use]
+    pub fn new(claimed: ClaimedDirectory, resources: Resources) -> Arc<Self> {
+        let ClaimedDirectory {
+            id,
+            node,
+            options,
+            identity,
+        } = claimed;
+        let endpoint = resources.endpoint.for_replica(id, identity.raft_id);
+        let (member, search) = (
+            identity.member(&node, &options),
+            ClusterSearch::of(&options),
+        );
+        let (health, dir) = (
+            Arc::new(Health::of_slot(&resources.health)),
+            &options.data_dir,
+        );
+        let snapshots = SnapshotReceiver::new(dir.clone(), Arc::clone(&resources.counters));
+        Arc::new(Self {
+            membership: Membership::new(dir.clone(), identity, member, search),
+            gate: JoinAuthorizer::new(Arc::clone(&resources.authorizer)),
+            call_ages: Mutex::new(CallAges::of(&options)),
+            disk_space: Arc::new(DiskSpace::new(&options)),
+            active_requests: Arc::default(),
+            snapshots: Arc::new(snapshots),
+            cell: ReplicaCell::default(),
+            log_files: Mutex::default(),
+            awaits_restore: Arc::new(options.awaits_restore.into()),
+            archive: options.is_archived.then(Arc::default),
+            tasks: Tasks::new(&health),
+            id,
+            node,
+            options,
+            resources,
+            endpoint,
+            health,
+        })
+    }
+
+    /// The index of the last applied entry, or 0 while no replica is open.
+    #[must_use]
+    pub fn applied_index(&self) -> u64 {
+        let replica = self.cell.get();
+        replica.map_or(0, |it| it.cluster.applied_state.positions().index())
+    }
+
+    /// Looks for calls to the disk that do not return. Call this once per
+    /// [`DISK_WATCH_INTERVAL`](crate::DISK_WATCH_INTERVAL), from a thread that never uses the disk.
+    pub fn observe_disk(&self) {
+        self.call_ages.lock().observe(&self.health);
+    }
+
+    /// Closes the replica: transfers leadership if configured, checkpoints, and joins its tasks and
+    /// threads. Only disk I/O may outlast `deadline`. Closing the slot of the default database also
+    /// closes the endpoint.
+    pub fn close(&self, deadline: Instant) -> transport::BoxFuture<'_, DirectoryLock> {
+        Box::pin(async move {
+            // A replica that is still opening must not enter its slot afterwards.
+            self.tasks.close().await;
+            match self.cell.state() {
+                SlotState::Open(replica) if replica.cluster.health.failure().is_none() => {
+                    replica.close(deadline).await;
+                }
+                SlotState::Open(replica)
+                | SlotState::Failed {
+                    closing: Some(replica),
+                    ..
+                } => {
+                    replica.abandon().await;
+                }
+                SlotState::Opening | SlotState::Failed { .. } | SlotState::Closed => {}
+            }
+            self.cell.set(SlotState::Closed);
+            self.endpoint.close().await;
+            DirectoryLock(self.log_files.lock().take())
+        })
+    }
+
+    fn closed_reason(&self) -> &'static str {
+        match self.id {
+            DatabaseId::DEFAULT => "this node is shutting down",
+            _ => "the database is closed on this node",
+        }
+    }
+
+    /// The replica, or why it cannot serve a client.
+    pub(crate) fn replica(&self) -> Result<UsedReplica, RequestError> {
+        let health = &self.health;
+        if let Some(reason) = health.failure().or_else(|| health.removal_reason()) {
+            return Err(RequestError::OutOfService(reason));
+        }
+        let state = self.cell.state();
+        if let Some(reason) = state.failure() {
+            return Err(RequestError::OutOfService(reason));
+        }
+        match state {
+            SlotState::Open(replica) if !replica.cluster.is_closing.load(Ordering::Acquire) => {
+                Ok(UsedReplica::new(replica))
+            }
+            SlotState::Open(_) | SlotState::Failed { .. } | SlotState::Closed => {
+                let reason = self.closed_reason().to_owned();
+                Err(RequestError::OutOfService(reason))
+            }
+            SlotState::Opening => {
+                let reason = "this node does not belong to a cluster yet".to_owned();
+                let blocked = self.disk_space.start_blocked();
+                Err(RequestError::NotReady(blocked.unwrap_or(reason)))
+            }
+        }
+    }
+}
+
+impl DirectoryLock {
+    /// Waits until Raft's tasks and the last requests have let go of the log, and unlocks the
+    /// directory. The database can then be opened again.
+    pub async fn release(self) {
+        while self.0.as_ref().is_some_and(|it| Arc::strong_count(it) > 1) {
+            tokio::time::sleep(RELEASE_INTERVAL).await;
+        }
+    }
+}
+
+const RELEASE_INTERVAL: Duration = Duration::from_millis(2);
