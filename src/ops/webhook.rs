@@ -47,7 +47,7 @@ pub struct Webhook {
 pub struct WebhookStats(Arc<WebhookState>);
 
 impl Webhook {
-    /// Starts delivering whenever `node` is the leader. The node must have been opened with
+    /// Starts delivering while this node is the leader. `database` must have been opened with
     /// `changes.has_webhook`. Requires a Tokio runtime.
     #[must_use]
     pub fn start(database: &Database, options: WebhookOptions) -> Self {

@@ -4,7 +4,8 @@ use std::fmt;
 use std::path::PathBuf;
 use std::pin::Pin;
 
-/// A source of peer addresses in addition to [`DatabaseConfig::join`](super::DatabaseConfig::join), such
+/// A source of peer addresses in addition to [`DatabaseConfig::join`](super::DatabaseConfig::join),
+/// such
 /// as DNS or a key-value store.
 pub trait Discovery: fmt::Debug + Send + Sync {
     /// Performs one lookup. The node calls this in every round of its search, because peers may

@@ -106,7 +106,7 @@ fn identity_of(
     }
     match identity.cluster {
         Some(found) if found != own => Err(Error::Configuration(format!(
-            "{} belongs to {found}, not to the database {own}; give each database its own directory",
+            "{} belongs to {found}, not to {own}; give each database its own directory",
             dir.display()
         ))),
         Some(_) => Ok(identity),
