@@ -26,6 +26,7 @@ use crate::api::blocking::blocking;
 use crate::api::config::DatabaseConfig;
 use crate::api::error::{Error, REBUILD};
 use pages::{Change, CheckpointRecord, Installation, PageHashes, StartLock, is_remnant};
+use pages::{DiskTarget, disk_call};
 use raft::codec::{decode_membership, encode_membership};
 use raft::log::{Files, Log, LogIdentity, LogOptions, RealFiles};
 use raft::{StoredMembership, log_id_of, position_of};
@@ -101,6 +102,9 @@ pub(crate) fn recover(
 ) -> Result<Recovered, Error> {
     let dir = &options.data_dir;
     let (log, log_files) = open_log(options, LogIdentity { cluster, node }, reopened)?;
+    // The last process may have died between a rename and its sync, and recovery relies on names.
+    let synced = disk_call(DiskTarget::Directory, || fs::File::open(dir)?.sync_all());
+    synced.map_err(Error::io(format!("sync {}", dir.display())))?;
     let mut reply_cache = ReplyCache::open(dir)?;
     reply_cache.bytes_max = options.memory.reply_cache_bytes();
     let reply_cache = Arc::new(reply_cache);
