@@ -48,6 +48,7 @@ impl Host {
     /// [`Error`] describes the problem with the configuration or the directory, and the remedy.
     pub fn open(config: HostConfig) -> BoxFuture<'static, Result<Self, Error>> {
         Box::pin(async move {
+            replica::take_data_dir(&config.node, &config.database)?;
             configure_sqlite(&config)?;
             let config = Arc::new(config);
             // A rebuilt node has a new id, so it needs a new endpoint too.
@@ -120,7 +121,11 @@ impl Host {
                 slots.fill(id, claimed, &resources).await
             };
             let opened = open_or_rebuild(&node, &config, open).await;
-            opened.inspect_err(|_| slots.remove(id))
+            match opened {
+                Ok(_) => slots.mark_open(id),
+                Err(_) => slots.remove(id),
+            }
+            opened
         });
         Box::pin(async { opening.await.unwrap_or_else(|it| Err(stopped(&it))) })
     }
@@ -134,14 +139,7 @@ impl Host {
     pub fn close_database(&self, id: DatabaseId) -> BoxFuture<'static, Result<(), Error>> {
         let slots = Arc::clone(&self.slots);
         let closing = self.runtime.spawn(async move {
-            let slot = slots.get(id).filter(|_| id != DatabaseId::DEFAULT);
-            let what = || {
-                format!(
-                    "the database {:032x} is not open, or is the default one",
-                    id.0
-                )
-            };
-            let slot = slot.ok_or_else(|| Error::Configuration(what()))?;
+            let slot = slots.begin_closing(id)?;
             slot.close(Instant::now() + CLOSE_TIMEOUT)
                 .await
                 .release()
@@ -183,7 +181,7 @@ impl Host {
     pub fn close_by(&self, deadline: Instant) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             // The other databases need the endpoint, which closes with the default one.
-            let (default, mut others) = (self.slots.get(DatabaseId::DEFAULT), self.slots.all());
+            let (default, mut others) = (self.slots.get(DatabaseId::DEFAULT), self.slots.seal());
             others.retain(|it| {
                 default
                     .as_ref()
@@ -237,7 +235,7 @@ impl Threads {
     }
 }
 
-/// Applies the settings that SQLite has once per process.
+/// Applies the settings that SQLite has once per process. The data directory must exist.
 fn configure_sqlite(config: &HostConfig) -> Result<(), Error> {
     pages::assert_version()?;
     pages::limit_heap(config.heap_bytes_max);

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
@@ -9,34 +10,53 @@ use replica::{ClaimedDirectory, Database, DatabaseConfig, DatabaseId, Error, Nod
 use replica::{Resources, Slot, blocking};
 
 /// An id is listed from before its directory is claimed until that directory is unlocked again, so
-/// two replicas of one database never overlap. Its slot is `None` during the claim.
+/// two replicas of one database never overlap.
 #[derive(Default)]
-pub(crate) struct Slots(watch::Sender<HashMap<DatabaseId, Option<Arc<Slot>>>>);
+pub(crate) struct Slots(watch::Sender<List>);
+
+#[derive(Default)]
+struct List {
+    entries: HashMap<DatabaseId, Entry>,
+    /// Whether the host is closing, so that no slot may be added.
+    is_sealed: bool,
+}
+
+#[derive(Default)]
+struct Entry {
+    /// `None` while the directory is claimed.
+    slot: Option<Arc<Slot>>,
+    /// Whether the database may be closed on its own: it is neither opening, nor closing, nor the
+    /// default one.
+    is_closable: bool,
+}
 
 impl Slots {
     pub(crate) fn get(&self, id: DatabaseId) -> Option<Arc<Slot>> {
-        self.0.borrow().get(&id)?.clone()
+        self.0.borrow().entries.get(&id)?.slot.clone()
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Slot>> {
-        self.0.borrow().values().flatten().cloned().collect()
+        let list = self.0.borrow();
+        list.entries
+            .values()
+            .filter_map(|it| it.slot.clone())
+            .collect()
+    }
+
+    /// Changes the list. The result is dropped after the lock, since a slot has files to close.
+    fn change<T>(&self, change: impl FnOnce(&mut List) -> Option<T>) -> Option<T> {
+        let mut result = None;
+        self.0.send_modify(|list| result = change(list));
+        result
     }
 
     /// Lists `id`, unless it is listed already.
     pub(crate) fn reserve(&self, id: DatabaseId) -> Result<(), Error> {
-        let is_new = self
-            .0
-            .send_if_modified(|slots| !slots.contains_key(&id) && slots.insert(id, None).is_none());
-        let is_open = || format!("the database {:032x} is already open, or is closing", id.0);
-        is_new
-            .then_some(())
-            .ok_or_else(|| Error::Configuration(is_open()))
-    }
-
-    pub(crate) fn remove(&self, id: DatabaseId) {
-        let mut removed = None;
-        // The slot may have files to close, so it is dropped after the lock.
-        self.0.send_modify(|slots| removed = slots.remove(&id));
+        let reserved = self.change(|list| {
+            let is_new = !list.entries.contains_key(&id);
+            is_new.then(|| drop(list.entries.insert(id, Entry::default())))
+        });
+        reserved.ok_or_else(|| rejection(id, "is already open, or is closing"))
     }
 
     /// Opens the replica in a claimed directory. After a failure, the slot is closed again.
@@ -47,13 +67,41 @@ impl Slots {
         resources: &Resources,
     ) -> Result<Database, Error> {
         let slot = Slot::new(claimed, resources.clone());
-        self.0
-            .send_modify(|slots| drop(slots.insert(id, Some(Arc::clone(&slot)))));
+        let listed = self.change(|list| {
+            let entry = (!list.is_sealed).then(|| list.entries.entry(id).or_default())?;
+            Some(entry.slot.replace(Arc::clone(&slot)))
+        });
+        listed.ok_or_else(|| rejection(id, "cannot be opened while the node shuts down"))?;
         if let Err(error) = slot.open().await {
-            slot.close(std::time::Instant::now()).await.release().await;
+            // A hung disk must not hide the error. The lock then rejects another attempt.
+            let lock = slot.close(Instant::now()).await;
+            let _ = tokio::time::timeout(RELEASE_TIMEOUT, lock.release()).await;
             return Err(error);
         }
         Ok(Database::new(slot))
+    }
+
+    pub(crate) fn mark_open(&self, id: DatabaseId) {
+        self.change(|list| list.entries.get_mut(&id).map(|it| it.is_closable = true));
+    }
+
+    /// Returns the slot to the one caller that may close and remove it.
+    pub(crate) fn begin_closing(&self, id: DatabaseId) -> Result<Arc<Slot>, Error> {
+        let slot = self.change(|list| {
+            let entry = list.entries.get_mut(&id)?;
+            std::mem::take(&mut entry.is_closable).then(|| entry.slot.clone())?
+        });
+        slot.ok_or_else(|| rejection(id, "is not open, or is the default one"))
+    }
+
+    pub(crate) fn remove(&self, id: DatabaseId) {
+        self.change(|list| list.entries.remove(&id));
+    }
+
+    /// Admits no further slot, and returns all.
+    pub(crate) fn seal(&self) -> Vec<Arc<Slot>> {
+        self.0.send_modify(|list| list.is_sealed = true);
+        self.all()
     }
 
     /// Waits until every database has failed permanently or is closed.
@@ -91,3 +139,9 @@ pub(crate) async fn open_or_rebuild<T, F: Future<Output = Result<T, Error>>>(
     blocking(set_aside).await?;
     open().await
 }
+
+fn rejection(id: DatabaseId, reason: &str) -> Error {
+    Error::Configuration(format!("the database {:032x} {reason}", id.0))
+}
+
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);

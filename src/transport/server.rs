@@ -43,11 +43,22 @@ pub trait Handler: Send + Sync + 'static {
     ) -> BoxFuture<'static, ()>;
 }
 
+/// Drops the handlers of an endpoint that no longer serves. They hold the endpoint in turn.
+struct ServedReplicas<'a>(&'a EndpointState);
+
+impl Drop for ServedReplicas<'_> {
+    fn drop(&mut self) {
+        let handlers = std::mem::take(&mut *self.0.replicas.write());
+        drop(handlers);
+    }
+}
+
 /// Accepts connections until the endpoint is closed.
 pub(super) async fn accept(endpoint: Arc<EndpointState>, handler: Arc<dyn Handler>) {
     let Some(socket) = endpoint.socket() else {
         return;
     };
+    let _replicas = ServedReplicas(&endpoint);
     let permits = Arc::new(Semaphore::new(CONNECTIONS_ACCEPTED_MAX));
     while let Some(incoming) = socket.accept().await {
         let taken = CONNECTIONS_ACCEPTED_MAX - permits.available_permits();

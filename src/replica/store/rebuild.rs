@@ -39,6 +39,10 @@ use raft::log::LogError;
 
 /// Whether a startup error means that the durable state is corrupt, rather than inaccessible.
 pub(crate) fn is_corruption(error: &Error) -> bool {
+    // Without its plan, nothing says which files of an interrupted rebuild are the corrupt ones.
+    if matches!(error, Error::Corrupt { file, .. } if file.ends_with(PLAN_FILE)) {
+        return false;
+    }
     matches!(
         error,
         Error::Corrupt { .. }

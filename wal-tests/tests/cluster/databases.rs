@@ -224,6 +224,10 @@ fn database_is_open_once_and_only_in_its_own_directory() {
     assert!(nodes.join(nodes.spawn(closing)).is_err());
     insert(&nodes, &nodes.node(0), 2);
     assert_eq!(numbers(&nodes, &database), [1]);
+    let closings = [(); 2].map(|()| nodes.spawn(nodes.host(0).close_database(ONE)));
+    let closed = closings.map(|closing| nodes.join(closing).is_ok());
+    assert!(closed[0] != closed[1], "{closed:?}");
+    assert_eq!(numbers(&nodes, &open(&nodes, 0, ONE, config)), [1]);
 }
 
 #[test]
@@ -283,8 +287,13 @@ fn own_threads() -> Vec<String> {
     names
 }
 
-fn count(dir: &str) -> usize {
-    std::fs::read_dir(dir).unwrap().count()
+/// The open files, except those of the default database, whose readers come and go.
+fn descriptors(default_dir: &Path) -> Vec<PathBuf> {
+    let links = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
+    let files = links.filter_map(|link| std::fs::read_link(link.path()).ok());
+    let mut files: Vec<PathBuf> = files.filter(|it| !it.starts_with(default_dir)).collect();
+    files.sort();
+    files
 }
 
 #[test]
@@ -294,9 +303,10 @@ fn opening_and_closing_leaves_no_thread_task_or_descriptor() {
         let nodes = InProcessCluster::start(1, 0, |_| ());
         open(&nodes, 0, OTHER, control.config(dir.path()));
         close(&nodes, 0, OTHER);
+        let default_dir = nodes.node(0).config().data_dir.clone();
         let tasks = || control.runtime.get().unwrap().metrics().num_alive_tasks();
         insert(&nodes, &nodes.node(0), 0);
-        let (threads, descriptors, tasks_before) = (own_threads(), count("/proc/self/fd"), tasks());
+        let (threads, files, tasks_before) = (own_threads(), descriptors(&default_dir), tasks());
         let config = DatabaseConfig {
             log_segment_bytes: 256 << 10,
             heartbeat: Some(Duration::from_millis(10)),
@@ -320,14 +330,13 @@ fn opening_and_closing_leaves_no_thread_task_or_descriptor() {
             close(&nodes, 0, ONE);
         }
         nodes.wait("everything to end", |_| {
-            let now = (own_threads(), count("/proc/self/fd"), tasks());
-            let is_clean =
-                now.0.len() <= threads.len() && now.1 <= descriptors && now.2 <= tasks_before;
-            let before = (&threads, descriptors, tasks_before);
+            let now = (own_threads(), descriptors(&default_dir), tasks());
+            let is_clean = now.0.len() <= threads.len() && now.1 == files && now.2 <= tasks_before;
+            let before = (&threads, &files, tasks_before);
             is_clean
                 .then_some(())
                 .ok_or(format!("{now:?}, before: {before:?}"))
         });
-        assert!(count("/proc/self/task") < 100);
+        assert!(std::fs::read_dir("/proc/self/task").unwrap().count() < 100);
     });
 }
