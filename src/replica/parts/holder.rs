@@ -280,7 +280,11 @@ impl Holder {
             }
             (Target::Reader(held), Ok(readers)) => {
                 let (segment, cancel_token) = (job.segment.clone(), job.guard.cancel_token.clone());
-                let done = Box::new(move |read| finish_read(job, read));
+                let guard = self.cluster.health.panic_guard("a reader");
+                let done = Box::new(move |read| {
+                    let _guard = guard;
+                    finish_read(job, read);
+                });
                 // If the queue is full, the job is dropped, which ends the transaction.
                 let _ = readers.submit_read(Arc::new(segment), Some(held), cancel_token, done);
             }

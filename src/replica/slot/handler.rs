@@ -214,7 +214,8 @@ impl PeerHandler {
         serve: fn(&Repairs, Q) -> A,
         request: Q,
     ) -> Result<A, Rejection> {
-        let repairs = Arc::clone(&self.replica()?.cluster.repairs);
+        let replica = self.replica()?;
+        let repairs = Arc::clone(&replica.cluster.repairs);
         Ok(blocking(move || serve(&repairs, request)).await)
     }
 

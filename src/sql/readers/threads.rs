@@ -236,9 +236,9 @@ impl Pool {
                     self.crowded.notify_one();
                 }
             }
-            // Closing a connection calls back too, and the next job may be another database's.
-            pages::resume_callback_panic();
         }));
+        // Closing a connection calls back too, and the next job may be another database's.
+        let _ = catch_unwind(pages::resume_callback_panic);
         self.queue.lock().finish(lane, limit);
         self.finished.notify_all();
     }
@@ -265,6 +265,10 @@ impl Pool {
             is_spare = self.arrived.wait_for(&mut queue, IDLE_TIMEOUT).timed_out();
         };
         queue.idle -= 1;
+        // The end of one job may have admitted jobs of several databases.
+        if queue.idle > 0 && queue.has_turn() {
+            self.arrived.notify_one();
+        }
         job
     }
 }

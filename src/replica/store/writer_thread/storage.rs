@@ -104,6 +104,10 @@ impl<'a> Storage<'a> {
                 writer, database, ..
             } = *open;
             drop(writer);
+            if std::panic::catch_unwind(pages::resume_callback_panic).is_err() {
+                let cause = "a callback has panicked while a connection was closed";
+                self.context.health.fail(cause.to_owned());
+            }
             if self.context.health.failure().is_none()
                 && let Err(error) = database.close()
             {
