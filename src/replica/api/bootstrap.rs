@@ -48,7 +48,7 @@ pub struct Recovery {
 /// One member of a recovered cluster.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct RecoveryMember {
-    /// The member's name; see [`DatabaseConfig::name`](super::DatabaseConfig::name).
+    /// The member's name; see [`NodeConfig::name`](crate::NodeConfig::name).
     pub name: String,
     /// The member's new Raft address, `host:port`.
     pub raft_addr: String,
