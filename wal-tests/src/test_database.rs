@@ -329,6 +329,19 @@ pub fn with_images<T>(
 ///
 /// If there is no checkpoint record.
 pub fn redo(dir: &Path, deltas: &[Delta]) -> Result<(StartLock, PageHashes), Error> {
+    redo_with(dir, deltas, || ())
+}
+
+/// Like [`redo`], and calls `before_finish` once the deltas are replayed.
+///
+/// # Errors
+///
+/// As for [`redo`].
+pub fn redo_with(
+    dir: &Path,
+    deltas: &[Delta],
+    before_finish: impl FnOnce(),
+) -> Result<(StartLock, PageHashes), Error> {
     let record = CheckpointRecord::load(dir)?.expect("no usable checkpoint record");
     let lock = StartLock::acquire(dir, Duration::ZERO)?;
     let mut redo = Redo::begin(lock, &record)?;
@@ -338,6 +351,7 @@ pub fn redo(dir: &Path, deltas: &[Delta]) -> Result<(StartLock, PageHashes), Err
         with_images(delta, images, |change| redo.apply(change))?;
     }
     let at = position(record.applied.index + deltas.len() as u64);
+    before_finish();
     redo.finish(at, Some(at), &record.membership)
 }
 

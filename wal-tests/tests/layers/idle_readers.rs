@@ -8,7 +8,7 @@ use pages::{AutoVacuum, CheckpointRecord, DatabaseOptions, Error, Installation, 
 use wal::{Delta, PageSize};
 use wal_tests::scratch;
 use wal_tests::sqlite_shell::SqliteShell;
-use wal_tests::test_database::{TestDatabase, redo, run};
+use wal_tests::test_database::{TestDatabase, redo, redo_with, run};
 
 const VALUES: &str = "SELECT DISTINCT v FROM t; PRAGMA integrity_check";
 
@@ -90,8 +90,8 @@ fn reader_sees_committed_states_after_interrupted_recoveries() {
     // The redo ends after it has written its WAL, because it cannot save the record. From here on
     // the main file would be overwritten, so the reader must use that WAL.
     let obstacle = dir.path().join("checkpoint.tmp");
-    fs::create_dir(&obstacle).unwrap();
-    assert!(redo(dir.path(), &deltas[..2]).is_err());
+    let obstruct = || fs::create_dir(&obstacle).unwrap();
+    assert!(redo_with(dir.path(), &deltas[..2], obstruct).is_err());
     assert_eq!(shell.run(VALUES), "2 ok");
     fs::remove_dir(obstacle).unwrap();
     drop(restart(dir.path(), &deltas));
