@@ -153,6 +153,8 @@ impl Task {
             decision => decision.unwrap_or(Decision::Replace),
         };
         let (prefix, conflict) = match decision {
+            // A paused leader finds its successor's backup before it learns of the election.
+            Decision::Conflict(_) if !self.is_confirmed_leader() => return Ok(None),
             Decision::Conflict(reason) => {
                 let prefix = format!("cluster-{cluster}_");
                 let problem = self.conflict(reason, &prefix);
@@ -170,6 +172,14 @@ impl Task {
             self.had_conflict = conflict.is_some();
         }
         Ok(conflict)
+    }
+
+    /// Whether a quorum still follows this node.
+    fn is_confirmed_leader(&self) -> bool {
+        let confirmed = self
+            .runtime
+            .block_on(self.database.catch_up(LEADER_TIMEOUT));
+        confirmed.is_ok() && self.database.is_leader()
     }
 
     fn probe(&mut self) -> Result<Option<StoredBackup>, archive::Error> {

@@ -205,8 +205,13 @@ impl Writer<'_> {
             database, store, ..
         } = self.context;
         let is_leader = self.context.is_active();
-        // Losing the leadership in mid-attempt is not a failure of the archive.
-        let error = error.filter(|it| is_leader || !matches!(it, ArchiveError::Node(_)));
+        // Losing the leadership in mid-attempt is not a failure of the archive. A node learns
+        // that it cannot commit before it learns of its successor.
+        let error = error.filter(|it| match it {
+            ArchiveError::Node(replica::RequestError::LeaderNotFound) => false,
+            ArchiveError::Node(_) => is_leader,
+            _ => true,
+        });
         if error.is_some() {
             database.counters().count(NodeCounter::ArchiveFailures);
         }

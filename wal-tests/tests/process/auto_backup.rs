@@ -71,6 +71,45 @@ fn backup_runs_on_change_and_seeds_new_cluster() {
     assert!(!data.exists(), "the data directory was created");
 }
 
+#[test]
+fn paused_leader_does_not_mistake_the_work_of_its_successor_for_a_fault() {
+    let dir = scratch::on_disk();
+    let config = json!({
+        "version": 1, "type": "file", "interval": "1s", "no_compress": true,
+        "sub": {"dir": dir.path(), "name": "db"},
+    });
+    let file = dir.path().join("backup.json");
+    fs::write(&file, config.to_string()).unwrap();
+    let archive = format!("file://{}/archive", dir.path().display());
+    let flags = ["-auto-backup", file.to_str().unwrap(), "-archive", &archive];
+    let mut cluster = ProcessCluster::start(3, &Formation::Join, &flags);
+    let write_and_back_up = |cluster: &mut ProcessCluster, leader: usize, table: &str| {
+        cluster.wait("the backup", |cluster| {
+            let sql = format!("CREATE TABLE IF NOT EXISTS {table}(v)");
+            let _ = cluster.client().execute_sql(cluster.address(leader), &sql);
+            let backup = fs::read(dir.path().join("db")).unwrap_or_default();
+            let has_table = String::from_utf8_lossy(&backup).contains(table);
+            has_table.then_some(()).ok_or(format!("no table {table}"))
+        });
+    };
+    let old = cluster.wait_leader();
+    write_and_back_up(&mut cluster, old, "before_pause");
+    cluster.pause(old);
+    let new = cluster.wait_leader_other_than(old);
+    write_and_back_up(&mut cluster, new, "during_pause");
+    cluster.resume(old);
+    write_and_back_up(&mut cluster, old, "after_pause");
+    let names = fs::read_dir(dir.path())
+        .unwrap()
+        .map(|it| it.unwrap().file_name());
+    let strays: Vec<_> = names
+        .filter(|it| it.to_string_lossy().starts_with("cluster-"))
+        .collect();
+    assert!(strays.is_empty(), "{strays:?}");
+    let log = cluster.log_text(old);
+    assert!(!log.contains("fails: leader not found"), "{log}");
+}
+
 /// The source archive is missing at first. It is unencrypted, while the new archive is encrypted.
 #[test]
 fn writes_are_rejected_until_restore_completes() {
