@@ -4,7 +4,7 @@
 //! that called SQLite resumes it once SQLite has returned. Some callbacks cannot report an error,
 //! so the shim also rejects any commit in between.
 //!
-//! On one of SQLite's sorter threads, nobody resumes the panic. It fails the statement, whose
+//! A panic on one of SQLite's sorter threads is not resumed. It fails the statement, whose
 //! temporary files are all that such a thread uses.
 
 use std::any::Any;

@@ -1,4 +1,4 @@
-//! The place of one database on a host: it opens a replica, replaces it after a failure, and
+//! The owner of one database on a host: it opens a replica, replaces it after a failure, and
 //! closes it.
 //!
 //! | Module | Responsibility |
