@@ -12,6 +12,7 @@
 mod linux;
 #[cfg(target_os = "macos")]
 mod macos;
+mod process_group;
 mod range_lock;
 #[cfg(test)]
 mod tests;
@@ -34,7 +35,9 @@ use linux as system;
 #[cfg(target_os = "macos")]
 use macos as system;
 
-pub use range_lock::{RangeLock, lock_range};
+pub use process_group::{ProcessGroup, ignores_signal};
+pub use range_lock::{READ_LOCK, RangeLock, UNLOCK, WRITE_LOCK, lock_range};
+pub use rustix::process::Signal;
 
 /// The name of the operating system in Go's `GOOS`, which rqlite's clients expect.
 pub const GO_OS_NAME: &str = system::GO_OS_NAME;
@@ -140,6 +143,32 @@ pub fn resident_bytes() -> Option<u64> {
 #[must_use]
 pub fn cpu_time() -> Option<Duration> {
     system::cpu_time()
+}
+
+/// The user and system CPU time of a process, given its ID or that of one of its threads. Returns
+/// `None` on macOS.
+#[must_use]
+pub fn process_cpu_time(id: u32) -> Option<Duration> {
+    system::process_cpu_time(id)
+}
+
+/// Whether `wallaby mount` works on this system.
+pub const SUPPORTS_MOUNTS: bool = cfg!(target_os = "linux");
+
+/// The type of the file system, such as `fuse.wallaby`, if the canonical path `directory` is a
+/// mount point. Does not access the directory, which may hang. Returns `None` on macOS.
+#[must_use]
+pub fn mounted_type(directory: &Path) -> Option<String> {
+    system::mounted_type(directory)
+}
+
+/// Unmounts a FUSE file system, even if programs have its files open.
+///
+/// # Errors
+///
+/// Fails if nothing is mounted there, if the mount belongs to another user, and on macOS.
+pub fn detach_mount(directory: &Path) -> io::Result<()> {
+    system::detach_mount(directory)
 }
 
 /// A state of the server that a service manager waits for.

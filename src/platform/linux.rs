@@ -2,7 +2,9 @@
 
 mod locks;
 mod memory;
+mod mounts;
 
+use std::fmt::Display;
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
@@ -18,6 +20,7 @@ use crate::ServiceState;
 
 pub(crate) use locks::{lock_holder, record_lock_holders};
 pub(crate) use memory::{memory_limit_bytes, resident_bytes};
+pub(crate) use mounts::{detach_mount, mounted_type};
 
 pub(crate) const GO_OS_NAME: &str = "linux";
 
@@ -51,7 +54,11 @@ pub(crate) fn limit_unsent_bytes(socket: BorrowedFd<'_>, bytes_max: u32) -> io::
 }
 
 pub(crate) fn cpu_time() -> Option<Duration> {
-    let stat = fs::read_to_string("/proc/self/stat").ok()?;
+    process_cpu_time("self")
+}
+
+pub(crate) fn process_cpu_time(process: impl Display) -> Option<Duration> {
+    let stat = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
     // The name may contain spaces. utime and stime are the 12th and 13th fields after it.
     let fields = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2);
     let ticks: u64 = fields.filter_map(|field| field.parse::<u64>().ok()).sum();

@@ -123,6 +123,18 @@ pub(crate) fn cpu_time() -> Option<Duration> {
     Some(Duration::new(seconds.ok()?, nanos.ok()?))
 }
 
+pub(crate) fn process_cpu_time(_: u32) -> Option<Duration> {
+    None
+}
+
+pub(crate) fn mounted_type(_: &Path) -> Option<String> {
+    None
+}
+
+pub(crate) fn detach_mount(_: &Path) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
 /// launchd has no readiness protocol.
 pub(crate) fn notify_service_manager(_: ServiceState) -> io::Result<()> {
     Ok(())

@@ -7,6 +7,13 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::AsRawFd as _;
 
+/// The `fcntl` type of a shared lock. Its value and its C type differ between systems.
+pub const READ_LOCK: i32 = libc::F_RDLCK as _;
+/// The `fcntl` type of an exclusive lock.
+pub const WRITE_LOCK: i32 = libc::F_WRLCK as _;
+/// The `fcntl` type that releases a lock.
+pub const UNLOCK: i32 = libc::F_UNLCK as _;
+
 /// The state of a byte range under POSIX record locks, which SQLite's Unix VFS uses.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum RangeLock {

@@ -13,11 +13,13 @@ const REPLICA_LAYERS: [&str; 9] = [
 /// The largest allowed number of modules in a dependency cycle.
 const CYCLE_MODULES_MAX: usize = 4;
 
-const FILES_WITH_UNSAFE: [&str; 8] = [
+const FILES_WITH_UNSAFE: [&str; 10] = [
     "src/pages/ffi.rs",
     "src/pages/temporary_file.rs",
     "src/pages/vfs.rs",
+    "src/platform/linux/mounts.rs",
     "src/platform/macos.rs",
+    "src/platform/process_group.rs",
     "src/platform/range_lock.rs",
     "src/sql/raw.rs",
     "src/sql/raw/callbacks.rs",
@@ -28,7 +30,10 @@ const FILES_WITH_UNSAFE: [&str; 8] = [
 /// proves too little: `fallocate`, `fsync` and `setpriority_process` compile there, but differ.
 const PORTABLE_RUSTIX: [(&str, &[&str]); 7] = [
     ("event", &["PollFd", "PollFlags", "Timespec", "poll"]),
-    ("fs", &["FlockOperation", "fcntl_lock", "statvfs"]),
+    (
+        "fs",
+        &["FlockOperation", "fcntl_lock", "fstatvfs", "statvfs"],
+    ),
     ("io", &["Errno", "retry_on_intr"]),
     ("net", &["listen"]),
     ("param", &["page_size"]),
