@@ -173,7 +173,7 @@ pub(super) struct Limits {
 
 /// The bytes that SQLite has appended to the WAL but that are not in the WAL file yet.
 pub(super) struct Frames {
-    page_size: PageSize,
+    pub(super) page_size: PageSize,
     transaction_bytes_max: u64,
     /// The WAL offset of the first buffered byte.
     begin: u64,
@@ -217,18 +217,34 @@ pub enum FullReason {
     Rejected(SpaceError),
 }
 
+impl FullReason {
+    pub(super) fn no_space(file: &'static str, cause: io::Error) -> Self {
+        tracing::warn!(error = %cause, "no space for the {file}");
+        Self::NoSpace { file, cause }
+    }
+}
+
 impl Frames {
     pub(super) fn new(page_size: PageSize, limits: Limits) -> Self {
         let mut path = limits.dir;
         path.push("capture.spool");
+        let spool = SpooledBytes::new(path, limits.spool_bytes_max.min(MEMORY_BYTES_MAX));
+        Self::with_spool(page_size, spool, limits.transaction_bytes_max)
+    }
+
+    pub(super) const fn with_spool(
+        page_size: PageSize,
+        spool: SpooledBytes,
+        transaction_bytes_max: u64,
+    ) -> Self {
         Self {
             page_size,
-            transaction_bytes_max: limits.transaction_bytes_max,
+            transaction_bytes_max,
             begin: 0,
             end: 0,
             frame_first: 1,
             headers: Vec::new(),
-            bytes: SpooledBytes::new(path, limits.spool_bytes_max.min(MEMORY_BYTES_MAX)),
+            bytes: spool,
             full_reason: None,
         }
     }
@@ -269,8 +285,7 @@ impl Frames {
         }
         if end - self.begin > self.transaction_bytes_max {
             let bytes_max = self.transaction_bytes_max;
-            self.full_reason = Some(FullReason::TooLarge { bytes_max });
-            return Err(ResultCode::FULL);
+            return Err(self.reject(FullReason::TooLarge { bytes_max }));
         }
         self.track_write(bytes, offset)?;
         self.bytes
@@ -280,7 +295,7 @@ impl Frames {
                     error.kind(),
                     io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
                 ) {
-                    return self.no_space("spool file", error);
+                    return self.reject(FullReason::no_space("spool file", error));
                 }
                 tracing::error!(%error, "cannot write the spool file");
                 ResultCode::IOERR_WRITE
@@ -290,9 +305,8 @@ impl Frames {
     }
 
     /// Rejects the transaction before it is proposed, and records the reason for the client.
-    pub(super) fn no_space(&mut self, file: &'static str, cause: io::Error) -> ResultCode {
-        tracing::warn!(error = %cause, "no space for the {file}");
-        self.full_reason = Some(FullReason::NoSpace { file, cause });
+    pub(super) fn reject(&mut self, reason: FullReason) -> ResultCode {
+        self.full_reason = Some(reason);
         ResultCode::FULL
     }
 
@@ -425,7 +439,7 @@ impl Frames {
     }
 }
 
-fn word(bytes: &[u8], offset: usize) -> u32 {
+pub(super) fn word(bytes: &[u8], offset: usize) -> u32 {
     let mut word = [0; 4];
     word.copy_from_slice(&bytes[offset..offset + 4]);
     u32::from_be_bytes(word)

@@ -19,15 +19,15 @@ use super::corruption::CorruptPage;
 use super::draft::{Flusher, RecordDraft};
 use super::error::Error;
 use super::heap::HeapLimitExemption;
-use super::info;
 use super::inject::{self, Change};
 use super::overlay::Overlay;
 use super::page_check::{Attached, PageCheck};
 use super::page_hashes::PageHashes;
 use super::published::Published;
-use super::shim::{Gate, WriterState};
+use super::shim::{CommitDecision, Gate, WriterState};
 use super::snapshot::{DatabaseSnapshot, SnapshotCounter, Source};
 use super::start_lock::StartLock;
+use super::submitted::{SubmitError, SubmittedPages};
 use super::unreadable_schema::with_any_schema;
 use super::vfs;
 use super::wal_index::{failed, read_header};
@@ -87,12 +87,6 @@ pub struct Database {
 }
 
 impl Database {
-    /// Returns the names and values of the write connection's reported pragmas.
-    #[must_use]
-    pub fn pragmas(&self) -> Vec<(String, String)> {
-        info::pragmas(&self.connection)
-    }
-
     /// Opens a database prepared by [`Redo`](super::Redo), [`Installation`](super::Installation) or
     /// [`create`](super::create), and allows other processes to read it. Its schema need not be
     /// readable.
@@ -199,6 +193,26 @@ impl Database {
                 self.shim.latch(&cause);
             }
         })
+    }
+
+    /// Commits a transaction that a mount executed on the current state, through the [`Gate`].
+    /// `hash_after` is the database hash that the mount expects afterwards.
+    ///
+    /// A failure after the gate's decision latches the database, and the decision is returned. A
+    /// panic in the gate does so too, and counts as `Discard`.
+    ///
+    /// # Errors
+    ///
+    /// See [`SubmitError`]. Nothing was proposed, and the database is unchanged.
+    pub fn commit_submitted(
+        &mut self,
+        pages: &SubmittedPages,
+        page_count: PageCount,
+        hash_after: Option<DatabaseHash>,
+    ) -> Result<CommitDecision, SubmitError> {
+        let _exempt = HeapLimitExemption::new();
+        self.ensure_no_transaction().map_err(SubmitError::Local)?;
+        pages.commit(&self.shim, page_count, hash_after)
     }
 
     /// Returns a reader for the pages of the last published commit.

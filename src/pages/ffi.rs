@@ -6,6 +6,7 @@ use std::alloc::{self, Layout};
 use std::ffi::{c_int, c_void};
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Instant;
 
 use libsqlite3_sys as sqlite;
 use rusqlite::Connection;
@@ -246,6 +247,27 @@ pub(super) fn checkpoint(connection: &Connection, mode: c_int) -> Result<(), Res
             ptr::null_mut(),
         )
     })
+}
+
+/// Compiles a statement, and interrupts that at `deadline`. Removes any progress handler.
+pub(super) fn compile_until(
+    connection: &Connection,
+    sql: &str,
+    deadline: Instant,
+) -> rusqlite::Result<()> {
+    unsafe extern "C" fn has_passed(deadline: *mut c_void) -> c_int {
+        // SAFETY: the argument is the deadline of the running `compile_until`.
+        c_int::from(Instant::now() >= unsafe { *deadline.cast::<Instant>() })
+    }
+    let context = ptr::from_ref(&deadline).cast_mut().cast();
+    // SAFETY: the connection is open and used on its own thread. The handler only reads `deadline`,
+    // and is removed before this function returns.
+    unsafe {
+        sqlite::sqlite3_progress_handler(connection.handle(), 1, Some(has_passed), context);
+        let compiled = connection.prepare(sql).map(drop);
+        sqlite::sqlite3_progress_handler(connection.handle(), 0, None, ptr::null_mut());
+        compiled
+    }
 }
 
 /// Sets SQLite's process-wide heap limit in bytes. Zero means no limit.

@@ -19,7 +19,8 @@ pub fn library_version() -> &'static str {
 }
 
 /// Returns the values of [`PRAGMAS_SHOWN`] on a connection, omitting any that cannot be read.
-pub(super) fn pragmas(connection: &Connection) -> Vec<(String, String)> {
+#[must_use]
+pub fn pragmas(connection: &Connection) -> Vec<(String, String)> {
     let mut found = Vec::new();
     for name in PRAGMAS_SHOWN {
         let value = connection.pragma_query_value(None, name, |row| {

@@ -52,14 +52,7 @@ pub(super) fn inject(shim: &Shim, change: Change<'_, '_>) -> Result<(), Error> {
         (hashes.page_size(), hashes.sum(), hashes.page_count())
     });
     expect_hash(change.hash_before, found)?;
-    let wal = shim.wal.get().ok_or(Error::Vfs {
-        what: "find the WAL",
-        code: libsqlite3_sys::SQLITE_CANTOPEN,
-    })?;
-    let mut tail = Tail::find(shim.main, wal, page_size)?;
-    if !shim.needs_wal() {
-        tail.restart_if_backfilled()?;
-    }
+    let mut tail = next_tail(shim, page_size)?;
     tail.begin()?;
     let first_frame = tail.frame_last.saturating_add(1);
     shim.truncate_frames(first_frame);
@@ -98,6 +91,23 @@ pub(super) fn inject(shim: &Shim, change: Change<'_, '_>) -> Result<(), Error> {
     Ok(())
 }
 
+/// Restarts the WAL if possible, and returns the number of frames that precede the next change.
+pub(super) fn frames_before_next(shim: &Shim, page_size: PageSize) -> Result<u32, Error> {
+    Ok(next_tail(shim, page_size)?.frame_last)
+}
+
+fn next_tail(shim: &Shim, page_size: PageSize) -> Result<Tail, Error> {
+    let wal = shim.wal.get().ok_or(Error::Vfs {
+        what: "find the WAL",
+        code: libsqlite3_sys::SQLITE_CANTOPEN,
+    })?;
+    let mut tail = Tail::find(shim.main, wal, page_size)?;
+    if !shim.needs_wal() {
+        tail.restart_if_backfilled()?;
+    }
+    Ok(tail)
+}
+
 /// Returns `HashMismatch` unless the hashes are equal.
 pub(super) fn expect_hash(expected: DatabaseHash, found: DatabaseHash) -> Result<(), Error> {
     if expected == found {
@@ -114,7 +124,7 @@ fn replace_all(hashes: &mut PageHashes, count: PageCount, pages: &[(PageNumber, 
     }
 }
 
-const fn no_pages() -> Error {
+pub(super) const fn no_pages() -> Error {
     Error::InvalidChange {
         what: "the change has no pages",
         page: 0,

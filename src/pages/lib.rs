@@ -51,6 +51,8 @@ mod snapshot;
 mod spill;
 mod spooled_bytes;
 mod start_lock;
+mod submitted;
+mod submitted_header;
 mod temporary_file;
 mod unreadable_schema;
 mod vfs;
@@ -70,7 +72,7 @@ pub use genesis::{AutoVacuum, create, genesis_page, is_remnant};
 pub use heap::{
     HeapAccount, HeapLimitExemption, heap_bytes, heap_bytes_max, heap_failures, limit_heap,
 };
-pub use info::{PRAGMAS_SHOWN, library_version};
+pub use info::{PRAGMAS_SHOWN, library_version, pragmas};
 pub use inject::{Change, Pages};
 pub use install::Installation;
 pub use overlay::Overlay;
@@ -84,6 +86,8 @@ pub use snapshot::DatabaseSnapshot;
 pub use spill::{SpillFile, SpillOptions, SpillUsage};
 pub use spooled_bytes::SpooledBytes;
 pub use start_lock::StartLock;
+pub use submitted::{SubmitError, SubmittedPages};
+pub use submitted_header::SubmittedHeaderError;
 pub use temporary_file::take_temporary_file_error;
 pub use unreadable_schema::with_any_schema;
 pub use vfs::{NAME as VFS, enable_verification, take_corruption, take_full_reason};

@@ -33,6 +33,14 @@ impl PageOrder {
     }
 
     pub(super) fn check(&mut self, page: PageNumber, image: &[u8]) -> Result<(), Error> {
+        self.check_number(page)?;
+        if image.len() != self.page_size.len() {
+            return Err(Error::change("the image is not one page long", page));
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_number(&mut self, page: PageNumber) -> Result<(), Error> {
         if page.number() <= self.last {
             return Err(Error::change("the pages are not in ascending order", page));
         }
@@ -41,9 +49,6 @@ impl PageOrder {
         }
         if page == self.page_size.lock_byte_page() {
             return Err(Error::change("the lock-byte page cannot be written", page));
-        }
-        if image.len() != self.page_size.len() {
-            return Err(Error::change("the image is not one page long", page));
         }
         self.last = page.number();
         self.added += usize::from(!self.old.contains(page));

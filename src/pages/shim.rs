@@ -42,6 +42,8 @@ use super::snapshot::Source;
 /// The minimum amount of WAL space that is preallocated at once.
 const RESERVE_BYTES: u64 = 1024 * 1024;
 
+pub(super) const PANIC_IN_COMMIT: &str = "the writer thread has panicked during a commit";
+
 /// A [`Gate`]'s reason for rejecting a transaction for lack of disk space. The layer that
 /// implements the gate defines the concrete type, and the client receives its message.
 pub type SpaceError = Box<dyn std::error::Error + Send + Sync>;
@@ -392,7 +394,7 @@ impl Shim {
             Ok(Err(CommitError::NotWritten(ResultCode(code)))) => {
                 format!("failed to write a committed transaction to the WAL (SQLite code {code})")
             }
-            Err(_) => "the writer thread has panicked during a commit".to_owned(),
+            Err(_) => PANIC_IN_COMMIT.to_owned(),
         };
         self.latch(&cause);
         Err(ResultCode::IOERR_FSYNC)
@@ -475,21 +477,8 @@ impl Shim {
     ) -> Result<Vec<PageHash>, ResultCode> {
         let page_size = writer.hashes.page_size();
         check_pages(&writer.hashes, commit, last, page_size)?;
-        if let Err(error) = writer
-            .gate
-            .check_space(last.pages.len(), commit.page_count, page_size)
-        {
-            writer.frames.full_reason = Some(FullReason::Rejected(error));
-            return Err(ResultCode::FULL);
-        }
-        let wal_bytes = frame_offset(commit.frame, page_size) + frame_bytes(page_size);
-        reserve(writer, wal_bytes)?;
-        for region in 0..=index::region_of_frame(commit.frame).region {
-            if let Err(code) = self.main.region(region) {
-                let cause = io::Error::other(format!("SQLite result code {}", code.0));
-                return Err(writer.frames.no_space("WAL-index", cause));
-            }
-        }
+        self.reserve_space(writer, commit, last.pages.len())
+            .map_err(|reason| writer.frames.reject(reason))?;
         let mut hashes = Vec::with_capacity(last.pages.len());
         let hash = |page, image: &[u8]| hashes.push(PageHash::of(page, image));
         let read = writer
@@ -497,6 +486,27 @@ impl Shim {
             .for_each_image(last, 0..last.pages.len(), hash);
         read.map_err(|_| ResultCode::IOERR_READ)?;
         Ok(hashes)
+    }
+
+    /// Secures the disk space for a transaction, in the cluster and in the local WAL and its index.
+    pub(super) fn reserve_space(
+        &self,
+        writer: &mut WriterState,
+        commit: CommitFrame,
+        pages: usize,
+    ) -> Result<(), FullReason> {
+        let page_size = writer.hashes.page_size();
+        let checked = writer.gate.check_space(pages, commit.page_count, page_size);
+        checked.map_err(FullReason::Rejected)?;
+        let wal_bytes = frame_offset(commit.frame, page_size) + frame_bytes(page_size);
+        reserve(writer, wal_bytes).map_err(|cause| FullReason::no_space("WAL", cause))?;
+        for region in 0..=index::region_of_frame(commit.frame).region {
+            if let Err(code) = self.main.region(region) {
+                let cause = io::Error::other(format!("SQLite result code {}", code.0));
+                return Err(FullReason::no_space("WAL-index", cause));
+            }
+        }
+        Ok(())
     }
 
     /// Takes the cause of the last `SQLITE_FULL`, if this shim returned it.
@@ -555,22 +565,18 @@ fn check_pages(
 }
 
 /// Preallocates WAL space, so that the write after the commit cannot fail on a full disk.
-fn reserve(writer: &mut WriterState, wal_bytes: u64) -> Result<(), ResultCode> {
+fn reserve(writer: &mut WriterState, wal_bytes: u64) -> io::Result<()> {
     if wal_bytes <= writer.reserved {
         return Ok(());
     }
     let Some(Source { wal, .. }) = &writer.source else {
-        return Err(ResultCode::FULL);
+        return Err(io::ErrorKind::NotFound.into());
     };
     let end = wal_bytes.max(writer.reserved + RESERVE_BYTES);
     // If the file system cannot preallocate, running out of space after the commit latches the
     // database.
     let range = writer.reserved..end;
-    match disk_call(DiskTarget::Database, || platform::preallocate(wal, range)) {
-        Ok(()) => {
-            writer.reserved = end;
-            Ok(())
-        }
-        Err(error) => Err(writer.frames.no_space("WAL", error)),
-    }
+    disk_call(DiskTarget::Database, || platform::preallocate(wal, range))?;
+    writer.reserved = end;
+    Ok(())
 }

@@ -21,9 +21,11 @@ use super::action::Action;
 use super::cancellation::CancelToken;
 use super::counters::{Changes, SessionChanges};
 use super::denial::Denial;
+use super::failure::Failure;
 use super::functions;
 use super::pragmas::{self, Flags, ForeignKeysPragma, Treatment};
 use super::run_time::RunTime;
+use super::schema_timer::SchemaTimer;
 use super::shadow_protection::Protection;
 
 /// The privileges with which the connection currently runs statements.
@@ -115,6 +117,8 @@ pub(crate) struct Guard {
     calls_functions: AtomicBool,
     is_change: AtomicBool,
     clock: Mutex<Clock>,
+    /// Set while the server reads the schema.
+    schema_timer: Mutex<Option<SchemaTimer>>,
     expired: AtomicBool,
     shutdown: Arc<AtomicBool>,
     /// The token of the running request, or `None` if it cannot be cancelled.
@@ -149,6 +153,7 @@ impl Guard {
             calls_functions: AtomicBool::new(false),
             is_change: AtomicBool::new(false),
             clock: Mutex::default(),
+            schema_timer: Mutex::new(None),
             expired: AtomicBool::new(false),
             shutdown,
             cancel_token: Mutex::new(None),
@@ -280,11 +285,24 @@ impl Guard {
         self.calls_functions.load(Ordering::Relaxed)
     }
 
+    /// Runs statements of the server that read the schema, under a [`SchemaTimer`].
+    pub(crate) fn reading_schema<T>(
+        &self,
+        read: impl FnOnce() -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let outer = self.schema_timer.lock().replace(SchemaTimer::default());
+        let result = read();
+        let timer = std::mem::replace(&mut *self.schema_timer.lock(), outer);
+        result.map_err(|failure| timer.unwrap_or_default().explain(failure))
+    }
+
     /// The progress handler. Returns whether to interrupt the running statement.
     pub(crate) fn interrupts(&self) -> bool {
         let mode = self.mode();
         if mode == Mode::Server {
-            return false;
+            let is_over =
+                |it: &mut SchemaTimer| it.has_expired() || self.shutdown.load(Ordering::Relaxed);
+            return self.schema_timer.lock().as_mut().is_some_and(is_over);
         }
         let clock = *self.clock.lock();
         let now = Instant::now();

@@ -57,7 +57,8 @@ impl Control {
     /// Makes SQLite reload the schema if another connection changed it. Otherwise a pragma about a
     /// new table would return no rows.
     pub(crate) fn refresh_schema(&mut self) -> Result<(), Failure> {
-        run(&self.guard, &mut self.read_schema)
+        let guard = &self.guard;
+        guard.reading_schema(|| run(guard, &mut self.read_schema))
     }
 
     /// Makes the next statement load the schema. A write transaction must be open.

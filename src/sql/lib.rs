@@ -67,6 +67,7 @@ mod run_time;
 mod schema;
 mod schema_log;
 mod schema_size;
+mod schema_timer;
 mod script;
 mod session;
 mod settings;

@@ -41,7 +41,7 @@ impl Reader {
         page_check: Option<&Arc<PageCheck>>,
         shutdown: &Arc<AtomicBool>,
     ) -> Result<Self, SetupError> {
-        let connection = read_only::connect(&options.path, page_check)?;
+        let mut connection = read_only::connect(&options.path, page_check)?;
         let guard = Guard::new(Arc::clone(shutdown));
         let cache_kib = PAGE_CACHE_KIB.min(options.limits.cache_bytes_max >> 10);
         let pragmas = format!("PRAGMA cache_size=-{cache_kib}; PRAGMA query_only=ON");
@@ -49,7 +49,10 @@ impl Reader {
         guard.heap.charge(|| {
             set_up(&connection, &guard, &options.limits)?;
             options.extensions.load(&connection)?;
-            Ok::<(), SetupError>(connection.execute_batch(&pragmas)?)
+            // The executor replaces this handler.
+            let handler = Arc::clone(&guard);
+            connection.progress_handler(1000, Some(move || handler.interrupts()))?;
+            Ok::<(), SetupError>(guard.reading_schema(|| Ok(connection.execute_batch(&pragmas)?))?)
         })?;
         guard.deprioritize_after(DEPRIORITIZE_AFTER);
         Ok(Self {

@@ -75,7 +75,7 @@ pub(crate) fn shadow_tables(
 ) -> Result<ShadowTables, Failure> {
     let mut shadows = ShadowTables::default();
     let virtual_tables = format!(
-        "SELECT name, sql FROM {schema}.sqlite_schema WHERE rootpage = 0 AND type = 'table'"
+        "SELECT name, sql FROM {schema}.sqlite_schema WHERE rootpage = 0 AND lower(type) = 'table'"
     );
     each_row(connection, virtual_tables, |row| {
         let (owner, sql) = (text_of(row, 0), text_of(row, 1));

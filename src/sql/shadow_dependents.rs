@@ -34,9 +34,9 @@ fn check_objects(connection: &Connection, schema: &str, limit: &str) -> Result<(
         return Ok(());
     }
     let objects = format!(
-        "SELECT type, name, tbl_name, sql FROM {schema}.sqlite_schema WHERE sql NOT NULL \
-         AND (type IN ('index', 'trigger') OR rootpage > 0 AND instr(upper(sql), 'REFERENCES')) \
-         {limit}"
+        "SELECT lower(type), name, tbl_name, sql FROM {schema}.sqlite_schema WHERE sql NOT NULL \
+         AND (lower(type) IN ('index', 'trigger') \
+         OR rootpage > 0 AND instr(upper(sql), 'REFERENCES')) {limit}"
     );
     each_row(connection, objects, |row| {
         let [kind, name, table, sql] = [0, 1, 2, 3].map(|column| text_of(row, column));

@@ -187,10 +187,16 @@ impl Executor {
 
     /// Lets the authorizer protect the shadow tables of the current schema.
     pub(crate) fn update_protection(&mut self, connection: &Connection) -> Result<(), Failure> {
-        if self.protection.update(connection, &self.guard)? {
+        let guard = &self.guard;
+        if guard.reading_schema(|| self.protection.update(connection, guard))? {
             self.cache.clear();
         }
         Ok(())
+    }
+
+    /// Fails if the current schema makes it unsafe to run the statement.
+    pub(crate) fn admit(&self, prepared: &Prepared) -> Result<(), Failure> {
+        self.protection.admit(prepared, self.settings.foreign_keys)
     }
 
     /// Returns whether `sql` contains a pragma that causes the whole request to be rejected. Cached
@@ -287,7 +293,10 @@ impl Executor {
         scope: Scope,
         space: &mut ResultSpace,
     ) -> Result<StatementResult, Failure> {
-        self.update_protection(connection)?;
+        // Reading the schema can abort the batch, which a skipped text must not do again.
+        if scope.statements_max > 0 {
+            self.update_protection(connection)?;
+        }
         let cached = (scope.statements_max > 0).then(|| self.cache.take(&statement.sql));
         let result = if let Some((sql, (keyword, mut prepared))) = cached.flatten() {
             let single = SubStatement {
@@ -457,6 +466,7 @@ impl Executor {
         if scope.kind == RequestKind::Query && !is_read {
             return Err(write_in_query());
         }
+        self.admit(prepared)?;
         self.guard.has_written.fetch_or(!is_read, Ordering::Relaxed);
         let rows = self.row_format(prepared, single, scope, is_read);
         bind(prepared, single, (statement, scope))?;

@@ -182,6 +182,7 @@ impl Batch<'_> {
 #[derive(Debug)]
 pub struct Writer {
     executor: Executor,
+    pragmas: Vec<(String, String)>,
     batch_time_max: Duration,
     ran_out_of_space: bool,
     foreign_keys_requested: Option<bool>,
@@ -229,19 +230,27 @@ impl Writer {
         if options.extensions.names().is_empty() {
             connection.pragma_update(None, "threads", SORTER_THREADS)?;
         }
-        let mut executor = pages::with_any_schema(connection, || {
+        let (mut executor, pragmas) = pages::with_any_schema(connection, || {
             // FULL makes SQLite call xSync at every commit, where the commit waits for Raft.
             connection.execute_batch("PRAGMA synchronous=FULL")?;
-            Executor::new(connection, guard, &options.foreign_keys, options.limits)
+            let executor = Executor::new(connection, guard, &options.foreign_keys, options.limits);
+            executor.map(|executor| (executor, pages::pragmas(connection)))
         })?;
         executor.tracker = Tracker::new(&options.capture);
         Ok(Self {
             executor,
+            pragmas,
             batch_time_max: options.batch_time_max,
             ran_out_of_space: false,
             foreign_keys_requested: None,
             keeps_temporary_objects: false,
         })
+    }
+
+    /// The names and the initial values of the connection's reported pragmas.
+    #[must_use]
+    pub fn pragmas(&self) -> Vec<(String, String)> {
+        self.pragmas.clone()
     }
 
     /// Verifies the pages that are read beside the write connection, which has its own check.

@@ -8,12 +8,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use pages::{
     AutoVacuum, Backfill, Captured, Change, Checkpoint, CheckpointRecord, CommitDecision, Database,
-    DatabaseOptions, Error, Gate, PageHashes, RecordDraft, Redo, StartLock, create, genesis_page,
+    DatabaseOptions, Error, Gate, PageHashes, RecordDraft, Redo, SpooledBytes, StartLock,
+    SubmitError, SubmittedPages, create, genesis_page,
 };
 use rusqlite::Connection;
 use wal::{
-    Chunk, ClusterId, CommitTime, Delta, DeltaHeader, DeltaWriter, Encoding, PageNumber, PageSize,
-    Position,
+    Chunk, ClusterId, CommitTime, DatabaseHash, Delta, DeltaHeader, DeltaWriter, Encoding,
+    PageCount, PageNumber, PageSize, Position,
 };
 
 /// A log position at `index` in term 1.
@@ -199,6 +200,26 @@ impl TestDatabase {
         with_images(delta, images, |change| self.database.inject(change))
     }
 
+    /// Commits pages as the leader does for a mount. All but a few of them are spooled to a file.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`SubmittedPages::push`] and [`Database::commit_submitted`].
+    pub fn submit(
+        &mut self,
+        pages: &[(PageNumber, &[u8])],
+        page_count: PageCount,
+        hash_after: Option<DatabaseHash>,
+    ) -> Result<CommitDecision, SubmitError> {
+        let spool = SpooledBytes::new(self.path.with_file_name("submitted.spool"), 10_000);
+        let mut submitted = SubmittedPages::new(self.database.page_size(), spool, u64::MAX);
+        for (page, image) in pages {
+            submitted.push(*page, image)?;
+        }
+        self.database
+            .commit_submitted(&submitted, page_count, hash_after)
+    }
+
     /// Durably saves a checkpoint record that covers the current WAL as its overlay, which allows
     /// the WAL to be checkpointed.
     ///
@@ -270,6 +291,21 @@ pub fn reader(path: &Path) -> Connection {
         .execute_batch("PRAGMA query_only = ON; PRAGMA wal_autocheckpoint = 0;")
         .expect("failed to set the pragmas");
     connection
+}
+
+/// Returns the pages of the file `after` that differ from those of `before`, and its page count.
+#[must_use]
+pub fn changed_pages<'a>(
+    before: &[u8],
+    after: &'a [u8],
+    size: PageSize,
+) -> (Vec<(PageNumber, &'a [u8])>, PageCount) {
+    let numbers = (1..).filter_map(PageNumber::new);
+    let mut pages: Vec<_> = numbers.zip(after.chunks(size.len())).collect();
+    let count = PageCount(pages.last().map_or(0, |(page, _)| page.number()));
+    let mut old = before.chunks(size.len());
+    pages.retain(|(_, image)| old.next() != Some(image));
+    (pages, count)
 }
 
 /// A page number and the contents of the page.

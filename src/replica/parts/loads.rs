@@ -129,7 +129,8 @@ impl Loads {
             upload: Arc::clone(upload),
             options: options.clone(),
             foreign_keys: self.settings.enforces_foreign_keys(),
-            is_empty: self.is_empty(deadline).await,
+            // A load that replaces the database must not wait for a schema that never ends.
+            is_empty: options.replace != Some(true) && self.is_empty(deadline).await,
             page_bytes: self.cluster.watches.db_stats.borrow().page_size,
             bytes_max: self.cluster.options.transaction_bytes_max,
             reserve_bytes: reserve(&self.cluster.options),

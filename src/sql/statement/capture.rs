@@ -19,7 +19,8 @@ impl Executor {
         self.guard.set_mode(Mode::Server);
         self.protection.begin();
         self.schema_check.is_due = false;
-        self.tracker.configure(connection, &mut self.cache)
+        let configure = || self.tracker.configure(connection, &mut self.cache);
+        self.guard.reading_schema(configure)
     }
 
     /// Begins a transaction of the writer, and the recording of its changes.
@@ -38,7 +39,8 @@ impl Executor {
     fn begin_captured(&mut self, connection: &Connection) -> Result<(), Failure> {
         self.configure_capture(connection)?;
         self.control.begin_immediate()?;
-        self.tracker.begin(connection).inspect_err(|_| {
+        let begun = self.guard.reading_schema(|| self.tracker.begin(connection));
+        begun.inspect_err(|_| {
             // If the rollback fails, the next BEGIN also fails and reports the error.
             let _ = self.control.rollback();
         })

@@ -9,8 +9,9 @@ use crate::authorizer::{Guard, Mode};
 use crate::failure::Failure;
 use crate::raw::Prepared;
 use crate::schema::{prepare, shadow_tables, text_of};
+use crate::shadow_dependents;
 use crate::shadow_tables::ShadowTables;
-use crate::tokens::Keyword;
+use crate::tokens::{Keyword, Tokens};
 
 /// Like [`Prepared::new`], but fails if the statement changes a shadow table. The guard must be in
 /// the client's mode, and its protection must be current.
@@ -43,6 +44,8 @@ pub(super) struct ProtectionUpdater {
     version: Option<String>,
     read_version: Option<Prepared>,
     watches_temp: bool,
+    /// Names an object that [`shadow_dependents`] rejects, but that a mount has created.
+    unsafe_object: Option<Failure>,
 }
 
 /// When the schema cookie has to be compared.
@@ -94,6 +97,16 @@ impl ProtectionUpdater {
         let version = Some(self.read_version(connection)?);
         let main = (version != self.version).then(|| shadow_tables(connection, "main"));
         let main = main.transpose()?;
+        // The writer's own definitions are checked one by one.
+        if let Some(shadows) = &main
+            && (self.due == Due::NextStatement || self.unsafe_object.is_some())
+        {
+            let check = || shadow_dependents::check(connection, "main");
+            self.unsafe_object = match (!shadows.is_empty()).then(check) {
+                Some(Err(failure)) if failure.code != ffi::SQLITE_ERROR => return Err(failure),
+                checked => checked.and_then(Result::err),
+            };
+        }
         self.watches_temp &= guard.has_used_temp.load(Ordering::Relaxed);
         let temp = match self.watches_temp {
             true => shadow_tables(connection, "temp")?,
@@ -111,6 +124,25 @@ impl ProtectionUpdater {
             protection.main = main;
         }
         Ok(has_changed)
+    }
+
+    /// While the schema has an object on which a module could overflow the stack, admits only the
+    /// statements that can remove it. With foreign keys, DROP TABLE can fire triggers.
+    pub(super) fn admit(&self, prepared: &Prepared, foreign_keys: bool) -> Result<(), Failure> {
+        let Some(failure) = &self.unsafe_object else {
+            return Ok(());
+        };
+        let sql = prepared.sql();
+        let is_word = |index, word| {
+            Tokens::new(&sql)
+                .nth(index)
+                .is_some_and(|it| it.is_word(word))
+        };
+        let is_drop = is_word(0, "DROP") && !(foreign_keys && is_word(1, "TABLE"));
+        match is_drop || is_word(0, "PRAGMA") {
+            true => Ok(()),
+            false => Err(failure.clone()),
+        }
     }
 
     fn read_version(&mut self, connection: &Connection) -> Result<String, Failure> {

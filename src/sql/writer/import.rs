@@ -154,6 +154,7 @@ fn apply_long_statement(
         connection.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, value_bytes_max)?;
         let (prepared, _) = protection::compile(connection, guard, &sql, 0)?;
         let mut prepared = prepared.ok_or_else(no_statement)?;
+        executor.admit(&prepared)?;
         guard.set_running(Mode::Write);
         while prepared.step()? {}
         Ok(())

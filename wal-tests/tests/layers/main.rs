@@ -32,5 +32,6 @@ mod page_check;
 mod readers;
 mod recovery;
 mod shrink;
+mod submitted;
 mod tidy;
 mod transport;

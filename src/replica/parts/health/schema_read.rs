@@ -61,7 +61,8 @@ pub(super) async fn monitor(monitor: &HealthMonitor) {
 
 /// Runs queries, and returns the first value of the last one or the message of the failure.
 pub(super) async fn read(readers: &Readers, queries: &[&str]) -> Result<Option<Value>, String> {
-    let request = Program::of_sql(RequestKind::Query, queries.iter().copied());
+    let mut request = Program::of_sql(RequestKind::Query, queries.iter().copied());
+    request.statement_timeout = Some(STATEMENT_TIMEOUT);
     let (sender, reply) = oneshot::channel();
     let done = Box::new(move |reply| drop(sender.send(reply)));
     let submitted = readers.submit(request, CancelToken::default(), done);
@@ -94,5 +95,7 @@ const STATEMENTS: [&str; 2] = [
     "PRAGMA freelist_count",
 ];
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// Ends the read of a schema that never ends, which would block checkpoints even after a load.
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A page may be under repair, or memory short for a moment.
 const FAILURES_MIN: u32 = 3;

@@ -167,7 +167,7 @@ impl<'a> Storage<'a> {
         let mut writer = Writer::new(database.connection(), &self.context.writer)?;
         writer.set_page_check(page_check);
         // Set the pragmas before the readers, because callers check the readers first.
-        let _ = self.context.watch_senders.pragmas.set(database.pragmas());
+        let _ = self.context.watch_senders.pragmas.set(writer.pragmas());
         let watched = Some(Arc::clone(page_check));
         let readers = Readers::open_verified(self.context.readers.clone(), watched);
         let readers = readers.map_err(Error::io("start the read threads"))?;

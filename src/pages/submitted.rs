@@ -1,0 +1,211 @@
+//! Submitted pages: a transaction that a mount's SQLite executed, and that the leader commits.
+//!
+//! The pages are buffered as WAL frames, so the [`Gate`](super::Gate) sees them like a captured
+//! transaction. Once the gate releases them, the leader injects them as a follower does.
+//!
+//! The pages are untrusted. Whatever could make a node fail to encode, inject or open them is
+//! rejected before the gate is called. B-trees are not checked.
+
+use std::borrow::Cow;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use wal::format::{FRAME_HEADER_BYTES, frame_offset};
+use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
+
+use super::capture::{Captured, CommitFrame, Frames, FullReason, LastImages};
+use super::error::Error;
+use super::ffi::ResultCode;
+use super::inject::{self, Change};
+use super::page_hashes::PageHashes;
+use super::page_order::PageOrder;
+use super::shim::{CommitDecision, PANIC_IN_COMMIT, Shim, WriterState};
+use super::spooled_bytes::SpooledBytes;
+use super::submitted_header::{self, HEADER_BYTES, SubmittedHeaderError};
+use super::wal_index::failed;
+
+/// Why submitted pages were not proposed. The message is meant for the user of the mount.
+#[derive(Debug, thiserror::Error)]
+pub enum SubmitError {
+    /// No SQLite transaction on this database has such pages.
+    #[error("{0}; restart the mount, and report a bug if this happens again")]
+    InvalidPages(Error),
+    /// The nodes could not use the database with this header.
+    #[error(transparent)]
+    Header(#[from] SubmittedHeaderError),
+    /// The transaction is too large, or a disk is full.
+    #[error(transparent)]
+    Full(#[from] FullReason),
+    /// The leader's own files or state prevent the commit.
+    #[error("the leader cannot commit ({0}): nothing was changed; check its log and retry")]
+    Local(Error),
+}
+
+/// The pages of one submitted transaction. Each takes 32 bytes of memory besides the spool.
+pub struct SubmittedPages {
+    frames: Frames,
+    last: LastImages,
+    hashes: Vec<PageHash>,
+    order: PageOrder,
+    /// The start of page 1, if that page was submitted.
+    header: Option<[u8; HEADER_BYTES]>,
+}
+
+impl SubmittedPages {
+    /// Creates a transaction without pages. `spool` must be empty, and no other thread may use its
+    /// path at the same time.
+    #[must_use]
+    pub const fn new(page_size: PageSize, spool: SpooledBytes, transaction_bytes_max: u64) -> Self {
+        // The page count is known only at the commit, which checks the pages against it.
+        let unknown = PageCount(u32::MAX);
+        Self {
+            frames: Frames::with_spool(page_size, spool, transaction_bytes_max),
+            last: LastImages {
+                pages: Vec::new(),
+                frames: Vec::new(),
+            },
+            hashes: Vec::new(),
+            order: PageOrder::new(page_size, unknown, unknown),
+            header: None,
+        }
+    }
+
+    /// Adds the next page, in ascending order. Blocks on the disk if the spool spills.
+    ///
+    /// # Errors
+    ///
+    /// Returns `InvalidPages` for a wrong number or length, and `Full` or `Local` if the page
+    /// cannot be stored. The transaction is then incomplete, and must be dropped.
+    pub fn push(&mut self, page: PageNumber, image: &[u8]) -> Result<(), SubmitError> {
+        let checked = self.order.check(page, image);
+        checked.map_err(SubmitError::InvalidPages)?;
+        let frame = self.frame_count() + 1;
+        let offset = frame_offset(frame, self.frames.page_size);
+        // The frame header only keeps the layout. Injection computes the real one.
+        self.write(&[0; FRAME_HEADER_BYTES], offset)?;
+        self.write(image, offset + FRAME_HEADER_BYTES as u64)?;
+        self.last.pages.push(page);
+        self.last.frames.push(frame);
+        self.hashes.push(PageHash::of(page, image));
+        if page == PageNumber::FIRST {
+            self.header = image.first_chunk().copied();
+        }
+        Ok(())
+    }
+
+    fn frame_count(&self) -> u32 {
+        self.last.frames.last().copied().unwrap_or(0)
+    }
+
+    fn write(&mut self, bytes: &[u8], offset: u64) -> Result<(), SubmitError> {
+        let written = self.frames.write(bytes, offset);
+        written.map_err(|code| match self.frames.full_reason.take() {
+            Some(reason) => reason.into(),
+            None => SubmitError::Local(failed("write the spool file")(code)),
+        })
+    }
+
+    /// Validates the pages, passes them to the gate and carries out its decision.
+    pub(super) fn commit(
+        &self,
+        shim: &Shim,
+        page_count: PageCount,
+        claimed: Option<DatabaseHash>,
+    ) -> Result<CommitDecision, SubmitError> {
+        let checked = shim.with_writer(|writer| self.check(&writer.hashes, page_count, claimed));
+        let hash_after = checked.map_err(SubmitError::InvalidPages)?;
+        let page_size = self.frames.page_size;
+        if let Some(header) = &self.header {
+            submitted_header::check(header, page_size, page_count)?;
+        }
+        let frames_before = inject::frames_before_next(shim, page_size);
+        let frames_before = frames_before.map_err(SubmitError::Local)?;
+        let frame = frames_before.saturating_add(self.frame_count());
+        let commit = CommitFrame { frame, page_count };
+        let mut decision = CommitDecision::Discard;
+        let finished = catch_unwind(AssertUnwindSafe(|| {
+            decision = shim.with_writer(|writer| self.propose(shim, writer, commit, hash_after))?;
+            if decision == CommitDecision::Release
+                && let Err(error) = self.inject(shim, page_count, hash_after)
+            {
+                shim.latch(&format!("failed to write a committed transaction: {error}"));
+            }
+            Ok::<_, FullReason>(())
+        }));
+        match finished {
+            Ok(proposed) => proposed?,
+            Err(_) => shim.latch(PANIC_IN_COMMIT),
+        }
+        Ok(decision)
+    }
+
+    /// Checks the page numbers against the database, and returns its hash after the transaction.
+    fn check(
+        &self,
+        before: &PageHashes,
+        page_count: PageCount,
+        claimed: Option<DatabaseHash>,
+    ) -> Result<DatabaseHash, Error> {
+        let page_size = before.page_size();
+        let last = *self.last.pages.last().ok_or_else(inject::no_pages)?;
+        if page_size != self.frames.page_size {
+            return Err(Error::change("the database has another page size", last));
+        }
+        let mut order = PageOrder::new(page_size, before.page_count(), page_count);
+        let pages = || self.last.pages.iter().copied();
+        pages().try_for_each(|page| order.check_number(page))?;
+        order.finish(last)?;
+        // That page is never written, so the file would be shorter than its header says.
+        if page_count.0 == page_size.lock_byte_page().number() {
+            let what = "the database ends with the lock-byte page";
+            return Err(Error::change(what, page_size.lock_byte_page()));
+        }
+        // The current header is valid, and stays so for as long as its page count does.
+        if self.header.is_none() && page_count != before.page_count() {
+            let what = "the page count changes but the database header does not";
+            return Err(Error::change(what, PageNumber::FIRST));
+        }
+        let hash_after = before.preview(page_count, pages().zip(self.hashes.iter().copied()));
+        inject::expect_hash(claimed.unwrap_or(hash_after), hash_after)?;
+        Ok(hash_after)
+    }
+
+    fn propose(
+        &self,
+        shim: &Shim,
+        writer: &mut WriterState,
+        commit: CommitFrame,
+        hash_after: DatabaseHash,
+    ) -> Result<CommitDecision, FullReason> {
+        shim.reserve_space(writer, commit, self.last.pages.len())?;
+        Ok(writer.gate.commit(&Captured {
+            frames: &self.frames,
+            last: &self.last,
+            page_count: commit.page_count,
+            hashes_before: &writer.hashes,
+            hash_after,
+            shim,
+            source: writer.source.as_ref().expect("the database is open"),
+        }))
+    }
+
+    fn inject(
+        &self,
+        shim: &Shim,
+        page_count: PageCount,
+        hash_after: DatabaseHash,
+    ) -> Result<(), Error> {
+        let read = |(page, frame): (&PageNumber, &u32)| {
+            let mut image = vec![0; self.frames.page_size.len()];
+            let read = self.frames.read_page(*frame, &mut image);
+            read.map_err(|_| failed("read the spool file")(ResultCode::IOERR_READ))?;
+            Ok((*page, Cow::Owned(image)))
+        };
+        let change = Change {
+            page_count,
+            hash_before: shim.with_writer(|writer| writer.hashes.sum()),
+            hash_after,
+            pages: &mut self.last.pages.iter().zip(&self.last.frames).map(read),
+        };
+        inject::inject(shim, change)
+    }
+}
