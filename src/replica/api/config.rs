@@ -14,6 +14,7 @@ use crate::api::Discovery;
 use crate::api::Recovery;
 use raft::log::{Files, LogOptions};
 use sql::{Extensions, Limits};
+use wal::PageSize;
 
 /// The name and the addresses under which a node is a member of the Raft groups of its databases.
 #[derive(Clone, Debug)]
@@ -61,6 +62,8 @@ pub struct DatabaseConfig {
     pub bootstrap_expect: u64,
     /// The members for a manual cluster recovery, if the operator requested one.
     pub recovery: Option<Recovery>,
+    /// The page size if this node creates the database. Only tests choose another one.
+    pub page_size: PageSize,
     /// Whether foreign keys are enforced, until a client sets that for the cluster.
     pub foreign_keys: bool,
     /// The memory from which the database derives every limit that has no option of its own.
@@ -158,6 +161,7 @@ impl DatabaseConfig {
             discovery: None,
             bootstrap_expect: 0,
             recovery: None,
+            page_size: PageSize::DEFAULT,
             foreign_keys: false,
             memory,
             open_timeout: Duration::from_secs(10),

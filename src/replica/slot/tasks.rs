@@ -20,7 +20,7 @@ use pages::{AutoVacuum, genesis_page};
 use raft::{LeaderId, Payload, ProposalResponder};
 use wal::{
     Chunk, DatabaseHash, DeltaHeader, DeltaWriter, Encoding, PageCount, PageHash, PageNumber,
-    PageSize, Settings,
+    Settings,
 };
 
 /// Starts the tasks that run for as long as the replica is open.
@@ -127,7 +127,7 @@ fn ready_to_create(replica: &Replica) -> Option<LeaderId> {
 
 async fn propose_genesis(replica: &Replica, origin: Origin, leader: LeaderId) {
     let awaits_restore = restore::is_restore_requested(&replica.restore).await;
-    let page_size = PageSize::DEFAULT;
+    let page_size = replica.cluster.options.page_size;
     let image = genesis_page(page_size, AutoVacuum::None);
     let hash = DatabaseHash::default().with(PageHash::of(PageNumber::FIRST, &image));
     let header = DeltaHeader {

@@ -15,7 +15,8 @@
 //!
 //! If `WAL_TRACE` is set, every file operation is appended to `DATA-DIRECTORY.trace`. `WAL_FAULT`
 //! makes one of those operations fail (see `wal_tests::recorder`). Both need Linux.
-//! `WAL_ARCHIVE` is the URL of an archive to write.
+//! `WAL_ARCHIVE` is the URL of an archive to write, and `WAL_PAGE_BYTES` the page size of a new
+//! database.
 
 #[cfg(target_os = "linux")]
 #[path = "../interposed.rs"]
@@ -65,7 +66,11 @@ fn main() -> std::process::ExitCode {
 }
 
 async fn serve() -> Result<(), Box<dyn std::error::Error>> {
-    let (options, http_addr) = options(std::env::args().skip(1))?;
+    let (mut options, http_addr) = options(std::env::args().skip(1))?;
+    if let Ok(bytes) = std::env::var("WAL_PAGE_BYTES") {
+        let page_size = wal::PageSize::new(bytes.parse()?);
+        options.database.page_size = page_size.ok_or("invalid page size")?;
+    }
     #[cfg(target_os = "linux")]
     record(&options.database.data_dir)?;
     let control = options.database.data_dir.with_extension("control");
