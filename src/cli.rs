@@ -27,6 +27,7 @@ mod logging;
 mod manual;
 mod member_flags;
 mod memory_flags;
+mod mount;
 mod node_tls_flags;
 mod otlp_flags;
 mod rqlited_flags;
@@ -96,6 +97,7 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::Leader(flags) => exit_status(client::leader::run(&flags)),
         Command::ManPages { directory } => exit_status(completions::write_man_pages(&directory)),
         Command::Members(flags) => exit_status(client::members::run(&flags)),
+        Command::Mount(flags) => mount::run(flags).unwrap_or_else(|error| exit_status(Err(error))),
         Command::Restore(flags) => exit_status(client::restore::run(&flags)),
         Command::Serve(flags) if flags.version => exit_status(version::run()),
         Command::Serve(flags) => match ServeConfig::from_flags(*flags) {

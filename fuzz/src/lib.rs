@@ -34,6 +34,7 @@ pub use targets::inject::inject;
 pub use targets::load::load;
 pub use targets::log::log;
 pub use targets::messages::messages;
+pub use targets::mount::mount;
 pub use targets::patch::patch;
 pub use targets::responses::responses;
 pub use targets::snapshot::snapshot;
@@ -109,7 +110,7 @@ const fn target(
 }
 
 /// All fuzz targets.
-pub const TARGETS: [Target; 18] = [
+pub const TARGETS: [Target; 19] = [
     target("responses", responses, targets::responses::samples),
     Target {
         words: &targets::bodies::WORDS,
@@ -130,6 +131,7 @@ pub const TARGETS: [Target; 18] = [
     },
     target("log", log, targets::log::samples),
     target("messages", messages, targets::messages::samples),
+    target("mount", mount, targets::mount::samples),
     target("patch", patch, targets::patch::samples),
     target("snapshot", snapshot, targets::snapshot::samples),
     Target {

@@ -10,6 +10,7 @@ pub(crate) mod inject;
 pub(crate) mod load;
 pub(crate) mod log;
 pub(crate) mod messages;
+pub(crate) mod mount;
 pub(crate) mod patch;
 pub(crate) mod responses;
 pub(crate) mod snapshot;

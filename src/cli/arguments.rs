@@ -11,6 +11,12 @@ pub(crate) enum ArgumentError {
     /// rqlited's rule and wording. A flag after the data directory would be silently ignored.
     #[error("arguments after data directory ({0}) are not accepted")]
     AfterDataDirectory(String),
+    /// Without the separator, the flags of a mount's command would be taken for the mount's own.
+    #[error("unexpected argument {0}; to run a command, write `wallaby mount DIR -- {0} ...`")]
+    CommandWithoutSeparator(String),
+    /// An unset shell variable must not turn a standby into a mount that always writes.
+    #[error("no command follows `--`; name the command, or omit `--`")]
+    EmptyCommand,
     /// A flag that needs a value is the last argument.
     #[error("flag needs an argument: -{0}")]
     NoValue(String),
@@ -57,15 +63,28 @@ pub(crate) fn normalise(
         .or_else(|| program.find_subcommand("serve"))
         .expect("serve is declared");
     let is_serve = command.get_name() == "serve";
+    let is_mount = command.get_name() == "mount";
     let mut normalised = vec![OsString::from(command.get_name())];
     let mut positional = Vec::new();
+    let mut has_mount_point = false;
     while let Some(argument) = rest.next() {
         let text = argument.to_string_lossy().into_owned();
         if text == "--" {
+            if is_mount && rest.peek().is_none() {
+                return Err(ArgumentError::EmptyCommand);
+            }
             positional.extend(rest);
             break;
         }
         if !text.starts_with('-') || text == "-" {
+            if is_mount {
+                // clap expects the directory before `--`, and only the command after it.
+                if std::mem::replace(&mut has_mount_point, true) {
+                    return Err(ArgumentError::CommandWithoutSeparator(text));
+                }
+                normalised.push(argument);
+                continue;
+            }
             positional.push(argument);
             if is_serve {
                 positional.extend(rest);
@@ -273,6 +292,19 @@ mod tests {
             &["demo", "x", "-port-base", "2000", "y"],
             Ok(&["demo", "--port-base=2000", "--", "x", "y"]),
         );
+    }
+
+    #[test]
+    fn mount_command_follows_the_separator() {
+        check(
+            &["mount", "db", "-name", "a", "--", "app", "-help", "--"],
+            Ok(&["mount", "db", "--name=a", "--", "app", "-help", "--"]),
+        );
+        let message =
+            "unexpected argument app; to run a command, write `wallaby mount DIR -- app ...`";
+        check(&["mount", "db", "app", "-x"], Err(message));
+        let message = "no command follows `--`; name the command, or omit `--`";
+        check(&["mount", "db", "--"], Err(message));
     }
 
     #[test]

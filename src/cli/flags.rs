@@ -16,6 +16,7 @@ use crate::cli::http_flags::HttpFlags;
 use crate::cli::logging::LogFormat;
 use crate::cli::member_flags::MemberFlags;
 use crate::cli::memory_flags::MemoryFlags;
+use crate::cli::mount::MountFlags;
 use crate::cli::node_tls_flags::NodeTlsFlags;
 use crate::cli::rqlited_flags::RqlitedFlags;
 use crate::cli::store_flags::StoreFlags;
@@ -88,6 +89,8 @@ pub(crate) enum Command {
     Leader(client::leader::LeaderFlags),
     /// List the cluster members, or change them with `add`, `remove NODE` and `promote NODE`.
     Members(client::members::MembersFlags),
+    /// Mount the database as a file for unmodified SQLite programs (experimental).
+    Mount(MountFlags),
     /// Restore the database from a backup, or from an archive at a point in time.
     Restore(client::restore::RestoreFlags),
     /// Run SQL interactively, from stdin or from arguments.

@@ -47,6 +47,7 @@ pub(crate) fn start(options: LogOptions) {
         .with_default(level)
         .with_target(replica::AUDIT_TARGET, LevelFilter::INFO)
         .with_target("openraft", raft)
+        .with_target("fuser", LevelFilter::ERROR)
         .with_targets(NOISY_TARGETS.map(|target| (target, noisy_level)))
         .with_targets(["quinn", "quinn_proto", "rustls"].map(|name| (name, LevelFilter::WARN)));
     let from_env = std::env::var("RUST_LOG").ok();

@@ -49,6 +49,24 @@ pub struct ClusterFlags {
     pub ca_cert: Option<PathBuf>,
 }
 
+impl ClusterFlags {
+    /// Returns the base URLs of the nodes, and the value of the `Authorization` header.
+    ///
+    /// # Errors
+    /// An address is malformed.
+    pub fn nodes_and_authorization(&self) -> Result<(Vec<String>, Option<String>), ClientError> {
+        let mut nodes = Vec::new();
+        let mut user = self.user.clone();
+        for host in &self.host {
+            let (url, url_user) = address::parse_host(host)?;
+            nodes.push(url);
+            user = user.or(url_user);
+        }
+        let authorization = user.map(|user| format!("Basic {}", STANDARD.encode(user)));
+        Ok((nodes, authorization))
+    }
+}
+
 /// A blocking client for one cluster.
 pub struct Cluster {
     connection: Connection,
@@ -75,14 +93,7 @@ impl Cluster {
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .tls_config(tls::config(flags.ca_cert.as_deref())?)
             .build();
-        let mut nodes = Vec::new();
-        let mut user = flags.user.clone();
-        for host in &flags.host {
-            let (url, url_user) = address::parse_host(host)?;
-            nodes.push(url);
-            user = user.or(url_user);
-        }
-        let authorization = user.map(|user| format!("Basic {}", STANDARD.encode(user)));
+        let (nodes, authorization) = flags.nodes_and_authorization()?;
         Ok(Self {
             connection: Connection::new(config, authorization),
             nodes: RefCell::new(nodes),

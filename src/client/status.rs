@@ -58,6 +58,7 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
         "archive": health["archive"],
         "changes": status.changes,
         "members": status.members,
+        "mounts": status.mounts,
     });
     report(status.render(), &json);
     match health["status"].as_str() {
@@ -73,6 +74,7 @@ pub(crate) struct Status {
     members: Vec<Value>,
     health: Value,
     changes: Value,
+    mounts: Value,
 }
 
 impl Status {
@@ -82,12 +84,17 @@ impl Status {
             members: members(cluster)?,
             health: cluster.json("/status?key=health")?,
             changes: changes::fetch_status(cluster)?,
+            mounts: cluster.json("/status?key=mounts")?,
         })
     }
 
-    /// The members, the archive, change data capture, and each problem with its remedy.
+    /// The members, mounts, archive and change data capture, and each problem with its remedy.
     pub(crate) fn render(&self) -> String {
         let mut sections = vec![overview(&self.members)];
+        sections.extend(mounts(&self.mounts));
+        if self.mounts["lease"]["held"] == true && self.mounts["lease"]["holder"].is_null() {
+            sections.push("The mount that holds the lease is not connected.".to_owned());
+        }
         if self.health["archive"].is_object() {
             sections.push(archive(&self.health["archive"]));
         }
@@ -109,6 +116,27 @@ impl Status {
             sections.push(pending.join("\n"));
         }
         sections.join("\n\n")
+    }
+}
+
+/// Formats the connected mounts as a table, if there are any.
+fn mounts(mounts: &Value) -> Option<String> {
+    let headers = ["MOUNT", "ADDRESS", "STATE", "BEHIND", "WRITE LOCK", "LEASE"];
+    let connected = mounts["connected"].as_array().filter(|it| !it.is_empty())?;
+    let rows = connected.iter().map(|mount| {
+        let [name, address, state, lease] =
+            ["name", "address", "state", "lease"].map(|key| text(&mount[key]));
+        let lock = (mount["write_lock"] == true).then(|| "held".to_owned());
+        let (state, lock) = (state.replace('_', " "), lock.unwrap_or_default());
+        [name, address, state, lag(mount), lock, lease]
+    });
+    Some(table(&headers, rows))
+}
+
+fn lag(progress: &Value) -> String {
+    match progress["lag_entries"].as_u64().unwrap_or(0) {
+        1 => "1 entry".to_owned(),
+        entries => format!("{entries} entries"),
     }
 }
 
@@ -151,10 +179,7 @@ pub(crate) fn overview(members: &[Value]) -> String {
         let round_trip = details["round_trip_seconds"].as_f64();
         let behind = match &details["catch_up"]["percent"] {
             Value::Null if !is_reachable => "unreachable".to_owned(),
-            Value::Null => match details["lag_entries"].as_u64().unwrap_or(0) {
-                1 => "1 entry".to_owned(),
-                entries => format!("{entries} entries"),
-            },
+            Value::Null => lag(details),
             percent => format!("receiving snapshot, {percent}%"),
         };
         let database = match leader {

@@ -8,6 +8,7 @@ pub(crate) mod idempotency_key;
 pub(crate) mod leader;
 pub(crate) mod load;
 pub(crate) mod maintenance;
+pub(crate) mod mount;
 pub mod nodes;
 pub(crate) mod promotion;
 pub(crate) mod queue;

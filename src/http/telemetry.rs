@@ -6,6 +6,7 @@ pub(crate) mod health;
 pub(crate) mod history;
 pub(crate) mod latency;
 pub(crate) mod metrics;
+pub(crate) mod mounts;
 pub(crate) mod otlp;
 pub(crate) mod report;
 pub(crate) mod slow_request;

@@ -95,11 +95,15 @@ pub enum Bug {
     FeedGapIgnored,
     /// The database stays in use after it has failed to write a committed transaction.
     FailedCommitNotLatched,
+    /// The leader commits a mount's pages although they were made on an earlier state.
+    MountBaseIgnored,
+    /// A mount's resent commit is judged without consulting the reply cache.
+    MountRetryNotResolved,
 }
 
 impl Bug {
     /// Every bug, in declaration order.
-    pub const ALL: [Self; 37] = [
+    pub const ALL: [Self; 39] = [
         Self::AckBeforeSync,
         Self::AckBeforeWrite,
         Self::VoteNotSynced,
@@ -137,6 +141,8 @@ impl Bug {
         Self::RejectedRowsDelivered,
         Self::FeedGapIgnored,
         Self::FailedCommitNotLatched,
+        Self::MountBaseIgnored,
+        Self::MountRetryNotResolved,
     ];
 
     /// Returns the test that detects this bug: the test binary and a substring of the test name.
@@ -185,6 +191,8 @@ impl Bug {
             Self::RejectedRowsDelivered => ("cluster", "rejected_delta_is_not_delivered"),
             Self::FeedGapIgnored => ("cluster", "purged_position_is_gone"),
             Self::FailedCommitNotLatched => ("layers", "panic_in_gate_latches_database"),
+            Self::MountBaseIgnored => ("process", "mount::stale_commit_is_rejected"),
+            Self::MountRetryNotResolved => ("process", "mount::resent_commit_applies_once"),
         }
     }
 

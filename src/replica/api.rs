@@ -27,6 +27,7 @@ pub(crate) mod incidents;
 pub(crate) mod logins;
 pub(crate) mod memory;
 pub(crate) mod message;
+pub(crate) mod mounts;
 pub(crate) mod outcomes;
 pub(crate) mod reported;
 pub(crate) mod requests;

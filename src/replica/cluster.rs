@@ -72,6 +72,7 @@ use crate::store::applied_state::AppliedStateTracker;
 use crate::store::disk_space::DiskSpace;
 use crate::store::in_flight::InFlight;
 use crate::store::members::MembershipView;
+use crate::store::mounts::MountRegistry;
 use crate::store::proposer::Consensus;
 use crate::store::repair::Repairs;
 use crate::store::reservation::Reservation;
@@ -95,6 +96,7 @@ pub(crate) struct Cluster {
     pub(crate) in_flight: Arc<InFlight>,
     /// The interactive transactions that this node holds.
     pub(crate) transactions: Arc<Transactions>,
+    pub(crate) mounts: MountRegistry,
     pub(crate) applied_state: Arc<AppliedStateTracker>,
     pub(crate) counters: Arc<Counters<NodeCounter>>,
     pub(crate) confirmations: Confirmations,

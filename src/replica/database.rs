@@ -37,6 +37,8 @@ pub(crate) mod status;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
 use tokio::sync::watch;
 
 use crate::api::active_requests::ActiveRequests;
@@ -47,7 +49,8 @@ use crate::api::config::DatabaseConfig;
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::outcomes::Outcomes;
-use crate::api::{LoadOptions, RequestError, SqlResponse};
+use crate::api::{LeaderError, LoadOptions, RequestError, SqlResponse};
+use crate::parts::mounts::MountRequest;
 use crate::slot::Slot;
 use crate::store::disk_space::reserve;
 use crate::store::scratch::free_bytes;
@@ -232,6 +235,22 @@ impl Database {
     /// See [`FeedError`]; `Overloaded` if too many feeds are open.
     pub fn changes(&self, request: FeedRequest) -> BoxFuture<'_, Result<ChangeFeed, FeedError>> {
         Box::pin(feed::open(&self.slot, request))
+    }
+
+    /// Starts serving a mount on the leader, and returns the bytes to send to it.
+    ///
+    /// # Errors
+    ///
+    /// `LeaderNotFound` if this node is not the leader, and `Busy` if too many mounts are
+    /// connected.
+    pub fn serve_mount(
+        &self,
+        request: MountRequest,
+    ) -> BoxFuture<'_, Result<BoxStream<'static, Bytes>, RequestError>> {
+        Box::pin(async move {
+            let accepted = self.slot.replica()?.mounts.accept(request).await;
+            accepted.map_err(LeaderError::into_request_error)
+        })
     }
 
     /// On the leader, replicates that the webhook's receiver has all changes up to `index`. After a

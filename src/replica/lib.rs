@@ -50,6 +50,7 @@ pub use api::host_health::HostHealth;
 pub use api::idempotency_key::IdempotencyKey;
 pub use api::logins::LoginError;
 pub use api::memory::{MemoryLimit, MemoryUsage};
+pub use api::mounts::{MountState, MountStatus, MountsStatus};
 pub use api::outcomes::{Outcomes, RequestClass};
 pub use api::reported::Watchdog;
 pub use api::session::{
@@ -71,6 +72,7 @@ pub use database::restoring::Restoring;
 pub use database::session::{Cursor, SessionResponse};
 pub use database::status::{LeaderProbeError, Monitor};
 pub use parts::maintenance::MaintenanceError;
+pub use parts::mounts::MountRequest;
 pub use slot::claim::ClaimedDirectory;
 pub use slot::offline::{Offline, recover_offline};
 pub use slot::{BACKUPS_MAX, DirectoryLock, Resources, Slot};

@@ -12,6 +12,7 @@
 //! | `holder` | `Holder` | runs interactive transactions |
 //! | `loads` | `Loads` | validates and commits uploads |
 //! | `changes` | `Changes` | reads the log for feeds, and decides how long it is retained |
+//! | `mounts` | `Mounts` | sends commits to mounts, and commits their pages |
 //! | `maintenance` | `Maintenance` | checkpoints, and purges the log |
 //! | `health` | `HealthMonitor` | evaluates the health checks |
 
@@ -23,6 +24,7 @@ pub(crate) mod health;
 pub(crate) mod holder;
 pub(crate) mod loads;
 pub(crate) mod maintenance;
+pub(crate) mod mounts;
 pub(crate) mod peer_error;
 pub(crate) mod preparation;
 pub(crate) mod reads;

@@ -21,6 +21,7 @@ use crate::parts::health::HealthMonitor;
 use crate::parts::holder::Holder;
 use crate::parts::loads::Loads;
 use crate::parts::maintenance::Maintenance;
+use crate::parts::mounts::Mounts;
 use crate::parts::reads::Reads;
 use crate::parts::restore::Restore;
 use crate::parts::router::Router;
@@ -45,6 +46,7 @@ pub(crate) struct Replica {
     pub(crate) holder: Arc<Holder>,
     pub(crate) loads: Arc<Loads>,
     pub(crate) changes: Arc<Changes>,
+    pub(crate) mounts: Arc<Mounts>,
     pub(crate) maintenance: Arc<Maintenance>,
     pub(crate) monitor: Arc<HealthMonitor>,
     pub(crate) writes: Arc<WriteQueue>,

@@ -48,6 +48,7 @@ pub(crate) mod in_flight;
 pub(crate) mod manifest;
 pub(crate) mod member_list;
 pub(crate) mod members;
+pub(crate) mod mounts;
 pub(crate) mod page_history;
 pub(crate) mod proposer;
 pub(crate) mod purge_requests;

@@ -278,6 +278,19 @@ impl Delta {
         }
     }
 
+    /// Returns the encoding of this delta without its metadata.
+    #[must_use]
+    pub fn without_metadata(&self) -> Vec<u8> {
+        let mut bytes = [&self.bytes[..self.metadata], &self.bytes[self.rows..]].concat();
+        let payload = payload_offset(self.entries);
+        let checksum = crc32fast::hash(&bytes[payload..]);
+        bytes[132..136].copy_from_slice(&checksum.to_le_bytes());
+        bytes[144..148].fill(0);
+        let checksum = header_checksum(&bytes[..156], &bytes[HEADER_BYTES..payload]);
+        bytes[156..160].copy_from_slice(&checksum.to_le_bytes());
+        bytes
+    }
+
     /// Returns the number of pages. The last chunk of a batch has at least one.
     #[must_use]
     #[expect(clippy::len_without_is_empty, reason = "a delta is never empty")]

@@ -15,6 +15,8 @@
 //! | 6 | 8 | `created_by` |
 //! | 7 | 0 | `awaits_restore` |
 //! | 8 | 8 | `last_commit` |
+//! | 9 | 8 | `mount_lease.epoch` |
+//! | 10 | 8 | `mount_lease.holder` |
 //!
 //! A later release adds tags. The decoder skips those that it does not know, and the next change by
 //! such a leader drops them. A release may therefore rely on a tag only if all members know it.
@@ -46,6 +48,17 @@ pub struct Settings {
     /// The timestamp of the last commit. It is set only in copies that replace the log: in the data
     /// directory and in a snapshot.
     pub last_commit: CommitTime,
+    /// Which mount may run its command.
+    pub mount_lease: MountLease,
+}
+
+/// The right of one mount to run its command and to commit that command's transactions.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct MountLease {
+    /// Counts the changes of the holder.
+    pub epoch: u64,
+    /// The ID of the mount, or `None` if the lease is free.
+    pub holder: Option<u64>,
 }
 
 /// The key with which all nodes authenticate encoded sessions.
@@ -103,6 +116,8 @@ impl Settings {
             (6, number(self.created_by)),
             (7, self.awaits_restore.then(Vec::new)),
             (8, time(self.last_commit)),
+            (9, number(Some(self.mount_lease.epoch).filter(|it| *it > 0))),
+            (10, number(self.mount_lease.holder)),
         ];
         let mut bytes = Vec::new();
         for (tag, value) in fields {
@@ -140,6 +155,8 @@ impl Settings {
                 (6, _) => settings.created_by = Some(number?),
                 (7, []) => settings.awaits_restore = true,
                 (8, _) => settings.last_commit = CommitTime(number?),
+                (9, _) => settings.mount_lease.epoch = number?,
+                (10, _) => settings.mount_lease.holder = Some(number?),
                 (1 | 7, _) => return Err(invalid),
                 _ => {}
             }

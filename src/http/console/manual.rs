@@ -59,6 +59,7 @@ pub const MANUAL: &[Section] = &[
             embed!("drizzle"),
             embed!("gorm"),
             embed!("sqlalchemy"),
+            embed!("mount"),
             embed!("changes"),
             embed!("webhook"),
         ],

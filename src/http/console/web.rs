@@ -90,7 +90,7 @@ struct File {
     content: &'static str,
 }
 
-const FILES: [File; 22] = [
+const FILES: [File; 23] = [
     File {
         name: "",
         content_type: "text/html; charset=utf-8",
@@ -112,6 +112,7 @@ const FILES: [File; 22] = [
     script("json.js", include_str!("assets/json.js")),
     script("main.js", include_str!("assets/main.js")),
     script("members.js", include_str!("assets/members.js")),
+    script("mounts.js", include_str!("assets/mounts.js")),
     script("query.js", include_str!("assets/query.js")),
     script("confirm.js", include_str!("assets/confirm.js")),
     script("result.js", include_str!("assets/result.js")),

@@ -493,7 +493,7 @@ paths:
   /status:
     get:
       operationId: status
-      summary: Show this node's state and settings, and the cluster's health
+      summary: Show this node's state and settings, and the cluster's health and mounts
       security: [basic: [status], {}]
       parameters:
         - $ref: '#/components/parameters/key'
@@ -546,6 +546,23 @@ paths:
         '500': {$ref: '#/components/responses/Failed'}
         '503': {$ref: '#/components/responses/Unavailable'}
         '504': {$ref: '#/components/responses/TimedOut'}
+  /wallaby/mount:
+    post:
+      operationId: mount
+      summary: Connect `wallaby mount` to the leader
+      description: >-
+        Both bodies are streams of binary messages. They and the parameters are not a public
+        interface. Writing and the lease also need the permission `mount`.
+      security: [basic: [backup], {}]
+      responses:
+        '200':
+          description: The leader's messages.
+          content: {application/octet-stream: {}}
+        '301':
+          description: This node is not the leader.
+          headers: {Location: {required: true, schema: {type: string}}}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '503': {$ref: '#/components/responses/Unavailable'}
   /licenses:
     get:
       operationId: licenses

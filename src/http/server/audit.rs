@@ -86,6 +86,12 @@ impl Drop for AuditedRequest {
     fn drop(&mut self) {
         let kind = match self.status {
             Some(StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS) => AuditKind::Denied,
+            // A mount asks every node many times during an election.
+            Some(StatusCode::MOVED_PERMANENTLY | StatusCode::SERVICE_UNAVAILABLE)
+                if self.path == mount_protocol::PATH =>
+            {
+                return;
+            }
             _ => AuditKind::Request(self.path),
         };
         self.client.audit(AuditEvent {
@@ -108,6 +114,7 @@ fn is_administrative(endpoint: Endpoint, method: &Method) -> bool {
         | At::DownloadSnapshot
         | At::Dump
         | At::Load
+        | At::Mount
         | At::Promote
         | At::Reap
         | At::Remove

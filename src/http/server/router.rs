@@ -33,6 +33,7 @@ use crate::handlers::download_snapshot;
 use crate::handlers::leader;
 use crate::handlers::load;
 use crate::handlers::maintenance;
+use crate::handlers::mount;
 use crate::handlers::nodes;
 use crate::handlers::promotion;
 use crate::handlers::readiness;
@@ -361,6 +362,7 @@ async fn dispatch_other(
         Endpoint::Licenses => web::licences(),
         Endpoint::Load => load::handle(server, parameters, caller, request).await,
         Endpoint::Metrics => metrics::handle(server).await,
+        Endpoint::Mount => mount::handle(server, parameters, routed.client, request).await,
         Endpoint::Nodes => nodes::handle(server, parameters).await,
         Endpoint::OpenApi => openapi::handle(),
         Endpoint::Probe => respond::empty(StatusCode::OK),

@@ -41,6 +41,7 @@ pub(crate) enum Endpoint {
     Licenses,
     Load,
     Metrics,
+    Mount,
     Nodes,
     OpenApi,
     Profile,
@@ -160,6 +161,7 @@ impl Route {
                 | Endpoint::Hrana(_)
                 | Endpoint::Leader
                 | Endpoint::Load
+                | Endpoint::Mount
                 | Endpoint::Promote
                 | Endpoint::Remove
                 | Endpoint::Sql
@@ -185,7 +187,7 @@ const UNIFIED: Endpoint = Endpoint::Statements(RequestKind::Unified);
 
 /// All routes, in the order in which they are tried.
 #[rustfmt::skip]
-pub const ROUTES: [Route; 39] = [
+pub const ROUTES: [Route; 40] = [
     exact("/", &[], &[], Endpoint::Root),
     prefix("/console", &["GET", "HEAD"], &[Permission::Ui], Endpoint::Console),
     prefix("/db/execute", &["POST"], &[Permission::Execute], EXECUTE).json(),
@@ -225,6 +227,7 @@ pub const ROUTES: [Route; 39] = [
     prefix("/debug/pprof", &[], &[Permission::Status], Endpoint::Profile),
     exact("/wallaby/history", &["GET"], &[Permission::Status], Endpoint::History).json(),
     exact("/wallaby/image", &["GET"], &[Permission::Backup], Endpoint::DownloadSnapshot),
+    exact(mount_protocol::PATH, &["POST"], &[Permission::Backup], Endpoint::Mount),
 ];
 
 /// Returns the route that matches a path.

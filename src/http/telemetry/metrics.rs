@@ -17,7 +17,7 @@ use replica::{ArchiveVerification, MemberStatus, NodeStatus, TransactionStats};
 
 use crate::server::body::{self, Body};
 use crate::server::state::Server;
-use crate::telemetry::{changes, health};
+use crate::telemetry::{changes, health, mounts};
 
 #[derive(Clone, Debug, EncodeLabelSet, Eq, Hash, PartialEq)]
 struct Member {
@@ -108,7 +108,11 @@ fn registry(server: &Server, status: &NodeStatus) -> Registry {
         let help = "Total CPU time of this process";
         registry.register("process_cpu_seconds", help, ConstCounter::new(seconds));
     }
-    health::register(&mut registry, &server.database.monitor().health());
+    let health = server.database.monitor().health();
+    health::register(&mut registry, &health);
+    if let Some(status) = &health.mounts {
+        mounts::register(&mut registry, status);
+    }
     if let Ok(status) = server.database.monitor().change_status() {
         changes::register(&mut registry, &status);
     }

@@ -32,11 +32,12 @@ use crate::server::body::Body;
 use crate::server::parameters::Parameters;
 use crate::server::respond;
 use crate::server::state::Server;
-use crate::telemetry::{changes, health};
+use crate::telemetry::{changes, health, mounts};
 
 pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response<Body> {
     let status = server.status().await;
     let facts = server.database.monitor().sqlite_info().await;
+    let health = server.database.monitor().health();
     let mut tree = json!({
         "build": { "version": env!("CARGO_PKG_VERSION"), "compiler_toolchain": "rustc" },
         "changes": server.database.monitor().change_status().ok().as_ref().map(changes::section),
@@ -46,7 +47,7 @@ pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response
             "https": server.options.tls.is_some().to_string(),
         },
         "extensions": { "names": server.database.config().extensions.names() },
-        "health": health::section(&server.database.monitor().health()),
+        "health": health::section(&health),
         "http": {
             "allow_origin": server.options.allow_origin.as_deref().unwrap_or_default(),
             "auth": if server.host.users().has_credential_store() { "enabled" } else { "disabled" },
@@ -55,6 +56,7 @@ pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response
             "tls": tls(server),
         },
         "memory": memory(server),
+        "mounts": health.mounts.as_ref().map(mounts::section),
         "node": process(server),
         "os": operating_system(),
         "runtime": runtime(),

@@ -61,11 +61,13 @@ pub enum Permission {
     Changes,
     /// `changes-admin`: enable and disable change data capture.
     ChangesAdmin,
+    /// `mount`: write through a mount, which can replace any page.
+    Mount,
 }
 
 impl Permission {
     /// All permissions, by name.
-    pub const ALL: [(Self, &'static str); 15] = [
+    pub const ALL: [(Self, &'static str); 16] = [
         (Self::Backup, "backup"),
         (Self::Changes, "changes"),
         (Self::ChangesAdmin, "changes-admin"),
@@ -74,6 +76,7 @@ impl Permission {
         (Self::JoinReadOnly, "join-read-only"),
         (Self::LeaderOps, "leader-ops"),
         (Self::Load, "load"),
+        (Self::Mount, "mount"),
         (Self::Query, "query"),
         (Self::Ready, "ready"),
         (Self::Remove, "remove"),

@@ -97,6 +97,12 @@ checks! {
     ChangeDelivery = "cdc_delivery",
     /// A consumer of the change feed is about to fall out of the retained log.
     ChangeLag = "cdc_lag",
+    /// A mount does not keep up with the commits.
+    MountLag = "mount_lag",
+    /// A mount's last commit was rejected recently.
+    MountCommit = "mount_commit",
+    /// The mount that holds the lease is not connected.
+    MountLease = "mount_lease",
 }
 
 /// How urgent a problem is.

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::active_requests::SlowWrite;
 use super::checks::{Problem, Severity};
+use super::mounts::MountsStatus;
 
 /// How a node was started with respect to `-archive` or `-auto-backup`.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
@@ -73,6 +74,8 @@ pub(crate) struct HealthReport {
     pub(crate) is_writer_busy: bool,
     /// Lets the leader name the client of a write that this node has forwarded.
     pub(crate) slow_writes: Vec<SlowWrite>,
+    /// Set on the leader.
+    pub(crate) mounts: Option<MountsStatus>,
 }
 
 /// A check that has not run yet on one node.
@@ -106,6 +109,8 @@ pub struct ClusterHealth {
     pub write_wait: Duration,
     /// The state of the archive, if there is a reachable leader that archives.
     pub archive: Option<ArchiveSummary>,
+    /// The mounts, if there is a reachable leader.
+    pub mounts: Option<MountsStatus>,
     /// The backup flags that a new member should be started with.
     pub backup_arguments: Vec<String>,
 }

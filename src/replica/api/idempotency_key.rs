@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use super::auth::Credentials;
+use mount_protocol::MountId;
 
 /// Identifies a write, so that a retry receives the cached reply instead of executing again.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -31,6 +32,15 @@ impl IdempotencyKey {
         Self {
             id: xxh3_128(&[caller.as_bytes(), &[0], name].concat()).max(Self::ID_MIN),
             content: hasher.digest().max(1),
+        }
+    }
+
+    /// The key of a mount's transaction. It counts as generated, because a mount retries at once.
+    pub(crate) fn of_mount(mount: MountId, sequence: u64) -> Self {
+        let id = xxh3_128([mount.0, sequence].map(u64::to_le_bytes).as_flattened());
+        Self {
+            id: id.max(Self::ID_MIN),
+            content: 0,
         }
     }
 

@@ -83,6 +83,12 @@ impl MemoryLimit {
         self.part(96 << 20, 64).max(1)
     }
 
+    /// The number of mounts. One that catches up takes a few times the size of a log entry.
+    #[must_use]
+    pub fn mounts(self) -> usize {
+        self.part(24 << 20, 256).max(4)
+    }
+
     /// The number of pieces of forwarded results that may be in transit to this node.
     #[must_use]
     pub fn result_pieces(self) -> usize {

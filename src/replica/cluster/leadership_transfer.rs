@@ -125,6 +125,7 @@ fn matched(cluster: &Cluster) -> BTreeMap<u64, u64> {
 async fn finish_transaction(cluster: &Cluster, deadline: Instant) {
     let share = deadline.saturating_duration_since(Instant::now()) / 2;
     let until = Instant::now() + share.min(cluster.options.transactions.idle_timeout);
+    cluster.mounts.recall_lock(until).await;
     while let Some(holder) = cluster.transactions.lock_holder() {
         if Instant::now() >= until {
             holder.abort(lost("leadership is being transferred"));

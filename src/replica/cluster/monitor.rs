@@ -46,6 +46,9 @@ pub(crate) async fn watch_leader(cluster: Arc<Cluster>) {
         let view = LeaderView { leader, vote };
         cluster.leader_view.send_if_modified(|known| {
             let is_new = *known != view;
+            if is_new {
+                *cluster.mounts.leader_changed_at.lock() = Some(std::time::Instant::now());
+            }
             *known = view;
             is_new
         });

@@ -11,6 +11,7 @@ mod dangling_keys;
 mod failure_rate;
 mod local;
 mod memory;
+mod mounts;
 mod observed;
 mod schema_read;
 mod write_wait;
@@ -25,6 +26,7 @@ use crate::cluster::Cluster;
 use crate::parts::backup_flags::BackupFlag;
 use crate::parts::loads::Loads;
 use crate::parts::maintenance::Maintenance;
+use crate::parts::mounts::Mounts;
 use crate::parts::restore::Restore;
 use crate::store::reply_cache::ReplyCache;
 use crate::store::write::WriteQueue;
@@ -37,6 +39,7 @@ pub(crate) struct HealthMonitor {
     restore: Arc<Restore>,
     maintenance: Arc<Maintenance>,
     loads: Arc<Loads>,
+    mounts: Arc<Mounts>,
     reply_cache: Arc<ReplyCache>,
     writes: Arc<WriteQueue>,
     active_requests: Arc<ActiveRequests>,
@@ -44,11 +47,13 @@ pub(crate) struct HealthMonitor {
 }
 
 impl HealthMonitor {
+    #[expect(clippy::too_many_arguments, reason = "one for each monitored part")]
     pub(crate) fn new(
         cluster: &Arc<Cluster>,
         restore: &Arc<Restore>,
         maintenance: &Arc<Maintenance>,
         loads: &Arc<Loads>,
+        mounts: &Arc<Mounts>,
         reply_cache: &Arc<ReplyCache>,
         writes: &Arc<WriteQueue>,
         active_requests: &Arc<ActiveRequests>,
@@ -59,6 +64,7 @@ impl HealthMonitor {
             restore: Arc::clone(restore),
             maintenance: Arc::clone(maintenance),
             loads: Arc::clone(loads),
+            mounts: Arc::clone(mounts),
             reply_cache: Arc::clone(reply_cache),
             writes: Arc::clone(writes),
             active_requests: Arc::clone(active_requests),
@@ -110,6 +116,7 @@ impl HealthMonitor {
             }
             if member.leader {
                 health.archive = report.archive;
+                health.mounts = report.mounts;
             }
             for (check, problem) in report.problems {
                 add_named(&mut health, &check, &member.name, problem);

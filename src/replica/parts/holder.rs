@@ -27,7 +27,7 @@ use crate::store::transaction::{
     Ending, Location, SegmentGuard, Transaction, TransactionJob, cancelled, lost,
 };
 use crate::store::write::WriteQueue;
-use crate::store::write::batch::Begin;
+use crate::store::write::batch::{Begin, LockRequest};
 use crate::store::writer_thread::{Job, WriterHandle};
 use mutants::Bug;
 use sql::{ErrorCode, HeldReader, Program, ReadResult, Reply, Savepoints, StepError, Stop};
@@ -268,15 +268,13 @@ impl Holder {
                 let own_limit = client.and_then(Client::hold_limit);
                 let idle_timeout = limits.idle_timeout;
                 let hold_timeout = own_limit.unwrap_or(limits.hold_timeout.max(idle_timeout));
-                self.writes.begin(
-                    Begin {
-                        job,
-                        resumed,
-                        idle_timeout,
-                        hold_timeout,
-                    },
-                    limits.waiters_max,
-                );
+                let request = LockRequest::Transaction(Box::new(Begin {
+                    job,
+                    resumed,
+                    idle_timeout,
+                    hold_timeout,
+                }));
+                self.writes.request_lock(request, limits.waiters_max);
             }
             (Target::Reader(held), Ok(readers)) => {
                 let (segment, cancel_token) = (job.segment.clone(), job.guard.cancel_token.clone());

@@ -51,6 +51,7 @@ impl SettingsLeader {
             return Err(LeaderError::NotLeader);
         }
         self.restore.check_restored()?;
+        self.cluster.mounts.wait_for_reclaim().await;
         self.apply_flags().await
     }
 
@@ -67,7 +68,7 @@ impl SettingsLeader {
         }
         match request {
             SettingsRequest::Report => {}
-            SettingsRequest::Capture(true) => self.commit(Change::EnableCapture, timeout).await?,
+            SettingsRequest::Capture(true) => self.enable_capture(timeout).await?,
             SettingsRequest::Capture(false) => self.disable_capture(timeout).await?,
             SettingsRequest::StartWebhook => self.commit(Change::StartWebhook, timeout).await?,
             SettingsRequest::RestoreForeignKeys => self.restore_foreign_keys().await?,
@@ -120,7 +121,11 @@ impl SettingsLeader {
     }
 
     /// Commits a change with an empty write, unless it is in effect.
-    async fn commit(&self, change: Change, timeout: Duration) -> Result<(), LeaderError> {
+    pub(crate) async fn commit(
+        &self,
+        change: Change,
+        timeout: Duration,
+    ) -> Result<(), LeaderError> {
         if self.settings.includes(change) {
             let is_leader = Leadership::confirm(&*self.cluster, timeout).await;
             return is_leader.then_some(()).ok_or(LeaderError::NotLeader);
@@ -152,6 +157,18 @@ impl SettingsLeader {
         {
             drop(self.write_nothing(ACKNOWLEDGE_TIMEOUT).await);
         }
+    }
+
+    async fn enable_capture(&self, timeout: Duration) -> Result<(), LeaderError> {
+        if !self.settings.includes(Change::EnableCapture)
+            && let Some(name) = self.cluster.mounts.find(|it| it.writes)
+        {
+            return Err(LeaderError::Rejected(RequestError::InvalidInput(format!(
+                "the mount {name} writes to the database, and change data capture cannot record \
+                 the rows that a mount changes; stop that mount first"
+            ))));
+        }
+        self.commit(Change::EnableCapture, timeout).await
     }
 
     async fn disable_capture(&self, timeout: Duration) -> Result<(), LeaderError> {

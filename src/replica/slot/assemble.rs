@@ -23,6 +23,7 @@ use crate::parts::health::HealthMonitor;
 use crate::parts::holder::Holder;
 use crate::parts::loads::Loads;
 use crate::parts::maintenance::Maintenance;
+use crate::parts::mounts::Mounts;
 use crate::parts::reads::{ReadIndexBatcher, Reads};
 use crate::parts::restore::Restore;
 use crate::parts::router::Router;
@@ -41,6 +42,7 @@ use crate::store::gate::{GateState, Origin};
 use crate::store::hash_chain::HashChain;
 use crate::store::identity::random_u64;
 use crate::store::members::MembershipView;
+use crate::store::mounts::MountRegistry;
 use crate::store::proposer::Proposer;
 use crate::store::recovery::{Recovered, reconcile};
 use crate::store::repair::Repairs;
@@ -131,15 +133,7 @@ impl<'a> Assembly<'a> {
         cache: Arc<ReplyCache>,
     ) -> Result<Arc<Replica>, Error> {
         let (slot, settings, stages) = (self.slot, &gate.settings, &gate.stages);
-        let leadership = Arc::clone(&cluster) as Arc<dyn Leadership>;
-        let writes = WriteQueue::new(
-            &writer,
-            leadership,
-            &slot.options,
-            stages,
-            &self.health,
-            &self.tasks,
-        );
+        let writes = self.write_queue(&cluster, &writer, stages);
         let restore = Restore::new(&cluster, settings, &slot.awaits_restore);
         let router = Router::new(&cluster, KeyGenerator::new(random_u64()?, random_u64()?));
         let (read_index_batcher, read_index_runner) = ReadIndexBatcher::new();
@@ -152,6 +146,9 @@ impl<'a> Assembly<'a> {
             &cluster, &restore, &reads, settings, &leader, &cache, &writes,
         );
         let changes = Changes::new(&cluster, settings, &self.hash_chain);
+        let mounts = Mounts::new(
+            &cluster, &restore, settings, &leader, &changes, &writer, &writes,
+        );
         let maintenance = Maintenance::new(&cluster, &changes, &writer);
         let active_requests = Arc::clone(&slot.active_requests);
         let monitor = HealthMonitor::new(
@@ -159,6 +156,7 @@ impl<'a> Assembly<'a> {
             &restore,
             &maintenance,
             &loads,
+            &mounts,
             &cache,
             &writes,
             &active_requests,
@@ -172,6 +170,7 @@ impl<'a> Assembly<'a> {
             holder,
             loads,
             changes,
+            mounts,
             maintenance,
             monitor,
             writes,
@@ -191,6 +190,17 @@ impl<'a> Assembly<'a> {
         let requests = send_requests(Arc::clone(&replica), read_index_runner);
         self.tasks.spawn("request read index", requests);
         Ok(replica)
+    }
+
+    fn write_queue(
+        &self,
+        cluster: &Arc<Cluster>,
+        writer: &Arc<WriterHandle>,
+        stages: &Arc<Stages>,
+    ) -> Arc<WriteQueue> {
+        let leadership = Arc::clone(cluster) as Arc<dyn Leadership>;
+        let (options, health) = (&self.slot.options, &self.health);
+        WriteQueue::new(writer, leadership, options, stages, health, &self.tasks)
     }
 
     fn build_cluster(
@@ -233,6 +243,7 @@ impl<'a> Assembly<'a> {
             ),
             applied_state: Arc::clone(&gate_state.applied_state),
             counters: Arc::clone(&self.slot.resources.counters),
+            mounts: MountRegistry::default(),
             confirmations,
             leader_view: watch::Sender::default(),
             quorum: self.quorum.clone(),

@@ -30,7 +30,7 @@ use crate::api::config::DatabaseConfig;
 use crate::api::error::{Error, REBUILD};
 use pages::{CheckpointRecord, DiskTarget, disk_call};
 use sql::{Capture, CaptureLimits};
-use wal::{CommitTime, Delta, SessionSecret, Settings};
+use wal::{CommitTime, Delta, MountLease, SessionSecret, Settings};
 
 /// A change to the settings.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -48,6 +48,8 @@ pub(crate) enum Change {
     Acknowledge(u64),
     /// Has no effect if there is a secret.
     CreateSecret(SessionSecret),
+    /// Has no effect unless the epoch is the next one.
+    MountLease(MountLease),
     /// Data is loaded. What was on in its archive is turned on, and nothing is turned off.
     Load {
         foreign_keys: bool,
@@ -81,6 +83,11 @@ impl Change {
             }
             Self::Acknowledge(index) => it.webhook_index = it.webhook_index.map(|it| it.max(index)),
             Self::CreateSecret(secret) => it.session_secret = it.session_secret.or(Some(secret)),
+            Self::MountLease(next) => {
+                if next.epoch == it.mount_lease.epoch.wrapping_add(1) {
+                    it.mount_lease = next;
+                }
+            }
             Self::Load {
                 foreign_keys,
                 capture,

@@ -11,6 +11,7 @@
 
 pub(crate) mod batch;
 mod lanes;
+pub(crate) mod mount_lock;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -20,8 +21,9 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout_at;
 
-use batch::{Batch, Begin, Executed, Outcome, Pending, Turn, waiters_of};
+use batch::{Batch, Executed, LockRequest, Outcome, Pending, Turn, waiters_of};
 use lanes::Lanes;
+use mount_lock::MountTurn;
 
 use super::group_commit::GroupCommitDelay;
 use super::proposer::{Consensus, Ticket};
@@ -73,8 +75,9 @@ struct State {
     lanes: Lanes,
     /// When the running batch started, and its waiters.
     running: Option<(Instant, Waiters)>,
-    /// Whether a `Job::Writes` is queued or running on the writer thread.
+    /// Whether a `Job::Writes` is queued or running on the writer thread, or a mount has the turn.
     is_scheduled: bool,
+    mount_turn: Option<MountTurn>,
     is_closed: bool,
     delay: GroupCommitDelay,
 }
@@ -217,9 +220,9 @@ impl WriteQueue {
         }
     }
 
-    /// Queues a transaction for the write lock, of which at most `waiters_max` may wait.
-    pub(crate) fn begin(self: &Arc<Self>, begin: Begin, waiters_max: usize) {
-        let client = begin.job.guard.transaction.client_key();
+    /// Queues a request for the write lock, of which at most `waiters_max` may wait.
+    pub(crate) fn request_lock(self: &Arc<Self>, request: LockRequest, waiters_max: usize) {
+        let client = request.client();
         let is_full = |lanes: &Lanes| lanes.begins() >= waiters_max;
         let full = || overloaded(format!("-transaction-max-waiters is {waiters_max}"));
         let mut state = self.state.lock();
@@ -231,14 +234,14 @@ impl WriteQueue {
         }
         let reserved = match is_full(&state.lanes) {
             true => Err(full()),
-            false => self.reserve(&mut state, client, begin.job.segment.weight()),
+            false => self.reserve(&mut state, client, request.weight()),
         };
         match reserved {
             Ok(permit) => {
-                state.lanes.push_begin(begin, permit);
+                state.lanes.push_begin(request, permit);
                 self.schedule(state);
             }
-            Err(error) => begin.job.finish(Err(error)),
+            Err(error) => request.fail(error),
         }
     }
 
@@ -334,7 +337,11 @@ impl WriteQueue {
 
     /// Has the writer thread take a turn, behind its other jobs, if anything is queued.
     fn schedule(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
-        let is_due = !state.is_scheduled && state.lanes.writes() + state.lanes.begins() > 0;
+        let has_requests = state.lanes.writes() + state.lanes.begins() > 0;
+        if has_requests && let Some(turn) = &mut state.mount_turn {
+            turn.recall();
+        }
+        let is_due = !state.is_scheduled && has_requests;
         let is_complete = state.delay.is_complete(state.lanes.writes());
         state.is_scheduled |= is_due;
         drop(state);
@@ -390,13 +397,9 @@ impl WriteQueue {
     /// Takes the next transaction or batch. A batch must be ended with [`Self::end_batch`].
     pub(super) fn next_turn(self: &Arc<Self>) -> Option<Turn> {
         let mut state = self.state.lock();
-        if let Some(begin) = state.lanes.take_begin() {
-            self.end_turn(state);
-            let Some(leader) = self.leadership.leading() else {
-                begin.job.finish(Err(LeaderError::NotLeader));
-                return None;
-            };
-            return Some(Turn::Begin(leader, begin));
+        if let Some(request) = state.lanes.take_begin() {
+            drop(state);
+            return self.start_locked_turn(request);
         }
         self.delay_batch(&mut state);
         let (requests, since) = (state.lanes.take_writes(), Instant::now());
@@ -415,6 +418,22 @@ impl WriteQueue {
             charged_until: since,
             completed: 0,
         }))
+    }
+
+    fn start_locked_turn(self: &Arc<Self>, request: LockRequest) -> Option<Turn> {
+        let turn = match (self.leadership.leading(), request) {
+            (Some(leader), LockRequest::Mount(client, grantee)) => {
+                self.grant(leader, client, grantee);
+                return None;
+            }
+            (Some(leader), LockRequest::Transaction(begin)) => Some(Turn::Begin(leader, begin)),
+            (None, request) => {
+                request.fail(LeaderError::NotLeader);
+                None
+            }
+        };
+        self.end_turn(self.state.lock());
+        turn
     }
 
     /// The ticket with which the gate proposes the commits of one transaction.

@@ -19,6 +19,7 @@ mod interactive;
 mod load;
 mod recorder;
 mod storage;
+pub(crate) mod submit;
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -35,6 +36,7 @@ use checkpoints::Checkpointer;
 use interactive::{LEADER_CHANGED, WriteLock};
 pub(crate) use load::{Load, LoadKind};
 use storage::Storage;
+use submit::{Submit, SubmitResult};
 
 use super::chunks::StagedChunks;
 use super::gate::GateState;
@@ -75,6 +77,11 @@ pub(crate) enum Job {
         ticket: Ticket,
         queue: Arc<WriteQueue>,
     },
+    /// Commit the pages of a mount.
+    Submit {
+        submit: Box<Submit>,
+        done: oneshot::Sender<SubmitResult>,
+    },
     /// Serve the queued snapshot requests.
     PinSnapshot,
     /// Inject an accepted delta. For the last chunk of a transaction, `earlier` has the other
@@ -90,6 +97,16 @@ pub(crate) enum Job {
         received: Box<ReceivedSnapshot>,
         done: oneshot::Sender<Result<(), Error>>,
     },
+}
+
+impl Job {
+    /// Keeps a load from invalidating the transaction of a mount.
+    fn unless_postponed(self) -> Option<Self> {
+        match &self {
+            Self::Load { queue, .. } => Arc::clone(queue).unless_locked(self),
+            _ => Some(self),
+        }
+    }
 }
 
 /// The configuration and shared state of the writer thread.
@@ -239,7 +256,7 @@ impl<'a> WriterThread<'a> {
             }
             match job {
                 Ok(Job::Close { done }) => return Some(done),
-                Ok(job) => self.work(job),
+                Ok(job) => job.unless_postponed().map_or((), |job| self.work(job)),
                 Err(RecvTimeoutError::Timeout) if self.write_lock.is_held() => {}
                 Err(RecvTimeoutError::Timeout) => {
                     if let Some(open) = self.storage.get_mut() {
@@ -275,7 +292,10 @@ impl<'a> WriterThread<'a> {
                     .abort(&mut self.storage, lost(LEADER_CHANGED));
                 Ok(job)
             }
-            job @ (Job::Writes(_) | Job::Load { .. } | Job::Checkpoint { .. }) => {
+            job @ (Job::Writes(_)
+            | Job::Load { .. }
+            | Job::Submit { .. }
+            | Job::Checkpoint { .. }) => {
                 self.postponed.push_back(job);
                 Err(RecvTimeoutError::Timeout)
             }
@@ -309,6 +329,12 @@ impl<'a> WriterThread<'a> {
                 drop(load);
                 self.storage.publish_stats();
                 queue.respond(ticket.leader, ticket.waiters, executed, false);
+                self.checkpoint_when_due();
+            }
+            Job::Submit { submit, done } => {
+                let result = submit::run(&mut self.storage, *submit);
+                self.storage.publish_stats();
+                let _ = done.send(result);
                 self.checkpoint_when_due();
             }
             Job::Checkpoint { done } => match self.storage.get_mut() {

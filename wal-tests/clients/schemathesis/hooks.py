@@ -31,6 +31,8 @@ BEYOND_THE_SCHEMA = [
     r"BATON_INVALID|no SQL text is stored|already in use|not an earlier step|must be the last",
     # Destructive requests reject parameters that the description does not have.
     r"unknown parameter",
+    # Only `wallaby mount` knows the parameters of its endpoint.
+    r"of the mount protocol",
 ]
 
 # These routes match by prefix or accept any method.

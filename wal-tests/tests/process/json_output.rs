@@ -7,11 +7,12 @@ use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::mount::Mount;
 use wal_tests::process::{binary, run};
 use wal_tests::scratch;
 
 /// A command line that succeeds, and a JSON pointer into its last result. They run in this order.
-const EXAMPLES: [(&str, &str); 33] = [
+const EXAMPLES: [(&str, &str); 34] = [
     ("version", "/formats/protocol"),
     ("serve -version", "/sqlite"),
     ("help cluster", "/title"),
@@ -19,6 +20,7 @@ const EXAMPLES: [(&str, &str); 33] = [
     ("man-pages .", "/directory"),
     ("keygen", "/file"),
     ("hash-password", "/hash"),
+    ("mount -json -cache cache db -- sh -c echo${IFS}[1]", "/0"),
     ("changes enable", "/enabled"),
     (
         "shell CREATE/**/TABLE/**/t(v);INSERT/**/INTO/**/t/**/VALUES(1);SELECT*FROM/**/t",
@@ -129,6 +131,9 @@ fn results_are_json() {
     cluster.arguments(1).insert(0, "-raft-non-voter".to_owned());
     cluster.start_all(&Formation::Join);
     for (line, pointer) in EXAMPLES {
+        if line.starts_with("mount") && !Mount::is_available() {
+            continue;
+        }
         let line = line.replace("ARCHIVE", &archive);
         let mut child = Command::new(binary())
             .args(line.split(' '))

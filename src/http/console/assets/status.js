@@ -5,6 +5,7 @@ import { element, definition, find, update } from "./elements.js";
 import * as health from "./health.js";
 import * as history from "./history.js";
 import * as members from "./members.js";
+import * as mounts from "./mounts.js";
 import { count, size } from "./units.js";
 
 export function prepare() {
@@ -25,6 +26,7 @@ function showNode(status) {
   const { store, wallaby } = status;
   const { raft, sqlite3 } = store;
   health.show(status.health);
+  mounts.show(status.mounts);
   const isReady = store.ready && store.leader.node_id;
   const ready = element("span", isReady ? "yes" : "no", isReady ? "good" : "bad");
   const up = status.node.uptime.replace(/\.\d+s$/, "s");

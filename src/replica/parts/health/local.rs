@@ -5,11 +5,13 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::failure_rate::FailureRate;
 use super::memory::MemoryMonitor;
+use super::mounts::MountChecks;
 use super::write_wait::{WriteWait, is_writer_busy};
 use super::{HealthMonitor, dangling_keys, schema_read};
 use crate::api::checks::{Check, Problem};
 use crate::api::config::DatabaseConfig;
 use crate::api::health_report::{ArchiveSummary, HealthReport};
+use crate::api::mounts::MountsStatus;
 use crate::api::outcomes::RequestClass;
 use crate::api::timers::Timer;
 use crate::api::{ArchiveStatus, MemberRole};
@@ -30,6 +32,7 @@ pub(crate) async fn monitor(monitor: Arc<HealthMonitor>) {
 async fn monitor_requests(monitor: &HealthMonitor) {
     let (health, mut write_wait) = (&monitor.cluster.health, WriteWait::new());
     let [mut reads, mut writes] = [RequestClass::Read, RequestClass::Write].map(FailureRate::new);
+    let mut mounts = MountChecks::default();
     while health.failure().is_none() {
         let (problem, waiting_since) = write_wait.sample(monitor).unzip();
         health.reported.set(Check::WriteWait, problem);
@@ -41,6 +44,9 @@ async fn monitor_requests(monitor: &HealthMonitor) {
         health.reported.set(Check::RequestFailures, worst);
         let lag = RetainedLog::of(&monitor.maintenance.changes).lag_problem();
         health.reported.set(Check::ChangeLag, lag);
+        for (check, problem) in mounts.sample(&monitor.mounts_status().unwrap_or_default()) {
+            health.reported.set(check, problem);
+        }
         Timer::Health.wait().await;
     }
 }
@@ -147,7 +153,12 @@ impl HealthMonitor {
                 .collect(),
             backups: cluster.options.backups.clone(),
             archive,
+            mounts: self.mounts_status(),
         }
+    }
+
+    fn mounts_status(&self) -> Option<MountsStatus> {
+        (self.role() == MemberRole::Leader).then(|| self.mounts.status())
     }
 
     fn role(&self) -> MemberRole {

@@ -83,6 +83,13 @@ fn holder(monitor: &HealthMonitor) -> (String, String) {
             format!("The write lock is held by transaction {id} {client}, open for {seconds} s");
         return (holder, cancel(&id));
     }
+    if let Some(name) = cluster.mounts.lock_holder() {
+        let remedy = "Wait for its transaction, or stop the program on that host.";
+        return (
+            format!("The write lock is held by a program on the mount {name}"),
+            remedy.to_owned(),
+        );
+    }
     if let Some(executing) = activity.executing {
         let seconds = executing.since.elapsed().as_secs();
         let (name, remedy) = match find_request(monitor, &executing) {

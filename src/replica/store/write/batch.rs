@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::mount_lock::Grantee;
 use crate::api::LeaderError;
 use crate::api::client::ClientKey;
 use crate::store::reply_cache::{CacheLookup, ReplyCache};
@@ -29,6 +30,43 @@ pub(crate) struct Pending {
     pub(super) since: Instant,
     /// Its share of the queue's capacity, in bytes.
     pub(super) permit: OwnedSemaphorePermit,
+}
+
+/// A request to have the writer for longer than one batch.
+pub(crate) enum LockRequest {
+    Transaction(Box<Begin>),
+    Mount(ClientKey, Grantee),
+}
+
+impl LockRequest {
+    pub(super) fn client(&self) -> ClientKey {
+        match self {
+            Self::Transaction(begin) => begin.job.guard.transaction.client_key(),
+            Self::Mount(client, _) => *client,
+        }
+    }
+
+    /// The memory that it holds while it waits, in bytes.
+    pub(super) fn weight(&self) -> usize {
+        match self {
+            Self::Transaction(begin) => begin.job.segment.weight(),
+            Self::Mount(..) => 0,
+        }
+    }
+
+    pub(super) fn is_cancelled(&self) -> bool {
+        match self {
+            Self::Transaction(begin) => begin.job.guard.cancel_token.is_cancelled(),
+            Self::Mount(_, grantee) => grantee.is_closed(),
+        }
+    }
+
+    pub(super) fn fail(self, error: LeaderError) {
+        match self {
+            Self::Transaction(begin) => begin.job.finish(Err(error)),
+            Self::Mount(_, grantee) => drop(grantee.send(Err(error))),
+        }
+    }
 }
 
 /// A transaction that waits for the write lock, with the steps to run once it has the lock.

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::batch::{Begin, Pending, waiters_of};
+use super::batch::{LockRequest, Pending, waiters_of};
 use crate::api::LeaderError;
 use crate::api::client::ClientKey;
 use crate::store::fairness::{Usage, largest_holder};
@@ -34,7 +34,7 @@ pub(super) struct Lanes {
 struct Lane {
     writes: VecDeque<Pipeline>,
     /// Each with its share of the queue's capacity and the time of its arrival.
-    begins: VecDeque<(Box<Begin>, OwnedSemaphorePermit, Instant)>,
+    begins: VecDeque<(LockRequest, OwnedSemaphorePermit, Instant)>,
     /// When the client's last transaction ended.
     released_at: Option<Instant>,
 }
@@ -70,7 +70,7 @@ impl Lanes {
     pub(super) fn waiting(&self) -> usize {
         let waiting = |lane: &Lane| {
             let writes = lane.writes.iter().filter(|it| !is_cancelled(it));
-            let begins = lane.begins.iter().filter(|it| !has_ended(&it.0));
+            let begins = lane.begins.iter().filter(|it| !it.0.is_cancelled());
             writes.count() + begins.count()
         };
         self.lanes.values().map(waiting).sum()
@@ -87,10 +87,10 @@ impl Lanes {
         self.writes += 1;
     }
 
-    pub(super) fn push_begin(&mut self, begin: Begin, permit: OwnedSemaphorePermit) {
-        let client = begin.job.guard.transaction.client_key();
+    pub(super) fn push_begin(&mut self, begin: LockRequest, permit: OwnedSemaphorePermit) {
+        let client = begin.client();
         let begins = &mut self.lanes.entry(client).or_default().begins;
-        begins.push_back((Box::new(begin), permit, Instant::now()));
+        begins.push_back((begin, permit, Instant::now()));
         self.begins += 1;
     }
 
@@ -115,12 +115,12 @@ impl Lanes {
     }
 
     /// Takes the next transaction, unless it is the turn of a batch.
-    pub(super) fn take_begin(&mut self) -> Option<Box<Begin>> {
+    pub(super) fn take_begin(&mut self) -> Option<LockRequest> {
         while self.begins > 0 {
             let first = *self.order().first()?;
             let lane = self.lanes.get_mut(&first).filter(|it| !it.is_batch_due())?;
             let mut begins = std::iter::from_fn(|| lane.begins.pop_front());
-            let begin = begins.find(|(begin, ..)| !has_ended(begin));
+            let begin = begins.find(|(begin, ..)| !begin.is_cancelled());
             self.recount();
             if let Some((begin, ..)) = begin {
                 return Some(begin);
@@ -164,7 +164,7 @@ impl Lanes {
     pub(super) fn remove_cancelled(&mut self) {
         for lane in self.lanes.values_mut() {
             lane.writes.retain(|it| !is_cancelled(it));
-            lane.begins.retain(|(begin, ..)| !has_ended(begin));
+            lane.begins.retain(|(begin, ..)| !begin.is_cancelled());
         }
         self.recount();
     }
@@ -187,7 +187,7 @@ impl Lanes {
                 waiters_of(&write).fail(error);
             } else if let Some((begin, permit, _)) = lane.begins.pop_back() {
                 freed += permit.num_permits();
-                begin.job.finish(Err(error.clone()));
+                begin.fail(error.clone());
             } else {
                 break;
             }
@@ -200,7 +200,7 @@ impl Lanes {
     pub(super) fn evict_begin(&mut self, newcomer: ClientKey, error: &LeaderError) {
         let lane = self.largest(|lane| lane.begins.len(), newcomer, 1);
         if let Some((begin, ..)) = lane.and_then(|lane| lane.begins.pop_back()) {
-            begin.job.finish(Err(error.clone()));
+            begin.fail(error.clone());
             self.recount();
         }
     }
@@ -237,10 +237,6 @@ fn bytes(write: &[Pending]) -> usize {
 
 fn is_cancelled(write: &[Pending]) -> bool {
     write[0].waiter.cancel_token.is_cancelled()
-}
-
-fn has_ended(begin: &Begin) -> bool {
-    begin.job.guard.cancel_token.is_cancelled()
 }
 
 /// Enough for thousands of clients. SQLite executes a batch of this size in about a millisecond.

@@ -15,7 +15,7 @@ const METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD"];
 const CHALLENGE: Option<&str> = Some("Basic realm=\"rqlite\"");
 
 /// The permissions required for each path: rqlite's, plus those of Wallaby's own endpoints.
-const REQUIRED: [(&str, &[&str]); 39] = [
+const REQUIRED: [(&str, &[&str]); 40] = [
     ("/", &[]),
     ("/boot", &["load"]),
     ("/console", &["ui"]),
@@ -55,6 +55,7 @@ const REQUIRED: [(&str, &[&str]); 39] = [
     ("/version", &[]),
     ("/wallaby/history", &["status"]),
     ("/wallaby/image", &["backup"]),
+    ("/wallaby/mount", &["backup"]),
 ];
 
 #[test]

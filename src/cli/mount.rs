@@ -1,0 +1,80 @@
+//! `wallaby mount`: its flags, and their translation for the `mount` crate.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use client::{ClientError, ClusterFlags, output, switch};
+use mount::{MountConfig, MountError};
+use tracing::level_filters::LevelFilter;
+
+use crate::cli::log_output;
+use crate::cli::logging::{self, LogFormat, LogOptions};
+
+/// The flags of `wallaby mount`.
+#[derive(clap::Args)]
+#[command(mut_arg("ca_cert", |flag| flag.help(
+    "CA certificates (PEM) for verifying https:// nodes (default: the system's trust store)"
+)))]
+pub(crate) struct MountFlags {
+    #[command(flatten)]
+    cluster: ClusterFlags,
+    /// Directory for the local copy of the database (default: one under ~/.cache/wallaby).
+    #[arg(long, value_name = "DIR")]
+    cache: Option<PathBuf>,
+    /// Name of this mount in `wallaby status` (default: HOSTNAME:DIR).
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// Give other users access, according to the owner, group and mode of DIR.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    allow_other: bool,
+    /// Mount point, created if it is missing. The database is DIR/default.db.
+    #[arg(value_name = "DIR")]
+    directory: PathBuf,
+    /// Program and arguments to run on one host at a time. The other hosts stand by.
+    #[arg(last = true)]
+    command: Vec<OsString>,
+}
+
+/// The reason `wallaby mount` failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MountCommandError {
+    #[error(transparent)]
+    Flags(#[from] ClientError),
+    #[error(transparent)]
+    Mount(#[from] MountError),
+    #[error("`wallaby mount` needs Linux; on this system, use the HTTP API or a libSQL client")]
+    Unsupported,
+}
+
+/// Runs a mount until a signal stops it or its command exits.
+pub(crate) fn run(flags: MountFlags) -> Result<ExitCode, MountCommandError> {
+    if !platform::SUPPORTS_MOUNTS {
+        return Err(MountCommandError::Unsupported);
+    }
+    let (nodes, authorization) = flags.cluster.nodes_and_authorization()?;
+    let format = if output::is_json() {
+        LogFormat::Json
+    } else {
+        LogFormat::Text
+    };
+    logging::start(LogOptions {
+        format,
+        level: LevelFilter::INFO,
+        raft: LevelFilter::OFF,
+    });
+    let config = MountConfig {
+        directory: flags.directory,
+        cache: flags.cache,
+        name: flags.name,
+        nodes,
+        authorization,
+        ca_file: flags.cluster.ca_cert,
+        allows_others: flags.allow_other,
+        wants_lease: !flags.command.is_empty(),
+    };
+    let status = mount::run(config, &flags.command)?;
+    log_output::flush();
+    Ok(status)
+}

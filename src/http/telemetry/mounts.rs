@@ -1,0 +1,84 @@
+//! Renders the leader's mounts for `/status` and `/metrics`.
+
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::registry::Registry;
+use serde_json::{Value, json};
+
+use replica::{MountState, MountStatus, MountsStatus};
+
+/// The `mounts` section of `/status`.
+pub(crate) fn section(status: &MountsStatus) -> Value {
+    let holder = status.mounts.iter().find(|mount| mount.has_lease);
+    json!({
+        "connected": status.mounts.iter().map(mount).collect::<Vec<_>>(),
+        "lease": {
+            "epoch": status.lease_epoch,
+            "held": status.is_leased,
+            "holder": holder.map(|mount| &mount.name),
+        },
+    })
+}
+
+fn mount(mount: &MountStatus) -> Value {
+    let lease = match mount.has_lease {
+        true => Some("holder"),
+        false => mount.wants_lease.then_some("waiting"),
+    };
+    let rejection = mount.rejection.as_ref();
+    let rejection =
+        rejection.map(|(reason, age)| json!({ "reason": reason, "age_seconds": age.as_secs() }));
+    json!({
+        "name": mount.name,
+        "address": mount.address,
+        "state": mount.state.name(),
+        "state_seconds": mount.state_age.as_secs(),
+        "applied_index": mount.applied_index,
+        "lag_entries": mount.lag_entries,
+        "write_lock": mount.has_write_lock,
+        "lease": lease,
+        "rejection": rejection,
+    })
+}
+
+/// Adds the metrics. Clients choose the names of mounts, so only the lease holder's is a label.
+pub(crate) fn register(registry: &mut Registry, status: &MountsStatus) {
+    use MountState::{Blocked, CatchingUp, Current, Late};
+    let mounts = || status.mounts.iter();
+    let [states, holder] = [(); 2].map(|()| Family::<[(&str, String); 1], Gauge>::default());
+    let label = |state: MountState| [("state", state.name().to_owned())];
+    for state in [CatchingUp, Current, Late, Blocked] {
+        states.get_or_create(&label(state)).set(0);
+    }
+    for mount in mounts() {
+        states.get_or_create(&label(mount.state)).inc();
+        if mount.has_lease {
+            // A name must not be able to end its label or to start a comment.
+            let name = mount.name.replace(['"', '\\', '#'], "_");
+            holder.get_or_create(&[("mount", name)]).set(1);
+        }
+    }
+    registry.register("mounts", "Connected mounts, by state", states);
+    let help = "1 for the connected mount that holds the lease";
+    registry.register("mount_lease_holder", help, holder);
+    let waiting = mounts().filter(|it| it.wants_lease && !it.has_lease);
+    for (name, help, value) in [
+        (
+            "mount_lag_entries",
+            "Raft entries that the slowest mount has not applied",
+            mounts().map(|it| it.lag_entries).max().unwrap_or(0) as f64,
+        ),
+        (
+            "mount_lease_waiting",
+            "Mounts that wait for the lease",
+            waiting.count() as f64,
+        ),
+        (
+            "mount_lease_epoch",
+            "Epoch of the lease, which increases when its holder changes",
+            status.lease_epoch as f64,
+        ),
+    ] {
+        registry.register(name, help, ConstGauge::new(value));
+    }
+}

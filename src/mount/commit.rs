@@ -1,0 +1,139 @@
+//! A program's COMMIT, from its commit point until the outcome is known or the time is up.
+
+use std::fmt::Display;
+use std::time::{Duration, Instant};
+
+use fuser::Errno;
+
+use crate::cache::{CacheError, Location};
+use crate::connection::Outbox;
+use crate::copy::{LocalCopy, Version};
+use crate::files::CommitRequest;
+use mount_protocol::{MountMessage, PAGES_BYTES_MAX, Page, Submission};
+use wal::DatabaseHash;
+
+/// An undecided transaction. It is sent again, with the same number, under each new grant.
+pub(crate) struct Commit {
+    request: CommitRequest,
+    sequence: u64,
+    lease_epoch: Option<u64>,
+    pub(crate) deadline: Instant,
+    /// The pages of this attempt that have been sent, and the database hash with them.
+    sent_pages: usize,
+    hash: DatabaseHash,
+    /// When this attempt was submitted.
+    submitted_at: Option<Instant>,
+    /// When the first attempt was submitted whose reply was lost.
+    in_doubt_since: Option<Instant>,
+}
+
+impl Commit {
+    pub(crate) fn new(
+        request: CommitRequest,
+        sequence: u64,
+        lease_epoch: Option<u64>,
+        copy: &LocalCopy,
+    ) -> Self {
+        let bytes = request.changes.frames.len() * copy.files.cache.page_size.len();
+        let transfer_time = Duration::from_secs(bytes as u64 / BYTES_PER_SECOND_MIN);
+        Self {
+            request,
+            sequence,
+            lease_epoch,
+            deadline: Instant::now() + TIMEOUT + transfer_time,
+            sent_pages: 0,
+            hash: DatabaseHash::default(),
+            submitted_at: None,
+            in_doubt_since: None,
+        }
+    }
+
+    pub(crate) const fn is_submitted(&self) -> bool {
+        self.submitted_at.is_some()
+    }
+
+    /// Sends the next pages, and the submission after the last.
+    pub(crate) fn send_next(
+        &mut self,
+        copy: &LocalCopy,
+        outbox: &mut Outbox,
+    ) -> Result<(), CacheError> {
+        let (changes, cache) = (&self.request.changes, &copy.files.cache);
+        if self.sent_pages == 0 {
+            self.hash = copy.hash_within(changes.page_count)?;
+        }
+        let (rest, mut pages) = (&changes.frames[self.sent_pages..], Vec::new());
+        for (page, frame) in rest.iter().take(PAGES_BYTES_MAX / cache.page_size.len()) {
+            let (number, mut image) = (page.number(), vec![0; cache.page_size.len()]);
+            let new = cache.read(*page, Location::Frame(*frame), &mut image)?;
+            self.hash = self.hash.without(copy.hash(*page)?).with(new);
+            pages.push(Page { number, image });
+        }
+        self.sent_pages += pages.len();
+        outbox.send(&MountMessage::Pages(pages));
+        if self.sent_pages == changes.frames.len() {
+            outbox.send(&MountMessage::Submit(Submission {
+                sequence: self.sequence,
+                base_index: copy.version.index,
+                page_count: changes.page_count.0,
+                hash: self.hash.0,
+                lease_epoch: self.lease_epoch,
+            }));
+            self.submitted_at = Some(Instant::now());
+        }
+        Ok(())
+    }
+
+    /// Starts over, because the lock or the connection was lost.
+    pub(crate) fn interrupt(&mut self) {
+        self.in_doubt_since = self.in_doubt_since.or(self.submitted_at.take());
+        self.sent_pages = 0;
+    }
+
+    /// Lets the program's COMMIT succeed.
+    pub(crate) fn succeed(self, index: u64, copy: &LocalCopy) -> Version {
+        let (files, request) = (&copy.files, self.request);
+        let marked = files
+            .transaction
+            .lock()
+            .as_mut()
+            .map(|it| it.commit(&files.cache));
+        if let Some(Err(error)) = marked {
+            // Readers do not need the commit mark, and the commit must not be reported as failed.
+            files.warnings.warn(None, CacheError::Io(error));
+        }
+        request.reply.written(request.length);
+        Version {
+            index,
+            hash: self.hash,
+            page_count: request.changes.page_count,
+        }
+    }
+
+    /// Fails the COMMIT after the leader's verdict, which covers recent earlier attempts too.
+    pub(crate) fn reject(mut self, reason: &str) {
+        self.submitted_at = None;
+        self.in_doubt_since
+            .take_if(|it| it.elapsed() < VERDICT_TIME_MAX);
+        self.fail(&reason);
+    }
+
+    /// Fails the COMMIT, and logs what the error code cannot say.
+    pub(crate) fn fail(self, reason: &dyn Display) {
+        let pid = self.request.pid;
+        match self.in_doubt_since.or(self.submitted_at) {
+            None => tracing::warn!(pid, "commit rejected: {reason}"),
+            Some(_) => tracing::error!(
+                pid,
+                "commit outcome unknown: check whether it took effect before repeating it: {reason}"
+            ),
+        }
+        self.request.reply.error(Errno::EIO);
+    }
+}
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// A large transaction gets the time to replicate in addition.
+const BYTES_PER_SECOND_MIN: u64 = 2 << 20;
+/// The nodes remember a commit for a minute.
+const VERDICT_TIME_MAX: Duration = Duration::from_secs(50);

@@ -1,0 +1,205 @@
+//! One connection to a node: an HTTP request whose body and response both stay open.
+
+use std::convert::Infallible;
+use std::io;
+use std::os::fd::AsFd as _;
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, EXPECT, HOST, LOCATION};
+use http::{Request, Response, StatusCode, Uri};
+use http_body_util::{BodyExt as _, Limited, StreamBody};
+use hyper::body::{Frame, Incoming};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::ServerName;
+
+use mount_protocol::{Decoder, FrameError, LeaderMessage, MountMessage, PATH, VERSION, frame};
+
+/// Why a node does not serve the mount, or no longer does.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConnectionError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("TLS failed: {0}; check -ca-cert and the host name")]
+    Tls(io::Error),
+    #[error("{0}")]
+    Http(#[from] hyper::Error),
+    #[error("invalid address or user: {0}")]
+    Request(#[from] http::Error),
+    #[error("the leader is {0}")]
+    Redirected(String),
+    #[error("{0}: {1}")]
+    Rejected(StatusCode, String),
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+    #[error("the node closed the connection")]
+    Closed,
+    #[error("the node does not respond")]
+    Silent,
+    #[error("the node sent an unexpected message")]
+    Unexpected,
+    #[error("the node belongs to another cluster; if the cluster was restored, restart the mount")]
+    OtherCluster,
+}
+
+impl ConnectionError {
+    /// Whether the configuration is wrong, so that waiting does not help.
+    pub(crate) fn is_permanent(&self) -> bool {
+        match self {
+            Self::Rejected(StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT, _) => false,
+            Self::Rejected(status, _) => status.is_client_error(),
+            Self::Tls(error) => error.kind() == io::ErrorKind::InvalidData,
+            Self::Http(error) => error.is_parse(),
+            Self::Request(_) | Self::OtherCluster => true,
+            _ => false,
+        }
+    }
+}
+
+/// The messages that wait to be sent. Without a connection, messages are dropped.
+#[derive(Default)]
+pub(crate) struct Outbox(Option<Vec<u8>>);
+
+impl Outbox {
+    pub(crate) const fn connected() -> Self {
+        Self(Some(Vec::new()))
+    }
+
+    pub(crate) const fn is_connected(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Whether the connection has taken all earlier messages.
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.0.as_ref().is_some_and(Vec::is_empty)
+    }
+
+    pub(crate) fn send(&mut self, message: &MountMessage) {
+        if let Some(bytes) = &mut self.0 {
+            bytes.extend_from_slice(&frame(message));
+        }
+    }
+}
+
+/// How the mount and the nodes authenticate each other.
+pub(crate) struct Authentication {
+    pub(crate) tls: TlsConnector,
+    pub(crate) authorization: Option<String>,
+}
+
+trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
+
+/// Dropping the connection closes it.
+pub(crate) struct Connection {
+    request: mpsc::Sender<Bytes>,
+    response: Incoming,
+    decoder: Decoder,
+    /// The mount's heartbeats since it last received a byte. A clock would blame the leader for a
+    /// pause of the mount.
+    pub(crate) silent_heartbeats: u32,
+    _driver: JoinSet<hyper::Result<()>>,
+}
+
+impl Connection {
+    /// Connects to the node with this base URL.
+    pub(crate) async fn open(
+        node: &str,
+        authentication: &Authentication,
+        reclaims: bool,
+    ) -> Result<Self, ConnectionError> {
+        let url: Uri = node.parse().map_err(http::Error::from)?;
+        let (request, mut chunks) = mpsc::channel(1);
+        let chunks = stream::poll_fn(move |context| chunks.poll_recv(context));
+        let body = StreamBody::new(chunks.map(|it| Ok::<_, Infallible>(Frame::data(it))));
+        let reclaim = if reclaims { "&reclaim" } else { "" };
+        let mut head = Request::post(format!("{PATH}?version={VERSION}{reclaim}"))
+            .header(HOST, url.authority().map_or("", |it| it.as_str()))
+            .header(CONTENT_TYPE, "application/octet-stream")
+            // A node that rejects the request must not wait for the end of its body.
+            .header(EXPECT, "100-continue");
+        if let Some(authorization) = &authentication.authorization {
+            head = head.header(AUTHORIZATION, authorization);
+        }
+        let socket = TokioIo::new(dial(&url, &authentication.tls).await?);
+        let (mut sender, connection) = http1::handshake(socket).await?;
+        let mut driver = JoinSet::new();
+        driver.spawn(connection);
+        let response = sender.send_request(head.body(body)?).await?;
+        if response.status() != StatusCode::OK {
+            return Err(rejection(response).await);
+        }
+        Ok(Self {
+            request,
+            response: response.into_body(),
+            decoder: Decoder::default(),
+            silent_heartbeats: 0,
+            _driver: driver,
+        })
+    }
+
+    /// Waits until a message has arrived, or the outbox has been emptied. Can be cancelled.
+    pub(crate) async fn exchange(
+        &mut self,
+        outbox: &mut Outbox,
+    ) -> Result<Option<LeaderMessage>, ConnectionError> {
+        let mut unsent = outbox.0.as_mut().filter(|it| !it.is_empty());
+        loop {
+            tokio::task::consume_budget().await;
+            if let Some(message) = self.decoder.leader_message()? {
+                return Ok(Some(message));
+            }
+            tokio::select! {
+                biased;
+                // If the request has ended, the response may still have the outcome of a commit.
+                Ok(permit) = self.request.reserve(), if unsent.is_some() => {
+                    permit.send(unsent.take().map(std::mem::take).unwrap_or_default().into());
+                    return Ok(None);
+                }
+                frame = self.response.frame() => {
+                    let frame = frame.and_then(Result::ok).ok_or(ConnectionError::Closed)?;
+                    self.decoder.push(&frame.into_data().unwrap_or_default());
+                    self.silent_heartbeats = 0;
+                }
+            }
+        }
+    }
+}
+
+async fn dial(url: &Uri, tls: &TlsConnector) -> Result<Box<dyn Socket>, ConnectionError> {
+    let uses_tls = url.scheme_str() == Some("https");
+    let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+    let port = url.port_u16().unwrap_or(if uses_tls { 443 } else { 80 });
+    let socket = TcpStream::connect((host, port)).await?;
+    socket.set_nodelay(true)?;
+    platform::limit_unsent_bytes(socket.as_fd(), UNSENT_BYTES_MAX)?;
+    if !uses_tls {
+        return Ok(Box::new(socket));
+    }
+    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+    let secured = tls.connect(name, socket).await;
+    Ok(Box::new(secured.map_err(ConnectionError::Tls)?))
+}
+
+async fn rejection(response: Response<Incoming>) -> ConnectionError {
+    let location = response.headers().get(LOCATION);
+    let location = location.and_then(|it| Uri::try_from(it.as_bytes()).ok());
+    if let Some(leader) = location.as_ref().and_then(Uri::authority) {
+        return ConnectionError::Redirected(leader.to_string());
+    }
+    let (status, body) = (response.status(), response.into_body());
+    let body = Limited::new(body, ERROR_BYTES_MAX).collect().await;
+    let body = body.unwrap_or_default().to_bytes();
+    ConnectionError::Rejected(status, String::from_utf8_lossy(&body).trim().to_owned())
+}
+
+/// A renewal of the lease must not wait behind megabytes of pages.
+const UNSENT_BYTES_MAX: u32 = 128 << 10;
+const ERROR_BYTES_MAX: usize = 4096;

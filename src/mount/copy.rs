@@ -1,0 +1,379 @@
+//! The local copy of the database: publishes commits to programs, and checkpoints the WAL.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use fuser::Notifier;
+
+use crate::cache::{Cache, CacheError, Location};
+use crate::files::{Files, MAIN, SHM};
+use crate::locks::{LockHolder, WAL_READERS};
+use crate::transaction::Transaction;
+use crate::wal_index::FRAMES_MAX;
+use wal::format::frame_offset;
+use wal::index::{BACKFILL_OFFSET, READ_MARKS, READ_MARKS_OFFSET, region_of_frame};
+use wal::{
+    ByteOrder, Checksum, DatabaseHash, FrameHeader, IndexHeader, PageCount, PageHash, PageNumber,
+    Salts, WalHeader,
+};
+
+/// A committed state of the database.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Version {
+    /// The index of the commit; 0 until the first copy is complete.
+    pub(crate) index: u64,
+    pub(crate) hash: DatabaseHash,
+    pub(crate) page_count: PageCount,
+}
+
+/// What programs can read.
+pub(crate) struct LocalCopy {
+    pub(crate) files: Arc<Files>,
+    /// `None` until the directory is mounted.
+    pub(crate) kernel: Option<Notifier>,
+    /// A notification has failed, so programs may see something else than this state.
+    pub(crate) failure: Option<io::Error>,
+    pub(crate) version: Version,
+    header: IndexHeader,
+    /// The number of frames that are in the main file.
+    backfilled: u32,
+    published_at: Instant,
+    /// When a commit of another client was last published.
+    pub(crate) injected_at: Instant,
+}
+
+/// The frames of another client's commit, which are written but not published yet.
+pub(crate) struct Injection {
+    /// The header as it would be after the frames so far.
+    header: IndexHeader,
+    pages: Vec<PageNumber>,
+    /// The last image, and the checksum before it, for the commit frame.
+    last: (Vec<u8>, Checksum),
+}
+
+impl Injection {
+    /// Appends a frame, and returns the hash of its page.
+    pub(crate) fn push(
+        &mut self,
+        cache: &Cache,
+        page: PageNumber,
+        image: Vec<u8>,
+    ) -> Result<PageHash, CacheError> {
+        if self.header.frame_max == FRAMES_MAX {
+            return Err(CacheError::WalFull);
+        }
+        self.header.frame_max += 1;
+        let hash = cache.write(page, Location::Frame(self.header.frame_max), &image)?;
+        self.pages.push(page);
+        self.last = (image, self.header.frame_checksum);
+        self.write_last_header(cache, None).map(|()| hash)
+    }
+
+    fn write_last_header(
+        &mut self,
+        cache: &Cache,
+        commit: Option<PageCount>,
+    ) -> Result<(), CacheError> {
+        let ((image, before), index) = (&self.last, &mut self.header);
+        let page = *self.pages.last().ok_or(CacheError::Mismatch)?;
+        let header = FrameHeader::new(page, commit, image, index.order, index.salts, *before);
+        index.frame_checksum = header.checksum;
+        Ok(cache.set_frame_header(index.frame_max, &header)?)
+    }
+}
+
+impl LocalCopy {
+    pub(crate) fn new(cache: Cache) -> Self {
+        Self {
+            header: IndexHeader {
+                change: 0,
+                order: ByteOrder::Little,
+                page_size: Some(cache.page_size),
+                frame_max: 0,
+                page_count: PageCount(0),
+                frame_checksum: Checksum::default(),
+                salts: Salts::default(),
+            },
+            files: Arc::new(Files::new(cache)),
+            kernel: None,
+            failure: None,
+            version: Version::default(),
+            backfilled: 0,
+            published_at: Instant::now(),
+            injected_at: Instant::now(),
+        }
+    }
+
+    /// Whether the first copy is complete.
+    pub(crate) const fn exists(&self) -> bool {
+        self.version.index > 0
+    }
+
+    /// Declares that the main file is the first copy.
+    pub(crate) fn initialize(&mut self, version: Version) -> io::Result<()> {
+        self.files.cache.resize_main(version.page_count)?;
+        self.publish(&[], version);
+        Ok(())
+    }
+
+    /// Reads a page, and returns its hash. A page that does not exist is left as it is.
+    pub(crate) fn read(&self, page: PageNumber, image: &mut [u8]) -> Result<PageHash, CacheError> {
+        let (cache, Some(location)) = (&self.files.cache, self.locate(page)) else {
+            return Ok(PageHash::default());
+        };
+        // Reads of programs depend on the page number in the frame's header too.
+        if matches!(location, Location::Frame(it) if cache.frame_header(it)?.page != page) {
+            return Err(CacheError::Corrupt(page));
+        }
+        cache.read(page, location, image)
+    }
+
+    /// The hash of a page; zero if it does not exist.
+    pub(crate) fn hash(&self, page: PageNumber) -> io::Result<PageHash> {
+        let recorded = |location| self.files.cache.hash(page, location);
+        self.locate(page).map_or(Ok(PageHash::default()), recorded)
+    }
+
+    /// The database hash without the pages beyond `count`.
+    pub(crate) fn hash_within(&self, count: PageCount) -> io::Result<DatabaseHash> {
+        let (
+            cache,
+            Version {
+                mut hash,
+                page_count,
+                ..
+            },
+        ) = (&self.files.cache, self.version);
+        if count >= page_count {
+            return Ok(hash);
+        }
+        // Millions of pages may be cut, too many to look up one by one between two heartbeats.
+        cache.for_each_main_hash(count.0..page_count.0, |it| hash = hash.without(it))?;
+        for (page, frame) in self.last_frames(self.header.frame_max) {
+            if page_count.contains(page) && !count.contains(page) {
+                hash = hash.with(cache.hash(page, Location::Main)?);
+                hash = hash.without(cache.hash(page, Location::Frame(frame))?);
+            }
+        }
+        Ok(hash)
+    }
+
+    /// The pages in the frames up to `last` that are not backfilled, each with its last frame.
+    fn last_frames(&self, last: u32) -> BTreeMap<PageNumber, u32> {
+        let (index, mut frames) = (self.files.index.lock(), BTreeMap::new());
+        frames.extend((self.backfilled + 1..=last).map(|it| (index.page_in(it), it)));
+        frames
+    }
+
+    fn locate(&self, page: PageNumber) -> Option<Location> {
+        let frames = self.backfilled + 1..=self.header.frame_max;
+        self.version.page_count.contains(page).then(|| {
+            let frame = self.files.index.lock().find(page, &frames);
+            frame.map_or(Location::Main, Location::Frame)
+        })
+    }
+
+    /// Lets a program append frames. No injection may be in progress.
+    pub(crate) fn begin_transaction(&self, holder: LockHolder, pid: u32) {
+        self.files.index.lock().keep_written_back(true);
+        let transaction = Transaction::new(holder, pid, self.header.frame_max, self.backfilled);
+        *self.files.transaction.lock() = Some(transaction);
+    }
+
+    /// Makes the shared memory what it should be after the transaction, whose program may have been
+    /// killed at any point. Returns whether it has written frames.
+    pub(crate) fn end_transaction(&mut self, committed: Option<Version>) -> bool {
+        let Some(transaction) = self.files.transaction.lock().take() else {
+            return false;
+        };
+        if transaction.has_restarted {
+            self.forget_frames();
+        }
+        match (committed, transaction.last_header) {
+            (Some(version), Some(last)) => {
+                // The same header as SQLite's keeps the program's page cache valid.
+                self.header.salts = transaction.salts.unwrap_or(self.header.salts);
+                self.header.frame_checksum = last.checksum;
+                self.publish(&transaction.pages, version);
+            }
+            (_, None) if !transaction.has_restarted => {}
+            _ => self.store_index(self.header.frame_max + 1),
+        }
+        if transaction.has_restarted {
+            self.set_backfilled(0);
+        }
+        self.files.index.lock().keep_written_back(false);
+        !transaction.pages.is_empty()
+    }
+
+    /// Prepares for another client's commit. No transaction may be open.
+    pub(crate) fn begin_injection(&mut self) -> io::Result<Injection> {
+        // Any change of the header keeps the current readers from writing, as the commit will.
+        self.try_restart();
+        let (mut header, cache) = (self.header, &self.files.cache);
+        if header.frame_max == 0 {
+            // Frames that were written and abandoned must not count in a copy of the files.
+            header.salts = header.salts.next(header.change.to_le_bytes());
+            let wal_header = WalHeader::new(cache.page_size, 0, header.salts);
+            cache.wal.write_all_at(&wal_header.encode(), 0)?;
+            header.frame_checksum = wal_header.checksum();
+        }
+        Ok(Injection {
+            header,
+            pages: Vec::new(),
+            last: Default::default(),
+        })
+    }
+
+    /// Publishes a commit whose hash has been verified.
+    pub(crate) fn inject(
+        &mut self,
+        mut frames: Injection,
+        version: Version,
+    ) -> Result<(), CacheError> {
+        frames.write_last_header(&self.files.cache, Some(version.page_count))?;
+        self.header = IndexHeader {
+            frame_max: self.header.frame_max,
+            ..frames.header
+        };
+        self.publish(&frames.pages, version);
+        self.injected_at = self.published_at;
+        Ok(())
+    }
+
+    /// Whether the WAL is long, or has not changed for a while. Reads of the main file are faster.
+    pub(crate) fn is_backfill_due(&self) -> bool {
+        self.is_wal_long() || self.published_at.elapsed() >= IDLE_TIME
+    }
+
+    /// Copies some frames to the main file. Returns whether more can be copied.
+    pub(crate) fn backfill(&mut self) -> io::Result<bool> {
+        let (files, size) = (Arc::clone(&self.files), self.files.cache.page_size);
+        let limit = files.locks.lock().backfill_limit();
+        let last = limit.min(self.backfilled + 2 * LONG_WAL_BYTES / size.bytes());
+        if last <= self.backfilled {
+            return Ok(false);
+        }
+        let latest = self.last_frames(last);
+        let mut image = vec![0; size.len()];
+        for (page, frame) in &latest {
+            files.cache.backfill(*page, *frame, &mut image)?;
+        }
+        if last == self.header.frame_max {
+            files.cache.resize_main(self.version.page_count)?;
+        }
+        let pages: Vec<_> = latest.into_keys().collect();
+        for run in pages.chunk_by(|a, b| a.number() + 1 == b.number()) {
+            let offset = run[0].offset(size).cast_signed();
+            let length = ((run.len() * size.len()) as u64).cast_signed();
+            // This invalidates the size too.
+            self.notify(|kernel| kernel.inval_inode(MAIN, offset, length));
+        }
+        self.set_backfilled(last);
+        Ok(last < limit)
+    }
+
+    /// Frees the disk space of a large transaction. Nothing may be appending frames.
+    pub(crate) fn shrink_wal(&mut self) -> io::Result<()> {
+        let bytes = self.files.cache.wal.metadata()?.len();
+        if bytes > KEPT_WAL_BYTES && !self.files.locks.lock().has_readers() {
+            self.try_restart();
+        }
+        let needed = self.wal_bytes().max(KEPT_WAL_BYTES);
+        if bytes > needed {
+            self.files.cache.wal.set_len(needed)?;
+        }
+        Ok(())
+    }
+
+    fn wal_bytes(&self) -> u64 {
+        frame_offset(self.header.frame_max + 1, self.files.cache.page_size)
+    }
+
+    fn is_wal_long(&self) -> bool {
+        self.wal_bytes() >= LONG_WAL_BYTES.into()
+    }
+
+    /// Empties the WAL if all its frames are in the main file, and no program reads them.
+    fn try_restart(&mut self) {
+        let is_backfilled = self.backfilled > 0 && self.backfilled == self.header.frame_max;
+        if is_backfilled
+            && self
+                .files
+                .locks
+                .lock()
+                .lock(LockHolder::MOUNT, WAL_READERS, true)
+        {
+            self.forget_frames();
+            self.store_index(1);
+            self.set_backfilled(0);
+            self.store(READ_MARKS_OFFSET, &[0; 4 * READ_MARKS]);
+            let mut locks = self.files.locks.lock();
+            locks.unlock(|holder, _| holder == LockHolder::MOUNT);
+        }
+    }
+
+    fn forget_frames(&mut self) {
+        self.header.frame_max = 0;
+        self.header.salts = self.header.salts.next(self.header.change.to_le_bytes());
+        self.files.index.lock().restart();
+    }
+
+    fn publish(&mut self, pages: &[PageNumber], version: Version) {
+        let (first, mut index) = (self.header.frame_max + 1, self.files.index.lock());
+        for page in pages {
+            self.header.frame_max += 1;
+            index.append(self.header.frame_max, *page);
+        }
+        drop(index);
+        self.header.change = self.header.change.wrapping_add(1);
+        self.header.page_count = version.page_count;
+        (self.version, self.published_at) = (version, Instant::now());
+        self.store_index(first);
+    }
+
+    /// Writes the entries from frame `first` on, and then the header, in the order that readers
+    /// need.
+    fn store_index(&mut self, first: u32) {
+        let last = first.max(self.header.frame_max);
+        for region in region_of_frame(first).region..=region_of_frame(last).region {
+            let tables = self.files.index.lock().tables(region);
+            if let Some((offset, tables)) = tables {
+                self.store(offset, &tables);
+            }
+        }
+        // Both copies at once: a reader that finds them different asks for the write lock.
+        self.store(0, [self.header.encode(); 2].as_flattened());
+        let mut locks = self.files.locks.lock();
+        (locks.published_frames, locks.awaits_readers) =
+            (self.header.frame_max, self.is_wal_long());
+    }
+
+    fn set_backfilled(&mut self, frames: u32) {
+        self.backfilled = frames;
+        self.store(BACKFILL_OFFSET, &frames.to_le_bytes());
+    }
+
+    /// Writes to the memory that programs have mapped.
+    fn store(&mut self, offset: usize, bytes: &[u8]) {
+        if self.failure.is_none() {
+            self.files.index.lock().set(offset, bytes);
+            self.notify(|kernel| kernel.store(SHM, offset as u64, bytes));
+        }
+    }
+
+    pub(crate) fn notify(&mut self, notify: impl FnOnce(&Notifier) -> io::Result<()>) {
+        if let Some(Err(error)) = self.kernel.as_ref().map(notify) {
+            self.failure = Some(error);
+        }
+    }
+}
+
+/// The size at which SQLite checkpoints by default.
+const LONG_WAL_BYTES: u32 = 4 << 20;
+/// Overwriting a file is cheaper than extending it.
+const KEPT_WAL_BYTES: u64 = 16 << 20;
+const IDLE_TIME: Duration = Duration::from_millis(250);

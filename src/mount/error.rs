@@ -1,0 +1,72 @@
+//! The errors that end a mount.
+
+use std::io;
+use std::path::PathBuf;
+
+/// Why a mount could not start, or has stopped.
+#[derive(Debug, thiserror::Error)]
+pub enum MountError {
+    /// A system call failed.
+    #[error("cannot {action}: {source}")]
+    Io {
+        /// What failed, as a verb and its object.
+        action: String,
+        /// The system's error.
+        source: io::Error,
+    },
+    /// The FUSE device is missing, or not accessible.
+    #[error(
+        "cannot open /dev/fuse: {0}; run `modprobe fuse` and check that this user may read and \
+         write the device, or start the container with `--device /dev/fuse --cap-add SYS_ADMIN`"
+    )]
+    Device(io::Error),
+    /// The kernel or `fusermount3` did not mount the file system.
+    #[error(
+        "cannot mount {0}: {cause}; a user other than root needs `fusermount3` (package fuse3) and \
+         write access to the directory, and a container needs the capability SYS_ADMIN",
+        cause = .1.to_string().trim()
+    )]
+    Mount(PathBuf, io::Error),
+    /// The mount point belongs to a process that has ended.
+    #[error("{0} is a stale mount point; run `fusermount3 -uz {0}` or, as root, `umount -lf {0}`")]
+    Stale(PathBuf),
+    /// Another mount uses the mount point.
+    #[error("{0} is already mounted; stop that mount, or choose another directory")]
+    AlreadyMounted(PathBuf),
+    /// Mounting would hide files.
+    #[error(
+        "{0} is not empty, and mounting would hide its files; choose an empty directory, and load \
+         an existing database with `wallaby import`"
+    )]
+    NotEmpty(PathBuf),
+    /// Another mount uses the cache directory.
+    #[error("another mount uses the cache {0}; stop that mount, or pass another -cache")]
+    CacheInUse(PathBuf),
+    /// There is no default for the cache directory, or it is inside the mount point.
+    #[error("the mount needs a directory for its copy, outside the mount point; pass -cache DIR")]
+    NoCache,
+    /// The first copy of the database could not be made. Has the cause and the remedy.
+    #[error("cannot copy the database: {0}")]
+    Copy(Box<dyn std::error::Error + Send + Sync>),
+    /// The CA file is unusable.
+    #[error(transparent)]
+    Tls(#[from] transport::ClientTlsError),
+    /// The node with this URL cannot be used with this configuration.
+    #[error("cannot use {0}: {1}")]
+    Node(String, Box<dyn std::error::Error + Send + Sync>),
+    /// Another process has unmounted the file system.
+    #[error("the directory was unmounted")]
+    Unmounted,
+    /// A thread has panicked, which has been logged.
+    #[error("the mount has failed because of a bug; restart it and its programs")]
+    Panicked,
+}
+
+impl MountError {
+    pub(crate) fn io(action: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::Io {
+            action: action.into(),
+            source,
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! The state of the three files, and the events that the FUSE threads send to the engine.
+
+use std::sync::atomic::AtomicU64;
+
+use fuser::{INodeNo, ReplyEmpty, ReplyWrite};
+use parking_lot::Mutex;
+
+use crate::cache::Cache;
+use crate::locks::{LockHolder, LockTable};
+use crate::transaction::{Changes, Transaction};
+use crate::wal_index::WalIndex;
+use crate::warnings::Warnings;
+
+pub(crate) const MAIN: INodeNo = INodeNo(2);
+pub(crate) const WAL: INodeNo = INodeNo(3);
+pub(crate) const SHM: INodeNo = INodeNo(4);
+
+/// What the FUSE threads need to serve reads, read locks and spills without the engine.
+pub(crate) struct Files {
+    pub(crate) cache: Cache,
+    pub(crate) index: Mutex<WalIndex>,
+    /// Only the engine begins and ends it. Locked before `index` and `locks`.
+    pub(crate) transaction: Mutex<Option<Transaction>>,
+    pub(crate) locks: Mutex<LockTable>,
+    pub(crate) warnings: Warnings,
+    /// Shows that the engine is not blocked.
+    pub(crate) heartbeats: AtomicU64,
+}
+
+impl Files {
+    pub(crate) fn new(cache: Cache) -> Self {
+        Self {
+            cache,
+            index: Mutex::new(WalIndex::new()),
+            transaction: Mutex::default(),
+            locks: Mutex::default(),
+            warnings: Warnings::default(),
+            heartbeats: AtomicU64::new(0),
+        }
+    }
+}
+
+/// Work for the engine. A program waits for each reply, which bounds the number of events.
+pub(crate) enum Event {
+    /// A program wants SQLite's write lock.
+    Begin(BeginRequest),
+    /// It has reached its commit point.
+    Commit(CommitRequest),
+    /// It has released the write lock, or has ended.
+    End(LockHolder, ReplyEmpty),
+    /// A program wants the checkpoint lock, and may copy the main file next.
+    Checkpoint(ReplyEmpty),
+    /// The last reader of a long WAL is leaving.
+    ReadersLeft(ReplyEmpty),
+    /// A page in the cache is corrupt.
+    Corruption,
+    /// A write to this file was rejected, but the kernel has cached its bytes.
+    Overwritten(INodeNo),
+    /// The kernel has ended the FUSE session.
+    Unmounted,
+    /// The process is about to exit.
+    Stop,
+}
+
+pub(crate) struct BeginRequest {
+    pub(crate) holder: LockHolder,
+    pub(crate) pid: u32,
+    pub(crate) reply: ReplyEmpty,
+}
+
+pub(crate) struct CommitRequest {
+    pub(crate) changes: Changes,
+    pub(crate) pid: u32,
+    /// The size of the write that waits.
+    pub(crate) length: u32,
+    pub(crate) reply: ReplyWrite,
+}

@@ -1,0 +1,309 @@
+//! Applies the leader's updates to the local copy, and reports when that copy is out of date.
+//!
+//! Nothing can be appended while a local program has the write lock. Updates that arrive then are
+//! not buffered: the mount pauses them, and asks again after the transaction.
+
+use std::time::{Duration, Instant};
+
+use crate::cache::{CacheError, Location};
+use crate::connection::Outbox;
+use crate::copy::{Injection, LocalCopy, Version};
+use mount_protocol::{MountMessage, Page, Update};
+use wal::{DatabaseHash, Delta, PageCount, PageHash, PageNumber};
+
+#[derive(Default)]
+enum Stream {
+    #[default]
+    Off,
+    Requested,
+    /// Between two commits.
+    Idle,
+    /// Within a commit, with the database hash after its pages so far.
+    Commit(Injection, DatabaseHash),
+    Snapshot(Snapshot),
+}
+
+/// Keeps the copy up to date.
+#[derive(Default)]
+pub(crate) struct Follower {
+    stream: Stream,
+    /// Whether the copy is corrupt, until a snapshot is complete.
+    needs_repair: bool,
+    /// When the cache last failed, unless it has accepted a commit since.
+    failed_at: Option<Instant>,
+    /// Whether the last heartbeat found the mount behind.
+    is_late: bool,
+    /// Why reads may return old data, as last logged.
+    pub(crate) staleness: Option<String>,
+}
+
+impl Follower {
+    /// Whether the copy is close enough to the leader's state to ask for the write lock or the
+    /// lease.
+    pub(crate) const fn keeps_up(&self) -> bool {
+        matches!(self.stream, Stream::Idle | Stream::Commit(..)) && !self.is_late
+    }
+
+    /// Whether a program may append frames.
+    pub(crate) const fn is_idle(&self) -> bool {
+        matches!(self.stream, Stream::Idle)
+    }
+
+    pub(crate) const fn is_appending(&self) -> bool {
+        matches!(self.stream, Stream::Commit(..) | Stream::Snapshot(_))
+    }
+
+    pub(crate) const fn has_failed(&self) -> bool {
+        self.failed_at.is_some()
+    }
+
+    pub(crate) const fn repair(&mut self) {
+        // A page that the current snapshot misses is reported again by its next read.
+        self.needs_repair |= !matches!(self.stream, Stream::Requested | Stream::Snapshot(_));
+    }
+
+    /// Asks for updates if they are off. No transaction may be open.
+    pub(crate) fn resume(&mut self, copy: &LocalCopy, outbox: &mut Outbox) {
+        let is_due = match self.stream {
+            Stream::Off => self
+                .failed_at
+                .is_none_or(|at| at.elapsed() >= RETRY_INTERVAL),
+            Stream::Idle => self.needs_repair,
+            _ => false,
+        };
+        if is_due && outbox.is_connected() {
+            let is_usable = !self.needs_repair && copy.exists();
+            outbox.send(&MountMessage::Follow(
+                is_usable.then_some(copy.version.index),
+            ));
+            self.stream = Stream::Requested;
+        }
+    }
+
+    pub(crate) fn on_following(&mut self) {
+        // A program that began to write now would interrupt the repair.
+        self.stream = match self.needs_repair {
+            true => Stream::Snapshot(Snapshot::default()),
+            false => Stream::Idle,
+        };
+    }
+
+    pub(crate) fn on_disconnect(&mut self, cause: &dyn std::fmt::Display) {
+        (self.stream, self.is_late) = (Stream::Off, false);
+        self.report(Some(format!("the mount has lost the leader: {cause}")));
+    }
+
+    /// `writer` is the thread of an open transaction.
+    pub(crate) fn on_heartbeat(&mut self, is_current: bool, is_behind: bool, writer: Option<u32>) {
+        self.is_late = !is_current && is_behind;
+        match (&self.stream, writer) {
+            (Stream::Off, Some(pid)) if is_behind => self.report_blocked(pid),
+            (Stream::Off | Stream::Requested, _) => {}
+            _ if self.has_failed() => {}
+            _ if is_current => self.report(None),
+            _ => self.report(Some("the mount is late, and is catching up".to_owned())),
+        }
+    }
+
+    /// Applies an update. Only a failure of the first copy is returned: later, programs depend on
+    /// the mount, which therefore keeps serving old data and tries again.
+    pub(crate) fn on_update(
+        &mut self,
+        update: Update,
+        writer: Option<u32>,
+        copy: &mut LocalCopy,
+        outbox: &mut Outbox,
+    ) -> Result<(), CacheError> {
+        if matches!(self.stream, Stream::Off | Stream::Requested) {
+            return Ok(());
+        }
+        let stream = std::mem::take(&mut self.stream);
+        if let Some(pid) = writer {
+            outbox.send(&MountMessage::Pause);
+            self.report_blocked(pid);
+            return Ok(());
+        }
+        let ends_snapshot = matches!(update, Update::Complete { .. });
+        match apply(stream, update, copy, outbox) {
+            Ok(next) => {
+                self.stream = next;
+                self.needs_repair &= !ends_snapshot;
+            }
+            Err(error) if !copy.exists() => return Err(error),
+            Err(error) => {
+                outbox.send(&MountMessage::Pause);
+                self.needs_repair |= !matches!(error, CacheError::Io(_) | CacheError::WalFull);
+                self.failed_at = Some(Instant::now());
+                self.report(Some(error.to_string()));
+            }
+        }
+        if self.is_idle() {
+            self.failed_at = None;
+            outbox.send(&MountMessage::Applied(copy.version.index));
+        }
+        Ok(())
+    }
+
+    fn report_blocked(&mut self, pid: u32) {
+        self.report(Some(format!(
+            "process {pid} has an open write transaction that can no longer commit; end it"
+        )));
+    }
+
+    fn report(&mut self, staleness: Option<String>) {
+        match &staleness {
+            _ if staleness == self.staleness => {}
+            Some(cause) => tracing::warn!("reads may return old data: {cause}"),
+            None => tracing::info!("the mount is up to date"),
+        }
+        self.staleness = staleness;
+    }
+}
+
+fn apply(
+    stream: Stream,
+    update: Update,
+    copy: &mut LocalCopy,
+    outbox: &mut Outbox,
+) -> Result<Stream, CacheError> {
+    let mut snapshot = match (stream, &update) {
+        (_, Update::Compare { first: 1, .. }) => Snapshot::default(),
+        (Stream::Snapshot(snapshot), _) => snapshot,
+        (stream, _) => {
+            let Update::Delta(index, bytes) = update else {
+                return Err(CacheError::Mismatch);
+            };
+            return apply_chunk(stream, index, &Delta::decode(bytes.into())?, copy);
+        }
+    };
+    match update {
+        Update::Compare { count, .. } => {
+            snapshot.compare(count, copy)?;
+            let hashes = snapshot.compared.iter().map(|it| it.0).collect();
+            outbox.send(&MountMessage::Hashes(hashes));
+        }
+        Update::Pages(pages) => pages
+            .into_iter()
+            .try_for_each(|it| snapshot.replace(it, copy))?,
+        Update::Complete { index, hash } if hash == snapshot.hash.0 => {
+            return snapshot.complete(index, copy).map(|()| Stream::Idle);
+        }
+        Update::Complete { .. } | Update::Delta(..) => return Err(CacheError::Mismatch),
+    }
+    Ok(Stream::Snapshot(snapshot))
+}
+
+fn apply_chunk(
+    stream: Stream,
+    index: u64,
+    chunk: &Delta,
+    copy: &mut LocalCopy,
+) -> Result<Stream, CacheError> {
+    let (header, page_count) = (chunk.header(), chunk.header().page_count);
+    let (mut frames, mut hash) = match stream {
+        Stream::Commit(frames, hash) => (frames, hash),
+        _ if header.hash_before != copy.version.hash => return Err(CacheError::Mismatch),
+        _ => (copy.begin_injection()?, copy.hash_within(page_count)?),
+    };
+    for page in chunk.pages(|page, image| copy.read(page, image).map(drop)) {
+        let (page, image) = page?;
+        let new = frames.push(&copy.files.cache, page, image.into_owned())?;
+        hash = hash.without(copy.hash(page)?).with(new);
+    }
+    if !header.chunk.is_last() {
+        return Ok(Stream::Commit(frames, hash));
+    }
+    if hash != header.hash_after {
+        return Err(CacheError::Mismatch);
+    }
+    copy.inject(
+        frames,
+        Version {
+            index,
+            hash,
+            page_count,
+        },
+    )?;
+    Ok(Stream::Idle)
+}
+
+/// A comparison with the leader's pages. The first copy takes the differences into its main file,
+/// and a copy that programs read takes them as one commit.
+#[derive(Default)]
+struct Snapshot {
+    /// The pages that have been compared, and the sum of their hashes.
+    page_count: PageCount,
+    hash: DatabaseHash,
+    /// The hashes that were reported for the last of those pages.
+    compared: Vec<PageHash>,
+    frames: Option<Injection>,
+    received_pages: u64,
+}
+
+impl Snapshot {
+    /// Hashes the next pages. It reads them, so that a corrupt page is replaced too.
+    fn compare(&mut self, count: u32, copy: &LocalCopy) -> Result<(), CacheError> {
+        let cache = &copy.files.cache;
+        let mut image = vec![0; cache.page_size.len()];
+        self.compared.clear();
+        for _ in 0..count {
+            self.page_count.0 = self.page_count.0.wrapping_add(1);
+            let page = PageNumber::new(self.page_count.0).ok_or(CacheError::Mismatch)?;
+            let hash = if copy.exists() {
+                copy.read(page, &mut image).unwrap_or_default()
+            } else {
+                cache.adopt(page, &mut image)?
+            };
+            self.hash = self.hash.with(hash);
+            self.compared.push(hash);
+        }
+        Ok(())
+    }
+
+    fn replace(
+        &mut self,
+        Page { number, image }: Page,
+        copy: &mut LocalCopy,
+    ) -> Result<(), CacheError> {
+        let later = self.page_count.0.checked_sub(number);
+        let old = later.and_then(|it| self.compared.iter().nth_back(it as usize));
+        let known = PageNumber::new(number).zip(old.copied());
+        let known = known.filter(|_| image.len() == copy.files.cache.page_size.len());
+        let (page, old) = known.ok_or(CacheError::Mismatch)?;
+        if copy.exists() && self.frames.is_none() {
+            self.frames = Some(copy.begin_injection()?);
+        }
+        let new = match &mut self.frames {
+            Some(frames) => frames.push(&copy.files.cache, page, image)?,
+            None => copy.files.cache.write(page, Location::Main, &image)?,
+        };
+        self.hash = self.hash.without(old).with(new);
+        self.received_pages += 1;
+        Ok(())
+    }
+
+    fn complete(self, index: u64, copy: &mut LocalCopy) -> Result<(), CacheError> {
+        let Self {
+            hash,
+            page_count,
+            received_pages,
+            ..
+        } = self;
+        let version = Version {
+            index,
+            hash,
+            page_count,
+        };
+        match self.frames {
+            Some(frames) => copy.inject(frames, version)?,
+            // The size is in page 1, so it is unchanged too.
+            None if copy.exists() => copy.version = version,
+            None => copy.initialize(version)?,
+        }
+        let pages = page_count.0;
+        tracing::info!(index, pages, received_pages, "caught up by comparing pages");
+        Ok(())
+    }
+}
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,0 +1,157 @@
+//! Finds the leader. All nodes are asked at once, so that a frozen node delays nothing.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{sleep, timeout};
+
+use crate::config::MountConfig;
+use crate::connection::{Authentication, Connection, ConnectionError, Outbox};
+use crate::error::MountError;
+use mount_protocol::{LeaderMessage, Welcome};
+use transport::ClientTls;
+use wal::{ClusterId, PageSize};
+
+/// The nodes that may be the leader, as base URLs.
+#[derive(Clone)]
+pub(crate) struct Nodes {
+    configured: Vec<String>,
+    /// The voters, according to the last leader.
+    learned: Vec<String>,
+    /// The cluster of the first leader. Another cluster's database must not replace the copy under
+    /// running programs.
+    cluster: Option<u128>,
+    authentication: Arc<Authentication>,
+}
+
+/// A connection to the leader, and what it has told the mount.
+pub(crate) struct Found {
+    pub(crate) connection: Connection,
+    pub(crate) page_size: PageSize,
+    pub(crate) cluster: ClusterId,
+    pub(crate) nodes: Nodes,
+}
+
+impl Nodes {
+    pub(crate) fn new(config: &MountConfig) -> Result<Self, MountError> {
+        let tls = ClientTls {
+            ca_file: config.ca_file.clone(),
+            identity: None,
+            verifies: true,
+            setting_names: ["-ca-cert", "the certificate", "the key"],
+        };
+        Ok(Self {
+            configured: config.nodes.clone(),
+            learned: Vec::new(),
+            cluster: None,
+            authentication: Arc::new(Authentication {
+                tls: Arc::new(tls.config()?).into(),
+                authorization: config.authorization.clone(),
+            }),
+        })
+    }
+
+    /// Tries until a leader accepts the mount. Only the first search can fail, if the configuration
+    /// is wrong.
+    pub(crate) async fn find_leader(self, reclaims: bool) -> Result<Found, MountError> {
+        let nodes = &self;
+        let attempt = |node: String, delay| async move {
+            sleep(delay).await;
+            let found = timeout(ATTEMPT_TIMEOUT, nodes.connect(&node, reclaims)).await;
+            (node, found.unwrap_or(Err(ConnectionError::Silent)))
+        };
+        let (mut attempts, mut failures) = (FuturesUnordered::new(), BTreeMap::new());
+        // A node may have two addresses, of which the configured one is preferred.
+        for (nodes, delay) in [
+            (&self.configured, FIRST_DELAY),
+            (&self.learned, ELECTION_RETRY),
+        ] {
+            for node in nodes {
+                if failures
+                    .insert(node.clone(), ConnectionError::Silent)
+                    .is_none()
+                {
+                    attempts.push(attempt(node.clone(), delay));
+                }
+            }
+        }
+        let (started, mut report_after) = (Instant::now(), FIRST_REPORT);
+        loop {
+            let (node, found) = attempts.next().await.expect("there is at least one node");
+            let error = match found {
+                Ok(found) => return Ok(found),
+                Err(error) => error,
+            };
+            if error.is_permanent() && self.cluster.is_none() && self.configured.contains(&node) {
+                return Err(MountError::Node(node, error.into()));
+            }
+            if let ConnectionError::Redirected(leader) = &error {
+                let leader = url_like(&node, leader);
+                if failures.len() < NODES_MAX && !failures.contains_key(&leader) {
+                    failures.insert(leader.clone(), ConnectionError::Silent);
+                    attempts.push(attempt(leader, ELECTION_RETRY));
+                }
+            }
+            let delay = match started.elapsed() < ELECTION_TIME {
+                _ if error.is_permanent() => REJECTION_RETRY,
+                true => ELECTION_RETRY,
+                false => OUTAGE_RETRY,
+            };
+            attempts.push(attempt(node.clone(), delay));
+            failures.insert(node, error);
+            if started.elapsed() >= report_after {
+                let each = failures.iter().map(|(node, it)| format!("{node}: {it}"));
+                tracing::warn!("waiting for a leader: {}", Vec::from_iter(each).join("; "));
+                report_after = started.elapsed() + REPORT_INTERVAL;
+            }
+        }
+    }
+
+    async fn connect(&self, node: &str, reclaims: bool) -> Result<Found, ConnectionError> {
+        let mut connection = Connection::open(node, &self.authentication, reclaims).await?;
+        let Some(LeaderMessage::Welcome(Welcome {
+            cluster,
+            page_bytes,
+            voters,
+        })) = connection.exchange(&mut Outbox::default()).await?
+        else {
+            return Err(ConnectionError::Unexpected);
+        };
+        if self.cluster.is_some_and(|it| it != cluster) {
+            return Err(ConnectionError::OtherCluster);
+        }
+        let page_size = PageSize::new(page_bytes).ok_or(ConnectionError::Unexpected)?;
+        tracing::info!(node, "connected to the leader");
+        let nodes = Self {
+            learned: voters.iter().map(|it| url_like(node, it)).collect(),
+            cluster: Some(cluster),
+            ..self.clone()
+        };
+        Ok(Found {
+            connection,
+            page_size,
+            cluster: ClusterId(cluster),
+            nodes,
+        })
+    }
+}
+
+/// The URL of `address` with the scheme of `node`, so that a password never leaves TLS.
+fn url_like(node: &str, address: &str) -> String {
+    let (scheme, _) = node.split_once("://").unwrap_or_default();
+    format!("{scheme}://{address}")
+}
+
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Keeps a connection that ends at once from being retried in a tight loop.
+const FIRST_DELAY: Duration = Duration::from_millis(20);
+const ELECTION_TIME: Duration = Duration::from_secs(5);
+const ELECTION_RETRY: Duration = Duration::from_millis(50);
+const OUTAGE_RETRY: Duration = Duration::from_millis(250);
+const REJECTION_RETRY: Duration = Duration::from_secs(2);
+const FIRST_REPORT: Duration = Duration::from_secs(2);
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+const NODES_MAX: usize = 64;

@@ -1,0 +1,96 @@
+//! Explains what programs cannot do on a mount, since SQLite tells them only "locked" or "I/O
+//! error".
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+/// Logs warnings that a program can cause in a loop.
+#[derive(Default)]
+pub(crate) struct Warnings {
+    /// The recent messages, and when each was logged.
+    recent: Mutex<BTreeMap<String, Instant>>,
+    denials: Mutex<Vec<Denial>>,
+}
+
+impl Warnings {
+    /// Logs a message, unless it has just been logged.
+    pub(crate) fn warn(&self, pid: Option<u32>, message: impl Display) {
+        let (message, mut recent) = (message.to_string(), self.recent.lock());
+        recent.retain(|_, at| at.elapsed() < REPEAT_INTERVAL);
+        if recent.len() < RECENT_MAX && !recent.contains_key(&message) {
+            recent.insert(message.clone(), Instant::now());
+            drop(recent);
+            tracing::warn!(pid, "{message}");
+        }
+    }
+
+    /// Notes a request for the exclusive lock on the main file.
+    pub(crate) fn exclusive_lock_denied(&self, owner: u64, pid: u32, has_wal_open: bool) {
+        if !has_wal_open {
+            return self.warn(Some(pid), EXCLUSIVE);
+        }
+        let mut denials = self.denials.lock();
+        denials.retain(|it| !it.is_explained());
+        if denials.len() < RECENT_MAX {
+            denials.push(Denial {
+                owner,
+                pid,
+                at: Instant::now(),
+                is_wal_closed: false,
+                is_alive: false,
+            });
+        }
+    }
+
+    /// The kernel does not say which process has closed the WAL.
+    pub(crate) fn note_wal_closed(&self) {
+        if let Some(denial) = self.denials.lock().iter_mut().rfind(|it| !it.is_wal_closed) {
+            denial.is_wal_closed = true;
+        }
+    }
+
+    /// Notes a lock call, which a process that has exited does not make.
+    pub(crate) fn note_alive(&self, owner: u64) {
+        for denial in &mut *self.denials.lock() {
+            denial.is_alive |= denial.owner == owner;
+        }
+    }
+
+    /// Logs the denials of at least this age that were not part of closing a connection.
+    pub(crate) fn report_denials(&self, age: Duration) {
+        let mut denials = self.denials.lock();
+        let old = denials.extract_if(.., |it| it.at.elapsed() >= age);
+        let pid = old.filter(|it| !it.is_explained()).last().map(|it| it.pid);
+        drop(denials);
+        if pid.is_some() {
+            self.warn(pid, EXCLUSIVE);
+        }
+    }
+}
+
+/// A request for the exclusive lock. SQLite makes one to change the journal mode, but also when it
+/// closes a process's last connection. Only what follows tells the two apart.
+struct Denial {
+    owner: u64,
+    pid: u32,
+    at: Instant,
+    is_wal_closed: bool,
+    is_alive: bool,
+}
+
+impl Denial {
+    const fn is_explained(&self) -> bool {
+        self.is_wal_closed && self.is_alive
+    }
+}
+
+const EXCLUSIVE: &str = "exclusive lock rejected: a mount supports only journal_mode=WAL, \
+    locking_mode=NORMAL and the default VFS; if the program reports \"database is locked\", change \
+    these settings";
+const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
+const RECENT_MAX: usize = 16;
+/// Much longer than SQLite takes to close a connection.
+pub(crate) const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);

@@ -1,0 +1,273 @@
+//! Grants SQLite's write lock to one local program at a time, under the cluster's write lock.
+//!
+//! The local lock is never taken from a program, which could wake up and write to shared memory.
+//! A program that may not write gets it too: its COMMIT then fails at once, whereas a denied lock
+//! would make it retry until its busy timeout.
+
+use std::time::{Duration, Instant};
+
+use fuser::{Errno, ReplyEmpty};
+
+use crate::cluster_lock::ClusterLock;
+use crate::commit::Commit;
+use crate::connection::{ConnectionError, Outbox};
+use crate::copy::{LocalCopy, Version};
+use crate::files::{BeginRequest, CommitRequest};
+use crate::follower::Follower;
+use crate::lease::WriteRight;
+use crate::locks::LockHolder;
+use mount_protocol::{Activity, HEARTBEAT_INTERVAL, LockEvent};
+
+#[derive(Default)]
+pub(crate) struct Writer {
+    lock: ClusterLock,
+    waiter: Option<Waiter>,
+    program: Option<Program>,
+    commit: Option<Commit>,
+    /// The number of transactions that have reached their commit point.
+    sequence: u64,
+    pub(crate) has_committed: bool,
+    /// Since when programs have been waiting for the leader, rather than for other writers.
+    stalled_since: Option<Instant>,
+    /// Until when new transactions leave the lock to a mount that may have to reclaim it.
+    yield_until: Option<Instant>,
+}
+
+/// A program that waits for SQLite's write lock.
+struct Waiter {
+    request: BeginRequest,
+    since: Instant,
+    is_denied: bool,
+}
+
+/// The program that has SQLite's write lock.
+struct Program {
+    holder: LockHolder,
+    pid: u32,
+    right: WriteRight,
+    /// Whether it should have the cluster's lock again after a lost connection.
+    reclaims: bool,
+    /// Whether another client has committed since it may have taken its snapshot.
+    may_be_stale: bool,
+    committed: Option<Version>,
+    cpu_time: Option<Duration>,
+    /// The calls that have released the lock. They return once the shared memory is repaired.
+    unlocks: Vec<ReplyEmpty>,
+}
+
+impl Writer {
+    /// The thread of the open transaction.
+    pub(crate) fn pid(&self) -> Option<u32> {
+        self.program.as_ref().map(|it| it.pid)
+    }
+
+    pub(crate) const fn is_committing(&self) -> bool {
+        self.commit.is_some()
+    }
+
+    /// Whether an open transaction needs the cluster's lock.
+    pub(crate) fn reclaims(&self) -> bool {
+        self.is_committing() || self.program.as_ref().is_some_and(|it| it.reclaims)
+    }
+
+    pub(crate) fn on_begin(&mut self, request: BeginRequest) {
+        if self.program.is_some() || self.waiter.is_some() {
+            return request.reply.error(Errno::EAGAIN);
+        }
+        self.waiter = Some(Waiter {
+            request,
+            since: Instant::now(),
+            is_denied: false,
+        });
+    }
+
+    pub(crate) fn on_commit(&mut self, request: CommitRequest, copy: &LocalCopy) {
+        let Some(program) = &mut self.program else {
+            return request.reply.error(Errno::EIO);
+        };
+        (self.sequence, program.reclaims) = (self.sequence + 1, false);
+        let commit = |epoch| Commit::new(request, self.sequence, epoch, copy);
+        match program.right {
+            WriteRight::Always => self.commit = Some(commit(None)),
+            WriteRight::Leased(epoch) => self.commit = Some(commit(Some(epoch))),
+            WriteRight::Standby => commit(None).fail(&STANDBY),
+        }
+    }
+
+    pub(crate) fn on_end(&mut self, holder: LockHolder, reply: ReplyEmpty) {
+        match &mut self.program {
+            Some(program) if program.holder == holder => program.unlocks.push(reply),
+            _ => reply.ok(),
+        }
+    }
+
+    pub(crate) fn on_lock(&mut self, event: &LockEvent) {
+        if !self.lock.on_event(event) {
+            return;
+        }
+        match event {
+            LockEvent::Denied(reason) => {
+                self.waiter.iter_mut().for_each(|it| it.is_denied = true);
+                self.abandon(reason);
+            }
+            LockEvent::Revoked(reason) => {
+                tracing::warn!(pid = self.pid(), "the write lock was revoked: {reason}");
+                self.commit.iter_mut().for_each(Commit::interrupt);
+            }
+            LockEvent::Granted(_) => return self.stalled_since = None,
+            LockEvent::Queued | LockEvent::Recalled => return,
+        }
+        self.program.iter_mut().for_each(|it| it.reclaims = false);
+    }
+
+    /// Takes the index of the commit, or the reason for its rejection.
+    pub(crate) fn on_outcome(&mut self, outcome: Result<u64, String>, copy: &LocalCopy) {
+        match (self.commit.take(), &mut self.program, outcome) {
+            (Some(commit), Some(program), Ok(index)) => {
+                program.committed = Some(commit.succeed(index, copy));
+                self.has_committed = true;
+            }
+            (Some(commit), _, Err(reason)) => commit.reject(&reason),
+            _ => {}
+        }
+    }
+
+    pub(crate) fn on_disconnect(&mut self, cause: &ConnectionError) {
+        // All mounts notice a closed connection at once, but silence up to two heartbeats apart.
+        let is_silent = matches!(cause, ConnectionError::Silent) && !self.lock.is_held();
+        self.yield_until = is_silent.then(|| Instant::now() + 2 * HEARTBEAT_INTERVAL);
+        self.lock = ClusterLock::Free;
+        self.commit.iter_mut().for_each(Commit::interrupt);
+    }
+
+    /// Whether the COMMIT is out of time. The connection must then be closed, or the leader's late
+    /// reply would be taken for that of the next transaction.
+    pub(crate) fn is_overdue(&self) -> bool {
+        self.commit
+            .as_ref()
+            .is_some_and(|it| it.deadline <= Instant::now())
+    }
+
+    /// Fails the COMMIT, if there is one.
+    pub(crate) fn abandon(&mut self, reason: &dyn std::fmt::Display) {
+        if let Some(commit) = self.commit.take() {
+            commit.fail(reason);
+        }
+    }
+
+    /// What the program has done since the last call. Most of its reads never reach the mount.
+    pub(crate) fn sample_activity(&mut self, copy: &LocalCopy) -> Activity {
+        let Some(program) = &mut self.program else {
+            return Activity::Idle;
+        };
+        let now = platform::process_cpu_time(program.pid);
+        let times = std::mem::replace(&mut program.cpu_time, now).zip(now);
+        let mut transaction = copy.files.transaction.lock();
+        let is_busy = transaction
+            .as_mut()
+            .map(|it| std::mem::take(&mut it.is_busy));
+        match times {
+            _ if is_busy == Some(true) => Activity::Busy,
+            Some((before, now)) if now >= before + BUSY_CPU_TIME => Activity::Computing,
+            _ => Activity::Idle,
+        }
+    }
+
+    /// Does whatever has become possible or due, and returns when to call again at the latest.
+    pub(crate) fn advance(
+        &mut self,
+        right: WriteRight,
+        follower: &Follower,
+        copy: &mut LocalCopy,
+        outbox: &mut Outbox,
+    ) -> Option<Instant> {
+        if self.reclaims() {
+            self.lock.request(true, outbox);
+        }
+        if let Some(commit) = &mut self.commit {
+            let can_send = self.lock.is_held() && !commit.is_submitted() && outbox.has_capacity();
+            let Some(Err(error)) = can_send.then(|| commit.send_next(copy, outbox)) else {
+                return Some(commit.deadline);
+            };
+            self.abandon(&error);
+            self.lock.release(outbox);
+        }
+        if let Some(program) = self.program.take_if(|it| !it.unlocks.is_empty()) {
+            let has_written = copy.end_transaction(program.committed);
+            self.lock.on_used(program.may_be_stale && !has_written);
+            program.unlocks.into_iter().for_each(ReplyEmpty::ok);
+        }
+        let deadline = self.serve_waiter(right, follower, copy, outbox);
+        if deadline.is_some() || self.program.is_some() {
+            return deadline;
+        }
+        if self.lock.release_time()? <= Instant::now() {
+            self.lock.release(outbox);
+        }
+        self.lock.release_time()
+    }
+
+    /// Grants or denies the lock, or returns until when the program waits.
+    fn serve_waiter(
+        &mut self,
+        right: WriteRight,
+        follower: &Follower,
+        copy: &LocalCopy,
+        outbox: &mut Outbox,
+    ) -> Option<Instant> {
+        let waiter = self.waiter.take()?;
+        let BeginRequest { holder, pid, .. } = waiter.request;
+        let may_write = !waiter.is_denied && right != WriteRight::Standby;
+        let is_latest =
+            matches!(&self.lock, ClusterLock::Held(it) if it.index <= copy.version.index);
+        if follower.is_idle() && (is_latest || !may_write) {
+            copy.begin_transaction(holder, pid);
+            self.program = Some(Program {
+                holder,
+                pid,
+                right,
+                reclaims: may_write,
+                may_be_stale: copy.injected_at + SNAPSHOT_AGE > waiter.since,
+                committed: None,
+                cpu_time: None,
+                unlocks: Vec::new(),
+            });
+            self.stalled_since = None;
+            waiter.request.reply.ok();
+            return None;
+        }
+        let yields = self.yield_until.is_some_and(|it| Instant::now() < it);
+        if may_write && follower.keeps_up() && !yields && self.lock.request(false, outbox) {
+            self.stalled_since = None;
+        }
+        let is_queued = matches!(self.lock, ClusterLock::Queued);
+        let deadline = match is_queued {
+            true => waiter.since + QUEUE_TIMEOUT,
+            false => *self.stalled_since.get_or_insert(waiter.since) + STALL_TIMEOUT,
+        };
+        if Instant::now() < deadline {
+            self.waiter = Some(waiter);
+            return Some(deadline);
+        }
+        if !is_queued {
+            let cause = follower.staleness.as_deref().unwrap_or(STALLED);
+            let message = format!("write lock rejected: {cause}");
+            copy.files.warnings.warn(Some(pid), message);
+        }
+        waiter.request.reply.error(Errno::EAGAIN);
+        None
+    }
+}
+
+const STANDBY: &str = "this mount does not hold the lease; write on the host that does, which \
+    `wallaby status` shows";
+const STALLED: &str = "the leader has not granted it in time; check `wallaby status`";
+/// The lock call blocks the reads of the program's other threads. The mount keeps its place in the
+/// queue while SQLite's busy handler sleeps.
+const QUEUE_TIMEOUT: Duration = Duration::from_millis(100);
+/// Outlasts an election. A lone writer does not expect "locked", and may have no busy handler.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long before its lock call a statement may have taken its snapshot.
+const SNAPSHOT_AGE: Duration = Duration::from_millis(20);
+/// A tenth of a heartbeat interval.
+const BUSY_CPU_TIME: Duration = Duration::from_millis(50);
