@@ -46,12 +46,17 @@ fn node_notifies_systemd_of_ready_and_stopping() {
 }
 
 #[test]
-fn unit_file_passes_systemd_analyze() {
+fn unit_files_pass_systemd_analyze() {
     let setup = Setup::new("systemd");
     if !setup.has(&[&["systemd-analyze", "--version"]]) {
         return;
     }
-    let unit = published("wallaby.service");
+    verify_unit(&setup, "wallaby.service");
+    verify_unit(&setup, "wallaby-mount@.service");
+}
+
+fn verify_unit(setup: &Setup, name: &str) {
+    let unit = published(name);
     let binary = process::binary().to_str().unwrap();
     let here = unit.replace("/usr/bin/wallaby", binary);
     assert_ne!(unit, here);
@@ -59,14 +64,14 @@ fn unit_file_passes_systemd_analyze() {
     let here = here
         .lines()
         .filter(|line| !line.starts_with("Documentation="));
-    let file = setup.path("wallaby.service");
+    let file = setup.path(name);
     std::fs::write(&file, here.collect::<Vec<_>>().join("\n")).unwrap();
     let mut verify = Command::new("systemd-analyze");
     verify.arg("verify").arg(&file);
     let output = setup.run(verify);
     let findings: Vec<&str> = output
         .lines()
-        .filter(|line| line.contains("wallaby.service"))
+        .filter(|line| line.contains("wallaby"))
         .collect();
     assert_eq!(findings, [""; 0]);
 }

@@ -54,6 +54,7 @@ fn control(architecture: Architecture) -> String {
          Section: database\n\
          Priority: optional\n\
          Depends: libc6 (>= {LIBC}), passwd\n\
+         Suggests: fuse3\n\
          Description: highly available SQLite\n \
          One database, replicated page by page through Raft, behind rqlite's HTTP API.\n",
         architecture.debian
@@ -61,7 +62,7 @@ fn control(architecture: Architecture) -> String {
 }
 
 /// The path in the repository, the path in the package, and the file mode.
-const FILES: [(&str, &str, u32); 5] = [
+const FILES: [(&str, &str, u32); 6] = [
     (
         "tools/packaging/debian/default",
         "etc/default/wallaby",
@@ -70,6 +71,11 @@ const FILES: [(&str, &str, u32); 5] = [
     (
         "tools/packaging/debian/wallaby.service",
         "usr/lib/systemd/system/wallaby.service",
+        0o644,
+    ),
+    (
+        "tools/packaging/debian/wallaby-mount@.service",
+        "usr/lib/systemd/system/wallaby-mount@.service",
         0o644,
     ),
     (
