@@ -21,6 +21,7 @@ pub mod hrana;
 pub mod in_process;
 pub mod links;
 pub mod marked;
+pub mod mount;
 pub mod network;
 pub mod nginx;
 pub mod orm_workload;

@@ -25,7 +25,7 @@ impl Partitioned {
     /// Bootstraps a cluster and creates the workload's table.
     #[must_use]
     pub fn start(nodes: usize, flags: &[&str], seed: u64) -> Self {
-        let (cluster, network) = prepare(nodes, flags, seed);
+        let (cluster, network) = prepare(nodes, 0, flags, seed);
         println!("{nodes} nodes, connected by {}", network.name());
         let mut started = Self {
             cluster,
@@ -95,10 +95,15 @@ impl Partitioned {
 }
 
 /// Prepares a cluster and its network without starting the nodes. Uses network namespaces if they
-/// are available, and UDP proxies on loopback otherwise.
+/// are available, and UDP proxies on loopback otherwise. Each of `mounts` gets a namespace too.
 #[must_use]
-pub fn prepare(nodes: usize, flags: &[&str], seed: u64) -> (ProcessCluster, Network) {
-    match Switched::open_if_possible(nodes, seed) {
+pub fn prepare(
+    nodes: usize,
+    mounts: usize,
+    flags: &[&str],
+    seed: u64,
+) -> (ProcessCluster, Network) {
+    match Switched::open_if_possible(nodes + mounts, seed) {
         Some(switched) => {
             let cluster = prepare_in_namespaces(&switched, nodes, flags);
             (cluster, Network::Switched(switched))

@@ -1,6 +1,6 @@
 //! Locates, starts and signals a `wallaby` process.
 
-use std::fs::OpenOptions;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::{Arc, OnceLock};
@@ -11,7 +11,7 @@ pub use rustix::process::Signal;
 
 use crate::stalling_disk::StallingDisk;
 
-/// A node process, which is killed on drop.
+/// A process, which is killed on drop.
 pub struct Process {
     child: Child,
 }
@@ -53,8 +53,6 @@ impl Process {
         log_file: &Path,
         options: &ProcessOptions,
     ) -> Self {
-        let log = OpenOptions::new().create(true).append(true).open(log_file);
-        let log = log.unwrap_or_else(|error| panic!("{}: {error}", log_file.display()));
         let mut command = match &options.namespace {
             None => Command::new(binary),
             Some(name) => {
@@ -79,12 +77,26 @@ impl Process {
             .env_remove("RUST_LOG")
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(log);
+            .stderr(append(log_file));
         let child = match &options.disk {
             Some(disk) => disk.spawn(command),
             None => command.spawn(),
         };
         let child = child.unwrap_or_else(|error| panic!("starting {}: {error}", binary.display()));
+        Self { child }
+    }
+
+    /// Starts any command, and appends both its outputs to `log_file`.
+    ///
+    /// # Panics
+    ///
+    /// If the process cannot be started.
+    #[must_use]
+    pub fn spawn(mut command: Command, log_file: &Path) -> Self {
+        crate::scratch::adopt(&mut command);
+        command.stdout(append(log_file)).stderr(append(log_file));
+        let child = command.spawn();
+        let child = child.unwrap_or_else(|error| panic!("starting {command:?}: {error}"));
         Self { child }
     }
 
@@ -135,6 +147,11 @@ impl Drop for Process {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+fn append(log_file: &Path) -> File {
+    let log = File::options().create(true).append(true).open(log_file);
+    log.unwrap_or_else(|error| panic!("{}: {error}", log_file.display()))
 }
 
 /// Runs `wallaby` to completion.

@@ -1,6 +1,7 @@
 //! Scratch directories that are removed when the test ends, even if it is killed.
 
 use std::path::Path;
+use std::process::Command;
 use std::sync::LazyLock;
 
 use check::scratch::Scratch;
@@ -25,6 +26,11 @@ pub fn on_disk() -> Dir {
 #[must_use]
 pub fn in_memory() -> Dir {
     below(&OWN.memory)
+}
+
+/// Has the sweeper kill a command and its descendants if they outlive the test.
+pub fn adopt(command: &mut Command) {
+    OWN.give(command);
 }
 
 /// A directory that is removed on drop, unless the test is failing or `WAL_KEEP` is set.

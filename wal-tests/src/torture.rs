@@ -11,6 +11,7 @@ mod clients;
 mod disks;
 mod fault;
 mod mix;
+mod mounts;
 mod nemesis;
 mod report;
 mod sampler;
@@ -24,18 +25,20 @@ use crate::client::Snapshot;
 use crate::cluster::{Formation, ProcessCluster};
 use crate::consumers::Consumers;
 use crate::history::SCHEMA;
-use crate::network::Switched;
+use crate::network::{Network, Switched};
 use crate::partition;
 use crate::seed::Random;
 
 use clients::Clients;
 use disks::Disks;
+use mounts::Mounts;
 use nemesis::Nemesis;
 use sampler::Sampler;
 use transactions::TransactionClients;
 
 pub use clients::Counters;
 pub use fault::Fault;
+pub use mounts::{MountProgram, MountVerdict};
 pub use nemesis::InjectedFaults;
 pub use report::{Report, Verdicts};
 pub use sampler::NodeTotals;
@@ -62,6 +65,8 @@ pub struct Plan {
     pub transactions_min: u64,
     /// Whether the change feed and the archive are enabled and checked.
     pub has_consumers: bool,
+    /// The programs that write on each mount, if the schedule has mounts.
+    pub mount_programs: Vec<MountProgram>,
 }
 
 /// Runs a plan.
@@ -74,13 +79,7 @@ pub struct Plan {
 pub fn run(plan: &Plan) -> Report {
     let begin = Instant::now();
     let mut random = Random::new(plan.seed);
-    let flags = [&FLAGS[..], &transactions::FLAGS].concat();
-    let (mut cluster, network) = partition::prepare(plan.nodes, &flags, random.bits());
-    let (nodes, schedule, seed) = (plan.nodes, plan.schedule.name(), plan.seed);
-    println!(
-        "{nodes} nodes, connected by {}; schedule {schedule}; seed {seed}",
-        network.name()
-    );
+    let (mut cluster, network) = prepare(plan, &mut random);
     let disks = Disks::mount(&cluster, plan.schedule.needs_disks());
     let can_stall = plan.schedule.stalls_disks() && cluster.use_stalling_disks();
     if plan.schedule.stalls_disks() && !can_stall {
@@ -92,12 +91,15 @@ pub fn run(plan: &Plan) -> Report {
     if let Some(consumers) = &mut consumers {
         consumers.start(&mut cluster, random.fork());
     }
+    let start_mounts = || Mounts::start(plan, &cluster, &network, random.fork());
+    let mut mounts = plan.schedule.has_mounts().then(start_mounts);
     let sampler = Sampler::start(cluster.addresses());
     let clients = Clients::start(plan.clients, cluster.addresses(), &mut random);
     let transactions =
         TransactionClients::start(plan.transaction_clients, &cluster.addresses(), &mut random);
     let mut nemesis = Nemesis::new(plan, cluster, network, disks, &clients, random.fork());
     nemesis.can_stall = can_stall;
+    nemesis.mounts = mounts.as_mut();
     nemesis.run();
     // A transaction visits several nodes, so few commit during a fault. Alternate faults and rests.
     while transactions.committed() < plan.transactions_min {
@@ -106,6 +108,7 @@ pub fn run(plan: &Plan) -> Report {
         nemesis.run();
     }
     let (disks, network, faults, mut cluster) = nemesis.finish();
+    mounts.iter_mut().for_each(Mounts::stop_writers);
     clients.wait_acknowledged(clients.acknowledged() + 50);
     let (transactions, anomalies) = transactions.finish();
     let (operations, queued, counters) = clients.stop();
@@ -116,6 +119,7 @@ pub fn run(plan: &Plan) -> Report {
     let checking = Instant::now();
     let verdicts = run_checkers(&cluster, &snapshot, operations, &queued);
     let checked = consumers.as_mut().map(|it| it.check(&mut cluster));
+    let mounts = mounts.map(|it| it.check(&cluster, &snapshot));
     for node in 0..cluster.size() {
         cluster.kill(node);
     }
@@ -129,6 +133,7 @@ pub fn run(plan: &Plan) -> Report {
         anomalies,
         totals,
         consumers: checked,
+        mounts,
         snapshot_bytes: snapshot.bytes.len(),
         time: begin.elapsed(),
         checking: checking.elapsed(),
@@ -140,6 +145,18 @@ pub fn run(plan: &Plan) -> Report {
     }
     drop(disks);
     report
+}
+
+fn prepare(plan: &Plan, random: &mut Random) -> (ProcessCluster, Network) {
+    let mounts = usize::from(plan.schedule.has_mounts()) * mounts::COUNT;
+    let flags = [&FLAGS[..], &transactions::FLAGS].concat();
+    let (cluster, network) = partition::prepare(plan.nodes, mounts, &flags, random.bits());
+    let (nodes, schedule, seed) = (plan.nodes, plan.schedule.name(), plan.seed);
+    println!(
+        "{nodes} nodes, connected by {}; schedule {schedule}; seed {seed}",
+        network.name()
+    );
+    (cluster, network)
 }
 
 fn create_tables(cluster: &ProcessCluster) {

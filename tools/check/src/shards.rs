@@ -114,6 +114,8 @@ const NIGHTLY_ONLY: &[&str] = &[
     "nightly migrations::knex",
     "nightly mixed_architectures::",
     "nightly mixed_load::",
+    "nightly mounted_applications::",
+    "nightly mount_torture::four_programs",
     "nightly openapi::",
     "nightly orms::",
     "process clients::rust_client_works",
@@ -138,6 +140,20 @@ const GROUPS: &[Group] = &[
         sizes: "WAL_EVENTS=670 WAL_SECONDS=240",
     },
     Group {
+        name: "mount-torture",
+        parts: 2,
+        minutes: 10,
+        tests: &["nightly mount_torture::"],
+        sizes: "WAL_EVENTS=500",
+    },
+    Group {
+        name: "mount-data",
+        parts: 1,
+        minutes: 8,
+        tests: &["nightly mount_large::", "process mount::random::"],
+        sizes: "WAL_MOUNT_MIB=2048 WAL_MOUNT_TRANSACTIONS=500",
+    },
+    Group {
         name: "simulation",
         parts: 10,
         minutes: 10,
@@ -154,7 +170,7 @@ const GROUPS: &[Group] = &[
     Group {
         name: "fuzz",
         parts: 3,
-        minutes: 12,
+        minutes: 14,
         tests: &["replay every_target_survives"],
         sizes: "FUZZ_SECONDS=120 FUZZ_PART={part}/3",
     },
@@ -284,6 +300,13 @@ const GROUPS: &[Group] = &[
             "process clients::rust_client_works",
         ],
         sizes: "",
+    },
+    Group {
+        name: "mounted-applications",
+        parts: 1,
+        minutes: 8,
+        tests: &["nightly mounted_applications::"],
+        sizes: "WAL_FAILOVERS=20",
     },
     Group {
         name: "openapi",

@@ -15,7 +15,8 @@ for root; do
     for _ in 1 2 3; do
         rmdir "$root" && break
         cat /proc/mounts | while read -r _ point _; do
-            case $point in "$root"/*) umount -l "$point" ;; esac
+            # Forcing aborts the requests that a killed FUSE mount has left unanswered.
+            case $point in "$root"/*) umount -cfl "$point" || fusermount3 -uz "$point" ;; esac
         done
         losetup --noheadings --output NAME,BACK-FILE | while read -r device file; do
             case $file in "$root"/*) losetup --detach "$device" ;; esac

@@ -13,7 +13,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use tools::BoxError;
-use wal_tests::torture::{self, Plan, Report, Schedule};
+use wal_tests::torture::{self, MountProgram, Plan, Report, Schedule};
 use wal_tests::workload::CommitStatus;
 
 fn main() -> ExitCode {
@@ -53,6 +53,7 @@ fn parse(arguments: &[String]) -> Result<(Plan, bool), BoxError> {
         transaction_clients: 0,
         transactions_min: 0,
         has_consumers: true,
+        mount_programs: vec![MountProgram::shell(); 2],
     };
     let mut lenient = false;
     let mut words = arguments.iter();
@@ -85,6 +86,8 @@ fn parse(arguments: &[String]) -> Result<(Plan, bool), BoxError> {
             _ => return Err(format!("unknown option {word}").into()),
         }
     }
+    // Mounts cannot write while change data capture is on.
+    plan.has_consumers = !plan.schedule.has_mounts();
     match plan.nodes {
         2..=7 => Ok((plan, lenient)),
         nodes => Err(format!("--nodes must be between 2 and 7, got {nodes}").into()),

@@ -69,10 +69,29 @@ pub enum Fault {
     Replace,
     /// Requests a checkpoint on a node.
     Snapshot,
+    /// Kills a program on a mount with SIGKILL.
+    KillProgram,
+    /// Pauses and resumes a program on a mount.
+    PauseProgram,
+    /// Kills and restarts a mount.
+    KillMount,
+    /// Pauses and resumes a mount.
+    PauseMount,
+    /// Partitions a mount from all nodes, in one direction or both.
+    IsolateMount,
 }
 
 impl Fault {
-    /// All variants.
+    /// The faults of mounts and their programs.
+    pub const OF_MOUNTS: [Self; 5] = [
+        Self::KillProgram,
+        Self::PauseProgram,
+        Self::KillMount,
+        Self::PauseMount,
+        Self::IsolateMount,
+    ];
+
+    /// All faults of the cluster.
     pub const ALL: [Self; 33] = [
         Self::Kill,
         Self::KillAll,
@@ -126,7 +145,7 @@ impl Fault {
                 | Self::FlipDatabase
                 | Self::Transfer
                 | Self::Snapshot
-        )
+        ) && !Self::OF_MOUNTS.contains(&self)
     }
 
     /// Returns whether the fault takes all nodes down at once.

@@ -16,6 +16,7 @@ use super::Plan;
 use super::clients::Clients;
 use super::disks::{self, Disks};
 use super::fault::Fault;
+use super::mounts::Mounts;
 use crate::checker::liveness::{Liveness, Observation};
 use crate::client::Client;
 use crate::cluster::ProcessCluster;
@@ -63,6 +64,8 @@ pub(super) struct Nemesis<'a> {
     injected: InjectedFaults,
     /// Whether the nodes have disks that can be stalled.
     pub(super) can_stall: bool,
+    /// The mounts, if the schedule has them.
+    pub(super) mounts: Option<&'a mut Mounts>,
     liveness: Liveness,
     began: Instant,
 }
@@ -117,6 +120,7 @@ impl<'a> Nemesis<'a> {
             links: Vec::new(),
             injected: InjectedFaults::default(),
             can_stall: false,
+            mounts: None,
             liveness: Liveness::default(),
             began: Instant::now(),
         }
@@ -293,11 +297,17 @@ impl<'a> Nemesis<'a> {
                 let address = self.cluster.address(node);
                 self.client.post(address, "/snapshot", "", b"").is_ok()
             }
-            _ => fault.stalls_disk() && self.stall(fault, node),
+            _ if fault.stalls_disk() => self.stall(fault, node),
+            _ => self.inject_mount_fault(fault, until),
         };
         if done {
             self.count(fault);
         }
+    }
+
+    fn inject_mount_fault(&mut self, fault: Fault, until: Instant) -> bool {
+        let mounts = self.mounts.as_mut();
+        mounts.is_some_and(|mounts| mounts.inject(fault, until, &self.network))
     }
 
     fn stall(&mut self, fault: Fault, node: usize) -> bool {
@@ -495,7 +505,10 @@ impl<'a> Nemesis<'a> {
         for from in 0..=nodes {
             for to in (0..=nodes).filter(|&to| to != from) {
                 match &self.network {
-                    Network::Switched(switched) => switched.set(from, to, conditions(from, to)),
+                    Network::Switched(switched) => {
+                        let port = |it| if it == nodes { switched.clients() } else { it };
+                        switched.set(port(from), port(to), conditions(from, to));
+                    }
                     Network::Proxies(links) if from < nodes && to < nodes => {
                         let cut = conditions(from, to).cut;
                         links.set(from, to, if cut { Rule::Cut } else { Rule::Open });
@@ -508,6 +521,9 @@ impl<'a> Nemesis<'a> {
 
     /// Heals the faults that have expired.
     fn end_faults(&mut self, now: Instant) {
+        if let Some(mounts) = &mut self.mounts {
+            mounts.end_faults(now, &self.network);
+        }
         let flaps = self.links.iter().any(|fault| fault.fault == Fault::Flap);
         let before = self.links.len();
         self.links.retain(|fault| fault.until > now);

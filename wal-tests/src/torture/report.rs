@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::Plan;
 use super::clients::Counters;
 use super::fault::Fault;
+use super::mounts::MountVerdict;
 use super::nemesis::InjectedFaults;
 use super::sampler::NodeTotals;
 use crate::checker::{self, append, register, set, transactions, witness};
@@ -36,6 +37,8 @@ pub struct Report {
     pub totals: NodeTotals,
     /// How much of the change feed and the archive was checked, if the plan has them.
     pub consumers: Option<Checked>,
+    /// What the writers on mounts did, if the schedule has mounts.
+    pub mounts: Option<MountVerdict>,
     /// The size of the compared snapshots in bytes.
     pub snapshot_bytes: usize,
     /// The total duration of the run.
@@ -89,6 +92,8 @@ impl Report {
         let mut wrong = self.verdicts.violations();
         let anomalies = self.anomalies.iter();
         wrong.extend(anomalies.map(|it| format!("transactions: {it:?}")));
+        let of_mounts = self.mounts.iter().flat_map(|it| &it.violations);
+        wrong.extend(of_mounts.map(|what| format!("mounts: {what}")));
         let malformed = self.counters.malformed.iter();
         wrong.extend(malformed.map(|what| format!("response: {what}")));
         let stopped = self.faults.liveness_violations.iter();
@@ -119,6 +124,10 @@ impl Report {
         );
         if let Some(checked) = self.consumers {
             checked.count(test);
+        }
+        if let Some(mounts) = &self.mounts {
+            count("commits on mounts", mounts.count(acknowledged));
+            count("rejected commits", mounts.count(CommitStatus::Rejected));
         }
     }
 
@@ -153,7 +162,7 @@ impl Report {
     fn faults_by_kind(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "faults: {}", self.faults.total())?;
         let mut line = String::new();
-        for fault in Fault::ALL {
+        for fault in Fault::ALL.into_iter().chain(Fault::OF_MOUNTS) {
             let count = self.faults.events.get(&fault).copied().unwrap_or(0);
             let next = format!("{fault:?} {count}");
             if line.len() + next.len() > 88 {
@@ -231,6 +240,9 @@ impl fmt::Display for Report {
         self.requests_by_kind(f)?;
         if plan.transaction_clients > 0 {
             write!(f, "{}", self.transactions)?;
+        }
+        if let Some(mounts) = &self.mounts {
+            write!(f, "{mounts}")?;
         }
         self.faults_by_kind(f)?;
         self.coverage(f)?;

@@ -5,8 +5,9 @@ use std::time::Duration;
 use super::fault::Fault::{
     self, Bridge, ClientsCut, ClientsLossy, Corrupt, Deaf, DiskFull, DiskHung, DiskHungAll,
     DiskHungLeader, DiskSlow, Duplicate, Flap, FlipDatabase, FlipLog, Halves, Isolate,
-    IsolateLeader, Kill, KillAll, KillLeader, Lossy, Mute, Narrow, Pause, PauseLeader, Reorder,
-    Replace, Slow, Snapshot, Stop, StopAll, Transfer, Wipe,
+    IsolateLeader, IsolateMount, Kill, KillAll, KillLeader, KillMount, KillProgram, Lossy, Mute,
+    Narrow, Pause, PauseLeader, PauseMount, PauseProgram, Reorder, Replace, Slow, Snapshot, Stop,
+    StopAll, Transfer, Wipe,
 };
 use crate::seed::Random;
 
@@ -31,6 +32,7 @@ impl Schedule {
         let millis = Duration::from_millis;
         let (gap, length) = match name {
             "short" | "failovers" => ((100, 700), (200, 1500)),
+            "mounts" => ((100, 1100), (100, 1200)),
             _ => ((200, 2600), (200, 4000)),
         };
         Some(Self {
@@ -66,6 +68,12 @@ impl Schedule {
         self.faults.iter().any(|fault| fault.stalls_disk())
     }
 
+    /// Returns whether the run has mounts.
+    #[must_use]
+    pub fn has_mounts(&self) -> bool {
+        self.faults.contains(&KillMount)
+    }
+
     /// The maximum number of unavailable nodes in a cluster of `nodes` nodes.
     #[must_use]
     pub fn out_max(&self, nodes: usize) -> usize {
@@ -81,7 +89,13 @@ impl Schedule {
     }
 
     pub(super) fn length(&self, random: &mut Random) -> Duration {
-        between(self.length, random)
+        // Some faults outlast the silence after which a mount's connection is dropped.
+        let factor = if self.has_mounts() && random.chance(10) {
+            6
+        } else {
+            1
+        };
+        between(self.length, random) * factor
     }
 
     /// The duration of a disk stall. Some outlast the limit of the liveness checker.
@@ -103,7 +117,7 @@ fn between((least, most): (Duration, Duration), random: &mut Random) -> Duration
 
 /// The name and faults of each schedule. `short` and `failovers` have more frequent, shorter
 /// faults. `blackout` allows the loss of quorum.
-const TABLE: [(&str, &[Fault]); 11] = [
+const TABLE: [(&str, &[Fault]); 12] = [
     ("all", &Fault::ALL),
     ("short", &Fault::ALL),
     (
@@ -191,6 +205,30 @@ const TABLE: [(&str, &[Fault]); 11] = [
             Deaf,
             Mute,
             ClientsCut,
+            Transfer,
+        ],
+    ),
+    (
+        "mounts",
+        &[
+            KillProgram,
+            KillProgram,
+            KillProgram,
+            PauseProgram,
+            PauseProgram,
+            KillMount,
+            KillMount,
+            PauseMount,
+            PauseMount,
+            IsolateMount,
+            IsolateMount,
+            Kill,
+            KillLeader,
+            Stop,
+            Pause,
+            Isolate,
+            IsolateLeader,
+            Bridge,
             Transfer,
         ],
     ),

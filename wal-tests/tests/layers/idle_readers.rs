@@ -68,7 +68,7 @@ fn reader_that_closes_during_recovery_deletes_nothing() {
     let lock = StartLock::acquire(dir.path(), Duration::ZERO).unwrap();
     drop(shell);
     let mut newcomer = SqliteShell::open(lock.path()).unwrap();
-    assert_eq!(newcomer.run("SELECT count(*) FROM t"), "");
+    assert!(newcomer.run("SELECT count(*) FROM t").contains("error"));
     let redo = Redo::begin(lock, &record).unwrap();
     let (lock, hashes) = redo.finish(record.applied, record.data, b"").unwrap();
     let node = TestDatabase::open(lock, hashes, DatabaseOptions::default());
@@ -98,7 +98,7 @@ fn reader_sees_committed_states_after_interrupted_recoveries() {
     assert_eq!(shell.run(VALUES), "3 ok");
 
     drop(Installation::begin(lock(), &record()).unwrap());
-    assert_eq!(shell.run("SELECT count(*) FROM t"), "");
+    assert!(shell.run("SELECT count(*) FROM t").contains("error"));
 }
 
 #[test]

@@ -18,6 +18,9 @@ mod migrations;
 mod mixed_architectures;
 #[cfg(target_os = "linux")]
 mod mixed_load;
+mod mount_large;
+mod mount_torture;
+mod mounted_applications;
 mod openapi;
 mod orms;
 mod power_cuts;

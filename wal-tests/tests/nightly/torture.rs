@@ -26,6 +26,7 @@ fn invariants_hold_under_all_faults() {
         transaction_clients: 2,
         transactions_min: 0,
         has_consumers: true,
+        mount_programs: Vec::new(),
     };
     let report = torture::run(&plan);
     println!("{report}");
@@ -73,6 +74,7 @@ fn writes_continue_while_disks_stall() {
         transaction_clients: 1,
         transactions_min: 0,
         has_consumers: false,
+        mount_programs: Vec::new(),
     };
     let report = torture::run(&plan);
     println!("{report}");

@@ -23,6 +23,7 @@ fn transactions_are_strictly_serializable() {
         transaction_clients: setting("WAL_TRANSACTION_CLIENTS", 8),
         transactions_min: setting("WAL_TRANSACTIONS", 200) as u64,
         has_consumers: false,
+        mount_programs: Vec::new(),
     };
     let report = torture::run(&plan);
     println!("{report}");

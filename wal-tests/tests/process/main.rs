@@ -53,6 +53,10 @@ mod membership;
 #[cfg(target_os = "linux")]
 mod memory;
 mod metrics;
+mod mount;
+mod mount_command;
+mod mount_hostile;
+mod mount_status;
 mod openapi;
 mod operator_commands;
 mod otlp;

@@ -8,7 +8,7 @@
 //!
 //! The tests are first run without a bug and must pass. `--fast` skips this step, because CI has
 //! just run them. Each test is then run with its bug enabled and must fail. The command fails if
-//! any bug goes undetected.
+//! any bug goes undetected, unless its test was skipped on this machine.
 
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -39,7 +39,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns whether every selected bug was detected.
+/// Returns whether every selected bug that could be tried was detected.
 fn try_all(only_fast: bool, names: &[String]) -> Result<bool, BoxError> {
     let bugs = chosen(only_fast, names)?;
     let court = Runner::open()?;
@@ -58,6 +58,10 @@ fn try_all(only_fast: bool, names: &[String]) -> Result<bool, BoxError> {
     let detected = parallel_map(&bugs, |bug| {
         let ended = court.run(bug.detected_by(), Some(*bug))?;
         let failed = ended.iter().find(|ended| ended.failure.is_some());
+        if let (None, Some(line)) = (failed, ended.iter().find_map(|it| it.skipped.first())) {
+            println!("{line}, so {} was not tried", bug.name());
+            return Ok(None);
+        }
         let (by, seconds) = failed.map_or(("nothing", 0.0), |ended| {
             (ended.name.as_str(), ended.seconds)
         });
@@ -67,13 +71,13 @@ fn try_all(only_fast: bool, names: &[String]) -> Result<bool, BoxError> {
                 eprintln!("WAL_MUTANT={} was not detected with {seed}", bug.name());
             }
         }
-        Ok(failed.is_some())
+        Ok(Some(failed.is_some()))
     });
-    let detected: Vec<bool> = detected.into_iter().collect::<Result<_, BoxError>>()?;
-    let count = detected.iter().filter(|detected| **detected).count();
+    let detected: Vec<Option<bool>> = detected.into_iter().collect::<Result<_, BoxError>>()?;
+    let count = detected.iter().filter(|it| **it == Some(true)).count();
     println!("{count} of {} detected", bugs.len());
     check::test::count("Mutation testing: injected bugs that were detected", count);
-    Ok(count == bugs.len())
+    Ok(!detected.contains(&Some(false)))
 }
 
 /// The command that runs the test which detects this bug.

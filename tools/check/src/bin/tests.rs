@@ -230,17 +230,19 @@ const LINUX_ONLY: &[&str] = &[
     "process loads::tables::large_table",
     "process logging::node_survives_full_log_disk",
     "process memory::",
+    "process mount_command::",
     "process security::logins::",
     "process shell::transactions::prompt_shows",
     "process systemd::",
     "process test_cleanup::",
 ];
 /// Slow tests, which start first so that they do not prolong the end of the run.
-const SLOW: [&str; 12] = [
+const SLOW: [&str; 13] = [
     "recovery::runbook",
     "recovery::random",
     "hanging_store_is_reported",
     "hung_disk::leader_is_replaced",
+    "cut_off_mount_reports",
     "rust_client_works",
     "receiver_killed_at_any_step",
     "hostile::hostile_inputs",

@@ -105,7 +105,7 @@ const MINIMUMS: [(&str, u64); 4] = [
     ("Torture: faults", 2000),
     ("Power cuts: cuts", 2000),
     ("Simulation: seeds", 2000),
-    ("Fuzzing: targets that ran for 2 minutes or more", 18),
+    ("Fuzzing: targets that ran for 2 minutes or more", 19),
 ];
 
 #[cfg(test)]
