@@ -9,6 +9,7 @@
 pub mod baselines;
 pub mod connection;
 pub mod echo;
+pub mod file;
 mod hrana;
 pub mod load;
 pub mod measurement;

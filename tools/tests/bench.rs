@@ -315,3 +315,16 @@ fn pair_command_compares_two_binaries_and_draws_a_chart() {
         "a baseline is not a result"
     );
 }
+
+#[test]
+fn mount_command_reports_every_workload() {
+    if !wal_tests::mount::Mount::is_available() {
+        return;
+    }
+    let binary = wal_tests::process::binary().to_str().unwrap();
+    let sizes = ["--rounds", "1", "--seconds", "0.1", "--rows", "500"];
+    let output = bench(&[&["mount", "--binary", binary][..], &sizes].concat());
+    let text = text(&output);
+    assert!(output.status.success(), "{text}");
+    assert_eq!(text.matches("/s |").count(), 12, "{text}");
+}

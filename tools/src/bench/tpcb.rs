@@ -48,30 +48,37 @@ pub(super) async fn prepare(connection: &mut Connection, accounts: u64) -> Resul
 
 /// Generates the statements between BEGIN and COMMIT, as Hrana's JSON.
 pub(super) fn statements(random: &mut Random, accounts: u64) -> [String; 5] {
+    transaction(random, accounts).map(|(sql, arguments)| {
+        statement(sql, &arguments.into_iter().map(integer).collect::<Vec<_>>())
+    })
+}
+
+/// Generates the statements between BEGIN and COMMIT, each with its arguments.
+pub(super) fn transaction(random: &mut Random, accounts: u64) -> [(&'static str, Vec<i64>); 5] {
     let [aid, tid, bid] = [BRANCH_ACCOUNTS, BRANCH_TELLERS, 1]
-        .map(|rows| i128::from(1 + random.number_below(rows * branches(accounts))));
-    let delta = i128::from(random.number_below(10_001)) - 5000;
+        .map(|rows| 1 + random.number_below(rows * branches(accounts)).cast_signed());
+    let delta = random.number_below(10_001).cast_signed() - 5000;
     [
-        statement(
+        (
             "UPDATE pgbench_accounts SET abalance = abalance + ? WHERE aid = ?",
-            &[delta, aid].map(integer),
+            vec![delta, aid],
         ),
-        statement(
+        (
             "SELECT abalance FROM pgbench_accounts WHERE aid = ?",
-            &[integer(aid)],
+            vec![aid],
         ),
-        statement(
+        (
             "UPDATE pgbench_tellers SET tbalance = tbalance + ? WHERE tid = ?",
-            &[delta, tid].map(integer),
+            vec![delta, tid],
         ),
-        statement(
+        (
             "UPDATE pgbench_branches SET bbalance = bbalance + ? WHERE bid = ?",
-            &[delta, bid].map(integer),
+            vec![delta, bid],
         ),
-        statement(
+        (
             "INSERT INTO pgbench_history(tid, bid, aid, delta, mtime) \
              VALUES(?, ?, ?, ?, CURRENT_TIMESTAMP)",
-            &[tid, bid, aid, delta].map(integer),
+            vec![tid, bid, aid, delta],
         ),
     ]
 }

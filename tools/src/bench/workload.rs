@@ -295,8 +295,8 @@ pub(super) async fn count(connection: &mut Connection, table: &str) -> Result<u6
 pub const CREATE_INDEX: &str = "CREATE INDEX IF NOT EXISTS bench_rows_k ON bench_rows(k)";
 /// The query of [`Workload::Scan`].
 pub const SCAN: &str = "SELECT sum(n + length(name)) FROM bench_rows";
-const INSERT: &str = "INSERT INTO bench_log(name, n) VALUES(?, ?)";
-const SELECT: &str = "SELECT n, name FROM bench_rows WHERE id = ?";
+pub(super) const INSERT: &str = "INSERT INTO bench_log(name, n) VALUES(?, ?)";
+pub(super) const SELECT: &str = "SELECT n, name FROM bench_rows WHERE id = ?";
 const EXECUTE: &str = "/db/execute";
 const EXECUTE_TRANSACTION: &str = "/db/execute?transaction";
 const BATCH_ROWS: u64 = 100;

@@ -8,6 +8,7 @@
 //! cargo run --release -p tools --bin bench -- bytes
 //! cargo run --release -p tools --bin bench -- tpcb
 //! cargo run --release -p tools --bin bench -- changes
+//! cargo run --release -p tools --bin bench -- mount --binary target/release/wallaby
 //! cargo run --release -p tools --bin bench -- pair --a target/release/wallaby --b rqlited
 //! ```
 //!
@@ -17,6 +18,7 @@
 mod bytes;
 mod changes;
 mod cluster;
+mod mount;
 mod pair;
 mod postgres;
 mod server_binary;
@@ -66,6 +68,8 @@ enum Action {
     Tpcb(tpcb::Tpcb),
     /// Start local clusters and measure the cost of change data capture.
     Changes(changes::Changes),
+    /// Start a local cluster and compare a mount with a plain file and with the HTTP APIs.
+    Mount(mount::MountComparison),
     /// Start local clusters of two server binaries and compare them.
     Pair(pair::Pair),
     /// Run a baseline server; used internally by the other commands.
@@ -188,6 +192,7 @@ fn main() -> ExitCode {
             Action::Bytes(bytes) => bytes.run(&runtime),
             Action::Tpcb(tpcb) => tpcb.run(&runtime),
             Action::Changes(changes) => changes.run(&runtime),
+            Action::Mount(mount) => mount.run(&runtime),
             Action::Pair(pair) => pair.run(&runtime),
             Action::Serve(kind) => runtime.block_on(kind.serve()).map_err(BoxError::from),
         });
