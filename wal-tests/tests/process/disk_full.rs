@@ -626,6 +626,8 @@ fn retained_changes_are_purged_for_a_transaction_that_needs_their_space() {
     for _ in 0..32 {
         execute("UPDATE t SET v = randomblob(100000)");
     }
+    // Only checkpointed entries can be purged, and automatic checkpoints follow sampled free space.
+    assert_eq!(client.post(&address, "/reap", "", b"").unwrap().status, 200);
     // This fits only without most of the 46 MiB of log that are retained.
     execute(&LARGE_INSERT.replace("30", "15"));
     assert_eq!(rows(&cluster, 0), 20);
