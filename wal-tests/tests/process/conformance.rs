@@ -88,7 +88,7 @@
 //! In expected bodies and headers, `<<class>>` is a wildcard, `<<class:name>>` also captures the
 //! match in a variable, and `<<class>name>>` requires a number greater than the variable. All other
 //! text is compared byte for byte. The classes are `number` (positive), `integer`, `seconds`,
-//! `span` (`33.1ms`), `version` and `text` (up to 400 characters, without quotes, braces or line
+//! `span` (`33.1ms`), `version` and `text` (up to 500 characters, without quotes, braces or line
 //! breaks).
 //!
 //! In both requests and expectations, `<<name>>` expands to a variable and `<<name+1>>` to its

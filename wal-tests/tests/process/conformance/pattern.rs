@@ -39,7 +39,8 @@ enum Class {
 /// enough on their own.
 const LITERAL_CHARS_MIN: usize = 8;
 
-const TEXT_CHARS_MAX: usize = 400;
+/// The longest message lists all endpoints.
+const TEXT_CHARS_MAX: usize = 500;
 
 impl Pattern {
     /// Parses a pattern.
