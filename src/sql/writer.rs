@@ -552,6 +552,10 @@ pub(crate) fn set_up(
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DDL, true)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, false)?;
     connection.execute_batch("PRAGMA wal_autocheckpoint=0; PRAGMA temp_store=FILE")?;
+    // With bound parameters, this function reveals and installs pointers even when it is disabled,
+    // so a client could run its own code in the process.
+    connection.remove_function("fts3_tokenizer", 1)?;
+    connection.remove_function("fts3_tokenizer", 2)?;
     functions::install(connection, limits, guard)?;
     Ok(limits.set_all(connection)?)
 }
