@@ -12,6 +12,7 @@ mod cdc_flags;
 mod completions;
 mod config;
 mod config_error;
+mod databases_flags;
 mod demo;
 mod discovery_flags;
 mod extensions;
@@ -88,6 +89,7 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::Backup(flags) => exit_status(client::backup::run(&flags)),
         Command::Changes(flags) => exit_status(client::changes::run(&flags)),
         Command::Completions { shell } => exit_status(completions::run(shell)),
+        Command::Database(flags) => exit_status(client::database::run(&flags)),
         Command::Demo(flags) => demo::run(&flags),
         Command::HashPassword => exit_status(hash_password::run()),
         Command::Help { page } => exit_status(manual::run(&page)),
@@ -112,6 +114,7 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         },
         Command::Shell(flags) => exit_status(client::shell::run(&flags)),
         Command::Status(flags) => exit_status(client::status::run(&flags)),
+        Command::Token(flags) => exit_status(client::token::run(&flags)),
         Command::Verify(flags) => exit_status(client::verify::run(&flags)),
         Command::Version => exit_status(version::run()),
     }

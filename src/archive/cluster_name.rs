@@ -60,7 +60,7 @@ impl ClusterName {
     ///
     /// Returns [`Error::Store`] if the request fails, and [`Error::Corrupt`] for an invalid name.
     pub fn of(store: &Store) -> Result<Option<Self>, Error> {
-        let path = store.catalog_path(FILE);
+        let path = store.shared_path(FILE);
         let bytes = match store.get_at(&path) {
             Err(Error::Missing(_)) => return Ok(None),
             bytes => bytes?,
@@ -79,7 +79,7 @@ impl ClusterName {
     /// Returns [`Error::OtherCluster`] if the archive has another name, and otherwise fails like
     /// [`Self::of`].
     pub fn claim(&self, store: &Store) -> Result<(), Error> {
-        match store.create_at(&store.catalog_path(FILE), format!("{self}\n").into_bytes()) {
+        match store.create_at(&store.shared_path(FILE), format!("{self}\n").into_bytes()) {
             Err(Error::Exists(_)) => Self::check(Self::of(store)?.as_ref(), Some(self)),
             result => result,
         }
@@ -91,7 +91,7 @@ impl ClusterName {
     ///
     /// Returns [`Error::Store`] if the upload fails.
     pub fn assign(&self, store: &Store) -> Result<(), Error> {
-        store.replace_at(&store.catalog_path(FILE), format!("{self}\n").into_bytes())
+        store.replace_at(&store.shared_path(FILE), format!("{self}\n").into_bytes())
     }
 }
 

@@ -79,6 +79,15 @@ pub enum Error {
     /// The archive does not contain the requested state.
     #[error("{0}")]
     OutOfReach(String),
+    /// No database in the archive has this name.
+    #[error("the archive has no database named {0}; check the name and the URL")]
+    UnknownDatabase(String),
+    /// Several databases have had the requested name. Carries their URLs.
+    #[error(
+        "several databases have had this name:\n  {}\nUse one of these URLs; `wallaby restore URL \
+         --list` shows when each was written", .0.join("\n  ")
+    )]
+    ReusedName(Vec<String>),
     /// The location of an automatic backup is invalid.
     #[error("{0}")]
     BackupStore(String),

@@ -12,7 +12,8 @@
 //!
 //! Numbers have 16 hexadecimal digits. Page files use Litestream's format and layout, so on S3
 //! their folders are `0000` and `0009`. The folder `timelines/` also holds the [`Catalog`]: a
-//! [`Record`] for each timeline, [`Tag`]s, and optionally a [`ClusterName`].
+//! [`Record`] for each timeline, [`Tag`]s, and optionally a [`ClusterName`]. Each
+//! [named database](Store::database) has the same layout under `databases/<ID>/`.
 //!
 //! Invariants:
 //! * Objects are never overwritten, except the cluster name by an operator.
@@ -29,6 +30,7 @@ mod backup_store;
 mod batch;
 mod catalog;
 mod cluster_name;
+mod databases;
 mod encryption;
 mod error;
 mod http;

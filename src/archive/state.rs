@@ -52,6 +52,7 @@ impl State {
         let kept = settings.map(|it| Settings {
             foreign_keys: it.foreign_keys,
             capture_index: it.capture_index,
+            catalog: it.catalog,
             ..Settings::default()
         });
         Self {

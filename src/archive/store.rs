@@ -5,7 +5,7 @@ use std::io::{self, BufReader, Read, Write as _};
 use std::ops::{Deref, Range};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
@@ -29,6 +29,9 @@ use crate::objects::ObjectClient;
 #[derive(Clone)]
 pub struct Store {
     pub(crate) client: Arc<Client>,
+    /// The folder of the database: the archive's own for the default database.
+    pub(crate) prefix: Path,
+    url: Arc<str>,
     timeline: TimelineId,
     pub(crate) key: Option<ArchiveKey>,
     /// The upload rate limit for page files.
@@ -46,8 +49,9 @@ pub(crate) struct Client {
     pub(crate) runtime: StoreRuntime,
     pub(crate) objects: ObjectClient,
     pub(crate) backend: Backend,
-    prefix: Path,
-    url: String,
+    root: Path,
+    /// When the rate limit allows the next byte of any page file.
+    pub(crate) free_at: Mutex<Instant>,
     listings: AtomicU64,
     other_requests: AtomicU64,
 }
@@ -81,11 +85,13 @@ impl Store {
                 runtime,
                 objects,
                 backend,
-                prefix,
-                url,
+                root: prefix.clone(),
+                free_at: Mutex::new(Instant::now()),
                 listings: AtomicU64::new(0),
                 other_requests: AtomicU64::new(0),
             }),
+            prefix,
+            url: url.into(),
             timeline: TimelineId::FIRST,
             key: None,
             bytes_per_second: None,
@@ -162,6 +168,16 @@ impl Store {
         }
     }
 
+    /// Returns a handle to the first timeline in another folder.
+    pub(crate) fn moved_to(&self, prefix: Path, url: &str) -> Self {
+        Self {
+            prefix,
+            url: url.into(),
+            cache: None,
+            ..self.on(TimelineId::FIRST)
+        }
+    }
+
     /// The timeline that names refer to.
     #[must_use]
     pub const fn timeline(&self) -> TimelineId {
@@ -171,7 +187,7 @@ impl Store {
     /// The archive's URL, normalized and without credentials.
     #[must_use]
     pub fn url(&self) -> &str {
-        &self.client.url
+        &self.url
     }
 
     /// The requests since the archive was opened.
@@ -304,6 +320,15 @@ impl Store {
     /// Returns [`Error::Exists`] if the object exists and its content differs or cannot be read,
     /// [`Error::Store`] if the upload fails, and [`Error::File`] if encryption fails.
     pub fn put(&self, name: Name, bytes: &[u8]) -> Result<(), Error> {
+        let path = self.path(name);
+        match self.create_at(&path, self.encrypt(&path, bytes)?) {
+            Err(Error::Exists(_)) if self.get(name).is_ok_and(|found| found == bytes) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// The content of an object as it is stored.
+    pub(crate) fn encrypt(&self, path: &Path, bytes: &[u8]) -> Result<Vec<u8>, Error> {
         let stored = self.key.as_ref().map_or_else(
             || Ok(bytes.to_owned()),
             |key| {
@@ -312,11 +337,7 @@ impl Store {
                 writer.finish()
             },
         );
-        let stored = stored.map_err(Error::file(self.key_of(name).as_ref()))?;
-        match self.create_at(&self.path(name), stored) {
-            Err(Error::Exists(_)) if self.get(name).is_ok_and(|found| found == bytes) => Ok(()),
-            result => result,
-        }
+        stored.map_err(Error::file(self.display(path).as_ref()))
     }
 
     /// Deletes objects, in bulk where the store supports it.
@@ -330,8 +351,11 @@ impl Store {
 
     /// The names of the files and folders in the catalog.
     pub(crate) fn list_catalog(&self) -> Result<Vec<String>, Error> {
-        let path = self.client.prefix.clone().join(CATALOG);
-        let listed = self.listing(&path, self.client.objects.list_with_delimiter(Some(&path)))?;
+        self.list_children(&self.prefix.clone().join(CATALOG))
+    }
+
+    pub(crate) fn list_children(&self, path: &Path) -> Result<Vec<String>, Error> {
+        let listed = self.listing(path, self.client.objects.list_with_delimiter(Some(path)))?;
         let files = listed.objects.iter().map(|object| &object.location);
         let names = files
             .chain(&listed.common_prefixes)
@@ -377,9 +401,15 @@ impl Store {
     }
 
     pub(crate) fn remove_at(&self, paths: Vec<Path>) -> Result<(), Error> {
-        let paths = stream::iter(paths).map(Ok).boxed();
+        self.remove_all(stream::iter(paths).map(Ok).boxed())
+    }
+
+    pub(crate) fn remove_all(
+        &self,
+        paths: BoxStream<'static, object_store::Result<Path>>,
+    ) -> Result<(), Error> {
         let removed = self.client.objects.delete_stream(paths).map(optional);
-        self.request(&self.client.prefix, removed.try_for_each(async |_| Ok(())))
+        self.request(&self.prefix, removed.try_for_each(async |_| Ok(())))
     }
 
     fn head_at(&self, path: &Path) -> Result<Option<ObjectMeta>, Error> {
@@ -436,12 +466,17 @@ impl Store {
     }
 
     pub(crate) fn catalog_path(&self, file: &str) -> Path {
-        self.client.prefix.clone().join(CATALOG).join(file)
+        self.prefix.clone().join(CATALOG).join(file)
+    }
+
+    /// A file in the default database's catalog, which applies to all databases.
+    pub(crate) fn shared_path(&self, file: &str) -> Path {
+        self.client.root.clone().join(CATALOG).join(file)
     }
 
     fn folder_path(&self, folder: Folder) -> Path {
         let root = match self.timeline {
-            TimelineId::FIRST => self.client.prefix.clone(),
+            TimelineId::FIRST => self.prefix.clone(),
             other => self.catalog_path(&other.to_string()),
         };
         let folder = folder.path(self.client.backend == Backend::S3);

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::log::Head;
-use crate::name::TimelineId;
+use crate::name::{Folder, TimelineId};
 use crate::store::Store;
 use crate::tag::{Tag, TagKind};
 use crate::timestamp;
@@ -130,6 +130,16 @@ impl Timeline {
     pub fn indexes(&self, kind: TagKind) -> impl Iterator<Item = u64> {
         let tags = self.tags.iter().filter(move |tag| tag.kind == kind);
         tags.map(|tag| tag.index)
+    }
+
+    /// Whether a snapshot was ever stored. If not, the timeline's writer was lost during the first
+    /// upload, or is still at it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Store`] if the listing fails.
+    pub fn had_snapshot(&self) -> Result<bool, Error> {
+        Ok(self.window_start() > 0 || !self.store.list(Folder::Snapshots, 0..u64::MAX)?.is_empty())
     }
 
     /// Whether retention has removed the whole timeline.

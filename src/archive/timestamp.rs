@@ -8,8 +8,14 @@ use wal::CommitTime;
 /// The current wall-clock time.
 #[must_use]
 pub fn now() -> CommitTime {
-    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-    CommitTime(u64::try_from(now.as_micros()).unwrap_or(u64::MAX))
+    of(SystemTime::now())
+}
+
+/// Converts a wall-clock time.
+#[must_use]
+pub fn of(time: SystemTime) -> CommitTime {
+    let elapsed = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    CommitTime(u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX))
 }
 
 /// Converts a commit timestamp.

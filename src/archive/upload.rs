@@ -21,8 +21,6 @@ pub struct Upload<'a> {
     out: Output<'a>,
     name: Name,
     time: SystemTime,
-    /// When the rate limit allows the next byte.
-    free_at: Instant,
 }
 
 enum Output<'a> {
@@ -63,13 +61,11 @@ impl<'a> Upload<'a> {
                 Output::Encrypted(writer.map_err(Error::file(store.key_of(name).as_ref()))?)
             }
         };
-        let free_at = Instant::now();
         Ok(Self {
             store,
             out,
             name,
             time,
-            free_at,
         })
     }
 
@@ -113,8 +109,10 @@ impl Write for Upload<'_> {
         if let Some(bytes_per_second) = self.store.bytes_per_second {
             let now = Instant::now();
             let cost = Duration::from_secs_f64(written as f64 / bytes_per_second);
-            self.free_at = self.free_at.max(now) + cost;
-            let ahead = self.free_at - now;
+            let mut free_at = self.store.client.free_at.blocking_lock();
+            *free_at = now.max(*free_at) + cost;
+            let ahead = *free_at - now;
+            drop(free_at);
             if ahead > SLEEP_MIN {
                 sleep(ahead);
             }

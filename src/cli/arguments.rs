@@ -3,7 +3,7 @@
 //! Go-style flags have one or two dashes and are written `-flag value` or `-flag=value`. A boolean
 //! flag takes a value only after `=`. The data directory is the last argument.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 
 /// A syntax error in the command line. The process exits with status 2.
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]
@@ -46,8 +46,7 @@ pub(crate) fn normalise(
     let Some(first) = rest.peek().and_then(|first| first.to_str()) else {
         return Ok(rest.collect());
     };
-    let asks_for_help = HELP.contains(&first);
-    if asks_for_help || (first == "help" && is_alone) {
+    if HELP.contains(&first) || (first == "help" && is_alone) {
         return Ok(vec!["--help".into()]);
     }
     if ["-version", "--version", "-V"].contains(&first) {
@@ -66,7 +65,7 @@ pub(crate) fn normalise(
     let is_mount = command.get_name() == "mount";
     let mut normalised = vec![OsString::from(command.get_name())];
     let mut positional = Vec::new();
-    let mut has_mount_point = false;
+    let (mut has_mount_point, mut action) = (false, None);
     while let Some(argument) = rest.next() {
         let text = argument.to_string_lossy().into_owned();
         if text == "--" {
@@ -77,6 +76,11 @@ pub(crate) fn normalise(
             break;
         }
         if !text.starts_with('-') || text == "-" {
+            if command.has_subcommands() && action.is_none() {
+                action = command.find_subcommand(&text);
+                normalised.push(argument);
+                continue;
+            }
             if is_mount {
                 // clap expects the directory before `--`, and only the command after it.
                 if std::mem::replace(&mut has_mount_point, true) {
@@ -96,14 +100,11 @@ pub(crate) fn normalise(
         if argument.to_str().is_none() {
             return Err(ArgumentError::NotUtf8(text));
         }
-        normalised.push(flag(&text, (program, command), &mut rest)?);
+        normalised.push(flag(&text, (program, command, action), &mut rest)?);
     }
     if is_serve && positional.len() > 1 {
-        let trailing: Vec<_> = positional[1..]
-            .iter()
-            .map(|each| each.to_string_lossy())
-            .collect();
-        return Err(ArgumentError::AfterDataDirectory(trailing.join(" ")));
+        let trailing = positional[1..].join(OsStr::new(" ")).display().to_string();
+        return Err(ArgumentError::AfterDataDirectory(trailing));
     }
     normalised.push("--".into());
     normalised.extend(positional);
@@ -147,7 +148,7 @@ const HELP: [&str; 3] = ["-h", "-help", "--help"];
 /// separate value is taken from `rest`, even if it starts with a dash.
 fn flag(
     text: &str,
-    (program, command): (&clap::Command, &clap::Command),
+    (program, command, action): (&clap::Command, &clap::Command, Option<&clap::Command>),
     rest: &mut impl Iterator<Item = OsString>,
 ) -> Result<OsString, ArgumentError> {
     let bare = text
@@ -161,12 +162,18 @@ fn flag(
     if name == "h" || name == "help" {
         return Ok("--help".into());
     }
-    let mut flags = command.get_arguments().chain(program.get_arguments());
+    let own = || std::iter::once(command).chain(action);
+    let mut flags = own()
+        .chain([program])
+        .flat_map(clap::Command::get_arguments);
     let Some(known) = flags.find(|each| has_name(each, name)) else {
         return Err(ArgumentError::UnknownFlag {
-            command: command.get_name().to_owned(),
+            command: own()
+                .map(clap::Command::get_name)
+                .collect::<Vec<_>>()
+                .join(" "),
             name: name.to_owned(),
-            nearest: nearest(name, command),
+            nearest: own().rev().find_map(|it| nearest(name, it)),
         });
     };
     let value = match value {

@@ -110,6 +110,7 @@ impl ServeConfig {
         };
         (host.node.name, host.node.raft_adv_addr) = (flags.node_id, flags.raft_adv_addr);
         flags.member.apply(&mut host);
+        flags.databases.apply(&mut host.databases);
         flags.memory.apply(&mut host, &mut http.options)?;
         Ok(Self {
             data_dir,

@@ -11,6 +11,7 @@ use clap::builder::TypedValueParser as _;
 
 use super::flag_values::{parse_duration, parse_size};
 use crate::cli::cdc_flags::CdcFlags;
+use crate::cli::databases_flags::DatabasesFlags;
 use crate::cli::discovery_flags::DiscoveryFlags;
 use crate::cli::http_flags::HttpFlags;
 use crate::cli::logging::LogFormat;
@@ -56,6 +57,8 @@ pub(crate) enum Command {
     Backup(client::backup::BackupFlags),
     /// Print the change feed, or manage change data capture with `enable`, `disable` and `status`.
     Changes(client::changes::ChangesFlags),
+    /// Create, list, fork and delete named databases.
+    Database(client::database::DatabaseFlags),
     /// Run a local three-node cluster, kill its leader, and verify that the nodes stay identical.
     Demo(DemoFlags),
     /// Read a password from stdin, and print its hash for the -auth file.
@@ -97,6 +100,8 @@ pub(crate) enum Command {
     Shell(client::shell::ShellFlags),
     /// Show the cluster's health, with a remedy for each problem.
     Status(client::status::StatusFlags),
+    /// Issue or revoke the tokens of a named database.
+    Token(client::token::TokenFlags),
     /// Maintain an archive: take a snapshot, select a timeline, manage keys.
     Archive(client::archive_admin::ArchiveFlags),
     /// Check an archive's recovery window, and run a trial restore.
@@ -262,6 +267,9 @@ pub(crate) struct ServeFlags {
     /// The node's role, and its removal from the cluster.
     #[command(flatten)]
     pub(crate) member: MemberFlags,
+    /// Named databases.
+    #[command(flatten)]
+    pub(crate) databases: DatabasesFlags,
     /// Flags accepted only for compatibility with rqlited.
     #[command(flatten)]
     pub(crate) rqlited: RqlitedFlags,

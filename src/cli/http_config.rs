@@ -85,6 +85,7 @@ impl HttpConfig {
             options: HttpOptions {
                 allow_hosts,
                 allow_origin: flags.http_allow_origin,
+                database_domain: flags.database_domain,
                 header_timeout: flags.http_header_timeout,
                 idle_timeout: flags.http_idle_timeout,
                 libsql_extended_codes: flags.libsql_extended_codes,

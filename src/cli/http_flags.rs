@@ -50,6 +50,9 @@ pub(crate) struct HttpFlags {
     /// listens on loopback.
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) http_allow_host: Vec<String>,
+    /// Domain under which the host name NAME.DOMAIN selects the database NAME.
+    #[arg(long, value_name = "DOMAIN", value_parser = parse_domain)]
+    pub(crate) database_domain: Option<String>,
     /// Timeout for receiving the headers of a request.
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     pub(crate) http_header_timeout: Duration,
@@ -81,4 +84,11 @@ pub(crate) struct HttpFlags {
     /// OpenTelemetry export.
     #[command(flatten)]
     pub(crate) otlp: OtlpFlags,
+}
+
+fn parse_domain(text: &str) -> Result<String, &'static str> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+    let is_label = |label: &str| !label.is_empty() && label.bytes().all(is_allowed);
+    let domain = text.split('.').all(is_label).then(|| text.to_lowercase());
+    domain.ok_or("expected a domain without a scheme, port or wildcard, such as db.example.com")
 }

@@ -71,6 +71,23 @@ pub(crate) enum ServeError {
     },
 }
 
+/// Fits the HTTP connections into the open file limit, and the open databases into the rest.
+fn divide_descriptors(host: &mut host::HostConfig, connections_max: &mut usize) {
+    let available = platform::raise_open_file_limit().saturating_sub(RESERVED_DESCRIPTORS);
+    if *connections_max > available {
+        tracing::warn!(
+            connections_max = available,
+            "the open file limit is too low for -http-max-connections; raise it with ulimit -n"
+        );
+        *connections_max = available.max(1);
+    }
+    let left = available.saturating_sub(*connections_max) + RESERVED_DESCRIPTORS / 2;
+    let fitting = left / DESCRIPTORS_PER_DATABASE;
+    if fitting < host.memory.open_databases() {
+        host.databases.open_max.get_or_insert(fitting);
+    }
+}
+
 /// Runs a node until SIGTERM or SIGINT, or until it goes out of service.
 pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     logging::start(config.log);
@@ -81,15 +98,7 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
         tracing::warn!(flag, reason, "ignoring rqlited flag");
     }
     let mut http = config.http.load()?;
-    let available = platform::raise_open_file_limit().saturating_sub(RESERVED_DESCRIPTORS);
-    let connections_max = &mut http.options.connections_max;
-    if *connections_max > available {
-        tracing::warn!(
-            connections_max = available,
-            "the open file limit is too low for -http-max-connections; raise it with ulimit -n"
-        );
-        *connections_max = available.max(1);
-    }
+    divide_descriptors(&mut config.host, &mut http.options.connections_max);
     config.host.database.join_as.clone_from(&http.join_as);
     join::add_urls(
         &mut config.host,
@@ -144,10 +153,10 @@ fn worker_threads() -> usize {
 
 /// Opens the node, serves HTTP, and shuts both down in reverse order.
 async fn serve(
-    config: ServeConfig,
+    mut config: ServeConfig,
     http: LoadedHttpConfig,
     discovery: Option<Discovery>,
-    stores: Stores,
+    mut stores: Stores,
 ) -> Result<(), ServeError> {
     // Bind first, so that there is nothing to undo if the port is in use.
     let listener = TcpListener::bind(&config.http_addr)
@@ -169,6 +178,7 @@ async fn serve(
         memory_limit_mib = config.host.memory.bytes() >> 20,
         "starting"
     );
+    let operations = stores.install(&mut config.host, config.maintenance);
     let host = Host::open(config.host).await?;
     let database = host.database();
     host.watch_panics();
@@ -182,7 +192,7 @@ async fn serve(
         ..http.options
     };
     let maintenance = Maintenance::start(database, config.maintenance);
-    let background = stores.start(database);
+    let background = stores.start(database, &operations);
     let (signalled, failed) = (stop_signal()?, host.clone());
     let log_monitor = log_output::monitor(database.clone());
     let stopped_at = Arc::new(OnceLock::new());
@@ -281,4 +291,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(4500);
 const SMALL_MACHINE_CPUS: usize = 4;
 
 /// File descriptors reserved for the log, the database, its readers and peer connections.
+/// Named databases may take half.
 const RESERVED_DESCRIPTORS: usize = 512;
+/// A named database with a few readers and log segments.
+const DESCRIPTORS_PER_DATABASE: usize = 24;

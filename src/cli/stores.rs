@@ -2,9 +2,14 @@
 //! invalid URL is reported immediately.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use archive::{self, ArchiveKey, BackupStore, ClusterName, Store};
-use ops::{self, ArchiveOptions, AutoBackupOptions, BackgroundThread, RestoreSource};
+use host::HostConfig;
+use ops::{
+    self, ArchiveOptions, AutoBackupOptions, BackgroundThread, DatabaseOperations,
+    MaintenanceOptions, RestoreSource, SourceArchive,
+};
 use pages::StartLock;
 use replica::Database;
 
@@ -17,6 +22,8 @@ pub(crate) struct Stores {
     backup: Option<(BackupStore, AutoBackupOptions)>,
     restore: Option<RestoreSource>,
     restore_name: Option<ClusterName>,
+    /// Named databases are restored later than the default one, possibly after a restart.
+    source: Option<SourceArchive>,
 }
 
 impl Stores {
@@ -36,6 +43,17 @@ impl Stores {
             .map(|it| BackupStore::open(&it.address).map(|backup_store| (backup_store, it)));
         let is_pending = data_dir.join(ops::RESTORE_PENDING).exists();
         let is_new = is_pending || !data_dir.join(StartLock::FILE_NAME).exists();
+        let own_url = archive.as_ref().map(Store::url);
+        let other = match &config.restore {
+            Some(RestoreFrom::Archive(address)) if own_url != Some(&archive::redact(address)) => {
+                Some(SourceArchive {
+                    address: address.clone(),
+                    key: config.restore_key.clone(),
+                    cluster_name: config.restore_name.clone(),
+                })
+            }
+            _ => None,
+        };
         let restore = config.restore.filter(|_| is_new);
         let restore = restore
             .map(|from| source(from, config.restore_key.as_deref(), archive.as_ref()))
@@ -45,6 +63,7 @@ impl Stores {
             backup: backup.transpose()?,
             restore: restore.flatten(),
             restore_name: config.restore_name,
+            source: other,
         })
     }
 
@@ -53,8 +72,33 @@ impl Stores {
         self.restore.is_some()
     }
 
+    /// Gives the named databases of a host their archive and their maintenance.
+    pub(crate) fn install(
+        &mut self,
+        host: &mut HostConfig,
+        maintenance: MaintenanceOptions,
+    ) -> Arc<DatabaseOperations> {
+        if let Some((_, options)) = &self.archive {
+            host.databases.deleted_retention = options.retention.period;
+        }
+        let (own, source) = (self.archive.clone(), self.source.take());
+        let operations = Arc::new(DatabaseOperations::new(
+            own,
+            source,
+            maintenance,
+            host.memory,
+        ));
+        host.databases.operations = Some(Arc::clone(&operations) as _);
+        operations
+    }
+
     /// Starts the background tasks. They run until the returned handles are dropped.
-    pub(crate) fn start(self, database: &Database) -> Vec<BackgroundThread> {
+    pub(crate) fn start(
+        self,
+        database: &Database,
+        operations: &DatabaseOperations,
+    ) -> Vec<BackgroundThread> {
+        operations.attach(database);
         let upload_bytes = database.config().memory.upload_bytes();
         let archive = self.archive.map(|(store, options)| {
             ops::archive(database, store.with_upload_memory(upload_bytes), options)

@@ -21,10 +21,28 @@ pub(crate) fn parse_host(host: &str) -> Result<(String, Option<String>), UsageEr
     if !is_address || !["http", "https"].contains(&scheme) {
         return Err(UsageError::InvalidHost(address.to_owned()));
     }
+    let (address, database) = address.split_at(split_database(address).0.len());
     let is_without_port = address.ends_with(']') || !address.contains(':');
     let needs_default_port = is_without_port && scheme == "http" && !address.contains('/');
     let port = if needs_default_port { ":4001" } else { "" };
-    Ok((format!("{scheme}://{address}{port}"), user))
+    Ok((format!("{scheme}://{address}{port}{database}"), user))
+}
+
+/// Splits a final `/d/NAME` off a URL.
+pub(crate) fn split_database(url: &str) -> (&str, Option<&str>) {
+    match url.rsplit_once("/d/") {
+        Some((node, name)) if !node.ends_with('/') && !name.contains('/') => (node, Some(name)),
+        _ => (url, None),
+    }
+}
+
+/// Checks that a name cannot change the meaning of a URL path. The node checks the rest.
+pub(crate) fn database_segment(name: &str) -> Result<&str, UsageError> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    if name.is_empty() || !name.bytes().all(is_plain) {
+        return Err(UsageError::InvalidDatabase(name.to_owned()));
+    }
+    Ok(name)
 }
 
 /// Encodes `text` as the value of a query parameter.
@@ -46,6 +64,7 @@ mod tests {
         for (host, url, user) in [
             ("localhost", "http://localhost:4001", None),
             ("db1:4011", "http://db1:4011", None),
+            ("db1/d/acme/", "http://db1:4001/d/acme", None),
             ("[::1]", "http://[::1]:4001", None),
             ("[::1]:80", "http://[::1]:80", None),
             ("https://db.example/", "https://db.example", None),

@@ -20,6 +20,14 @@ pub struct ArchiveFlags {
     /// The timeline.
     #[command(flatten)]
     pub source: TimelineFlags,
+    /// The named database in the archive (default: the default database).
+    #[arg(
+        long,
+        env = "WALLABY_DATABASE",
+        hide_env_values = true,
+        value_name = "NAME"
+    )]
+    pub database: Option<String>,
     /// How long `snapshot` waits for the upload.
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     pub wait: u64,
@@ -55,19 +63,20 @@ pub fn run(flags: &ArchiveFlags) -> Result<(), ClientError> {
     let ArchiveFlags {
         source, subject, ..
     } = flags;
+    let open = || source.open(subject, flags.database.as_deref());
     match flags.action {
         Action::Snapshot => {
             let timeout = Duration::from_secs(flags.wait);
-            snapshot(source.open(subject)?.choose(source.id())?, timeout)?;
+            snapshot(open()?.choose(source.id())?, timeout)?;
         }
         Action::Select => {
             let id = source.id().ok_or(UsageError::MissingTimeline)?;
-            source.open(subject)?.select(id)?;
+            open()?.select(id)?;
             let text = format!("Timeline {id} is now the default for restores.");
             report(text, &json!({ "timeline": id.0 }));
         }
         Action::Acknowledge => {
-            let catalog = source.open(subject)?;
+            let catalog = open()?;
             acknowledge(&catalog, catalog.choose(source.id())?)?;
         }
         Action::Rename => {

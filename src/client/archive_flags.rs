@@ -28,15 +28,20 @@ pub struct TimelineFlags {
 }
 
 impl TimelineFlags {
-    pub(crate) fn open(&self, url: &str) -> Result<Catalog, ClientError> {
+    /// Reads the timelines of a named database, or of the default one.
+    pub(crate) fn open(&self, url: &str, database: Option<&str>) -> Result<Catalog, ClientError> {
         let key = self.archive_key.as_deref().map(ArchiveKey::read);
-        let store = Store::open(url)?.with_key(key.transpose()?).cached();
+        let store = Store::open(url)?.with_key(key.transpose()?);
         with_spinner(|progress| {
             progress("reading the archive's timelines");
             if let Some(name) = &self.cluster_name {
                 ClusterName::check(ClusterName::of(&store)?.as_ref(), Some(name))?;
             }
-            Ok(Catalog::load(&store)?)
+            let store = match database {
+                None | Some("" | "default") => store,
+                Some(name) => store.find_database(name)?,
+            };
+            Ok(Catalog::load(&store.cached())?)
         })
     }
 
@@ -79,12 +84,7 @@ impl RestorePointFlags {
         let Some(text) = &self.at else {
             return Ok(self.index.map_or(Target::Newest, Target::Index));
         };
-        let time = timestamp::parse(text).ok_or_else(|| UsageError::InvalidTime(text.clone()))?;
-        // Most likely a local time. The newest state would include the mistake that is being
-        // undone.
-        if time > timestamp::now() {
-            return Err(UsageError::FutureTime(text.clone()).into());
-        }
+        let time = past_time(text)?;
         Ok(Target::Time(time))
     }
 
@@ -184,4 +184,14 @@ pub(crate) fn with_spinner<T>(work: impl FnOnce(&mut dyn FnMut(&str)) -> T) -> T
     let result = work(&mut |step| bar.set_message(step.to_owned()));
     bar.finish_and_clear();
     result
+}
+
+/// Parses the value of `-at`.
+pub(crate) fn past_time(text: &str) -> Result<wal::CommitTime, UsageError> {
+    let time = timestamp::parse(text).ok_or_else(|| UsageError::InvalidTime(text.to_owned()))?;
+    // Most likely a local time. The newest state would include the mistake that is being undone.
+    if time > timestamp::now() {
+        return Err(UsageError::FutureTime(text.to_owned()));
+    }
+    Ok(time)
 }

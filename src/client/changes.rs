@@ -34,7 +34,7 @@ pub struct ChangesFlags {
 /// An action of `wallaby changes`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
 pub enum ChangesAction {
-    /// Turn change data capture on for the whole cluster.
+    /// Turn change data capture on for the database, on all nodes.
     Enable,
     /// Turn change data capture off. Consumers cannot resume across later writes.
     Disable,

@@ -5,14 +5,12 @@
 //! request that was sent but got no response is retried only if it is idempotent.
 
 use std::cell::RefCell;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use indicatif::ProgressBar;
 use serde_json::Value;
 use ureq::http::{Method, Response, StatusCode};
@@ -20,57 +18,12 @@ use ureq::{Agent, Body};
 
 use crate::connection::{Attempt, CONNECT_TIMEOUT, Connection};
 use crate::request::{self, Content, Request};
-use crate::{ClientError, address, tls};
-
-/// The connection flags that all client commands share.
-#[derive(Clone, Debug, clap::Args)]
-pub struct ClusterFlags {
-    /// Comma-separated nodes to try in order, each as HOST:PORT or a URL.
-    #[arg(
-        long,
-        alias = "to",
-        env = "WALLABY_HOST",
-        hide_env_values = true,
-        value_name = "LIST",
-        value_delimiter = ',',
-        default_value = "localhost:4001"
-    )]
-    pub host: Vec<String>,
-    /// Credentials, if the cluster requires authentication.
-    #[arg(
-        long,
-        env = "WALLABY_USER",
-        hide_env_values = true,
-        value_name = "NAME:PASSWORD"
-    )]
-    pub user: Option<String>,
-    /// CA certificates (PEM) for verifying https:// nodes (default: the public web CAs).
-    #[arg(long, value_name = "FILE")]
-    pub ca_cert: Option<PathBuf>,
-}
-
-impl ClusterFlags {
-    /// Returns the base URLs of the nodes, and the value of the `Authorization` header.
-    ///
-    /// # Errors
-    /// An address is malformed.
-    pub fn nodes_and_authorization(&self) -> Result<(Vec<String>, Option<String>), ClientError> {
-        let mut nodes = Vec::new();
-        let mut user = self.user.clone();
-        for host in &self.host {
-            let (url, url_user) = address::parse_host(host)?;
-            nodes.push(url);
-            user = user.or(url_user);
-        }
-        let authorization = user.map(|user| format!("Basic {}", STANDARD.encode(user)));
-        Ok((nodes, authorization))
-    }
-}
+use crate::{ClientError, ClusterFlags, address, tls};
 
 /// A blocking client for one cluster.
 pub struct Cluster {
     connection: Connection,
-    /// The base URLs of the nodes, without trailing slashes. The first is tried first.
+    /// The URLs of the database on the nodes, without trailing slashes. The first is tried first.
     nodes: RefCell<Vec<String>>,
 }
 
@@ -88,14 +41,46 @@ impl Cluster {
     /// # Errors
     /// An address is malformed, or the CA file is unusable.
     pub fn new(flags: &ClusterFlags) -> Result<Self, ClientError> {
+        Self::for_database(flags, flags.database_name()?.as_deref())
+    }
+
+    /// Creates a client for the platform API. The environment may hold a database and its token for
+    /// other commands, and neither applies here.
+    pub(crate) fn for_admin(flags: &ClusterFlags) -> Result<Self, ClientError> {
+        Self::for_database(
+            &ClusterFlags {
+                token: None,
+                ..flags.clone()
+            },
+            None,
+        )
+    }
+
+    /// Creates a client for `database`. With `None`, the credentials or the host name select it.
+    pub(crate) fn for_database(
+        flags: &ClusterFlags,
+        database: Option<&str>,
+    ) -> Result<Self, ClientError> {
         let config = Agent::config_builder()
             .http_status_as_error(false)
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .tls_config(tls::config(flags.ca_cert.as_deref())?)
             .build();
-        let (nodes, authorization) = flags.nodes_and_authorization()?;
+        let (mut nodes, authorization) = flags.nodes_and_authorization()?;
+        let mut headers = Vec::from_iter(authorization.map(|value| ("authorization", value)));
+        // A release without named databases ignores the header, and rejects the path.
+        match database {
+            None => {}
+            Some(name @ "default") => headers.push(("x-namespace", name.to_owned())),
+            Some(name) => {
+                let prefix = format!("/d/{}", address::database_segment(name)?);
+                for node in &mut nodes {
+                    node.push_str(&prefix);
+                }
+            }
+        }
         Ok(Self {
-            connection: Connection::new(config, authorization),
+            connection: Connection::new(config, headers),
             nodes: RefCell::new(nodes),
         })
     }
@@ -122,25 +107,40 @@ impl Cluster {
         self.nodes.borrow_mut().rotate_left(1);
     }
 
+    /// The named database that the URL, the host name or the credentials select, and its `/nodes`.
+    /// Both are empty if the node responds with an error.
+    pub(crate) fn database_and_members(&self) -> Result<(Option<String>, Value), ClientError> {
+        let read = |response: Response<Body>| {
+            let name = response.headers().get("wallaby-database");
+            let name = name.and_then(|name| Some(name.to_str().ok()?.to_owned()));
+            let members = serde_json::from_str(&request::read_text(response)?);
+            Ok((name, members.unwrap_or_default()))
+        };
+        let (name, members) = match self.download("/nodes?ver=2&nonvoters&timeout=1s", read) {
+            Err(error) if error.is_error_response() => return Ok((None, Value::Null)),
+            response => response?.content,
+        };
+        let in_url = address::split_database(&self.node()).1.map(str::to_owned);
+        Ok((in_url.or(name), members))
+    }
+
     /// Adds the other members as failover targets. Does nothing if the node responds with an error,
     /// for example because the user may not list the members.
     ///
     /// # Errors
     /// No node is reachable.
     pub(crate) fn learn_members(&self) -> Result<(), ClientError> {
-        let members = match self.json("/nodes?ver=2&nonvoters&timeout=1s") {
-            Err(error) if error.is_error_response() => return Ok(()),
-            members => members?,
-        };
+        let (database, members) = self.database_and_members()?;
+        // On the bare address of a member, the client would continue with the default database.
+        let prefix = database.map(|it| format!("/d/{it}")).unwrap_or_default();
         // A client that uses TLS must never send its password over plain HTTP.
         let uses_tls = self.node().starts_with("https:");
         let mut nodes = self.nodes.borrow_mut();
         let known = members["nodes"].as_array().into_iter().flatten();
         for url in known.filter_map(|member| member["api_addr"].as_str()) {
-            let url = url.trim_end_matches('/');
-            let is_known = nodes.iter().any(|node| node == url);
-            if !is_known && (!uses_tls || url.starts_with("https:")) {
-                nodes.push(url.to_owned());
+            let url = format!("{}{prefix}", url.trim_end_matches('/'));
+            if !nodes.contains(&url) && (!uses_tls || url.starts_with("https:")) {
+                nodes.push(url);
             }
         }
         Ok(())
@@ -166,6 +166,23 @@ impl Cluster {
     ) -> Result<(), ClientError> {
         let request = Request::new(method, path, Content::Json(body.to_string().into()))?;
         self.send(&request, request::read_text).map(drop)
+    }
+
+    /// Like [`Self::send_json`], but parses the response.
+    pub(crate) fn exchange(
+        &self,
+        method: Method,
+        path: &str,
+        body: &Value,
+    ) -> Result<Value, ClientError> {
+        let request = Request::new(method, path, Content::Json(body.to_string().into()))?;
+        parse_json(self.send(&request, request::read_text)?).map(|response| response.content)
+    }
+
+    /// Sends a request without a body to at most one node, and parses the response.
+    pub(crate) fn send_once(&self, method: Method, path: &str) -> Result<Value, ClientError> {
+        let request = Request::new(method, path, Content::Empty)?.once();
+        parse_json(self.send(&request, request::read_text)?).map(|response| response.content)
     }
 
     /// Sends `statements`, in rqlite's JSON format, to `/db/request` with the query string `query`.
@@ -263,12 +280,13 @@ impl Cluster {
                             status,
                             message,
                         };
-                        if status != StatusCode::SERVICE_UNAVAILABLE {
+                        if status != StatusCode::SERVICE_UNAVAILABLE || request.is_sent_once() {
                             return Err(error);
                         }
                         // The request was not executed. An election may be in progress.
                         unavailable = Some(error);
                     }
+                    Attempt::Draining(left) => return Err(ClientError::Draining(left)),
                     Attempt::NotSent(source) => failures.push((url, source)),
                     Attempt::Interrupted(source) => {
                         is_interrupted = true;

@@ -16,13 +16,14 @@ use ureq::http::{Method, Response, StatusCode};
 use ureq::{Agent, Body, Timeout};
 
 use crate::request::{self, Content, Request};
-use crate::{ClientError, ConnectionError};
+use crate::{ClientError, ConnectionError, address};
 
 /// A pool of HTTP connections to the nodes.
 pub(crate) struct Connection {
     config: Config,
     agent: RefCell<Agent>,
-    authorization: Option<String>,
+    /// Sent with every request.
+    headers: Vec<(&'static str, String)>,
     /// Set by Ctrl-C to cancel the active request.
     cancel_flag: Arc<AtomicBool>,
 }
@@ -33,6 +34,8 @@ pub(crate) enum Attempt<T> {
     Success(T),
     /// The node responded with this error status and message.
     Rejected(StatusCode, String),
+    /// The member that is to be removed still has this many replicas of named databases.
+    Draining(u64),
     /// The request certainly did not reach the node.
     NotSent(ConnectionError),
     /// The request may have reached the node, but no complete response arrived.
@@ -40,11 +43,11 @@ pub(crate) enum Attempt<T> {
 }
 
 impl Connection {
-    pub(crate) fn new(config: Config, authorization: Option<String>) -> Self {
+    pub(crate) fn new(config: Config, headers: Vec<(&'static str, String)>) -> Self {
         Self {
             agent: RefCell::new(config.clone().into()),
             config,
-            authorization,
+            headers,
             cancel_flag: Arc::default(),
         }
     }
@@ -103,6 +106,8 @@ impl Connection {
 
     /// Sends a liveness probe to `node`.
     pub(crate) fn is_responding(&self, node: &str) -> bool {
+        // A database that is slow to wake says nothing about the node.
+        let (node, _) = address::split_database(node);
         let probe = Request::new(Method::GET, "/readyz?noleader", Content::Empty);
         probe.is_ok_and(|probe| self.status(node, &probe).is_some())
     }
@@ -114,15 +119,15 @@ impl Connection {
         R: Fn(Response<Body>) -> Result<T, ureq::Error> + Send + 'static,
     {
         let (node, request) = (node.to_owned(), request.clone());
-        let (agent, authorization) = (self.agent.borrow().clone(), self.authorization.clone());
+        let (agent, headers) = (self.agent.borrow().clone(), self.headers.clone());
         let (done, result) = mpsc::channel();
         thread::spawn(move || {
-            let attempt = match request.send(&agent, &node, authorization.as_deref()) {
+            let attempt = match request.send(&agent, &node, &headers) {
                 Ok(response) if response.status().is_success() => match read(response) {
                     Ok(content) => Attempt::Success(content),
                     Err(error) => Attempt::Interrupted(ConnectionError::Http(error.into())),
                 },
-                Ok(response) => Attempt::Rejected(response.status(), request::read_error(response)),
+                Ok(response) => rejection(response),
                 Err(error) => classify(error),
             };
             // The receiver is gone if the request was cancelled or abandoned.
@@ -136,13 +141,21 @@ impl Connection {
         let result = self.spawn(node, request, |response| Ok(response.status()));
         match result.recv_timeout(CONNECT_TIMEOUT) {
             Ok(Attempt::Success(status) | Attempt::Rejected(status, _)) => Some(status),
-            Ok(Attempt::NotSent(_) | Attempt::Interrupted(_)) | Err(_) => None,
+            Ok(_) | Err(_) => None,
         }
     }
 
     /// Closes all connections, which also unblocks the threads that wait on them.
     pub(crate) fn close_all(&self) {
         self.agent.replace(self.config.clone().into()).shutdown();
+    }
+}
+
+fn rejection<T>(response: Response<Body>) -> Attempt<T> {
+    let left = response.headers().get("wallaby-draining");
+    match left.and_then(|left| left.to_str().ok()?.parse().ok()) {
+        Some(left) => Attempt::Draining(left),
+        None => Attempt::Rejected(response.status(), request::read_error(response)),
     }
 }
 

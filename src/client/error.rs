@@ -36,6 +36,9 @@ pub enum ClientError {
         /// The connection failure.
         source: ConnectionError,
     },
+    /// A member cannot be removed before this many of its replicas have moved.
+    #[error("replicas of named databases left to move: {0}")]
+    Draining(u64),
     /// The change feed stopped before its last line.
     #[error("the change feed is truncated: {source}; to continue, use -from {position}")]
     FeedTruncated {
@@ -71,7 +74,7 @@ pub enum ClientError {
         is_additive: bool,
     },
     /// The node at this URL reports no status of change data capture.
-    #[error("{0} is still starting; try again later")]
+    #[error("{0} is still starting, or the credentials lack the `status` permission")]
     NoChangeCapture(String),
     /// The connection failed after a write was sent and before its response arrived.
     #[error(
@@ -128,6 +131,9 @@ pub enum ClientError {
     /// A health check failed. The problems were already printed.
     #[error("the cluster needs attention")]
     Unhealthy,
+    /// The node omits its health for a token, or a user who is limited to some databases.
+    #[error("these credentials may not see the health checks; use -user with `status` permission")]
+    HealthHidden,
     /// No health check fails, but some have not run yet. They were already printed.
     #[error("some health checks have not run yet; wait for them with: wallaby status -wait")]
     HealthPending,
@@ -184,6 +190,15 @@ pub enum UsageError {
     /// `--at` is in the future.
     #[error("{0:?} is in the future; a time without an offset is UTC")]
     FutureTime(String),
+    /// The text cannot be the name of a database.
+    #[error("invalid database name {0:?}: use 1 to 64 lowercase letters, digits and dashes")]
+    InvalidDatabase(String),
+    /// `-database` and the URLs in `-host` disagree.
+    #[error("both the database {0:?} and {1:?} are named; check -database and -host")]
+    TwoDatabases(String, String),
+    /// A token, a user or a host name selects a database on a node, but none in an archive.
+    #[error("name the database with -database NAME, to find it in the archive")]
+    MissingDatabase,
     /// An entry of `-host` is malformed.
     #[error("invalid -host {0:?}; expected HOST:PORT, or an http:// or https:// URL")]
     InvalidHost(String),

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use flate2::read::GzDecoder;
 use serde_json::{Value, json};
 
-use crate::address::percent_encode;
+use crate::address::{percent_encode, split_database};
 use crate::output::{print_json, print_line};
 use crate::switch::switch;
 use crate::{ClientError, Cluster, ClusterFlags, UsageError, transfer};
@@ -92,9 +92,33 @@ pub(crate) fn load(
     if let Some(tables) = tables {
         query = format!("{query}&tables={}", percent_encode(tables));
     }
+    let is_additive = !replace && tables.is_none();
+    let (node, notices) = upload(cluster, &format!("/db/load{query}"), file, is_additive)?;
+    let file = file.display();
+    let console = match split_database(&node) {
+        (node, Some(name)) => format!("{node}/console/?database={name}"),
+        (node, None) => format!("{node}/console/"),
+    };
+    let loaded = match tables {
+        Some(tables) if tables.contains(',') => format!("tables {tables}"),
+        Some(table) => format!("table {table}"),
+        None => file.to_string(),
+    };
+    print_line(format!("Loaded {loaded}. Browse the data at {console}"));
+    let tables: Option<Vec<_>> = tables.map(|it| it.split(',').map(str::trim).collect());
+    Ok(json!({ "file": file.to_string(), "node": node, "tables": tables, "notices": notices }))
+}
+
+/// Sends a file to `path`, and prints the cluster's notices. Returns the node and the notices.
+pub(crate) fn upload(
+    cluster: &Cluster,
+    path: &str,
+    file: &Path,
+    is_additive: bool,
+) -> Result<(String, Value), ClientError> {
     let bytes = fs::metadata(file).map_err(ClientError::file(file))?.len();
     let bar = transfer::bar(Some(bytes));
-    let response = cluster.upload(&format!("/db/load{query}"), file, &bar);
+    let response = cluster.upload(path, file, &bar);
     bar.finish_and_clear();
     let response = response?;
     let results = response.content["results"].as_array().into_iter().flatten();
@@ -102,7 +126,7 @@ pub(crate) fn load(
     if let Some(message) = parts.find_map(|part| part["error"].as_str()) {
         return Err(ClientError::Load {
             message: message.to_owned(),
-            is_additive: !replace && tables.is_none(),
+            is_additive,
         });
     }
     let notices = results.filter(|result| result["columns"][0] == "remark");
@@ -111,17 +135,7 @@ pub(crate) fn load(
         .flatten();
     let notices: Vec<_> = rows.filter_map(|row| row[0].as_str()).collect();
     notices.iter().for_each(print_line);
-    let (file, node) = (file.display(), response.node);
-    let loaded = match tables {
-        Some(tables) if tables.contains(',') => format!("tables {tables}"),
-        Some(table) => format!("table {table}"),
-        None => file.to_string(),
-    };
-    print_line(format!(
-        "Loaded {loaded}. Browse the data at {node}/console/"
-    ));
-    let tables: Option<Vec<_>> = tables.map(|it| it.split(',').map(str::trim).collect());
-    Ok(json!({ "file": file.to_string(), "node": node, "tables": tables, "notices": notices }))
+    Ok((response.node, json!(notices)))
 }
 
 /// Rejects a file that is not a regular file, is empty, or has changes that are only in its WAL.

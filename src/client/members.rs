@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use ureq::http::Method;
 
-use crate::output::report;
+use crate::output::{note, report};
 use crate::prompt::confirm;
 use crate::status::{self, members, text};
 use crate::switch::switch;
@@ -19,7 +19,8 @@ pub struct MembersFlags {
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub yes: bool,
-    /// Remove the node even if too few of the remaining voters are reachable.
+    /// Remove the node even if too few of the remaining voters are reachable, and without first
+    /// moving its replicas of named databases.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub force: bool,
@@ -78,11 +79,32 @@ pub fn run(flags: &MembersFlags) -> Result<(), ClientError> {
              it is restarted with -join."
         ),
     )?;
-    let target = json!({ "id": name, "force": flags.force });
-    cluster.send_json(Method::DELETE, "/remove", &target)?;
+    remove(&cluster, name, flags.force)?;
     let json = json!({ "removed": name });
     report(format_args!("Removed {name} from the cluster."), &json);
     Ok(())
+}
+
+/// Removes a member. Its replicas of named databases move only while the request is repeated.
+fn remove(cluster: &Cluster, name: &str, force: bool) -> Result<(), ClientError> {
+    let mut path = "/remove";
+    if !force
+        && cluster
+            .json("/status?key=databases.total")
+            .is_ok_and(|it| it.as_u64() > Some(0))
+    {
+        note(format_args!(
+            "Moving the replicas of named databases off {name}."
+        ));
+        // The timeout sets how often progress is reported.
+        path = "/remove?timeout=10s";
+    }
+    loop {
+        match cluster.send_json(Method::DELETE, path, &json!({ "id": name, "force": force })) {
+            Err(progress @ ClientError::Draining(_)) => note(format_args!("{name}: {progress}")),
+            result => return result,
+        }
+    }
 }
 
 /// Explains how to add a node. A node joins by starting with `-join`, so no request is needed.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use indicatif::ProgressBar;
 use serde_json::Value;
-use ureq::http::header::{AUTHORIZATION, CONTENT_TYPE};
+use ureq::http::header::CONTENT_TYPE;
 use ureq::http::{self, Method, Response};
 use ureq::{Agent, Body};
 
@@ -23,6 +23,7 @@ pub(crate) struct Request {
     has_idempotency_key: bool,
     /// Whether sending the request again cannot repeat its effect.
     is_idempotent: bool,
+    is_sent_once: bool,
 }
 
 /// The body of a request.
@@ -50,6 +51,7 @@ impl Request {
             content,
             id: format!("wallaby-{random:016x}"),
             has_idempotency_key: false,
+            is_sent_once: false,
         })
     }
 
@@ -67,6 +69,20 @@ impl Request {
             is_idempotent: true,
             ..self
         }
+    }
+
+    /// Forbids a retry even after a 503, with which the platform API also reports a pending change.
+    pub(crate) fn once(self) -> Self {
+        Self {
+            is_idempotent: false,
+            is_sent_once: true,
+            ..self
+        }
+    }
+
+    /// Whether [`Self::once`] applies.
+    pub(crate) fn is_sent_once(&self) -> bool {
+        self.is_sent_once
     }
 
     /// The ID that identifies this request in `/statements`.
@@ -89,14 +105,14 @@ impl Request {
         self,
         agent: &Agent,
         node: &str,
-        authorization: Option<&str>,
+        headers: &[(&str, String)],
     ) -> Result<Response<Body>, ureq::Error> {
         let mut request = http::Request::builder()
             .method(self.method)
             .uri(format!("{node}{}", self.path))
             .header("X-Request-Id", &self.id);
-        if let Some(authorization) = authorization {
-            request = request.header(AUTHORIZATION, authorization);
+        for (name, value) in headers {
+            request = request.header(*name, value);
         }
         if self.has_idempotency_key {
             request = request.header("Idempotency-Key", &self.id);

@@ -67,7 +67,12 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
             flags.yes,
         );
     }
-    let catalog = flags.point.source.open(&flags.from)?;
+    let database = flags.cluster.database_name()?;
+    let database = database.as_deref();
+    if database.is_none() && flags.cluster.token.is_some() {
+        return Err(UsageError::MissingDatabase.into());
+    }
+    let catalog = flags.point.source.open(&flags.from, database)?;
     let timeline = flags.point.source.id();
     if flags.list {
         return list(&flags.from, &catalog, timeline);
@@ -89,9 +94,11 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
         let file = file.display().to_string();
         return Ok(json!({ "file": file, "restored": restored_json(&restored) }));
     }
-    let cluster = Cluster::new(&flags.cluster)?;
+    let cluster = connect(&flags.cluster, database)?;
     if flags.point.source.cluster_name.is_none() {
-        check_name(&flags.from, &cluster)?;
+        // Only the status of the default database has the cluster's name.
+        let default = Cluster::for_database(&flags.cluster, Some("default"))?;
+        check_name(&flags.from, &default)?;
     }
     let directory = flags.point.scratch_dir()?;
     let file = directory.path().join("restored.db");
@@ -104,6 +111,14 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
     loaded["file"] = Value::Null;
     loaded["restored"] = restored_json(&restored);
     Ok(loaded)
+}
+
+/// Connects to the database whose archive is read, whatever the user or the host name selects.
+fn connect(flags: &ClusterFlags, database: Option<&str>) -> Result<Cluster, ClientError> {
+    if database.is_none() && Cluster::new(flags)?.database_and_members()?.0.is_some() {
+        return Err(UsageError::MissingDatabase.into());
+    }
+    Cluster::for_database(flags, database.or(Some("default")))
 }
 
 /// Rejects the archive of a cluster with another name than the live one.

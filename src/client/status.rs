@@ -39,7 +39,7 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
             let leader = members.iter().find(|member| member["leader"] == true);
             target = target.or_else(|| leader.and_then(index));
             let has_caught_up = target.is_some() && members.iter().all(|it| index(it) >= target);
-            health["status"] == "ok" && has_caught_up
+            (health["status"] == "ok" && has_caught_up) || *health == json!({})
         });
         let is_pending = status
             .as_ref()
@@ -51,7 +51,7 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
         thread::sleep(POLL_INTERVAL);
     };
     let health = &status.health;
-    let json = json!({
+    let mut json = json!({
         "status": health["status"],
         "problems": health["problems"],
         "pending": health["pending"],
@@ -60,11 +60,15 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
         "members": status.members,
         "mounts": status.mounts,
     });
+    if status.databases["total"].is_u64() {
+        json["databases"] = status.databases.clone();
+    }
     report(status.render(), &json);
     match health["status"].as_str() {
         Some("ok") => Ok(()),
         Some("pending") => Err(ClientError::HealthPending),
         Some(_) => Err(ClientError::Unhealthy),
+        None if *health == json!({}) => Err(ClientError::HealthHidden),
         None => Err(ClientError::UnexpectedResponse(cluster.node())),
     }
 }
@@ -75,6 +79,7 @@ pub(crate) struct Status {
     health: Value,
     changes: Value,
     mounts: Value,
+    databases: Value,
 }
 
 impl Status {
@@ -85,12 +90,14 @@ impl Status {
             health: cluster.json("/status?key=health")?,
             changes: changes::fetch_status(cluster)?,
             mounts: cluster.json("/status?key=mounts")?,
+            databases: cluster.json("/status?key=databases")?,
         })
     }
 
     /// The members, mounts, archive and change data capture, and each problem with its remedy.
     pub(crate) fn render(&self) -> String {
         let mut sections = vec![overview(&self.members)];
+        sections.extend(databases(&self.databases));
         sections.extend(mounts(&self.mounts));
         if self.mounts["lease"]["held"] == true && self.mounts["lease"]["holder"].is_null() {
             sections.push("The mount that holds the lease is not connected.".to_owned());
@@ -117,6 +124,49 @@ impl Status {
         }
         sections.join("\n\n")
     }
+}
+
+/// Summarizes the named databases, if the cluster has ever had one.
+fn databases(summary: &Value) -> Option<String> {
+    let mut counts = format!("Named databases: {}", summary["total"].as_u64()?);
+    for key in [
+        "creating",
+        "restoring",
+        "moving",
+        "with_problems",
+        "deleted",
+    ] {
+        if summary[key].as_u64() > Some(0) {
+            counts += &format!("; {}: {}", key.replace('_', " "), summary[key]);
+        }
+    }
+    let nodes = summary["nodes"].as_array()?.iter().map(|node| {
+        let [name, zone, replicas, open, leaders] =
+            ["name", "zone", "replicas", "open", "leaders"].map(|key| text(&node[key]));
+        if node["reachable"] == true {
+            [name, zone, replicas, open, leaders]
+        } else {
+            [
+                name,
+                zone,
+                replicas,
+                "unreachable".to_owned(),
+                String::new(),
+            ]
+        }
+    });
+    let nodes = table(&["NODE", "ZONE", "REPLICAS", "AWAKE", "LEADING"], nodes);
+    let problems = summary["problems"].as_array()?.iter().map(|it| {
+        let [database, check, node] = ["database", "check", "node"].map(|key| text(&it[key]));
+        let [severity, cause, remedy] =
+            ["severity", "cause", "remedy"].map(|key| text(&it["problem"][key]));
+        let severity = severity.to_lowercase();
+        format!("\n\n{severity}: {check} of {database} on {node}\n  {cause}\n  Remedy: {remedy}")
+    });
+    Some(format!(
+        "{counts}\n{nodes}{}",
+        problems.collect::<Vec<_>>().concat()
+    ))
 }
 
 /// Formats the connected mounts as a table, if there are any.

@@ -16,6 +16,14 @@ pub struct VerifyFlags {
     /// The state for the trial restore.
     #[command(flatten)]
     pub point: RestorePointFlags,
+    /// The named database in the archive (default: the default database).
+    #[arg(
+        long,
+        env = "WALLABY_DATABASE",
+        hide_env_values = true,
+        value_name = "NAME"
+    )]
+    pub database: Option<String>,
     /// Check the recovery window only for missing objects, instead of downloading every object.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
@@ -30,7 +38,8 @@ pub struct VerifyFlags {
 /// The trial restore failed, or the recovery window has a defect.
 pub fn run(flags: &VerifyFlags) -> Result<(), ClientError> {
     let (target, id) = (flags.point.target()?, flags.point.source.id());
-    let catalog = flags.point.source.open(&flags.archive)?;
+    let database = flags.database.as_deref();
+    let catalog = flags.point.source.open(&flags.archive, database)?;
     let directory = flags.point.scratch_dir()?;
     let depth = if flags.quick {
         Depth::Listing

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::operations::Operations;
 use replica::{CredentialStore, DatabaseConfig, MemoryLimit, NodeConfig};
 use transport::{CertificateOptions, Sockets, SystemSockets};
 
@@ -14,6 +15,8 @@ pub struct HostConfig {
     pub node: NodeConfig,
     /// The default database. Its directory also holds the temporary files of the process.
     pub database: DatabaseConfig,
+    /// The named databases, which otherwise take the options of the default one.
+    pub databases: DatabasesConfig,
     /// The memory of the whole process, which sets every budget that has no option of its own.
     pub memory: MemoryLimit,
     /// The file with the cluster key.
@@ -36,6 +39,36 @@ pub struct HostConfig {
     pub spill_bytes_max: u64,
 }
 
+/// The placement, sleep and retention of named databases.
+#[derive(Clone, Debug)]
+pub struct DatabasesConfig {
+    /// This node's failure domain.
+    pub zone: Option<String>,
+    /// The number of voters of each database. The highest value of all members applies.
+    pub replicas: usize,
+    /// How long a database stays awake without a client.
+    pub sleep_after: Duration,
+    /// The number of replicas that may be open. `None` derives it from the memory limit.
+    pub open_max: Option<usize>,
+    /// How long a deleted database can be brought back.
+    pub deleted_retention: Duration,
+    /// The archive and the background jobs.
+    pub operations: Option<Arc<dyn Operations>>,
+}
+
+impl Default for DatabasesConfig {
+    fn default() -> Self {
+        Self {
+            zone: None,
+            replicas: 3,
+            sleep_after: Duration::from_secs(30),
+            open_max: None,
+            deleted_retention: Duration::from_secs(24 * 60 * 60),
+            operations: None,
+        }
+    }
+}
+
 impl HostConfig {
     /// The defaults of `wallaby serve` for a node on these addresses, with 8 GiB of memory.
     #[must_use]
@@ -45,6 +78,7 @@ impl HostConfig {
         Self {
             node: NodeConfig::new(raft_addr, http_adv_addr),
             database,
+            databases: DatabasesConfig::default(),
             memory,
             cluster_key: None,
             node_certificates: None,

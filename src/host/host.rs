@@ -9,6 +9,7 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::Semaphore;
 
 use crate::config::HostConfig;
+use crate::databases::Databases;
 use crate::disk_watch::DiskWatch;
 use crate::listen::listen;
 use crate::slots::{Slots, open_or_rebuild};
@@ -28,6 +29,7 @@ pub struct Host {
     resources: Resources,
     slots: Arc<Slots>,
     default: Database,
+    databases: Databases,
     /// Runs Raft and QUIC, isolated from the load of HTTP clients.
     runtime: Handle,
     threads: Arc<Mutex<Option<Threads>>>,
@@ -66,7 +68,8 @@ impl Host {
             .await
             .unwrap_or_else(|it| Err(stopped(&it)))
         {
-            Ok((resources, default)) => Ok(Self {
+            Ok((resources, default, databases)) => Ok(Self {
+                databases,
                 config: Arc::clone(config),
                 resources,
                 slots,
@@ -100,7 +103,13 @@ impl Host {
         &self.default
     }
 
-    /// Opens a replica of another database, in a directory of its own. In an empty directory, the
+    /// The named databases.
+    #[must_use]
+    pub const fn databases(&self) -> &Databases {
+        &self.databases
+    }
+
+    /// Opens a replica of a database that is not in the catalog. In an empty directory, the
     /// replica joins the database's Raft group on the nodes in [`DatabaseConfig::join`]. If that is
     /// empty it starts the group, which only one node of the cluster may ever do for an `id`.
     ///
@@ -114,19 +123,9 @@ impl Host {
     ) -> BoxFuture<'static, Result<Database, Error>> {
         let (slots, resources) = (Arc::clone(&self.slots), self.resources.clone());
         let node = self.config.node.clone();
-        let opening = self.runtime.spawn(async move {
-            slots.reserve(id)?;
-            let open = || async {
-                let claimed = ClaimedDirectory::claim(id, node.clone(), config.clone()).await?;
-                slots.fill(id, claimed, &resources).await
-            };
-            let opened = open_or_rebuild(&node, &config, open).await;
-            match opened {
-                Ok(_) => slots.mark_open(id),
-                Err(_) => slots.remove(id),
-            }
-            opened
-        });
+        let opening = self
+            .runtime
+            .spawn(async move { slots.open(id, &node, &config, &resources).await });
         Box::pin(async { opening.await.unwrap_or_else(|it| Err(stopped(&it))) })
     }
 
@@ -138,22 +137,14 @@ impl Host {
     /// The database is not open, is the default one, or the host has been closed.
     pub fn close_database(&self, id: DatabaseId) -> BoxFuture<'static, Result<(), Error>> {
         let slots = Arc::clone(&self.slots);
-        let closing = self.runtime.spawn(async move {
-            let slot = slots.begin_closing(id)?;
-            slot.close(Instant::now() + CLOSE_TIMEOUT)
-                .await
-                .release()
-                .await;
-            slots.remove(id);
-            Ok(())
-        });
+        let closing = self.runtime.spawn(async move { slots.close(id).await });
         Box::pin(async { closing.await.unwrap_or_else(|it| Err(stopped(&it))) })
     }
 
-    /// Waits until no database serves any more or will reopen. The process should then exit with
-    /// the [`Database::failure`] of the default one, so that its supervisor notices.
+    /// Waits until the default database has failed for good. The process should then exit with its
+    /// [`Database::failure`], so that its supervisor notices and the other databases fail over.
     pub async fn wait_failed(&self) {
-        self.slots.wait_none_serves().await;
+        drop(self.default.failure().wait_for(Option::is_some).await);
     }
 
     /// Extends the panic hook of the process, so that a panic on any thread shows in the node's
@@ -177,9 +168,23 @@ impl Host {
         self.close_by(Instant::now() + CLOSE_TIMEOUT)
     }
 
+    /// Returns whether this node can leave the cluster without harm to a named database.
+    async fn drain_self(&self, limit: Duration) -> bool {
+        let name = self.default.monitor().status().name;
+        let drained = tokio::time::timeout(limit, self.databases.drain(&name, limit)).await;
+        let is_drained = matches!(drained, Ok(Ok(())));
+        if !is_drained {
+            tracing::warn!("staying a member, for its replicas; use `wallaby members remove`");
+        }
+        is_drained
+    }
+
     /// Like [`Self::close`], with an explicit deadline. Only disk I/O may take longer.
     pub fn close_by(&self, deadline: Instant) -> BoxFuture<'_, ()> {
         Box::pin(async move {
+            let half = || deadline.saturating_duration_since(Instant::now()) / 2;
+            let leaves = self.config.database.leaves_on_close && self.drain_self(half()).await;
+            self.databases.close(Instant::now() + half()).await;
             // The other databases need the endpoint, which closes with the default one.
             let (default, mut others) = (self.slots.get(DatabaseId::DEFAULT), self.slots.seal());
             others.retain(|it| {
@@ -188,7 +193,7 @@ impl Host {
                     .is_none_or(|default| !Arc::ptr_eq(it, default))
             });
             join_all(others.iter().map(|slot| slot.close(deadline))).await;
-            if self.config.database.leaves_on_close {
+            if leaves {
                 self.default.admin().leave(deadline).await;
             }
             if let Some(default) = default {
@@ -256,7 +261,7 @@ async fn open_default(
     config: Arc<HostConfig>,
     slots: Arc<Slots>,
     health: Arc<HostHealth>,
-) -> Result<(Resources, Database), Error> {
+) -> Result<(Resources, Database, Databases), Error> {
     let id = DatabaseId::DEFAULT;
     let claimed = ClaimedDirectory::claim(id, config.node.clone(), config.database.clone()).await?;
     // A slot writes to the audit log, and must not keep itself alive through it.
@@ -277,11 +282,13 @@ async fn open_default(
         authorizer: Arc::new(users),
         readers: readers.map_err(Error::io("start the reader threads"))?,
         backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
+        budgets: Arc::new(replica::Budgets::new(config.memory)),
         counters: Arc::default(),
         health,
     };
     let default = slots.fill(id, claimed, &resources).await?;
-    Ok((resources, default))
+    let databases = Databases::start(&config, &resources, &slots, &default).await;
+    Ok((resources, default, databases))
 }
 
 fn stopped(error: &tokio::task::JoinError) -> Error {

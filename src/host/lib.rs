@@ -3,7 +3,7 @@
 //! Only the host touches the state of the process: the runtime for Raft, the endpoint, the users,
 //! the reader threads, SQLite's heap limit and temporary files, and the panic hook. Everything that
 //! concerns one database is in the crate [`replica`], whose [`Database`](replica::Database) is the
-//! handle for requests.
+//! handle for requests. [`Databases`] manages the named ones.
 //!
 //! # Example
 //!
@@ -42,11 +42,28 @@
 //! # }
 //! ```
 
+mod access;
+mod catalog;
 mod config;
+mod databases;
 mod disk_watch;
+mod error;
 mod host;
 mod listen;
+mod operations;
+mod record;
+mod sizing;
 mod slots;
 
-pub use config::HostConfig;
+pub use access::{Access, Identity, TokenAccess, is_token};
+pub use catalog::Catalog;
+pub use config::{DatabasesConfig, HostConfig};
+pub use databases::admin::{RecoverFrom, Seed};
+pub use databases::messages::DatabaseProblem;
+pub use databases::open_replica::DatabaseGuard;
+pub use databases::summary::{DatabasesSummary, NodeSummary};
+pub use databases::{Databases, Location};
+pub use error::DatabaseError;
 pub use host::Host;
+pub use operations::{Download, Downloaded, Jobs, Operations};
+pub use record::{DatabaseName, DatabaseRecord, DatabaseState, DatabaseUuid};

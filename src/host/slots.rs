@@ -51,7 +51,7 @@ impl Slots {
     }
 
     /// Lists `id`, unless it is listed already.
-    pub(crate) fn reserve(&self, id: DatabaseId) -> Result<(), Error> {
+    fn reserve(&self, id: DatabaseId) -> Result<(), Error> {
         let reserved = self.change(|list| {
             let is_new = !list.entries.contains_key(&id);
             is_new.then(|| drop(list.entries.insert(id, Entry::default())))
@@ -81,12 +81,12 @@ impl Slots {
         Ok(Database::new(slot))
     }
 
-    pub(crate) fn mark_open(&self, id: DatabaseId) {
+    fn mark_open(&self, id: DatabaseId) {
         self.change(|list| list.entries.get_mut(&id).map(|it| it.is_closable = true));
     }
 
     /// Returns the slot to the one caller that may close and remove it.
-    pub(crate) fn begin_closing(&self, id: DatabaseId) -> Result<Arc<Slot>, Error> {
+    fn begin_closing(&self, id: DatabaseId) -> Result<Arc<Slot>, Error> {
         let slot = self.change(|list| {
             let entry = list.entries.get_mut(&id)?;
             std::mem::take(&mut entry.is_closable).then(|| entry.slot.clone())?
@@ -94,7 +94,7 @@ impl Slots {
         slot.ok_or_else(|| rejection(id, "is not open, or is the default one"))
     }
 
-    pub(crate) fn remove(&self, id: DatabaseId) {
+    fn remove(&self, id: DatabaseId) {
         self.change(|list| list.entries.remove(&id));
     }
 
@@ -104,20 +104,35 @@ impl Slots {
         self.all()
     }
 
-    /// Waits until every database has failed permanently or is closed.
-    pub(crate) async fn wait_none_serves(&self) {
-        let mut changes = self.0.subscribe();
-        loop {
-            let failures = self.all().into_iter().map(|it| Database::new(it).failure());
-            let Some(mut failure) = { failures }.find(|it| it.borrow().is_none()) else {
-                return;
-            };
-            // Either sender is dropped only after the list has changed.
-            tokio::select! {
-                _ = failure.changed() => {}
-                _ = changes.changed() => {}
-            }
+    /// Opens a database other than the default one. The future must not be dropped.
+    pub(crate) async fn open(
+        &self,
+        id: DatabaseId,
+        node: &NodeConfig,
+        config: &DatabaseConfig,
+        resources: &Resources,
+    ) -> Result<Database, Error> {
+        self.reserve(id)?;
+        let opened = match ClaimedDirectory::claim(id, node.clone(), config.clone()).await {
+            Ok(claimed) => self.fill(id, claimed, resources).await,
+            Err(error) => Err(error),
+        };
+        match opened {
+            Ok(_) => self.mark_open(id),
+            Err(_) => self.remove(id),
         }
+        opened
+    }
+
+    /// Closes such a database, and unlocks its directory. The future must not be dropped.
+    pub(crate) async fn close(&self, id: DatabaseId) -> Result<(), Error> {
+        let slot = self.begin_closing(id)?;
+        slot.close(Instant::now() + CLOSE_TIMEOUT)
+            .await
+            .release()
+            .await;
+        self.remove(id);
+        Ok(())
     }
 }
 
@@ -141,7 +156,8 @@ pub(crate) async fn open_or_rebuild<T, F: Future<Output = Result<T, Error>>>(
 }
 
 fn rejection(id: DatabaseId, reason: &str) -> Error {
-    Error::Configuration(format!("the database {:032x} {reason}", id.0))
+    Error::io(format!("the database {id}"))(std::io::Error::other(format!("it {reason}")))
 }
 
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,6 +6,7 @@ pub mod date;
 pub mod duration;
 pub mod json;
 pub mod output;
+pub(crate) mod platform;
 pub mod request;
 pub mod response;
 pub(crate) mod rows;

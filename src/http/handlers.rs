@@ -3,6 +3,7 @@
 pub(crate) mod active_requests;
 pub(crate) mod backup;
 pub(crate) mod changes;
+pub(crate) mod databases;
 pub(crate) mod download_snapshot;
 pub(crate) mod idempotency_key;
 pub(crate) mod leader;
@@ -13,6 +14,7 @@ pub mod nodes;
 pub(crate) mod promotion;
 pub(crate) mod queue;
 pub(crate) mod queued;
+pub(crate) mod queues;
 pub(crate) mod readiness;
 pub(crate) mod removal;
 pub(crate) mod statements;

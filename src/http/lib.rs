@@ -3,7 +3,8 @@
 //! A request passes through these modules:
 //!
 //! 1. [`server`] accepts the connection, enforces TLS and timeouts, and routes the request. Its
-//!    budgets limit the connections, memory and disk space that clients share.
+//!    budgets limit the connections, memory and disk space that clients share. A request for a
+//!    named database is forwarded as a whole if this node has no replica of it.
 //! 2. [`auth`] checks the request's origin and the user's permissions.
 //! 3. [`handlers`] implements the endpoints by calling the node.
 //! 4. [`encoding`] parses statements and renders results. Its JSON, dates and durations follow Go's

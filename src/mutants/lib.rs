@@ -99,11 +99,17 @@ pub enum Bug {
     MountBaseIgnored,
     /// A mount's resent commit is judged without consulting the reply cache.
     MountRetryNotResolved,
+    /// Waking a database re-creates a missing replica directory under its old Raft ID.
+    MissingReplicaRecreated,
+    /// A database's UUID is derived from its name, so a re-created database accepts old tokens.
+    DatabaseUuidReused,
+    /// A database that slept while one of its nodes was down is not woken when that node returns.
+    LaggingReplicaForgotten,
 }
 
 impl Bug {
     /// Every bug, in declaration order.
-    pub const ALL: [Self; 39] = [
+    pub const ALL: [Self; 42] = [
         Self::AckBeforeSync,
         Self::AckBeforeWrite,
         Self::VoteNotSynced,
@@ -143,6 +149,9 @@ impl Bug {
         Self::FailedCommitNotLatched,
         Self::MountBaseIgnored,
         Self::MountRetryNotResolved,
+        Self::MissingReplicaRecreated,
+        Self::DatabaseUuidReused,
+        Self::LaggingReplicaForgotten,
     ];
 
     /// Returns the test that detects this bug: the test binary and a substring of the test name.
@@ -193,6 +202,9 @@ impl Bug {
             Self::FailedCommitNotLatched => ("layers", "panic_in_gate_latches_database"),
             Self::MountBaseIgnored => ("process", "mount::stale_commit_is_rejected"),
             Self::MountRetryNotResolved => ("process", "mount::resent_commit_applies_once"),
+            Self::MissingReplicaRecreated => ("process", "missing_replica_does_not_vote"),
+            Self::DatabaseUuidReused => ("process", "reused_name_is_another_database"),
+            Self::LaggingReplicaForgotten => ("process", "returning_node_catches_up_unasked"),
         }
     }
 

@@ -8,11 +8,14 @@
 //! | `session`, `page_upload` | uploading log objects and page files |
 //! | `audit` | retention, and the checks `archive_integrity` and `archive_verification` |
 //! | `lag` | the age of the oldest unarchived commit, and the check `clock` |
+//! | `named`, `limits` | running the writer and the audit for many named databases |
 
 mod attach;
 mod audit;
 mod history;
 mod lag;
+pub(crate) mod limits;
+pub(crate) mod named;
 mod page_upload;
 mod session;
 mod writer;
@@ -47,13 +50,7 @@ pub fn archive(
     store: Store,
     options: ArchiveOptions,
 ) -> [BackgroundThread; 3] {
-    let context = Arc::new(Context {
-        database: database.clone(),
-        store,
-        options,
-        runtime: Handle::current(),
-        progress: Mutex::default(),
-    });
+    let context = Context::new(database, store, options, None);
     let (for_audit, for_lag) = (Arc::clone(&context), Arc::clone(&context));
     [
         BackgroundThread::start("archive", move |stop_signal| {
@@ -90,6 +87,8 @@ struct Context {
     store: Store,
     options: ArchiveOptions,
     runtime: Handle,
+    /// `None` for the default database.
+    named: Option<named::Named>,
     /// Set while this node leads and its timeline has a snapshot.
     progress: Mutex<Option<Progress>>,
 }
@@ -109,6 +108,22 @@ struct Progress {
 }
 
 impl Context {
+    fn new(
+        database: &Database,
+        store: Store,
+        options: ArchiveOptions,
+        named: Option<named::Named>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            database: database.clone(),
+            store,
+            options,
+            runtime: Handle::current(),
+            named,
+            progress: Mutex::default(),
+        })
+    }
+
     fn is_active(&self) -> bool {
         self.database.is_leader() && self.database.restoring().check_restored().is_ok()
     }
@@ -120,9 +135,11 @@ impl Context {
         Ok(recorded.is_some())
     }
 
-    /// Records this cluster's name in the archive, if it has one.
+    /// Records this cluster's name in the archive, if it has one. Only the default database can
+    /// tell whether the archive is this cluster's.
     fn claim_name(&self) -> Result<(), archive::Error> {
         let name = self.options.cluster_name.as_ref();
+        let name = name.filter(|_| self.named.is_none());
         name.map_or(Ok(()), |name| name.claim(&self.store))
     }
 

@@ -16,7 +16,8 @@ use super::background::{BackgroundThread, StopSignal};
 use super::idle_backoff::IdleBackoff;
 use ownership::{Decision, Label};
 use replica::{
-    BackupFormat, BackupRequest, Check, Database, NodeCounter, Problem, RequestError, Watchdog,
+    BackupFormat, BackupRequest, BackupSetting, Check, Database, NodeCounter, Problem,
+    RequestError, Watchdog,
 };
 
 /// The settings of the `-auto-backup` file.
@@ -118,6 +119,7 @@ impl Task {
             }
             let problem = result.map_or_else(Some, |conflict| failed_upload.clone().or(conflict));
             probes.finish(problem.is_none());
+            let problem = problem.or_else(|| self.uncovered().filter(|_| is_leader));
             match is_leader {
                 true => self.database.monitor().report(Check::AutoBackup, problem),
                 false => self
@@ -126,6 +128,17 @@ impl Task {
                     .report_as_follower(Check::AutoBackup, problem),
             }
         }
+    }
+
+    /// Warns of named databases without any backup, unless `-archive off` accepts that.
+    fn uncovered(&self) -> Option<Problem> {
+        self.database.group().catalog()?;
+        matches!(self.database.config().backups.archive, BackupSetting::Unset).then(|| {
+            Problem::warning(
+                "-auto-backup copies only the default database, so named databases have no backup",
+                "Start the nodes with -archive URL, or with -archive off to accept this.",
+            )
+        })
     }
 
     /// Probes the store, and makes a backup if `uploads`. Returns an ownership conflict.

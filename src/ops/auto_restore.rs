@@ -6,7 +6,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use archive::{BackupStore, Catalog, ClusterName, Restored, Store, Tag, TagKind, Target};
+use host::DatabaseUuid;
 use tokio::runtime::Handle;
+use wal::{CatalogLocation, ClusterId, Settings};
 
 use super::auto_backup::ownership::Label;
 use super::background::{BackgroundThread, StopSignal};
@@ -196,6 +198,22 @@ impl Task {
         Ok(())
     }
 
+    /// The first named databases can reach the archive before the setting that locates their
+    /// catalog. Any location in another cluster makes the host restore them.
+    fn with_catalog(&self, settings: Option<Settings>) -> Result<Option<Settings>, archive::Error> {
+        let mut known = settings.unwrap_or_default();
+        let is_database = |id: &String| id.parse::<DatabaseUuid>().is_ok();
+        if let RestoreSource::Archive(store) | RestoreSource::OwnArchive(store) = &self.source
+            && known.catalog.is_none()
+            && store.database_ids()?.iter().any(is_database)
+        {
+            let (cluster, group) = (ClusterId(1), ClusterId(1));
+            known.catalog = Some(CatalogLocation { cluster, group });
+            return Ok(Some(known));
+        }
+        Ok(settings)
+    }
+
     /// Loads a backup in one transaction, together with the settings if it comes from an archive.
     fn load(
         &self,
@@ -219,7 +237,7 @@ impl Task {
         if upload.content()? == Content::Empty {
             return Err(AutoRestoreError::Empty);
         }
-        let settings = restored.and_then(|it| it.settings);
+        let settings = self.with_catalog(restored.and_then(|it| it.settings))?;
         let reply = self
             .runtime
             .block_on(

@@ -5,6 +5,7 @@ mod archiver;
 mod auto_backup;
 mod auto_restore;
 mod background;
+mod databases;
 mod discovery;
 pub mod env_vars;
 mod idle_backoff;
@@ -18,6 +19,7 @@ pub use auto_restore::{
     PENDING as RESTORE_PENDING, RestoreSource, mark_pending as mark_restore_pending, restore,
 };
 pub use background::BackgroundThread;
+pub use databases::{DatabaseOperations, SourceArchive};
 pub use discovery::{Discovery, DiscoveryError, DiscoveryOptions, Reporter};
 pub use maintenance::{Maintenance, MaintenanceOptions};
 pub use peers_file::PeersFileError;

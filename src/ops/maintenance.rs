@@ -60,20 +60,33 @@ async fn repeat(database: Database, task: Task, interval: Duration) {
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticker.tick().await;
-        if !database.is_leader() {
-            continue;
+        run_if_leader(&database, task).await;
+    }
+}
+
+/// Runs each enabled task once, for a database that is never open for a whole interval.
+pub(crate) async fn run_all(database: &Database, options: MaintenanceOptions) {
+    for (task, interval) in [(VACUUM, options.vacuum), (OPTIMIZE, options.optimize)] {
+        if interval.is_some() {
+            run_if_leader(database, task).await;
         }
-        let started = Instant::now();
-        match run(&database, task.sql).await {
-            Ok(()) => {
-                database.counters().count(task.done);
-                let elapsed = started.elapsed();
-                tracing::info!(task = task.name, ?elapsed, "maintenance completed");
-            }
-            Err(error) => {
-                database.counters().count(task.failed);
-                tracing::warn!(task = task.name, %error, "maintenance failed");
-            }
+    }
+}
+
+async fn run_if_leader(database: &Database, task: Task) {
+    if !database.is_leader() {
+        return;
+    }
+    let started = Instant::now();
+    match run(database, task.sql).await {
+        Ok(()) => {
+            database.counters().count(task.done);
+            let elapsed = started.elapsed();
+            tracing::info!(task = task.name, ?elapsed, "maintenance completed");
+        }
+        Err(error) => {
+            database.counters().count(task.failed);
+            tracing::warn!(task = task.name, %error, "maintenance failed");
         }
     }
 }

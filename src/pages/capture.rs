@@ -189,7 +189,7 @@ pub(super) struct Frames {
 
 /// Why the VFS failed a transaction with `SQLITE_FULL`. The message is meant for the client.
 ///
-/// Every variant except `TooLarge` means that a disk is full, so a retry may succeed.
+/// `NoSpace` and `Rejected` mean that a disk is full, so a retry may succeed.
 #[derive(Debug, thiserror::Error)]
 pub enum FullReason {
     /// The transaction exceeds the size limit.
@@ -199,6 +199,15 @@ pub enum FullReason {
     )]
     TooLarge {
         /// The limit, in bytes of WAL frames.
+        bytes_max: u64,
+    },
+    /// The transaction grows the database beyond [`Gate::size_limit`](super::Gate::size_limit).
+    #[error(
+        "database is full: the transaction would exceed its size limit of {bytes_max} bytes, and \
+         was rolled back; delete rows, or have the size limit raised"
+    )]
+    SizeLimit {
+        /// The limit.
         bytes_max: u64,
     },
     /// A local file cannot grow.

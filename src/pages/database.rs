@@ -527,6 +527,25 @@ impl Database {
     /// Returns `Sqlite` if a statement is still in use, and `Io`, `Corrupt` or `Unsupported` if the
     /// checkpoint record cannot be updated.
     pub fn close(self) -> Result<(), Error> {
+        self.close_files().map(drop)
+    }
+
+    /// Like [`close`](Self::close), and deletes the WAL and its index as the next startup would,
+    /// unless the record or another process needs them.
+    ///
+    /// # Errors
+    ///
+    /// As for [`close`](Self::close).
+    pub fn close_and_remove_wal(self) -> Result<(), Error> {
+        let lock = self.close_files()?;
+        let is_closed = CheckpointRecord::load(lock.dir())?.is_some_and(|it| it.is_closed);
+        if is_closed && lock.try_reacquire() {
+            lock.remove_wal()?;
+        }
+        Ok(())
+    }
+
+    fn close_files(self) -> Result<StartLock, Error> {
         self.ensure_not_latched()?;
         let Self {
             connection,
@@ -536,7 +555,7 @@ impl Database {
         } = self;
         drop(attached);
         connection.close().map_err(|(_, error)| error)?;
-        CheckpointRecord::close(&lock)
+        CheckpointRecord::close(&lock).map(|()| lock)
     }
 
     fn ensure_not_latched(&self) -> Result<(), Error> {

@@ -268,6 +268,27 @@ impl Redo {
         Ok((self.lock, self.hashes))
     }
 
+    /// Whether `record` was closed cleanly and describes the files and the current state.
+    ///
+    /// # Errors
+    ///
+    /// Returns `Io` if the metadata of the main file cannot be read.
+    pub fn is_recorded_by(&self, record: &CheckpointRecord) -> Result<bool, Error> {
+        let is_unchanged = self.changed.pages.is_empty() && self.current_hash == record.hash;
+        Ok(
+            record.is_closed
+                && is_unchanged
+                && self.hashes_match()
+                && record.matches(&self.lock)?,
+        )
+    }
+
+    /// Ends a recovery that needs no new record; see [`is_recorded_by`](Self::is_recorded_by).
+    #[must_use]
+    pub fn finish_unchanged(self) -> (StartLock, PageHashes) {
+        (self.lock, self.hashes)
+    }
+
     /// Writes a WAL that holds all changed pages as one transaction.
     fn write_wal(&mut self) -> Result<(File, Overlay), Error> {
         let path = self.lock.wal_path();

@@ -68,6 +68,11 @@ pub trait Gate: Send {
         Ok(())
     }
 
+    /// The size in bytes beyond which no transaction may grow the database.
+    fn size_limit(&self) -> u64 {
+        u64::MAX
+    }
+
     /// Blocks until the transaction can be either published or rolled back.
     fn commit(&mut self, transaction: &Captured<'_>) -> CommitDecision;
 
@@ -496,6 +501,11 @@ impl Shim {
         pages: usize,
     ) -> Result<(), FullReason> {
         let page_size = writer.hashes.page_size();
+        let bytes = u64::from(commit.page_count.0) * u64::from(page_size.bytes());
+        let bytes_max = writer.gate.size_limit();
+        if bytes > bytes_max && commit.page_count > writer.hashes.page_count() {
+            return Err(FullReason::SizeLimit { bytes_max });
+        }
         let checked = writer.gate.check_space(pages, commit.page_count, page_size);
         checked.map_err(FullReason::Rejected)?;
         let wal_bytes = frame_offset(commit.frame, page_size) + frame_bytes(page_size);

@@ -162,6 +162,12 @@ impl StartLock {
         })
     }
 
+    /// Takes the released lock again, if no other process has the database open.
+    pub(super) fn try_reacquire(&self) -> bool {
+        self.file.idle_readers.is_none()
+            && fcntl_lock(&**self.file, FlockOperation::NonBlockingLockExclusive).is_ok()
+    }
+
     /// Returns the data directory.
     #[must_use]
     pub fn dir(&self) -> &Path {

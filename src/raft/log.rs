@@ -70,6 +70,8 @@ pub struct LogOptions {
     /// regardless. The default equals the replication window; a node that lags by more is served
     /// from the file.
     pub cache_bytes_max: usize,
+    /// The size of a new segment file. It grows in steps of at least this size.
+    pub preallocate_bytes: u64,
 }
 
 impl Default for LogOptions {
@@ -78,6 +80,7 @@ impl Default for LogOptions {
             segment_bytes: 64 << 20,
             batch_bytes_max: 2 << 20,
             cache_bytes_max: 16 << 20,
+            preallocate_bytes: segment::PREALLOCATE_BYTES,
         }
     }
 }

@@ -10,6 +10,7 @@ pub(crate) mod authorizer;
 pub(crate) mod blocking;
 pub(crate) mod bootstrap;
 pub(crate) mod bounded_queue;
+pub(crate) mod budgets;
 pub(crate) mod call;
 pub(crate) mod changes;
 pub(crate) mod checks;

@@ -7,6 +7,7 @@
 //! | `relocation` | telling a member that has moved from a copy of its data directory |
 //! | `split_brain` | keeping a node that has lost its data from starting a second cluster |
 //! | `promote_member`, `remove_member`, `reaping` | other membership changes |
+//! | `set_members` | membership changes in the group of a named database |
 //! | `leadership_transfer` | stepping down in favor of another voter |
 //! | `resignation` | giving up leadership while the disk hangs |
 //! | `error` | errors of membership changes and leadership transfer |
@@ -41,6 +42,7 @@ pub(crate) mod resignation;
 pub(crate) mod rounds;
 pub(crate) mod scrub;
 pub(crate) mod search;
+pub(crate) mod set_members;
 mod split_brain;
 pub(crate) mod validation;
 
@@ -59,6 +61,7 @@ use monitor::LeaderView;
 use progress::MembersProgress;
 use rounds::Confirmations;
 
+use crate::api::budgets::Budgets;
 use crate::api::config::DatabaseConfig;
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::health::Health;
@@ -86,6 +89,8 @@ use transport::{BoxFuture, Endpoint};
 /// This node's cluster state and its view of the other members.
 pub(crate) struct Cluster {
     pub(crate) options: DatabaseConfig,
+    /// What a named database shares with the others.
+    pub(crate) budgets: Option<Arc<Budgets>>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) health: Arc<Health>,
     pub(crate) tasks: Tasks,

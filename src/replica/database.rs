@@ -6,6 +6,7 @@
 //! | `routing`, `read_index` | reaches the leader, and retries |
 //! | `backup`, `load`, `feed` | moves data in and out |
 //! | `admin` | [`Admin`]: the operations of operators |
+//! | `group` | [`Group`]: the operations of the host |
 //! | `status`, `health`, `sqlite_info` | [`Monitor`]: reports |
 //! | `archiving`, `restoring` | [`Archiving`], [`Restoring`]: what background jobs need |
 //!
@@ -24,6 +25,7 @@ pub(crate) mod admin;
 pub(crate) mod archiving;
 pub(crate) mod backup;
 pub(crate) mod feed;
+pub(crate) mod group;
 mod health;
 mod load;
 mod read_index;
@@ -60,6 +62,7 @@ use admin::Admin;
 use archiving::Archiving;
 use backup::{Backup, BackupRequest};
 use feed::ChangeFeed;
+use group::Group;
 use read_index::{READINESS, catch_up_with_leader};
 use restoring::Restoring;
 use status::Monitor;
@@ -80,6 +83,12 @@ impl Database {
         Self { slot }
     }
 
+    /// Makes a transaction fail with `SQLITE_FULL` if it grows the database beyond `bytes` while
+    /// this node leads. The limit is neither replicated nor stored.
+    pub fn set_size_limit(&self, bytes: Option<u64>) {
+        *self.slot.disk_space.size_limit.lock() = bytes;
+    }
+
     /// The operations of operators.
     #[must_use]
     pub fn admin(&self) -> Admin<'_> {
@@ -96,6 +105,12 @@ impl Database {
     #[must_use]
     pub fn archiving(&self) -> Archiving<'_> {
         Archiving { slot: &self.slot }
+    }
+
+    /// What the host needs to manage the Raft group.
+    #[must_use]
+    pub fn group(&self) -> Group<'_> {
+        Group { slot: &self.slot }
     }
 
     /// What `-auto-restore` needs.

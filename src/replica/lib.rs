@@ -31,10 +31,11 @@ mod store;
 
 pub use api::active_requests::{ActiveRequest, ActiveRequestReport, ActiveRequests, RequestInfo};
 pub use api::audit::{AUDIT_TARGET, AuditEvent, AuditKind};
-pub use api::auth::{PasswordCheck, address_group};
+pub use api::auth::{DatabaseScope, PasswordCheck, UserDatabases, address_group};
 pub use api::authorizer::Authorizer;
 pub use api::blocking::blocking;
 pub use api::bounded_queue::BoundedQueue;
+pub use api::budgets::Budgets;
 pub use api::changes::{
     ChangeEvent, ChangeOptions, ChangeStatus, Consumer, FeedError, FeedPosition, FeedRequest,
     FeedStart, Gone, InvalidPosition, LogSize, Retention,
@@ -57,6 +58,7 @@ pub use api::session::{
     Session, SessionRequest, StaleSession, TransactionLimits, TransactionStats,
 };
 pub use api::status::SqliteInfo;
+pub use api::tasks::{TaskStopped, Tasks};
 pub use api::{
     ArchiveStatus, ArchiveVerification, CatchUp, CheckpointResult, CredentialStore, Credentials,
     DatabaseConfig, Discovery, DiscoveryResult, DiskUsage, Error, Freshness, Level, LoadOptions,
@@ -68,13 +70,14 @@ pub use database::admin::{Admin, SingleNodeError};
 pub use database::archiving::{AppliedState, Archiving, Deltas};
 pub use database::backup::{Backup, BackupFormat, BackupRequest};
 pub use database::feed::ChangeFeed;
+pub use database::group::Group;
 pub use database::restoring::Restoring;
 pub use database::session::{Cursor, SessionResponse};
 pub use database::status::{LeaderProbeError, Monitor};
 pub use parts::maintenance::MaintenanceError;
 pub use parts::mounts::MountRequest;
 pub use slot::claim::ClaimedDirectory;
-pub use slot::offline::{Offline, recover_offline};
+pub use slot::offline::{Offline, recover_offline, salvage};
 pub use slot::{BACKUPS_MAX, DirectoryLock, Resources, Slot};
 pub use store::data_dir::take_data_dir;
 pub use store::disk_space::reserve as disk_reserve_bytes;

@@ -27,6 +27,7 @@ use tokio::sync::Semaphore;
 
 use crate::api::active_requests::ActiveRequests;
 use crate::api::authorizer::Authorizer;
+use crate::api::budgets::Budgets;
 use crate::api::config::{DatabaseConfig, NodeConfig};
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::health::Health;
@@ -45,7 +46,7 @@ use sql::ReaderThreads;
 use state::{ReplicaCell, SlotState, UsedReplica};
 use transport::{DatabaseId, Endpoint};
 
-/// The maximum number of concurrent backups of a host. Each keeps a copy of a database on disk.
+/// The maximum number of concurrent backups of the default database. Each keeps a copy on disk.
 pub const BACKUPS_MAX: usize = 4;
 
 /// What a host lends to each of its databases, besides its runtime.
@@ -59,6 +60,8 @@ pub struct Resources {
     pub readers: ReaderThreads,
     /// One permit for each of the [`BACKUPS_MAX`] backups. A download outlives its replica.
     pub backups: Arc<Semaphore>,
+    /// What the named databases share.
+    pub budgets: Arc<Budgets>,
     /// The counters, which add up the events of all databases.
     pub counters: Arc<Counters<NodeCounter>>,
     /// The state of the host's threads.
@@ -82,6 +85,8 @@ pub struct Slot {
     pub(crate) active_requests: Arc<ActiveRequests>,
     snapshots: Arc<SnapshotReceiver>,
     pub(crate) cell: ReplicaCell,
+    /// Limits what a named database takes of the backups that all share.
+    pub(crate) own_backups: Arc<Semaphore>,
     /// Kept between two openings, so that no other process can take the directory.
     log_files: Mutex<Option<Arc<dyn Files>>>,
     /// Whether this node must still restore the database from a backup.
@@ -119,10 +124,11 @@ impl Slot {
             membership: Membership::new(dir.clone(), identity, member, search),
             gate: JoinAuthorizer::new(Arc::clone(&resources.authorizer)),
             call_ages: Mutex::new(CallAges::of(&options)),
-            disk_space: Arc::new(DiskSpace::new(&options)),
+            disk_space: Arc::new(DiskSpace::new(&options, &resources.budgets)),
             active_requests: Arc::default(),
             snapshots: Arc::new(snapshots),
             cell: ReplicaCell::default(),
+            own_backups: Arc::new(Semaphore::new(BACKUPS_MAX / 2)),
             log_files: Mutex::default(),
             awaits_restore: Arc::new(options.awaits_restore.into()),
             archive: options.is_archived.then(Arc::default),
@@ -170,9 +176,15 @@ impl Slot {
                 SlotState::Opening | SlotState::Failed { .. } | SlotState::Closed => {}
             }
             self.cell.set(SlotState::Closed);
+            self.disk_space.close();
             self.endpoint.close().await;
             DirectoryLock(self.log_files.lock().take())
         })
+    }
+
+    /// The budgets that this database shares with others, if it is a named one.
+    pub(crate) fn budgets(&self) -> Option<&Arc<Budgets>> {
+        self.options.is_named.then_some(&self.resources.budgets)
     }
 
     fn closed_reason(&self) -> &'static str {

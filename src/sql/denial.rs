@@ -3,7 +3,7 @@
 /// Why a statement was denied. The message replaces SQLite's generic authorization error.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub(crate) enum Denial {
-    #[error("not authorized: a cluster has a single database; ATTACH and DETACH are not supported")]
+    #[error("not authorized: a request uses one database; ATTACH and DETACH are not supported")]
     Attach,
     /// Uses SQLite's message for disabled extension loading.
     #[error("not authorized")]

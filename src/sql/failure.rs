@@ -51,7 +51,7 @@ pub(crate) fn explain_full(connection: &Connection, failure: Failure) -> Failure
         .then(|| pages::take_full_reason(connection))
         .flatten()
     {
-        Some(reason @ FullReason::TooLarge { .. }) => {
+        Some(reason @ (FullReason::TooLarge { .. } | FullReason::SizeLimit { .. })) => {
             Failure::new(failure.code, reason.to_string())
         }
         Some(reason) => Failure::new(NO_SPACE, reason.to_string()),

@@ -26,6 +26,9 @@ pub struct Limits {
     /// The memory for each of a reader's caches, for pages and for compiled statements. Neither
     /// grows beyond its usual size.
     pub cache_bytes_max: usize,
+    /// Whether many databases share SQLite's heap. `cache_bytes_max` then also limits the writer's
+    /// page cache, and the idle readers while the heap is scarce.
+    pub is_heap_shared: bool,
 }
 
 impl Default for Limits {
@@ -38,6 +41,7 @@ impl Default for Limits {
             result_bytes_max: 1 << 30,
             row_bytes_max: 1 << 30,
             cache_bytes_max: usize::MAX,
+            is_heap_shared: false,
         }
     }
 }

@@ -105,11 +105,11 @@ impl Readers {
         let lane = options.threads.add_lane(&shutdown);
         let source = Arc::new(Source {
             lane: lane.ok_or_else(|| io::Error::other("the reader threads are closed"))?,
+            connections: Connections::new(&options.limits),
             options,
             page_check,
             shutdown,
             fast_path: FastPath::default(),
-            connections: Connections::default(),
         });
         Ok(Self { source })
     }

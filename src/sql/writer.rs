@@ -233,6 +233,10 @@ impl Writer {
         let (mut executor, pragmas) = pages::with_any_schema(connection, || {
             // FULL makes SQLite call xSync at every commit, where the commit waits for Raft.
             connection.execute_batch("PRAGMA synchronous=FULL")?;
+            if options.limits.is_heap_shared {
+                let cache_kib = options.limits.cache_bytes_max >> 10;
+                connection.execute_batch(&format!("PRAGMA cache_size=-{cache_kib}"))?;
+            }
             let executor = Executor::new(connection, guard, &options.foreign_keys, options.limits);
             executor.map(|executor| (executor, pages::pragmas(connection)))
         })?;

@@ -12,6 +12,7 @@
 //! ```
 
 use super::frame::Priority;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,9 +30,9 @@ use super::endpoint::EndpointState;
 use super::error::CloseCode;
 use super::frame::Role;
 use super::hello::{self, Hello};
-use super::limits::{DATA_REQUESTS_MAX, LONG_STREAMS_MAX};
+use super::limits::{DATA_REQUESTS_MAX, LONG_STREAMS_MAX, NAMED_REQUESTS_MAX, NAMED_STREAMS_MAX};
 use super::stream::{FrameReader, FrameWriter};
-use super::stream_header::StreamHeader;
+use super::stream_header::{DatabaseId, StreamHeader};
 use super::trust::Side;
 use super::version::ProtocolVersion;
 use super::{PeerIdentity, TransportError};
@@ -198,7 +199,11 @@ impl Peer {
         first: impl FnOnce(ProtocolVersion) -> Bytes,
     ) -> Result<(FrameWriter, FrameReader, ProtocolVersion), TransportError> {
         let (live, send, recv) = self.open().await?;
-        let Ok(permit) = live.long_streams.clone().try_acquire_owned() else {
+        let permits = match self.header.database {
+            DatabaseId::DEFAULT => &live.long_streams,
+            _ => &live.named_streams,
+        };
+        let Ok(permit) = permits.clone().try_acquire_owned() else {
             let addr = self.link.addr.to_string();
             return Err(TransportError::Overloaded { addr });
         };
@@ -214,13 +219,14 @@ impl Peer {
         Ok((writer, reader, version))
     }
 
-    async fn admit_request(&self, priority: Priority) -> Option<OwnedSemaphorePermit> {
-        match priority {
-            Priority::Control => None,
-            Priority::Bulk | Priority::Data => {
-                self.link.data_requests.clone().acquire_owned().await.ok()
-            }
-        }
+    async fn admit_request(&self, priority: Priority) -> [Option<OwnedSemaphorePermit>; 2] {
+        let own = match (priority, self.header.database) {
+            (Priority::Control, _) => return [None, None],
+            (_, DatabaseId::DEFAULT) => None,
+            (_, named) => self.link.requests_of(named).acquire_owned().await.ok(),
+        };
+        let shared = self.link.data_requests.clone().acquire_owned().await;
+        [own, shared.ok()]
     }
 
     /// Opens a stream. If the connection turns out to be dead, reconnects once. This is safe
@@ -307,6 +313,7 @@ pub(super) struct Link {
     /// Whether the current attempt is still waiting for DNS.
     is_resolving: AtomicBool,
     data_requests: Arc<Semaphore>,
+    named_requests: Mutex<BTreeMap<u128, Arc<Semaphore>>>,
 }
 
 impl Link {
@@ -317,7 +324,16 @@ impl Link {
             state: Mutex::new(LinkState::Down(None)),
             is_resolving: AtomicBool::new(false),
             data_requests: Arc::new(Semaphore::new(DATA_REQUESTS_MAX)),
+            named_requests: Mutex::default(),
         }
+    }
+
+    /// The permits of one database. They exist only while it has requests.
+    fn requests_of(&self, database: DatabaseId) -> Arc<Semaphore> {
+        let mut all = self.named_requests.lock();
+        all.retain(|_, permits| Arc::strong_count(permits) > 1);
+        let new = || Arc::new(Semaphore::new(NAMED_REQUESTS_MAX));
+        Arc::clone(all.entry(database.0).or_insert_with(new))
     }
 
     pub(super) fn is_up(&self) -> bool {
@@ -370,6 +386,7 @@ struct Live {
     identity: PeerIdentity,
     number: u64,
     long_streams: Arc<Semaphore>,
+    named_streams: Arc<Semaphore>,
 }
 
 /// Makes one connection attempt, and another if the node was assigned to a cluster meanwhile.
@@ -436,6 +453,7 @@ async fn attempt(
         identity,
         number: endpoint.dialed_count.fetch_add(1, Ordering::Relaxed),
         long_streams: Arc::new(Semaphore::new(LONG_STREAMS_MAX as usize)),
+        named_streams: Arc::new(Semaphore::new(NAMED_STREAMS_MAX as usize)),
     })
 }
 

@@ -88,6 +88,8 @@ pub struct Endpoint {
     inner: Arc<EndpointState>,
     database: DatabaseId,
     raft_id: u64,
+    /// See [`Self::redirect`].
+    redirects: Arc<RwLock<HashMap<u64, String>>>,
 }
 
 impl Endpoint {
@@ -137,6 +139,7 @@ impl Endpoint {
             inner,
             database: DatabaseId::DEFAULT,
             raft_id: options.node,
+            redirects: Arc::default(),
         })
     }
 
@@ -147,7 +150,13 @@ impl Endpoint {
             inner: Arc::clone(&self.inner),
             database,
             raft_id,
+            redirects: Arc::default(),
         }
+    }
+
+    /// Makes [`Self::peer`] use these addresses for these Raft ids, instead of those it is given.
+    pub fn redirect(&self, addrs: HashMap<u64, String>) {
+        *self.redirects.write() = addrs;
     }
 
     fn is_default(&self) -> bool {
@@ -179,6 +188,8 @@ impl Endpoint {
     /// arguments share one connection, as do all databases other than the default one.
     #[must_use]
     pub fn peer(&self, addr: &str, raft_id: Option<u64>) -> Peer {
+        let redirect = raft_id.and_then(|id| self.redirects.read().get(&id).cloned());
+        let addr = redirect.as_deref().unwrap_or(addr);
         let node = raft_id.filter(|_| self.is_default());
         let header = StreamHeader {
             database: self.database,
@@ -647,7 +658,7 @@ fn transport_config(
         .max_concurrent_bidi_streams(limits::STREAMS_MAX.into())
         .max_concurrent_uni_streams(0_u32.into())
         .stream_receive_window(limits::STREAM_WINDOW_BYTES.into())
-        .receive_window(VarInt::from_u32(limits::CONNECTION_WINDOW_BYTES))
+        .receive_window(VarInt::from_u64(limits::CONNECTION_WINDOW_BYTES)?)
         .send_window(limits::SEND_WINDOW_BYTES)
         .datagram_receive_buffer_size(None);
     Ok(config)

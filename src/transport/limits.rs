@@ -21,22 +21,26 @@ pub(super) const READ_BYTES_MAX: usize = 256 << 10;
 /// Per-stream flow control window: the bandwidth-delay product of 1 Gbit/s at 67 ms.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 
-/// Maximum long-lived streams per connection: an append stream and a snapshot stream, plus earlier
-/// ones that have not closed yet.
+/// Maximum long-lived streams of the default database per connection: an append stream, a snapshot
+/// stream and two for forwarding, plus earlier ones that have not closed yet.
 pub(super) const LONG_STREAMS_MAX: u32 = 16;
 
+/// The same for all other databases together: four for each of 256 open ones, and 1,024 for the
+/// HTTP requests of a node that has no replica.
+pub(super) const NAMED_STREAMS_MAX: u32 = 2048;
+
 /// The acceptor allows twice as many because it learns about closed streams later.
-pub(super) const LONG_STREAMS_ACCEPTED_MAX: u32 = 2 * LONG_STREAMS_MAX;
+pub(super) const LONG_STREAMS_ACCEPTED_MAX: u32 = 2 * (LONG_STREAMS_MAX + NAMED_STREAMS_MAX);
 
 /// Per-connection flow control window. Requests are read as they arrive, so only long-lived streams
-/// can stall. 32 stalled streams hold 32 x 8 MiB = 256 MiB and leave 64 MiB, so an unread bulk
-/// stream never takes the credit that control requests need.
-pub(super) const CONNECTION_WINDOW_BYTES: u32 =
-    LONG_STREAMS_ACCEPTED_MAX * STREAM_WINDOW_BYTES + (64 << 20);
+/// can stall. Even all of them leave 64 MiB, so unread streams never take the credit that control
+/// requests need. This is no limit on memory: the protocol of each stream bounds what is in flight.
+pub(super) const CONNECTION_WINDOW_BYTES: u64 =
+    LONG_STREAMS_ACCEPTED_MAX as u64 * STREAM_WINDOW_BYTES as u64 + (64 << 20);
 
 /// Maximum unacknowledged bytes per connection. Equal to the receive window, so that the stream
 /// windows are the effective limit and one stream cannot exhaust the send window.
-pub(super) const SEND_WINDOW_BYTES: u64 = CONNECTION_WINDOW_BYTES as u64;
+pub(super) const SEND_WINDOW_BYTES: u64 = CONNECTION_WINDOW_BYTES;
 
 /// Requested socket buffer size in bytes: enough for a burst of one 2 MiB transaction chunk.
 pub(super) const SOCKET_BUFFER_BYTES: usize = 2 << 20;
@@ -44,10 +48,14 @@ pub(super) const SOCKET_BUFFER_BYTES: usize = 2 << 20;
 /// Maximum data and bulk requests in flight per connection. Further requests wait.
 pub(super) const DATA_REQUESTS_MAX: usize = 1024;
 
+/// The part of them for one database other than the default one, so that its slow requests do not
+/// make the others wait.
+pub(super) const NAMED_REQUESTS_MAX: usize = DATA_REQUESTS_MAX / 8;
+
 /// Maximum open streams per connection. The peer returns stream credit only after acknowledging the
 /// end of a stream, a few milliseconds later. Four times the data request limit leaves streams for
-/// control requests even then.
-pub(super) const STREAMS_MAX: u32 = 4096;
+/// control requests even then, beside the long-lived ones.
+pub(super) const STREAMS_MAX: u32 = 4096 + NAMED_STREAMS_MAX;
 
 /// The default for the total bytes of requests held for the handler, across all peers. A request
 /// that would exceed the limit is rejected before it is read.

@@ -302,6 +302,8 @@ impl Exchange {
         let replica = replica.ok_or(StreamRejection::UnknownDatabase);
         match replica.and_then(|(own, handler)| Ok((handler, header.validate(self.peer, own)?))) {
             Ok((handler, peer)) => Ok((handler, peer, payload)),
+            // The replica sleeps, or has been replaced.
+            Err(rejection) if header.database != DatabaseId::DEFAULT => Err(rejection.into()),
             Err(rejection) => {
                 let reason = format!("invalid stream header: {rejection}");
                 self.endpoint

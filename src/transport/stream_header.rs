@@ -12,14 +12,24 @@
 //! The sender does not wait for the header to be accepted. The receiver validates it before the
 //! handler sees anything, and otherwise resets the stream with the code of a [`StreamRejection`].
 
+use std::fmt;
+
 use bytes::{Buf as _, Bytes};
+use serde::{Deserialize, Serialize};
 
 use super::limits::STREAM_HEADER_BYTES;
 use super::{PeerIdentity, TransportError};
 
 /// Identifies a database, and its Raft group, within a cluster.
-#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
 pub struct DatabaseId(pub u128);
+
+/// 32 hexadecimal digits.
+impl fmt::Display for DatabaseId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", self.0)
+    }
+}
 
 impl DatabaseId {
     /// The database that every node has. The Raft id of its replica is also the id of the node.

@@ -17,6 +17,7 @@
 //! | 8 | 8 | `last_commit` |
 //! | 9 | 8 | `mount_lease.epoch` |
 //! | 10 | 8 | `mount_lease.holder` |
+//! | 11 | 32 | `catalog.cluster`, `catalog.group` |
 //!
 //! A later release adds tags. The decoder skips those that it does not know, and the next change by
 //! such a leader drops them. A release may therefore rely on a tag only if all members know it.
@@ -50,6 +51,17 @@ pub struct Settings {
     pub last_commit: CommitTime,
     /// Which mount may run its command.
     pub mount_lease: MountLease,
+    /// In the default database: the catalog of the named databases, once there is one.
+    pub catalog: Option<CatalogLocation>,
+}
+
+/// Identifies the Raft group that holds the catalog.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct CatalogLocation {
+    /// The cluster that founded the group. A restored or recovered cluster must found another.
+    pub cluster: ClusterId,
+    /// The ID of the group.
+    pub group: ClusterId,
 }
 
 /// The right of one mount to run its command and to commit that command's transactions.
@@ -107,6 +119,7 @@ impl Settings {
     pub fn encode(&self) -> Vec<u8> {
         let number = |value: Option<u64>| value.map(|it| it.to_le_bytes().to_vec());
         let time = |time: CommitTime| number(Some(time.0).filter(|it| *it > 0));
+        let ids = |it: CatalogLocation| [it.cluster.0, it.group.0].map(u128::to_le_bytes).concat();
         let fields = [
             (1, self.foreign_keys.map(|is_on| vec![is_on.into()])),
             (2, time(self.foreign_keys_time)),
@@ -118,6 +131,7 @@ impl Settings {
             (8, time(self.last_commit)),
             (9, number(Some(self.mount_lease.epoch).filter(|it| *it > 0))),
             (10, number(self.mount_lease.holder)),
+            (11, self.catalog.map(ids)),
         ];
         let mut bytes = Vec::new();
         for (tag, value) in fields {
@@ -157,6 +171,12 @@ impl Settings {
                 (8, _) => settings.last_commit = CommitTime(number?),
                 (9, _) => settings.mount_lease.epoch = number?,
                 (10, _) => settings.mount_lease.holder = Some(number?),
+                (11, _) => {
+                    let id = |id: &[u8]| id.try_into().map(u128::from_le_bytes).or(Err(invalid));
+                    let (cluster, group) = value.split_at(value.len() / 2);
+                    let (cluster, group) = (ClusterId(id(cluster)?), ClusterId(id(group)?));
+                    settings.catalog = Some(CatalogLocation { cluster, group });
+                }
                 (1 | 7, _) => return Err(invalid),
                 _ => {}
             }

@@ -31,6 +31,7 @@ const SMALL: LogOptions = LogOptions {
     segment_bytes: 1536,
     batch_bytes_max: 1024,
     cache_bytes_max: 300,
+    preallocate_bytes: 1 << 20,
 };
 
 /// Recovery reads whole segments and rewrites data that may not be durable. The in-memory disk

@@ -57,6 +57,9 @@ pub fn users(data: &[u8]) -> Verdict {
 /// The reference implementation, with no caching or constant-time comparison.
 fn is_permitted(entries: &[Json], caller: Option<&Credentials>, permission: &str) -> bool {
     let grants = |entry: &Json| {
+        if !applies_to_default(entry, permission) {
+            return false;
+        }
         let permissions = entry["perms"].as_array().into_iter().flatten();
         permissions.filter_map(Json::as_str).any(|name| {
             name == permission
@@ -77,8 +80,23 @@ fn is_permitted(entries: &[Json], caller: Option<&Credentials>, permission: &str
     is_open || own.is_some_and(grants)
 }
 
+/// Whether the entry's list of databases leaves it this permission on the default database.
+fn applies_to_default(entry: &Json, permission: &str) -> bool {
+    let Some(names) = entry["databases"].as_array() else {
+        return true;
+    };
+    let has = |name: &str| names.iter().any(|it| it == name);
+    match permission {
+        "ui" => true,
+        "databases" | "join" | "join-read-only" | "leader-ops" | "remove" | "snapshot"
+        | "status" => has("*"),
+        _ => has("*") || has("default"),
+    }
+}
+
 /// Dictionary of users file tokens.
-pub(crate) const WORDS: [&str; 14] = [
+pub(crate) const WORDS: [&str; 15] = [
+    "\"databases\":[\"default\"],",
     "{\"username\":\"",
     "\"password\":\"",
     "\"perms\":[\"",

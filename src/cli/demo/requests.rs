@@ -117,8 +117,7 @@ fn run(address: &str, parameters: &str, statements: &Value) -> Result<Value, Req
 fn connect(address: &str) -> Result<Cluster, ClientError> {
     Cluster::new(&ClusterFlags {
         host: vec![address.to_owned()],
-        user: None,
-        ca_cert: None,
+        ..ClusterFlags::default()
     })
 }
 

@@ -11,11 +11,11 @@
 //!   browser treats the attacker's page and the node as one site. The requested host must therefore
 //!   be an IP address, a name that an attacker cannot register (a single label, or a name in a
 //!   private-use domain), the name in `-http-addr` or `-http-adv-addr`, or a name in
-//!   `-http-allow-host`. This check applies to requests with either header above, which only
-//!   browsers set, to all requests if the node listens on loopback only, and to the reads described
-//!   below. Authenticated users are exempt, because a browser does not send their password to
-//!   another host. The console's files are exempt too: they are public, and the page can then load
-//!   under any name and display the error.
+//!   `-http-allow-host` or under `-database-domain`. This check applies to requests with either
+//!   header above, which only browsers set, to all requests if the node listens on loopback only,
+//!   and to the reads described below. Authenticated users are exempt, because a browser does not
+//!   send their password to another host. The console's files are exempt too: they are public, and
+//!   the page can then load under any name and display the error.
 //!
 //! A reverse proxy may replace `Host` with the node's address, so that it differs from `Origin`.
 //! `Sec-Fetch-Site: same-origin`, which a page cannot forge, then shows that the request is not
@@ -59,6 +59,10 @@ pub(crate) struct OriginPolicy {
     hosts: HashSet<String>,
     allow_origin: Option<String>,
     is_loopback: bool,
+    /// The domain of the databases, with a leading dot.
+    suffix: Option<String>,
+    /// The advertised name of this node, which names no database even if it is in that domain.
+    own_host: String,
 }
 
 /// Why the origin policy rejected a request.
@@ -103,7 +107,26 @@ impl OriginPolicy {
             hosts: hosts.into_iter().map(normalize_host).collect(),
             allow_origin: allow_origin.map(str::to_owned),
             is_loopback,
+            suffix: None,
+            own_host: String::new(),
         }
+    }
+
+    /// Also accepts the host names of databases. `own_host` is the node's advertised address.
+    pub(crate) fn with_domain(self, domain: Option<&str>, own_host: &str) -> Self {
+        Self {
+            suffix: domain.map(|domain| format!(".{domain}")),
+            own_host: normalize_host(own_host),
+            ..self
+        }
+    }
+
+    /// The database that the host of a request names.
+    pub(crate) fn database<B>(&self, request: &Request<B>) -> Option<String> {
+        let suffix = self.suffix.as_ref()?;
+        let host = normalize_host(request_authority(request));
+        let name = host.strip_suffix(suffix).filter(|_| host != self.own_host);
+        name.map(str::to_owned)
     }
 
     /// Applies the host check and the origin check. `is_page` is true if the route is a page that
@@ -149,7 +172,10 @@ impl OriginPolicy {
             .chain(hosts)
             .all(|host| {
                 let host = normalize_host(host);
-                is_private(&host) || host.parse::<IpAddr>().is_ok() || self.hosts.contains(&host)
+                is_private(&host)
+                    || host.parse::<IpAddr>().is_ok()
+                    || self.hosts.contains(&host)
+                    || self.suffix.as_ref().is_some_and(|it| host.ends_with(it))
             })
     }
 
@@ -187,7 +213,7 @@ fn is_private(host: &str) -> bool {
 }
 
 /// The host and port that the request is addressed to.
-fn request_authority<B>(request: &Request<B>) -> &str {
+pub(crate) fn request_authority<B>(request: &Request<B>) -> &str {
     match request.uri().authority() {
         Some(authority) => authority.as_str(),
         None => text(request.headers(), &HOST),

@@ -12,6 +12,7 @@
 //! | `username` | the name; `*` matches all clients, including those without credentials |
 //! | `password` | an argon2id hash (`wallaby hash-password`), or plaintext as in rqlite |
 //! | `perms` | names of [`Permission`], `all`, or `join-read-replica` for `join-read-only` |
+//! | `databases` | names, `default` or `*`; without it the default database, or with `all` any |
 //! | `time_limit` | how long the statements of a request may run; defaults to that of `*` |
 //! | `hold_limit` | replaces `-transaction-hold-timeout`; defaults to that of `*` |
 //!
@@ -22,7 +23,7 @@
 //! HMAC is cached for as long as the file has that hash. Only the first request pays for the hash,
 //! and from then on a wrong password needs none either.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
@@ -36,7 +37,9 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, error::Category};
 
-use replica::{CredentialStore, Credentials, FileWatcher, PasswordCheck, Permission};
+use replica::{
+    CredentialStore, Credentials, FileWatcher, PasswordCheck, Permission, UserDatabases,
+};
 
 use crate::auth::password::{Hash, PasswordError};
 use crate::encoding::duration;
@@ -108,6 +111,12 @@ pub enum EntryError {
     /// The limit with this name is not a duration.
     #[error("`{0}` must be a duration with a unit, such as \"5s\", or \"0s\" for no limit")]
     InvalidLimit(&'static str),
+    /// `databases` is not a list of names.
+    #[error(
+        "`databases` must be an array of database names (lowercase letters, digits and dashes), \
+         \"default\" or \"*\""
+    )]
+    InvalidDatabases,
     /// `-join-as` names a user whose password is stored only as a hash.
     #[error(
         "joining needs the plaintext password, but the entry has a hash; pass the password with \
@@ -144,7 +153,7 @@ pub struct Users {
 /// One version of the file.
 struct Table {
     users: HashMap<String, User>,
-    anonymous: Permissions,
+    anonymous: Grant,
     /// The limits of the clients that have none of their own.
     limits: Limits,
     /// The estimated time of the most expensive hash in the file.
@@ -155,8 +164,15 @@ struct Table {
 
 struct User {
     secret: Secret,
-    permissions: Permissions,
+    grant: Grant,
     limits: Limits,
+}
+
+/// What an entry permits, and where.
+#[derive(Default)]
+struct Grant {
+    permissions: Permissions,
+    databases: UserDatabases,
 }
 
 /// The limits that an entry sets. Zero means no limit.
@@ -189,6 +205,8 @@ struct Entry {
     password: Option<String>,
     #[serde(default)]
     perms: Option<Vec<String>>,
+    #[serde(default)]
+    databases: Option<Box<Value>>,
     #[serde(default)]
     time_limit: Option<Box<Value>>,
     #[serde(default)]
@@ -260,11 +278,22 @@ impl Users {
 
 impl CredentialStore for Users {
     fn permits(&self, caller: Option<&Credentials>, permissions: &[Permission]) -> bool {
+        self.permits_on(UserDatabases::DEFAULT_NAME, caller, permissions)
+    }
+
+    fn databases(&self, username: Option<&str>) -> UserDatabases {
         let table = self.table.read();
-        let required = Permissions::of(permissions).without(table.anonymous);
+        let user = username.and_then(|username| table.users.get(username));
+        let grant = user.map_or(&table.anonymous, |user| &user.grant);
+        grant.databases.clone()
+    }
+
+    fn permits_on(&self, name: &str, caller: Option<&Credentials>, needed: &[Permission]) -> bool {
+        let table = self.table.read();
+        let required = Permissions::of(needed).without(table.anonymous.on(name));
         let is_granted = |caller: &Credentials| {
             table.users.get(&caller.username).is_some_and(|user| {
-                required.without(user.permissions).is_empty()
+                required.without(user.grant.on(name)).is_empty()
                     && user.check(&self.key, &caller.password) == PasswordCheck::Correct
             })
         };
@@ -358,7 +387,7 @@ impl Table {
     fn new(file: &Path, entries: &[Entry], key: &hmac::Key) -> Result<Self, UsersError> {
         let mut table = Self {
             users: HashMap::new(),
-            anonymous: Permissions::default(),
+            anonymous: Grant::default(),
             limits: Limits::default(),
             hash_time_max: Duration::ZERO,
             plain: 0,
@@ -375,13 +404,14 @@ impl Table {
                     "ignoring an unknown field in the users file");
             }
             let permissions = permissions(file, position, entry);
+            let grant = Grant::new(permissions, entry.databases.as_deref()).map_err(failed)?;
             let limits = Limits {
                 time: parse_limit("time_limit", entry.time_limit.as_deref()).map_err(failed)?,
                 hold: parse_limit("hold_limit", entry.hold_limit.as_deref()).map_err(failed)?,
             };
             if entry.username == WILDCARD_USER {
                 table.limits = limits;
-                table.anonymous = permissions;
+                table.anonymous = grant;
                 continue;
             }
             if entry.username.is_empty() || entry.username.contains(':') {
@@ -403,7 +433,7 @@ impl Table {
             };
             let user = User {
                 secret,
-                permissions,
+                grant,
                 limits,
             };
             if table.users.insert(entry.username.clone(), user).is_some() {
@@ -413,6 +443,53 @@ impl Table {
             }
         }
         Ok(table)
+    }
+}
+
+impl Grant {
+    /// The permissions that concern only one database. A limited user has no others.
+    const LIMITED: [Permission; 10] = [
+        Permission::Backup,
+        Permission::Changes,
+        Permission::ChangesAdmin,
+        Permission::Execute,
+        Permission::Load,
+        Permission::Mount,
+        Permission::Query,
+        Permission::Ready,
+        Permission::Statements,
+        Permission::Ui,
+    ];
+
+    fn new(mut permissions: Permissions, names: Option<&Value>) -> Result<Self, EntryError> {
+        let names = names.map(BTreeSet::<String>::deserialize).transpose();
+        let is_valid = |name: &String| {
+            [ALL_DATABASES, UserDatabases::DEFAULT_NAME].contains(&name.as_str())
+                || name.parse::<host::DatabaseName>().is_ok()
+        };
+        let databases = match names.map_err(|_| EntryError::InvalidDatabases)? {
+            None if permissions.0 == Permissions::ALL.0 => UserDatabases::All,
+            None => UserDatabases::Default,
+            Some(names) if !names.iter().all(is_valid) => return Err(EntryError::InvalidDatabases),
+            Some(names) if names.contains(ALL_DATABASES) => UserDatabases::All,
+            Some(names) => {
+                permissions.0 &= Permissions::of(&Self::LIMITED).0;
+                UserDatabases::Only(Arc::new(names))
+            }
+        };
+        Ok(Self {
+            permissions,
+            databases,
+        })
+    }
+
+    /// The permissions on the database with this name.
+    fn on(&self, name: &str) -> Permissions {
+        match self.databases.contains(name) {
+            true => self.permissions,
+            // The console's files belong to no database.
+            false => Permissions(self.permissions.0 & Permissions::of(&[Permission::Ui]).0),
+        }
     }
 }
 
@@ -526,6 +603,7 @@ fn tag(key: &hmac::Key, password: &str) -> [u8; TAG_BYTES] {
 
 /// The username whose permissions apply to every client.
 const WILDCARD_USER: &str = "*";
+const ALL_DATABASES: &str = "*";
 const TAG_BYTES: usize = 32;
 const FILE_BYTES_MAX: u64 = 4 << 20;
 const USERS_MAX: usize = 10_000;

@@ -8,6 +8,7 @@ use http::header::CONTENT_TYPE;
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 
+use host::DatabaseState;
 use replica::{
     Content, Credentials, IdempotencyKey, LoadOptions, RequestError, RequestKind, Upload,
 };
@@ -22,6 +23,7 @@ use crate::server::budget::Lease;
 use crate::server::parameters::Parameters;
 use crate::server::redirect;
 use crate::server::respond;
+use crate::server::routes;
 use crate::server::state::Server;
 
 /// The number of bytes that `/boot` inspects before accepting an upload, as in rqlite.
@@ -40,18 +42,19 @@ pub(crate) async fn handle(
 ) -> Response<Body> {
     let started = Instant::now();
     let uri = request.uri().clone();
-    let raw_key = match idempotency_key::from_headers(request.headers()) {
-        Ok(raw_key) => raw_key,
-        Err(error) => {
+    let record = server.named.as_ref().map(|named| &named.record);
+    let awaiting = record.filter(|record| record.state() == DatabaseState::AwaitingUpload);
+    if uri.path() == routes::UPLOAD && awaiting.is_none() {
+        body::ignore(request).await;
+        let message = "the database does not await an upload; to replace its data, use /db/load";
+        return respond::text(StatusCode::BAD_REQUEST, message);
+    }
+    let raw_key = idempotency_key::from_headers(request.headers()).map_err(|it| it.to_string());
+    let (raw_key, options) = match (raw_key, options(parameters).map_err(|it| it.to_string())) {
+        (Ok(raw_key), Ok(options)) => (raw_key, options),
+        (Err(message), _) | (_, Err(message)) => {
             body::ignore(request).await;
-            return respond::text(StatusCode::BAD_REQUEST, &error.to_string());
-        }
-    };
-    let options = match options(parameters) {
-        Ok(options) => options,
-        Err(error) => {
-            body::ignore(request).await;
-            return respond::text(StatusCode::BAD_REQUEST, &error.to_string());
+            return respond::text(StatusCode::BAD_REQUEST, &message);
         }
     };
     let context = RequestContext::of(&request);
@@ -70,29 +73,39 @@ pub(crate) async fn handle(
         Ok(received) => received,
         Err(response) => return response,
     };
-    let mut envelope = Envelope {
-        kind: RequestKind::Execute,
-        elapsed: Duration::ZERO,
-        raft_index: None,
-        format: Format {
-            pretty: parameters.flag("pretty"),
-            timings: parameters.flag("timings"),
-            ..Format::default()
-        },
-    };
     let content = upload.digest();
     let key = raw_key
         .map(|raw_key| IdempotencyKey::new(caller.as_ref(), raw_key.as_bytes(), &[&content]));
     let timeout = timeout(parameters, &upload);
     let loading = server.database.load(upload, options, key, timeout, caller);
     let served = loading.await;
-    envelope.elapsed = started.elapsed();
+    let envelope = envelope(parameters, started.elapsed());
+    if let (Some(record), Ok(served)) = (awaiting, &served)
+        && served.reply.errors().next().is_none()
+        && let Err(error) = server.host.databases().finish_upload(record.uuid).await
+    {
+        let reason = format!("the data was loaded, but the database may still await it: {error}");
+        return respond::error(&RequestError::Unknown(reason), &envelope);
+    }
     match served {
         Ok(served) => {
             let response = plain_text_json(response::render(&served.reply, &envelope));
             audit::with_commit(response, served.raft_index)
         }
         Err(error) => respond::error(&error, &envelope),
+    }
+}
+
+fn envelope(parameters: &Parameters, elapsed: Duration) -> Envelope {
+    Envelope {
+        kind: RequestKind::Execute,
+        elapsed,
+        raft_index: None,
+        format: Format {
+            pretty: parameters.flag("pretty"),
+            timings: parameters.flag("timings"),
+            ..Format::default()
+        },
     }
 }
 

@@ -56,7 +56,14 @@ pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response
     if parameters.flag("pretty") {
         body = json::indent(&body);
     }
-    respond::json(StatusCode::OK, body)
+    let mut response = respond::json(StatusCode::OK, body);
+    // A client needs the name to reach the same database at the members' addresses.
+    if let Some(named) = &server.named
+        && let Ok(name) = named.record.name.as_str().parse()
+    {
+        response.headers_mut().insert("wallaby-database", name);
+    }
+    response
 }
 
 /// Renders the body of `/nodes`: an array if `array` is set, otherwise an object keyed by id.

@@ -12,6 +12,8 @@
 //! * A request that is not known to be committed is retried until the node stops. Each request has
 //!   an idempotency key, supplied by the client or generated here, so it is applied at most once. A
 //!   request with a VACUUM has no key and is not retried if its outcome is unknown.
+//! * Each database has its own queue, with a worker only while it has requests. They keep a named
+//!   database awake, and are dropped if it is deleted or its replica leaves this node.
 
 use std::collections::VecDeque;
 use std::net::Ipv4Addr;
@@ -24,6 +26,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use host::{DatabaseError, DatabaseGuard, DatabaseUuid, Host, Location};
 use replica::{
     Client, Database, IdempotencyKey, Permission, Program, RequestError, RequestInfo, RequestKind,
     WriteSummary,
@@ -78,20 +81,24 @@ pub(crate) type QueueOutcome = Result<Option<String>, RequestError>;
 
 /// The handle through which requests are queued.
 pub(crate) struct Queue {
+    host: Host,
+    /// `None` for the default database.
+    uuid: Option<DatabaseUuid>,
     options: QueueOptions,
     producer: Mutex<Producer>,
     requests: Arc<Semaphore>,
     bytes: Arc<Semaphore>,
-    /// The total size of all queued requests.
+    /// The total size of the requests in this queue.
     bytes_max: usize,
-    counts: Arc<Counts>,
-    worker: Mutex<Option<JoinHandle<()>>>,
+    /// The memory of all queues, which is closed at shutdown.
+    shared_bytes: Arc<Semaphore>,
+    counts: Counts,
 }
 
 struct Producer {
     sequence_number: u64,
-    /// `None` once closed.
-    sender: Option<mpsc::UnboundedSender<Queued>>,
+    /// `None` while the queue is empty, and once it is closed.
+    worker: Option<(mpsc::UnboundedSender<Queued>, JoinHandle<()>)>,
 }
 
 #[derive(Default)]
@@ -112,7 +119,8 @@ struct Queued {
     client: Client,
     sequence_number: u64,
     done: Option<oneshot::Sender<QueueOutcome>>,
-    _permits: [OwnedSemaphorePermit; 2],
+    guard: Option<DatabaseGuard>,
+    _permits: [OwnedSemaphorePermit; 3],
 }
 
 impl Queued {
@@ -126,39 +134,40 @@ impl Queued {
 }
 
 impl Queue {
-    /// Creates a queue and starts its worker task.
-    pub(crate) fn start(database: Database, options: QueueOptions) -> Self {
-        let (sender, queue) = mpsc::unbounded_channel();
-        let counts = Arc::new(Counts::default());
-        let bytes_max = database.config().memory.queued_writes_bytes();
-        let worker = Worker {
-            database,
-            options,
-            counts: Arc::clone(&counts),
-        };
+    pub(crate) fn new(
+        host: &Host,
+        uuid: Option<DatabaseUuid>,
+        options: QueueOptions,
+        shared_bytes: Arc<Semaphore>,
+    ) -> Self {
+        let total = host.database().config().memory.queued_writes_bytes();
+        // A tenant whose writes are stuck leaves room for the others.
+        let bytes_max = if uuid.is_some() { total / 4 } else { total };
         let started = SystemTime::now().duration_since(UNIX_EPOCH);
         let started = started.map_or(0, |since| since.as_nanos());
         Self {
+            host: host.clone(),
+            uuid,
             options,
             producer: Mutex::new(Producer {
                 // As in rqlite, starting from the clock keeps numbers increasing across restarts.
                 sequence_number: u64::try_from(started).unwrap_or(0),
-                sender: Some(sender),
+                worker: None,
             }),
             requests: Arc::new(Semaphore::new(options.capacity)),
             bytes: Arc::new(Semaphore::new(bytes_max)),
             bytes_max,
-            counts,
-            worker: Mutex::new(Some(tokio::spawn(worker.run(queue)))),
+            shared_bytes,
+            counts: Counts::default(),
         }
     }
 
     /// Queues a request once there is capacity and returns its sequence number. `done` receives the
     /// outcome.
     pub(crate) async fn push(
-        &self,
+        self: Arc<Self>,
         (request, key): (Program, Option<IdempotencyKey>),
-        client: Client,
+        (client, guard): (Client, Option<DatabaseGuard>),
         done: Option<oneshot::Sender<QueueOutcome>>,
         enqueue_timeout: Duration,
     ) -> Result<u64, QueueFull> {
@@ -167,7 +176,8 @@ impl Queue {
         let capacity = async {
             let slot = Arc::clone(&self.requests).acquire_owned().await.ok()?;
             let bytes = Arc::clone(&self.bytes).acquire_many_owned(permits).await;
-            Some([slot, bytes.ok()?])
+            let shared = Arc::clone(&self.shared_bytes).acquire_many_owned(permits);
+            Some([slot, bytes.ok()?, shared.await.ok()?])
         };
         let Ok(Some(capacity)) = timeout(enqueue_timeout, capacity).await else {
             return Err(QueueFull);
@@ -182,21 +192,63 @@ impl Queue {
             client,
             sequence_number,
             done,
+            guard,
             _permits: capacity,
         };
-        let sender = producer.sender.as_ref().ok_or(QueueFull)?;
+        if self.shared_bytes.is_closed() {
+            return Err(QueueFull);
+        }
+        let (sender, _) = producer.worker.get_or_insert_with(|| {
+            let (sender, requests) = mpsc::unbounded_channel();
+            let worker = Worker {
+                database: self.host.database().clone(),
+                queue: Arc::clone(&self),
+            };
+            (sender, tokio::spawn(worker.run(requests)))
+        });
         sender.send(queued).map_err(|_| QueueFull)?;
         self.counts.waiting.fetch_add(1, Ordering::Relaxed);
         producer.sequence_number = sequence_number;
         Ok(sequence_number)
     }
 
-    /// Stops accepting requests and waits until the queue is drained or the deadline passes.
+    /// Rolls back a transaction that has kept queued writes waiting for `grace_period`.
+    pub(crate) async fn unblock(&self, grace_period: Duration) {
+        if self.status().waiting > 0
+            && let Ok(guard) = self.locate().await
+        {
+            let database = guard.as_deref().unwrap_or(self.host.database());
+            database.preempt_transaction(grace_period).await;
+        }
+    }
+
+    /// Returns the current replica of a named database. A repair replaces it despite any guard.
+    async fn locate(&self) -> Result<Option<DatabaseGuard>, RequestError> {
+        let Some(uuid) = self.uuid else {
+            return Ok(None);
+        };
+        let is_placed_here = || {
+            let record = self.host.databases().catalog().by_uuid(uuid);
+            let own = self.host.database().monitor().status().name;
+            record.is_some_and(|it| it.nodes.contains(&own))
+        };
+        match self.host.databases().locate(uuid).await {
+            Ok(Location::Elsewhere(_)) if is_placed_here() => Ok(None),
+            Ok(Location::Here(guard)) => Ok(Some(guard)),
+            // This error ends the retries.
+            Ok(Location::Elsewhere(_)) | Err(DatabaseError::NotFound(_)) => {
+                Err(RequestError::InvalidInput(REPLICA_GONE.to_owned()))
+            }
+            Err(_) => Ok(None),
+        }
+    }
+
+    /// Waits until the queue is drained or the deadline passes.
     pub(crate) async fn close(&self, deadline: Instant) {
-        self.producer.lock().sender = None;
-        let Some(mut worker) = self.worker.lock().take() else {
+        let Some((sender, mut worker)) = self.producer.lock().worker.take() else {
             return;
         };
+        drop(sender);
         if timeout_at(deadline, &mut worker).await.is_err() {
             worker.abort();
             let requests = self.counts.waiting.load(Ordering::Relaxed);
@@ -219,24 +271,20 @@ impl Queue {
 
 /// The task that takes requests from the queue and sends them to the leader.
 struct Worker {
+    /// The replica that accepted the current batch.
     database: Database,
-    options: QueueOptions,
-    counts: Arc<Counts>,
+    queue: Arc<Queue>,
 }
 
 impl Worker {
-    async fn run(self, mut queue: mpsc::UnboundedReceiver<Queued>) {
+    async fn run(mut self, mut queue: mpsc::UnboundedReceiver<Queued>) {
         let mut next = None;
-        loop {
-            let first = match next.take() {
-                Some(first) => first,
-                None => match queue.recv().await {
-                    Some(first) => first,
-                    None => return,
-                },
-            };
+        while let Some(first) = next.take().or_else(|| self.next_or_retire(&mut queue)) {
+            if let Some(guard) = &first.guard {
+                self.database = Database::clone(guard);
+            }
             let mut batch = self.collect_batch(first, &mut queue, &mut next).await;
-            if self.options.transaction {
+            if self.queue.options.transaction {
                 for queued in &mut batch {
                     queued.request.transaction = true;
                 }
@@ -250,6 +298,16 @@ impl Worker {
         }
     }
 
+    /// Takes the next request. Without one, leaves it to the next request to start a worker.
+    fn next_or_retire(&self, queue: &mut mpsc::UnboundedReceiver<Queued>) -> Option<Queued> {
+        let mut producer = self.queue.producer.lock();
+        let next = queue.try_recv().ok();
+        if next.is_none() {
+            producer.worker = None;
+        }
+        next
+    }
+
     /// Collects the requests that can share a batch with `first`. Once a client is waiting for the
     /// batch, only requests that are already queued are added.
     async fn collect_batch(
@@ -258,11 +316,11 @@ impl Worker {
         queue: &mut mpsc::UnboundedReceiver<Queued>,
         next: &mut Option<Queued>,
     ) -> Vec<Queued> {
-        let deadline = Instant::now() + self.options.batch_timeout;
+        let deadline = Instant::now() + self.queue.options.batch_timeout;
         let mut awaited = first.done.is_some();
         let mut bytes = first.bytes;
         let mut batch = vec![first];
-        while batch.len() < self.options.batch_size {
+        while batch.len() < self.queue.options.batch_size {
             let queued = if awaited {
                 queue.try_recv().ok()
             } else {
@@ -431,10 +489,19 @@ impl Worker {
             sql: RequestInfo::excerpt(steps.next().map_or("", |it| &it.statement.sql)),
             is_traced: false,
         };
-        let executing = self.database.execute_all(requests, ATTEMPT_TIMEOUT, caller);
-        let executing = self.database.active_requests().serve(info, executing);
+        let (guard, gone, timeout) = match self.queue.locate().await {
+            Ok(guard) => (guard, None, ATTEMPT_TIMEOUT),
+            Err(gone) => (None, Some(gone), LAST_ATTEMPT_TIMEOUT),
+        };
+        let database = guard.as_deref().unwrap_or(&self.database);
+        let executing = database.execute_all(requests, timeout, caller);
+        let executing = database.active_requests().serve(info, executing);
         match client.serve(permissions, executing).await {
-            Ok((_, Some(executed))) => executed,
+            Ok((_, Some(executed))) => {
+                let or_gone = |error| gone.clone().unwrap_or(error);
+                let outcomes = executed.map_err(or_gone)?.into_iter();
+                Ok(outcomes.map(|it| it.map_err(or_gone)).collect())
+            }
             // This error ends the retries.
             Ok((_, None)) => Err(RequestError::InvalidInput(CANCELLED.to_owned())),
             Err(revoked) => Err(RequestError::Unknown(revoked.to_string())),
@@ -453,7 +520,7 @@ impl Worker {
                 } else {
                     summary.failed
                 };
-                let counter = &self.counts.statements_failed;
+                let counter = &self.queue.counts.statements_failed;
                 counter.fetch_add(failed, Ordering::Relaxed);
                 // The reason for rejecting a whole request contains no SQL.
                 let reason = summary.error.as_ref().filter(|_| summary.rejected);
@@ -470,18 +537,21 @@ impl Worker {
             }
             Ok(_) => {}
             Err(error) => {
-                self.counts.requests_lost.fetch_add(1, Ordering::Relaxed);
+                self.queue
+                    .counts
+                    .requests_lost
+                    .fetch_add(1, Ordering::Relaxed);
                 tracing::error!(sequence_number, %error, "dropped a queued write");
             }
         }
-        self.counts.waiting.fetch_sub(1, Ordering::Relaxed);
+        self.queue.counts.waiting.fetch_sub(1, Ordering::Relaxed);
         self.respond(queued, outcome);
     }
 
     /// Reports the outcome to the waiting client. Without one, the next flush reports a drop.
     fn respond(&self, queued: Queued, outcome: Result<WriteSummary, RequestError>) {
         let statements = queued.request.steps.len();
-        let unreported = &self.counts.unreported;
+        let unreported = &self.queue.counts.unreported;
         let (dropped, outcome) = match outcome {
             Err(error) => (1, Err(error)),
             Ok(summary) if summary.rejected => (
@@ -540,11 +610,15 @@ fn weight(error: &RequestError, elapsed: Duration) -> u32 {
 }
 
 const CANCELLED: &str = "the batch of queued writes was cancelled; some may have been committed";
+const REPLICA_GONE: &str = "the database was deleted, or has moved off the node that queued the \
+    writes; some may have been committed";
 /// Matches the size of one group-commit batch on the leader.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Long enough for a lost quorum to return. A request that times out while waiting for the quorum
 /// has an unknown outcome and may be dropped.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3600);
+/// A replica that is being moved away may still reach the leader.
+const LAST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// With `RETRY_DELAY`, a request is dropped after about five seconds of rejections.
 const REJECTIONS_MAX: u32 = 20;

@@ -76,9 +76,10 @@ pub(crate) async fn handle(
     let queue_timeout = parameters.timeout;
     // A client disconnect cannot cancel a queued write, so its statements need a timeout.
     request.statement_timeout.get_or_insert(queue_timeout);
+    let guard = server.named.as_ref().map(|named| named.guard.clone());
     let pushed = server
-        .queue
-        .push((request, key), client, done, queue_timeout)
+        .queue()
+        .push((request, key), (client, guard), done, queue_timeout)
         .await;
     let sequence_number = match pushed {
         Ok(sequence_number) => sequence_number,

@@ -6,12 +6,15 @@
 //! | invalid body | 400 | the expected format |
 //! | it is the last voter, or too few others are reachable | 500 | the cause and the remedy |
 //! | there is no leader | 503 | `leader not found` |
+//! | it still has replicas after `timeout` | 503 | their number, also in `Wallaby-Draining` |
 //!
-//! Adding `"force":true` to the body skips the check that the other members are reachable.
+//! Adding `"force":true` to the body skips the check that the other members are reachable, and
+//! does not wait until the replicas of named databases have moved to them.
 
 use http::{Request, Response, StatusCode, Uri};
 use serde_json::Value;
 
+use host::DatabaseError;
 use replica::{Credentials, RequestError};
 
 use crate::handlers::leader::BODY_BYTES_MAX;
@@ -46,6 +49,10 @@ pub(crate) async fn handle(
     {
         return redirect;
     }
+    let databases = server.host.databases();
+    if !force && let Err(error) = databases.drain(&name, parameters.timeout).await {
+        return audit::with_member(not_drained(&error), Some(name));
+    }
     let removed =
         server
             .database
@@ -56,6 +63,19 @@ pub(crate) async fn handle(
         Err(error) => respond::plain_error(&error),
     };
     audit::with_member(response, Some(name))
+}
+
+fn not_drained(error: &DatabaseError) -> Response<Body> {
+    let status = match error {
+        DatabaseError::Invalid(_) => StatusCode::INTERNAL_SERVER_ERROR,
+        _ => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    let mut response = respond::text(status, &error.to_string());
+    if let DatabaseError::Draining { left, .. } = *error {
+        let headers = response.headers_mut();
+        headers.insert("wallaby-draining", left.into());
+    }
+    response
 }
 
 /// Parses the member name and the `force` flag. Returns `None` for an invalid body.

@@ -2,8 +2,9 @@
 
 use http::{Response, StatusCode};
 
-use replica::Client;
+use replica::{Client, Permission};
 
+use crate::auth::error::AuthError;
 use crate::hrana::error;
 use crate::server::body::Body;
 
@@ -15,6 +16,7 @@ const UNPERMITTED: &str = "permission denied: the user lacks both the `query` an
 /// Rejects a client that has neither `query` nor `execute`.
 pub(crate) fn unauthorized(client: &Client) -> Response<Body> {
     let message = match client.user() {
+        _ if client.is_limited() => &AuthError::explain(client, &[Permission::Query]).to_string(),
         Some(_) => UNPERMITTED,
         None => UNAUTHENTICATED,
     };

@@ -53,6 +53,12 @@ impl BatonKey {
         Self(hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref()))
     }
 
+    /// Derives the key for a named database, whose secret may be a copy of another's.
+    pub(super) fn for_database(&self, uuid: host::DatabaseUuid) -> Self {
+        let derived = hmac::sign(&self.0, uuid.to_string().as_bytes());
+        Self(hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref()))
+    }
+
     /// Returns the next baton of a stream.
     #[must_use]
     pub fn sign(&self, stream: &Stream) -> String {

@@ -129,7 +129,11 @@ async fn prepare(
             Ok(secret) => {
                 // All anonymous clients share the empty name.
                 let owner = client.user().unwrap_or_default();
-                key = Some(BatonKey::new(&secret, owner));
+                let own = BatonKey::new(&secret, owner);
+                key = Some(match &server.named {
+                    Some(named) => own.for_database(named.record.uuid),
+                    None => own,
+                });
             }
             Err(cause) => return Err(unavailable(api, pipeline, &cause)),
         }
@@ -216,8 +220,8 @@ fn base_url(server: &Server, session: &Session) -> Option<String> {
     }
     // The leader names itself too, because the client may have reached it through a load balancer.
     Some(match server.database.monitor().leader_elsewhere().ok()? {
-        Some(leader) => server.url(&leader.http_addr),
-        None => server.url(&server.host.config().node.http_adv_addr),
+        Some(leader) => server.database_url(&leader.http_addr),
+        None => server.database_url(&server.host.config().node.http_adv_addr),
     })
 }
 

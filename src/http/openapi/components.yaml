@@ -1,7 +1,7 @@
 components:
   securitySchemes:
     basic: {type: http, scheme: basic}
-    bearer: {type: http, scheme: bearer, description: "USERNAME:PASSWORD, as it is or in base64."}
+    bearer: {type: http, scheme: bearer, description: "A token, or USER:PASSWORD (also in base64)."}
   parameters:
     transaction: {name: transaction, in: query, schema: {type: string},
       description: "Flag; run all statements in one transaction, and roll back on an error."}
@@ -80,7 +80,52 @@ components:
       description: "A read waits until the node has applied this index."}
     Last-Event-ID: {name: Last-Event-ID, in: header, schema: {type: string},
       description: "The position to resume from; overrides `from`."}
+    organization: {name: organization, in: path, required: true, schema: {type: string},
+      description: Any name.}
+    database: {name: database, in: path, required: true,
+      schema: {$ref: '#/components/schemas/DatabaseName'}}
+    deleted: {name: deleted, in: query, schema: {enum: ['true', 'false', '']},
+      description: List the deleted databases instead.}
+    purge: {name: purge, in: query, schema: {enum: ['true', 'false', '']},
+      description: Remove the files and the archive at once.}
+    authorization: {name: authorization, in: query,
+      schema: {enum: [full-access, read-only], default: full-access}}
+    expiration: {name: expiration, in: query,
+      schema: {type: string, default: never, examples: [2w1d30m]}}
   requestBodies:
+    NewDatabase:
+      required: true
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [name]
+            properties:
+              name: {$ref: '#/components/schemas/DatabaseName'}
+              size_limit: {$ref: '#/components/schemas/SizeLimit'}
+              seed:
+                type: [object, 'null']
+                required: [type]
+                properties:
+                  type: {enum: [database, database_upload]}
+                  name: {type: string, description: The database to fork.}
+                  timestamp: {type: [string, 'null'], description: The time to fork it at.}
+    Configuration:
+      required: true
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [size_limit]
+            properties: {size_limit: {$ref: '#/components/schemas/SizeLimit'}}
+    Recovery:
+      required: true
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [from]
+            properties: {from: {enum: [survivor, archive]}}
     Statements:
       required: true
       content: {application/json: {schema: {$ref: '#/components/schemas/Statements'}}}
@@ -345,7 +390,67 @@ components:
     Text: {description: Plain text., content: {text/plain: {}}}
     Page: {description: A web page., content: {text/html: {}}}
     Description: {description: This document., content: {application/yaml: {}}}
+    Databases:
+      description: The databases, by name.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [databases]
+            properties: {databases: {type: array, items: {$ref: '#/components/schemas/Database'}}}
+    Database:
+      description: The database.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [database]
+            properties: {database: {$ref: '#/components/schemas/Database'}}
+    Deleted:
+      description: The name of the deleted database.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [database]
+            properties: {database: {type: string}}
+    Configuration:
+      description: The size limit in bytes.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [size_limit]
+            properties: {size_limit: {type: [integer, 'null']}}
+    Token:
+      description: The token.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [jwt]
+            properties: {jwt: {type: string}}
+    Object: {description: Success., content: {application/json: {schema: {type: object}}}}
+    Unfinished:
+      description: The operation has not completed. The message says whether it still may.
+      content: {text/plain: {}, application/json: {schema: {$ref: '#/components/schemas/Error'}}}
   schemas:
+    DatabaseName: {type: string, pattern: '^[a-z0-9-]{1,64}$', examples: [acme]}
+    SizeLimit: {type: [integer, string, 'null'], minimum: 0, examples: [256mb]}
+    Database:
+      type: object
+      required: [Name, DbId, Hostname, url, state, nodes]
+      properties:
+        Name: {type: string}
+        DbId: {type: string}
+        Hostname: {type: string, description: The URL without its scheme.}
+        url: {type: string}
+        state: {type: string}
+        nodes: {type: array, items: {type: string}}
+        group_id: {type: [string, 'null']}
+        size_limit: {type: [integer, 'null']}
+        created_at: {type: string}
+        deleted_at: {type: [string, 'null']}
     Duration:
       type: string
       pattern: '^[-+]?(0|(([0-9]+(\.[0-9]*)?|\.[0-9]+)(ns|us|\u00b5s|\u03bcs|ms|s|m|h))+)$'

@@ -9,6 +9,9 @@ info:
 
     The roles in `security` are the permissions that a user needs if the node runs with `-auth`.
     A flag is on whenever it is present, whatever its value. OPTIONS returns 200 on every path.
+
+    For a named database, put `/d/NAME` before the path or send the header `x-namespace`. Its
+    tokens are Bearer tokens on all of its paths, and need neither.
 paths:
   /db/execute:
     parameters:
@@ -434,6 +437,159 @@ paths:
         '500': {$ref: '#/components/responses/Failed'}
         '503': {$ref: '#/components/responses/Unavailable'}
         '504': {$ref: '#/components/responses/TimedOut'}
+  /v1/organizations/{organization}/databases:
+    parameters:
+      - $ref: '#/components/parameters/organization'
+    get:
+      operationId: listDatabases
+      summary: List the named databases
+      security: [bearer: [databases], basic: [databases], {}]
+      parameters:
+        - $ref: '#/components/parameters/deleted'
+      responses:
+        '200': {$ref: '#/components/responses/Databases'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '503': {$ref: '#/components/responses/Unfinished'}
+    post:
+      operationId: createDatabase
+      summary: Create a database; 409 if the name is taken
+      security: [bearer: [databases], basic: [databases], {}]
+      requestBody: {$ref: '#/components/requestBodies/NewDatabase'}
+      responses:
+        '200': {$ref: '#/components/responses/Database'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '503': {$ref: '#/components/responses/Unfinished'}
+  /v1/organizations/{organization}/databases/{database}:
+    parameters:
+      - $ref: '#/components/parameters/organization'
+      - $ref: '#/components/parameters/database'
+    get:
+      operationId: getDatabase
+      summary: Describe a database without waking it
+      security: [bearer: [databases], basic: [databases], {}]
+      responses:
+        '200': {$ref: '#/components/responses/Database'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '503': {$ref: '#/components/responses/Unfinished'}
+    delete:
+      operationId: deleteDatabase
+      summary: Delete a database
+      security: [bearer: [databases], basic: [databases], {}]
+      parameters:
+        - $ref: '#/components/parameters/purge'
+      responses:
+        '200': {$ref: '#/components/responses/Deleted'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '503': {$ref: '#/components/responses/Unfinished'}
+  /v1/organizations/{organization}/databases/{database}/configuration:
+    parameters:
+      - $ref: '#/components/parameters/organization'
+      - $ref: '#/components/parameters/database'
+    get:
+      operationId: getDatabaseConfiguration
+      summary: Show the size limit
+      security: [bearer: [databases], basic: [databases], {}]
+      responses:
+        '200': {$ref: '#/components/responses/Configuration'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '503': {$ref: '#/components/responses/Unfinished'}
+    patch:
+      operationId: configureDatabase
+      summary: Set or remove the size limit
+      security: [bearer: [databases], basic: [databases], {}]
+      requestBody: {$ref: '#/components/requestBodies/Configuration'}
+      responses:
+        '200': {$ref: '#/components/responses/Configuration'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '503': {$ref: '#/components/responses/Unfinished'}
+  /v1/organizations/{organization}/databases/{database}/usage:
+    parameters:
+      - $ref: '#/components/parameters/organization'
+      - $ref: '#/components/parameters/database'
+    get:
+      operationId: databaseUsage
+      summary: Show the size, in `database.usage.storage_bytes`
+      security: [bearer: [databases], basic: [databases], {}]
+      responses:
+        '200': {$ref: '#/components/responses/Object'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '503': {$ref: '#/components/responses/Unfinished'}
+  /v1/organizations/{organization}/databases/{database}/instances:
+    parameters:
+      - $ref: '#/components/parameters/organization'
+      - $ref: '#/components/parameters/database'
+    get:
+      operationId: databaseInstances
+      summary: List the replicas in `instances`; the leader has the `type` primary
+      security: [bearer: [databases], basic: [databases], {}]
+      responses:
+        '200': {$ref: '#/components/responses/Object'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '503': {$ref: '#/components/responses/Unfinished'}
+  /v1/organizations/{organization}/databases/{database}/auth/tokens:
+    parameters:
+      - $ref: '#/components/parameters/organization'
+      - $ref: '#/components/parameters/database'
+    post:
+      operationId: createToken
+      summary: Issue a token for a database
+      security: [bearer: [databases], basic: [databases], {}]
+      parameters:
+        - $ref: '#/components/parameters/authorization'
+        - $ref: '#/components/parameters/expiration'
+      responses:
+        '200': {$ref: '#/components/responses/Token'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '503': {$ref: '#/components/responses/Unfinished'}
+  /v1/organizations/{organization}/databases/{database}/auth/rotate:
+    parameters:
+      - $ref: '#/components/parameters/organization'
+      - $ref: '#/components/parameters/database'
+    post:
+      operationId: revokeTokens
+      summary: Revoke all tokens of a database
+      security: [bearer: [databases], basic: [databases], {}]
+      responses:
+        '200': {$ref: '#/components/responses/Object'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '503': {$ref: '#/components/responses/Unfinished'}
+  /v1/organizations/{organization}/databases/{database}/undelete:
+    parameters:
+      - $ref: '#/components/parameters/organization'
+      - $ref: '#/components/parameters/database'
+    post:
+      operationId: undeleteDatabase
+      summary: Bring back the most recently deleted database of this name
+      security: [bearer: [databases], basic: [databases], {}]
+      responses:
+        '200': {$ref: '#/components/responses/Database'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '503': {$ref: '#/components/responses/Unfinished'}
+  /v1/organizations/{organization}/databases/{database}/recover:
+    parameters:
+      - $ref: '#/components/parameters/organization'
+      - $ref: '#/components/parameters/database'
+    post:
+      operationId: recoverDatabase
+      summary: Recover a database that has lost its quorum; `message` states the possible loss
+      security: [bearer: [databases], basic: [databases], {}]
+      requestBody: {$ref: '#/components/requestBodies/Recovery'}
+      responses:
+        '200': {$ref: '#/components/responses/Object'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '503': {$ref: '#/components/responses/Unfinished'}
+  /v1/upload:
+    post:
+      operationId: upload
+      summary: Load the first content of a database whose seed is `database_upload`
+      security: [bearer: [load], basic: [load], {}]
+      requestBody: {$ref: '#/components/requestBodies/Upload'}
+      responses:
+        '200': {$ref: '#/components/responses/Loaded'}
+        '409': {$ref: '#/components/responses/OutcomeUnknown'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '500': {$ref: '#/components/responses/Failed'}
+        '503': {$ref: '#/components/responses/Unavailable'}
   /snapshot:
     post:
       operationId: snapshot

@@ -315,6 +315,11 @@ impl RequestContext {
         }
     }
 
+    /// Charges the connection to a named database, until its next request.
+    pub(crate) fn charge_connection_to_database(&self, uuid: host::DatabaseUuid) {
+        self.activity.slot.lock().transfer(ClientId::Database(uuid));
+    }
+
     /// Marks the request as evictable for the rest of its lifetime.
     pub(crate) fn make_evictable(&self) {
         self.set_evictable(true);

@@ -16,7 +16,7 @@ enum Detail {
     Commit(u64),
 }
 
-/// Names the member that a request was about.
+/// Names the member or the new database that a request was about.
 pub(crate) fn with_member(mut response: Response<Body>, name: Option<String>) -> Response<Body> {
     if let Some(name) = name {
         response.extensions_mut().insert(Detail::Member(name));
@@ -120,7 +120,7 @@ fn is_administrative(endpoint: Endpoint, method: &Method) -> bool {
         | At::Remove
         | At::SetCapture(_)
         | At::Snapshot => true,
-        At::ActiveRequests | At::Leader => method != Method::GET,
+        At::ActiveRequests | At::Databases | At::Leader => method != Method::GET,
         At::Console
         | At::History
         | At::Hrana(_)
@@ -141,4 +141,12 @@ fn is_administrative(endpoint: Endpoint, method: &Method) -> bool {
 }
 
 /// The parameters that determine what a request affects. Any other could be a client's secret.
-const LOGGED_PARAMETERS: [&str; 4] = ["replace", "fmt", "tables", "from"];
+const LOGGED_PARAMETERS: [&str; 7] = [
+    "replace",
+    "fmt",
+    "tables",
+    "from",
+    "purge",
+    "authorization",
+    "expiration",
+];

@@ -36,6 +36,16 @@ pub(crate) fn streamed<E: Into<BoxError>>(
     StreamBody::new(frames).boxed_unsync()
 }
 
+/// Keeps `resource` until a body has been sent or discarded.
+pub(crate) fn holding(body: Body, resource: impl Send + 'static) -> Body {
+    // Unlike `map_frame`, this preserves the length of the body.
+    let body = body.map_err(move |error| {
+        let _held = &resource;
+        error
+    });
+    body.boxed_unsync()
+}
+
 /// The most memory allocated before any data arrives, regardless of `Content-Length`.
 const RESERVED_BYTES_MAX: usize = 64 * 1024;
 

@@ -38,6 +38,8 @@ pub(crate) enum ClientId {
     Address(IpAddr),
     /// An authenticated user.
     User(String),
+    /// All requests for a named database. One user may act for many tenants.
+    Database(host::DatabaseUuid),
 }
 
 impl ClientId {

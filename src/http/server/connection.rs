@@ -19,12 +19,15 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
+use host::{DatabaseError, Location};
+
 use crate::server::activity::{Activity, ConnectionTimeout, ShutdownSignal, TrackedStream};
 use crate::server::budget::{Budget, ClientId, EvictionDelay, Holder, Lease, Resource};
 use crate::server::respond;
 use crate::server::router;
-use crate::server::state::Server;
+use crate::server::state::{Named, Server};
 use crate::server::tls::H2;
+use crate::server::tunnel::{Opening, Tunnel};
 
 /// The state shared by all connections of a server.
 pub(crate) struct Connections {
@@ -87,7 +90,7 @@ impl Connections {
         let holder = Holder::new();
         let admitted = tokio::select! {
             biased;
-            admitted = self.admit(address, &holder) => admitted,
+            admitted = self.admit(ClientId::at(address), &holder) => admitted,
             _ = shutdown.wait_for(Option::is_some) => None,
         };
         let Some(slot) = admitted else {
@@ -101,7 +104,7 @@ impl Connections {
             return;
         }
         let Some(tls) = &self.server.options.tls else {
-            return self.serve_stream(stream, &activity).await;
+            return self.serve_stream(stream, &activity, None).await;
         };
         let handshake = TlsAcceptor::from(tls.config()).accept(stream);
         let handshake = tokio::select! {
@@ -113,17 +116,53 @@ impl Connections {
                 if stream.get_ref().1.alpn_protocol() == Some(H2) {
                     activity.set_h2();
                 }
-                self.serve_stream(stream, &activity).await;
+                self.serve_stream(stream, &activity, None).await;
             }
             Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
             Err(_) => tracing::debug!("TLS handshake timed out"),
         }
     }
 
+    /// Serves a request that another node forwards, if this node holds its database.
+    pub(crate) async fn serve_tunnel(
+        self: Arc<Self>,
+        opening: Opening,
+        tunnel: Tunnel,
+        shutdown: ShutdownSignal,
+    ) {
+        let (holder, databases) = (Holder::new(), self.server.host.databases());
+        let refusal = |reason: &str| DatabaseError::Unavailable(reason.to_owned());
+        let admission = async {
+            let location = databases.locate(opening.database).await?;
+            let record = databases.catalog().by_uuid(opening.database);
+            let (Location::Here(guard), Some(record)) = (location, record) else {
+                return Err(refusal("it has no replica"));
+            };
+            match self.admit(ClientId::Database(record.uuid), &holder).await {
+                Some(_) if shutdown.borrow().is_some() => Err(refusal("it is shutting down")),
+                Some(slot) => Ok((slot, Named { record, guard })),
+                None => Err(refusal("it has too many connections")),
+            }
+        };
+        let Some((tunnel, (slot, named))) = tunnel.accept(admission).await else {
+            return;
+        };
+        let activity = Activity::new(opening.client, holder, slot, shutdown);
+        let (stream, relaying) = tunnel.connect();
+        tokio::pin!(relaying);
+        tokio::select! {
+            () = &mut relaying => {}
+            () = self.serve_stream(stream, &activity, Some(named)) => {
+                // The end of the response may still be on its way.
+                drop(activity);
+                let _ = timeout(self.server.options.write_timeout, relaying).await;
+            }
+        }
+    }
+
     /// Waits for a connection slot. Returns `None` if this connection is evicted from the backlog,
     /// or if the backlog is full and no connection can be displaced.
-    async fn admit(&self, address: IpAddr, holder: &Arc<Holder>) -> Option<Lease> {
-        let client = ClientId::at(address);
+    async fn admit(&self, client: ClientId, holder: &Arc<Holder>) -> Option<Lease> {
         let mut slot = self.slots.lease(client.clone(), holder);
         if slot.acquire(1).is_ok() {
             return Some(slot);
@@ -145,11 +184,12 @@ impl Connections {
         }
     }
 
-    /// Serves requests on an established stream.
+    /// Serves requests on an established stream. `forwarded` is the database of a tunnel.
     async fn serve_stream(
         &self,
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         activity: &Arc<Activity>,
+        forwarded: Option<Named>,
     ) {
         let builder = if activity.is_h2() {
             &self.http2
@@ -157,7 +197,10 @@ impl Connections {
             &self.http1
         };
         let stream = TokioIo::new(TrackedStream::new(stream, Arc::clone(activity)));
-        let service = service_fn(|request: Request<Incoming>| {
+        let service = service_fn(|mut request: Request<Incoming>| {
+            if let Some(named) = &forwarded {
+                request.extensions_mut().insert(named.clone());
+            }
             let (server, mut guard) = (Arc::clone(&self.server), activity.begin_request());
             let is_admitted = !activity.is_h2() || guard.charge(&self.streams).is_ok();
             async move {

@@ -26,6 +26,8 @@ pub struct HttpOptions {
     pub body_read_timeout: Duration,
     /// The maximum number of concurrent connections. A limited number more can wait for a slot.
     pub connections_max: usize,
+    /// The domain, in lowercase, under which `NAME.DOMAIN` selects a database.
+    pub database_domain: Option<String>,
     /// The timeout for the TLS handshake, and for a request's headers once they start to arrive.
     pub header_timeout: Duration,
     /// How long a connection may stay open without a request.
@@ -65,6 +67,7 @@ impl Default for HttpOptions {
             body_bytes_total_max: 512 * 1024 * 1024,
             body_read_timeout: Duration::from_secs(30),
             connections_max: 4096,
+            database_domain: None,
             header_timeout: Duration::from_secs(5),
             idle_timeout: Duration::from_secs(120),
             libsql_extended_codes: false,

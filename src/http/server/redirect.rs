@@ -18,7 +18,8 @@ pub(crate) fn to_leader(server: &Server, uri: &Uri) -> Option<Response<Body>> {
         }
     };
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
-    let url = format!("{}{path}", server.url(&leader.http_addr));
+    let base = server.database_url(&leader.http_addr);
+    let url = format!("{}{path}", base.trim_end_matches('/'));
     // Unlikely to fail: addresses are validated when configured, and a URI is ASCII.
     let Ok(location) = HeaderValue::from_str(&url) else {
         return Some(respond::text(

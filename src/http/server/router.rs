@@ -2,7 +2,8 @@
 //! permissions and method, in that order, then calls the handler and adds the common response
 //! headers.
 //!
-//! [`crate::server::routes`] defines the methods and permissions of each path.
+//! [`crate::server::routes`] defines the methods and permissions of each path. A named database is
+//! woken only for a request that has the permissions for it.
 //!
 //! OPTIONS on any path gets 200 with no body. An unknown path gets 404. An unauthorized request
 //! gets 401, whatever its method, with a body that gives the reason (rqlite sends none). An
@@ -19,9 +20,9 @@ use http::header::{
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use http_body::Body as _;
 
-use replica::{Client, ErrorCode, LoginError, RequestError, StepError};
+use host::{DatabaseError, DatabaseName, DatabaseRecord, DatabaseState, Identity};
+use replica::{Client, ErrorCode, LoginError, RequestError, StepError, UserDatabases};
 
-use crate::auth::basic;
 use crate::auth::bearer;
 use crate::auth::error::AuthError;
 use crate::auth::origin::OriginError;
@@ -29,6 +30,7 @@ use crate::console::web;
 use crate::handlers::active_requests;
 use crate::handlers::backup;
 use crate::handlers::changes;
+use crate::handlers::databases;
 use crate::handlers::download_snapshot;
 use crate::handlers::leader;
 use crate::handlers::load;
@@ -49,8 +51,10 @@ use crate::server::body::Body;
 use crate::server::destructive;
 use crate::server::parameters::{self, ParameterError, Parameters};
 use crate::server::respond::{self, JSON};
-use crate::server::routes::{self, Endpoint, Route};
-use crate::server::state::Server;
+use crate::server::routes::{self, Endpoint, Route, Scope, is_read_only};
+use crate::server::selection::{self, Contradiction};
+use crate::server::state::{Named, Server};
+use crate::server::{failure, forward};
 use crate::telemetry::counters::HttpCounter;
 use crate::telemetry::health;
 use crate::telemetry::metrics;
@@ -64,6 +68,7 @@ const VERSION: HeaderName = HeaderName::from_static("x-rqlite-version");
 
 /// Handles one request. Always returns by the shutdown deadline.
 pub(crate) async fn handle(server: &Arc<Server>, mut request: Request<Body>) -> Response<Body> {
+    let prefix = selection::take_prefix(&mut request);
     let is_get = request.method() == Method::GET;
     let is_read_only = is_read_only(&request);
     let mut context = RequestContext::of(&request);
@@ -79,7 +84,7 @@ pub(crate) async fn handle(server: &Arc<Server>, mut request: Request<Body>) -> 
     let mut response = tokio::select! {
         // Most responses are ready immediately, and the other branches are then never polled.
         biased;
-        response = dispatch(server, request) => response,
+        response = dispatch(server, prefix, request) => response,
         () = context.evicted(), if is_get => {
             respond::text(StatusCode::SERVICE_UNAVAILABLE, respond::EVICTED)
         }
@@ -127,7 +132,11 @@ fn add_common_headers(headers: &mut HeaderMap, server: &Server, path: &str) {
         }
     }
     // On the paths that rqlite has, the list is the same as rqlite's.
+    let has_databases = || server.host.databases().catalog().token_secret().is_some();
     let allow_headers = match (has_users, path == routes::CHANGES) {
+        _ if allow_origin.is_some() && has_databases() => {
+            "Content-Type, Authorization, Last-Event-ID, X-Namespace"
+        }
         (false, false) => "Content-Type",
         (false, true) => "Content-Type, Last-Event-ID",
         (true, false) => "Content-Type, Authorization",
@@ -140,51 +149,171 @@ fn add_common_headers(headers: &mut HeaderMap, server: &Server, path: &str) {
     }
 }
 
-async fn dispatch(server: &Arc<Server>, request: Request<Body>) -> Response<Body> {
+/// `prefix` is the database that the path named.
+async fn dispatch(
+    server: &Arc<Server>,
+    prefix: Option<String>,
+    request: Request<Body>,
+) -> Response<Body> {
     let path = parameters::unescape(request.uri().path(), false);
     let route = path.as_ref().ok().and_then(|path| routes::find(path));
-    let credentials = if route.is_some_and(Route::accepts_bearer) {
-        bearer::credentials(request.headers())
-    } else {
-        basic::credentials(request.headers())
-    };
+    let accepts_bearer = route.is_some_and(Route::accepts_bearer);
+    let credentials = bearer::credentials(request.headers(), accepts_bearer);
     let context = RequestContext::of(&request);
-    let client = {
+    let identity = {
         // Ends here, so that the handler can reuse its space in the future.
-        let login = pin!(
-            server
-                .host
-                .users()
-                .log_in(credentials, Some(context.address()))
-        );
+        let login = pin!(server.host.access().log_in(credentials, context.address()));
         context.unless_evicted(login).await
     };
-    let Some(client) = client else {
+    let Some(identity) = identity else {
         return respond::text(StatusCode::SERVICE_UNAVAILABLE, respond::EVICTED);
     };
-    context.charge_connection_to(client.user());
-    let routed = match route_request(server, &request, (path, route), &client) {
-        Ok(routed) => routed,
+    context.charge_connection_to(identity.client().user());
+    let routed = route_request(server, &request, (path, route), identity.client());
+    let selected = match (routed, prefix) {
+        (Ok(routed), prefix) => select_database(server, &request, prefix, routed.route, &identity)
+            .map(|name| (routed, name)),
+        (Err(Unrouted::NotFound(path)), Some(name)) => {
+            Err(Unrouted::NotFoundInDatabase(name, path))
+        }
+        (Err(error), _) => Err(error),
+    };
+    match selected {
+        Ok((routed, None)) if routed.route.permits(&routed.client) => {
+            serve_while_permitted(server, routed, &context, request).await
+        }
+        Ok((routed, None)) => Box::pin(deny(routed, request)).await,
+        Ok((routed, Some(name))) => {
+            let serving = dispatch_named(server, &name, &identity, routed, request);
+            let (Ok(mut response) | Err(mut response)) = Box::pin(serving).await;
+            // The failures of a tenant say nothing about the health of the default database.
+            response.extensions_mut().insert(health::CountedByNode);
+            response
+        }
         Err(error) => {
             body::ignore(request).await;
-            return error.response();
+            error.response()
         }
-    };
-    let (route, target) = (routed.route, (request.method(), routed.path.as_str()));
-    let audited = AuditedRequest::begin(&client, route, target, &routed.parameters);
-    let finish = |response: Response<Body>| {
-        if let Some(audited) = audited {
-            audited.finish(&response);
-        }
-        response
-    };
-    if !route.permits(&client) {
-        let response = finish(denial(route, &client));
-        body::ignore(request).await;
-        // An eviction only ends the delay early.
-        let _ = Box::pin(context.unless_evicted(client.delay_rejection())).await;
-        return response;
     }
+}
+
+/// Returns the name of the database that a request acts on, unless that is the default one.
+fn select_database(
+    server: &Server,
+    request: &Request<Body>,
+    prefix: Option<String>,
+    route: &Route,
+    identity: &Identity,
+) -> Result<Option<String>, Unrouted> {
+    let has_prefix = prefix.is_some();
+    let name = match request.extensions().get::<Named>() {
+        Some(forwarded) => Some(forwarded.record.name.to_string()),
+        None => selection::name(request, prefix, &server.origins)?,
+    };
+    match (route.scope(), name) {
+        (_, Some(name)) if name == selection::DEFAULT => Ok(None),
+        (Scope::Database, name) => Ok(name.or_else(|| identity.implied_database())),
+        (Scope::Membership, Some(_)) => Err(Unrouted::ClusterWide(route.path)),
+        (Scope::Cluster, _) if has_prefix => Err(Unrouted::ClusterWide(route.path)),
+        _ => Ok(None),
+    }
+}
+
+/// Serves a request for a named database. The error is a response that no handler here produced.
+async fn dispatch_named(
+    server: &Server,
+    name: &str,
+    identity: &Identity,
+    mut routed: Routed,
+    request: Request<Body>,
+) -> Result<Response<Body>, Response<Body>> {
+    let (route, context) = (routed.route, RequestContext::of(&request));
+    let is_visible = identity.may_see(name);
+    if !is_visible && routed.client.user().is_none() {
+        return Err(deny(routed, request).await);
+    }
+    let found = if is_visible && name.parse::<DatabaseName>().is_ok() {
+        let forwarded = request.extensions().get::<Named>();
+        find(server, name, route, forwarded).await
+    } else {
+        Err(DatabaseError::NotFound(name.to_owned()))
+    };
+    let record = match found {
+        Ok(record) => record,
+        Err(error) => {
+            body::ignore(request).await;
+            return Err(failure::of_database(route, &error));
+        }
+    };
+    routed.client = identity.client_for(&record);
+    if !route.permits(&routed.client) {
+        return Err(deny(routed, request).await);
+    }
+    context.charge_connection_to_database(record.uuid);
+    let Some(_share) = server.requests.take(record.uuid) else {
+        body::ignore(request).await;
+        let busy = "too many requests for the database are active; send the request again later";
+        return Err(failure::response(
+            route,
+            StatusCode::SERVICE_UNAVAILABLE,
+            busy,
+        ));
+    };
+    let target = (route, &routed.parameters);
+    let (guard, request) = forward::unless_here(server, record.uuid, target, request).await?;
+    let server = Arc::new(server.for_database(Named { record, guard }));
+    let response = serve_while_permitted(&server, routed, &context, request).await;
+    Ok(response.map(|body| body::holding(body, server)))
+}
+
+/// Looks up a database. Until it has received its upload, it accepts nothing else.
+async fn find(
+    server: &Server,
+    name: &str,
+    route: &Route,
+    forwarded: Option<&Named>,
+) -> Result<Arc<DatabaseRecord>, DatabaseError> {
+    let databases = server.host.databases();
+    let mut record = match forwarded {
+        Some(named) => Arc::clone(&named.record),
+        None => databases.find(name).await?,
+    };
+    if record.state() == DatabaseState::AwaitingUpload {
+        // Another node may have received it.
+        databases.refresh().await?;
+        record = databases.catalog().by_uuid(record.uuid).unwrap_or(record);
+    }
+    if record.state() == DatabaseState::AwaitingUpload && route.endpoint != Endpoint::Load {
+        let message = format!("the database awaits its data; send a file to /d/{name}/db/load");
+        return Err(DatabaseError::Unavailable(message));
+    }
+    Ok(record)
+}
+
+/// Rejects a request whose client lacks the permissions for it.
+async fn deny(routed: Routed, request: Request<Body>) -> Response<Body> {
+    let context = RequestContext::of(&request);
+    let response = denial(routed.route, &routed.client);
+    if let Some(audited) = routed.audit(request.method()) {
+        audited.finish(&response);
+    }
+    body::ignore(request).await;
+    // An eviction only ends the delay early.
+    let _ = context
+        .unless_evicted(routed.client.delay_rejection())
+        .await;
+    response
+}
+
+/// Serves an authorized request, and cancels it if its client loses the permissions.
+async fn serve_while_permitted(
+    server: &Arc<Server>,
+    routed: Routed,
+    context: &RequestContext,
+    request: Request<Body>,
+) -> Response<Body> {
+    let (route, client) = (routed.route, routed.client.clone());
+    let audited = routed.audit(request.method());
     let is_read_only = is_read_only(&request);
     // The node ends the steps of a libSQL request itself, according to what they do.
     let permissions = if route.is_hrana() {
@@ -193,10 +322,9 @@ async fn dispatch(server: &Arc<Server>, request: Request<Body>) -> Response<Body
         route.permissions
     };
     let serving = pin!(serve(server, routed, request));
-    finish(match client.serve(permissions, serving).await {
+    let response = match client.serve(permissions, serving).await {
         Ok(response) => {
-            if server.host.users().has_credential_store() && response.size_hint().exact().is_none()
-            {
+            if client.can_be_revoked() && response.size_hint().exact().is_none() {
                 context.send_while_permitted(client, route);
             }
             response
@@ -205,11 +333,11 @@ async fn dispatch(server: &Arc<Server>, request: Request<Body>) -> Response<Body
             respond::text(StatusCode::UNAUTHORIZED, &revoked.to_string())
         }
         Err(revoked) => respond::plain_error(&RequestError::Unknown(revoked.to_string())),
-    })
-}
-
-fn is_read_only(request: &Request<Body>) -> bool {
-    request.method() == Method::GET || request.uri().path().starts_with("/db/query")
+    };
+    if let Some(audited) = audited {
+        audited.finish(&response);
+    }
+    response
 }
 
 /// Serves a request that is authorized.
@@ -255,6 +383,9 @@ fn denial(route: &Route, client: &Client) -> Response<Body> {
             response.headers_mut().insert(RETRY_AFTER, seconds);
             response
         }
+        Some(error @ LoginError::CatalogUnavailable) => {
+            failure::of_database(route, &DatabaseError::Unavailable(error.to_string()))
+        }
         _ if route.is_hrana() => hrana::access::unauthorized(client),
         _ => unauthorized(route, &AuthError::explain(client, route.permissions)),
     }
@@ -266,6 +397,13 @@ struct Routed {
     route: &'static Route,
     parameters: Parameters,
     client: Client,
+}
+
+impl Routed {
+    fn audit(&self, method: &Method) -> Option<AuditedRequest> {
+        let target = (method, self.path.as_str());
+        AuditedRequest::begin(&self.client, self.route, target, &self.parameters)
+    }
 }
 
 /// Why a request is not dispatched to a handler.
@@ -283,6 +421,15 @@ enum Unrouted {
         paths = routes::ROUTES.map(|route| route.path).join(" ")
     )]
     NotFound(String),
+    #[error(transparent)]
+    Contradiction(#[from] Contradiction),
+    #[error("{0} belongs to the whole cluster; send the request without naming a database")]
+    ClusterWide(&'static str),
+    #[error(
+        "no endpoint at /d/{0}{1}; the URL of a database is /d/NAME/, and libSQL's clients need \
+         its last slash"
+    )]
+    NotFoundInDatabase(String, String),
     /// libSQL's clients open a WebSocket at the root path.
     #[error("WebSocket is not supported; give the libSQL client an http:// or https:// URL")]
     WebSocket,
@@ -293,8 +440,12 @@ impl Unrouted {
         let status = match self {
             Self::Origin(error) => error.status(),
             Self::Preflight => return respond::empty(StatusCode::OK),
-            Self::InvalidUrl(_) | Self::WebSocket => StatusCode::BAD_REQUEST,
-            Self::NotFound(_) => StatusCode::NOT_FOUND,
+            Self::InvalidUrl(_) | Self::Contradiction(_) | Self::WebSocket => {
+                StatusCode::BAD_REQUEST
+            }
+            Self::NotFound(_) | Self::NotFoundInDatabase(..) | Self::ClusterWide(_) => {
+                StatusCode::NOT_FOUND
+            }
         };
         respond::text(status, &self.to_string())
     }
@@ -308,15 +459,22 @@ fn route_request(
     client: &Client,
 ) -> Result<Routed, Unrouted> {
     let is_page = route.is_some_and(Route::is_page);
+    let has_open_databases =
+        || !matches!(server.host.users().databases(None), UserDatabases::Default);
     let is_open_read = || {
         request.method() == Method::GET
             && server.options.tls.is_none()
-            && route.is_some_and(|route| route.reveals_data() && route.permits(client))
+            && route.is_some_and(|route| {
+                route.reveals_data() && (route.permits(client) || has_open_databases())
+            })
     };
     let is_user = client.user().is_some();
-    server
-        .origins
-        .check(request, is_page, is_user, is_open_read)?;
+    // The node that forwards a request has checked it against its own host names.
+    if request.extensions().get::<Named>().is_none() {
+        server
+            .origins
+            .check(request, is_page, is_user, is_open_read)?;
+    }
     if request.method() == Method::OPTIONS {
         return Err(Unrouted::Preflight);
     }
@@ -352,6 +510,9 @@ async fn dispatch_other(
         Endpoint::Boot => load::boot(server, parameters, caller, request).await,
         Endpoint::Changes => changes::feed(server, parameters, caller, request).await,
         Endpoint::Console => web::console(&routed.path, request.method()),
+        Endpoint::Databases => {
+            databases::handle(server, (routed.route, &routed.path), parameters, request).await
+        }
         Endpoint::Dump => backup::dump(server, parameters, request.version(), caller).await,
         Endpoint::History => respond::json(StatusCode::OK, server.history.to_json()),
         Endpoint::Hrana(api) => {
@@ -380,7 +541,7 @@ async fn dispatch_other(
         Endpoint::Statements(kind) => {
             statements::handle(server, kind, routed.parameters, routed.client, request).await
         }
-        Endpoint::Status => status::handle(server, parameters).await,
+        Endpoint::Status => status::handle(server, parameters, &routed.client).await,
         Endpoint::ActiveRequests => {
             let target = (request.method(), routed.path.as_str());
             active_requests::handle(server, parameters, target, caller).await

@@ -4,6 +4,8 @@
 //! As in rqlite, a prefix route matches any path that starts with it: `/db/execute/x` is handled as
 //! `/db/execute`.
 
+use http::{Method, Request};
+
 use replica::{Client, Permission, RequestKind};
 
 use crate::hrana::api::Api;
@@ -31,6 +33,7 @@ pub(crate) enum Endpoint {
     Boot,
     Changes,
     Console,
+    Databases,
     Dump,
     History,
     Hrana(Api),
@@ -58,6 +61,19 @@ pub(crate) enum Endpoint {
     ActiveRequests,
     Variables,
     Version,
+}
+
+/// What a route does with a request that names a database.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Scope {
+    /// Acts on that database.
+    Database,
+    /// Ignores the name. These routes need no login, so they must not reveal whether it exists.
+    Constant,
+    /// Does not exist under `/d/NAME/`, and ignores a name in the headers.
+    Cluster,
+    /// Rejects any name, because the client may expect to affect only that database.
+    Membership,
 }
 
 const fn exact(
@@ -121,7 +137,45 @@ impl Route {
 
     /// Whether the route accepts Bearer tokens, which are all that libSQL's tools can send.
     pub(crate) fn accepts_bearer(&self) -> bool {
-        self.is_hrana() || self.endpoint == Endpoint::Dump
+        self.is_hrana()
+            || matches!(self.endpoint, Endpoint::Databases | Endpoint::Dump)
+            || self.path == UPLOAD
+    }
+
+    /// What the route acts on. The match is exhaustive, so that a new endpoint needs a decision.
+    pub(crate) const fn scope(&self) -> Scope {
+        use Endpoint as At;
+        match self.endpoint {
+            At::ActiveRequests
+            | At::Backup
+            | At::Boot
+            | At::Changes
+            | At::DownloadSnapshot
+            | At::Dump
+            | At::Hrana(_)
+            | At::Leader
+            | At::Load
+            | At::Mount
+            | At::Nodes
+            | At::Ready
+            | At::Reap
+            | At::SetCapture(_)
+            | At::Snapshot
+            | At::Sql
+            | At::Statements(_)
+            | At::Status => Scope::Database,
+            At::Probe | At::Version => Scope::Constant,
+            At::Promote | At::Remove => Scope::Membership,
+            At::Console
+            | At::Databases
+            | At::History
+            | At::Licenses
+            | At::Metrics
+            | At::OpenApi
+            | At::Profile
+            | At::Root
+            | At::Variables => Scope::Cluster,
+        }
     }
 
     /// Whether `client` has the permissions for this route now.
@@ -133,7 +187,10 @@ impl Route {
             // Only a user has requests of their own to list.
             return client.user().is_some() || client.permits(&[Permission::Statements]);
         }
+        // rqlite's clients read these to find the leader of their database.
+        let is_discovery = matches!(self.endpoint, Endpoint::Nodes | Endpoint::Status);
         client.permits(self.permissions)
+            || (is_discovery && client.is_limited() && client.permits(&[Permission::Query]))
     }
 
     /// Whether the route is a page that users open through a link.
@@ -158,6 +215,7 @@ impl Route {
         matches!(
             self.endpoint,
             Endpoint::Boot
+                | Endpoint::Databases
                 | Endpoint::Hrana(_)
                 | Endpoint::Leader
                 | Endpoint::Load
@@ -180,6 +238,8 @@ impl Route {
 
 /// The path of the change feed.
 pub(crate) const CHANGES: &str = "/db/changes";
+/// The path at which Turso's clients upload the first content of a database.
+pub(crate) const UPLOAD: &str = "/v1/upload";
 
 const EXECUTE: Endpoint = Endpoint::Statements(RequestKind::Execute);
 const QUERY: Endpoint = Endpoint::Statements(RequestKind::Query);
@@ -187,7 +247,7 @@ const UNIFIED: Endpoint = Endpoint::Statements(RequestKind::Unified);
 
 /// All routes, in the order in which they are tried.
 #[rustfmt::skip]
-pub const ROUTES: [Route; 40] = [
+pub const ROUTES: [Route; 42] = [
     exact("/", &[], &[], Endpoint::Root),
     prefix("/console", &["GET", "HEAD"], &[Permission::Ui], Endpoint::Console),
     prefix("/db/execute", &["POST"], &[Permission::Execute], EXECUTE).json(),
@@ -210,6 +270,9 @@ pub const ROUTES: [Route; 40] = [
     set_capture("/db/changes/enable", true),
     set_capture("/db/changes/disable", false),
     prefix("/db/load", &["POST"], &[Permission::Load], Endpoint::Load),
+    exact(UPLOAD, &["POST"], &[Permission::Load], Endpoint::Load),
+    prefix("/v1/organizations", &["GET", "POST", "PATCH", "DELETE"], &[Permission::Databases],
+        Endpoint::Databases).json(),
     exact("/boot", &["POST"], &[Permission::Load], Endpoint::Boot),
     exact("/snapshot", &["POST"], &[Permission::Snapshot], Endpoint::Snapshot),
     exact("/reap", &["POST"], &[Permission::Snapshot], Endpoint::Reap).json(),
@@ -229,6 +292,11 @@ pub const ROUTES: [Route; 40] = [
     exact("/wallaby/image", &["GET"], &[Permission::Backup], Endpoint::DownloadSnapshot),
     exact(mount_protocol::PATH, &["POST"], &[Permission::Backup], Endpoint::Mount),
 ];
+
+/// Whether a request certainly changes nothing.
+pub(crate) fn is_read_only<B>(request: &Request<B>) -> bool {
+    request.method() == Method::GET || request.uri().path().starts_with("/db/query")
+}
 
 /// Returns the route that matches a path.
 pub(crate) fn find(path: &str) -> Option<&'static Route> {

@@ -5,19 +5,21 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 
 use crate::auth::origin::OriginPolicy;
-use crate::handlers::queue::Queue;
+use crate::handlers::queues::Queues;
 use crate::server::body::UNIT_BYTES;
 use crate::server::budget::{Budget, EvictionDelay, Resource};
 use crate::server::connection::Connections;
 use crate::server::options::HttpOptions;
-use crate::server::state::Server;
+use crate::server::shares::Shares;
+use crate::server::state::{Server, ServerResources};
+use crate::server::tunnel::{self, TUNNELS_MAX};
 use crate::telemetry::history::{self, History};
 use crate::telemetry::latency::RequestLatency;
 use crate::telemetry::otlp::{Exporter, RequestTracer};
@@ -83,12 +85,17 @@ async fn serve_until(
     let exporter = Exporter::start(&server);
     let serving = Connections::new(Arc::clone(&server));
     let mut connections = JoinSet::new();
+    let (endpoint, mut tunnels) = tunnel::listen(server.host.databases());
     let mut audit_ticks = interval(AUDIT_FLUSH_INTERVAL);
     loop {
         tokio::select! {
             () = &mut stop => break,
             _ = audit_ticks.tick() => server.host.users().flush_audit_log(),
             Some(_) = connections.join_next(), if !connections.is_empty() => {}
+            Some((opening, tunnel)) = tunnels.recv() => {
+                let serving = Arc::clone(&serving);
+                connections.spawn(serving.serve_tunnel(opening, tunnel, signal.clone()));
+            }
             accepted = listener.accept() => {
                 match accepted {
                     Ok((stream, client)) => {
@@ -105,7 +112,8 @@ async fn serve_until(
     }
     refreshing.abort();
     sampling.abort();
-    drop(listener);
+    drop((listener, tunnels));
+    endpoint.close().await;
     // Requests get 80% of the timeout, their last responses 10%, and queued writes the rest.
     let (started, timeout) = (Instant::now(), server.options.shutdown_timeout);
     shutdown.send_replace(Some(started + timeout * 8 / 10));
@@ -117,14 +125,14 @@ async fn serve_until(
     {
         tracing::info!("shutdown timeout expired; aborting the remaining HTTP requests");
     }
-    tokio::join!(server.queue.close(started + timeout), exporter.finish());
+    tokio::join!(server.queues.close(started + timeout), exporter.finish());
     unblocking.abort();
     server.host.users().flush_audit_log();
     Ok(())
 }
 
 fn new_server(host: Host, options: HttpOptions, bound: std::net::SocketAddr) -> Server {
-    Server {
+    Server::new(ServerResources {
         origins: origin_policy(&host, &options, bound.ip().is_loopback()),
         responses: Budget::of(
             Resource::Responses,
@@ -142,18 +150,25 @@ fn new_server(host: Host, options: HttpOptions, bound: std::net::SocketAddr) -> 
         counters: Counters::default(),
         latency: RequestLatency::default(),
         history: History::default(),
-        queue: Queue::start(host.database().clone(), options.queue),
+        queues: Queues::new(host.clone(), options.queue),
+        // A tunnel buffers about twice as much as a connection.
+        requests: Shares::new(options.connections_max - options.connections_max / 4),
+        tunnels: Shares::new(options.connections_max.div_ceil(2).min(TUNNELS_MAX)),
         traced: RequestTracer::of(&options),
-        database: host.database().clone(),
         host,
         options,
-    }
+    })
 }
 
 fn origin_policy(host: &Host, options: &HttpOptions, is_loopback: bool) -> OriginPolicy {
     let hosts = options.allow_hosts.iter().map(String::as_str);
-    let hosts = hosts.chain([host.config().node.http_adv_addr.as_str()]);
-    OriginPolicy::new(hosts, options.allow_origin.as_deref(), is_loopback)
+    let own = host.config().node.http_adv_addr.as_str();
+    OriginPolicy::new(
+        hosts.chain([own]),
+        options.allow_origin.as_deref(),
+        is_loopback,
+    )
+    .with_domain(options.database_domain.as_deref(), own)
 }
 
 /// During shutdown, rolls back transactions that keep queued writes waiting. Those writes have been
@@ -161,9 +176,8 @@ fn origin_policy(host: &Host, options: &HttpOptions, is_loopback: bool) -> Origi
 async fn unblock_queue(server: Arc<Server>, grace_period: Duration) {
     loop {
         sleep(grace_period).await;
-        if server.queue.status().waiting > 0 {
-            server.database.preempt_transaction(grace_period).await;
-        }
+        let queues = server.queues.all();
+        join_all(queues.iter().map(|queue| queue.unblock(grace_period))).await;
     }
 }
 

@@ -1,26 +1,46 @@
-//! The server state shared by all requests: the node, the options, the budgets and the counters.
+//! The state that handlers use: a database, and the node, options, budgets and counters that all
+//! requests share.
 
+use std::ops::Deref;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use http::Request;
 
 use crate::auth::origin::OriginPolicy;
-use crate::handlers::queue::{Queue, QueueStatus};
+use crate::handlers::queue::Queue;
+use crate::handlers::queues::Queues;
 use crate::server::activity::RequestContext;
 use crate::server::body::Body;
 use crate::server::budget::{Budget, ClientId};
 use crate::server::options::HttpOptions;
+use crate::server::shares::Shares;
 use crate::telemetry::counters::HttpCounter;
 use crate::telemetry::history::History;
 use crate::telemetry::latency::RequestLatency;
 use crate::telemetry::otlp::RequestTracer;
-use host::Host;
+use host::{DatabaseGuard, DatabaseRecord, Host};
 use replica::{Client, Count, Counters, Database, NodeStatus};
 
-/// The state that every handler can access.
+/// The server as the handlers of one database see it. Each request for a named database has its
+/// own, so that nothing is kept for a database that sleeps.
 pub(crate) struct Server {
-    pub(crate) host: Host,
+    resources: Arc<ServerResources>,
     pub(crate) database: Database,
+    /// `None` for the default database.
+    pub(crate) named: Option<Named>,
+}
+
+/// A named database that is awake on this node. As an extension, it marks a forwarded request.
+#[derive(Clone)]
+pub(crate) struct Named {
+    pub(crate) record: Arc<DatabaseRecord>,
+    pub(crate) guard: DatabaseGuard,
+}
+
+/// The state that does not depend on the database.
+pub(crate) struct ServerResources {
+    pub(crate) host: Host,
     pub(crate) options: HttpOptions,
     /// The address that the listener is bound to.
     pub(crate) bind_addr: String,
@@ -38,13 +58,47 @@ pub(crate) struct Server {
     /// The budget for the disk space of uploads, in bytes.
     pub(crate) uploads: Budget,
     /// Accepted writes that have not been sent to the leader yet.
-    pub(crate) queue: Queue,
+    pub(crate) queues: Queues,
+    /// The requests that this node is forwarding to the replicas of named databases.
+    pub(crate) tunnels: Shares,
+    /// The requests for named databases that await their response. A write cannot be evicted, so
+    /// those of one database could otherwise hold all connections.
+    pub(crate) requests: Shares,
+}
+
+impl Deref for Server {
+    type Target = ServerResources;
+
+    fn deref(&self) -> &ServerResources {
+        &self.resources
+    }
 }
 
 impl Server {
-    /// The client to which a request's leases are charged: its user if authenticated, otherwise its
-    /// address.
+    /// Creates the server of the default database.
+    pub(crate) fn new(resources: ServerResources) -> Self {
+        Self {
+            database: resources.host.database().clone(),
+            resources: Arc::new(resources),
+            named: None,
+        }
+    }
+
+    /// Returns the server of a named database.
+    pub(crate) fn for_database(&self, named: Named) -> Self {
+        Self {
+            resources: Arc::clone(&self.resources),
+            database: Database::clone(&named.guard),
+            named: Some(named),
+        }
+    }
+
+    /// The client to which a request's leases are charged: its named database, or else its user if
+    /// authenticated, or else its address.
     pub(crate) fn client_id(&self, request: &Request<Body>) -> ClientId {
+        if let Some(named) = &self.named {
+            return ClientId::Database(named.record.uuid);
+        }
         if let Some(user) = Client::current().as_ref().and_then(Client::user) {
             return ClientId::User(user.to_owned());
         }
@@ -63,6 +117,14 @@ impl Server {
     /// The URL of a node's HTTP interface, without a path.
     pub(crate) fn url(&self, http_addr: &str) -> String {
         format!("{}://{http_addr}", self.scheme())
+    }
+
+    /// The URL of this database on a node. Clients drop a last segment that no slash follows.
+    pub(crate) fn database_url(&self, http_addr: &str) -> String {
+        match &self.named {
+            Some(named) => format!("{}/d/{}/", self.url(http_addr), named.record.name),
+            None => self.url(http_addr),
+        }
     }
 
     /// Returns the node's status, promptly even if the disk hangs.
@@ -89,8 +151,8 @@ impl Server {
         counts
     }
 
-    /// Returns the state of the write queue.
-    pub(crate) fn queue_status(&self) -> QueueStatus {
-        self.queue.status()
+    /// Returns the write queue of this database.
+    pub(crate) fn queue(&self) -> Arc<Queue> {
+        self.queues.of(self.named.as_ref().map(|it| it.record.uuid))
     }
 }

@@ -17,7 +17,7 @@ use replica::{ArchiveVerification, MemberStatus, NodeStatus, TransactionStats};
 
 use crate::server::body::{self, Body};
 use crate::server::state::Server;
-use crate::telemetry::{changes, health, mounts};
+use crate::telemetry::{changes, databases, health, mounts};
 
 #[derive(Clone, Debug, EncodeLabelSet, Eq, Hash, PartialEq)]
 struct Member {
@@ -61,7 +61,11 @@ fn prometheus_text(open_metrics: &str) -> String {
 /// Reads the current value of every metric.
 pub(crate) async fn collect(server: &Server) -> Registry {
     let status = server.status().await;
-    registry(server, &status)
+    let mut registry = registry(server, &status);
+    if let Some(summary) = server.host.databases().summary() {
+        databases::register(&mut registry, &summary, &status.name);
+    }
+    registry
 }
 
 /// A gauge's name, help text and value.
@@ -81,7 +85,8 @@ fn registry(server: &Server, status: &NodeStatus) -> Registry {
     for (name, help, value) in totals(status) {
         registry.register(name, help, ConstCounter::new(value));
     }
-    let queued = server.queue_status().waiting as f64;
+    let queues = server.queues.all();
+    let queued = queues.iter().map(|it| it.status().waiting).sum::<u64>() as f64;
     let queue = (
         "http_queued_requests",
         "Queued writes waiting to be executed",

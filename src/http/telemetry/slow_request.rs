@@ -48,7 +48,10 @@ pub(crate) fn log_with(
     let sql = info.sql.replace(['\n', '\r', '\t'], " ");
     // The JSON log format would write a `u128` as a string.
     let milliseconds = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
-    tracing::info!(milliseconds, rows, %client, %user, statements, %sql, %outcome, "slow request");
+    let database = server.named.as_ref().map(|it| it.record.name.as_str());
+    tracing::info!(
+        milliseconds, rows, database, %client, %user, statements, %sql, %outcome, "slow request"
+    );
 }
 
 /// Counts the returned rows.

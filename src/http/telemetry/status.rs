@@ -22,6 +22,7 @@ use serde_json::{Value, json};
 
 use host::HostConfig;
 use replica::{ArchiveStatus, MemberStatus, NodeStatus, RepairStatus, SqliteInfo};
+use replica::{Client, Permission};
 
 use crate::encoding::date::timestamp;
 use crate::encoding::duration;
@@ -34,7 +35,11 @@ use crate::server::respond;
 use crate::server::state::Server;
 use crate::telemetry::{changes, health, mounts};
 
-pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response<Body> {
+pub(crate) async fn handle(
+    server: &Server,
+    parameters: &Parameters,
+    client: &Client,
+) -> Response<Body> {
     let status = server.status().await;
     let facts = server.database.monitor().sqlite_info().await;
     let health = server.database.monitor().health();
@@ -52,7 +57,7 @@ pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response
             "allow_origin": server.options.allow_origin.as_deref().unwrap_or_default(),
             "auth": if server.host.users().has_credential_store() { "enabled" } else { "disabled" },
             "bind_addr": server.bind_addr,
-            "queue": queued::report(&server.queue_status()),
+            "queue": queued::report(&server.queue().status()),
             "tls": tls(server),
         },
         "memory": memory(server),
@@ -60,12 +65,20 @@ pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response
         "node": process(server),
         "os": operating_system(),
         "runtime": runtime(),
-        "store": store(server.host.config(), &status, &facts),
+        "store": store(server, &status, &facts),
         "transactions": transactions(server),
         "wallaby": wallaby(server, &status),
     });
-    for report in &server.options.reports {
-        tree[report.key] = (report.value)();
+    if server.named.is_none() {
+        for report in &server.options.reports {
+            tree[report.key] = (report.value)();
+        }
+        if let Some(summary) = server.host.databases().summary() {
+            tree["databases"] = json!(summary);
+        }
+    }
+    if !client.permits(&[Permission::Status]) {
+        tree = for_tenant(&tree);
     }
     let selected = match parameters.text("key") {
         Some(key) => select(&tree, key),
@@ -80,6 +93,20 @@ pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response
         body = json::indent(&body);
     }
     respond::json(StatusCode::OK, body)
+}
+
+/// The parts that rqlite's clients need in order to connect. None concerns another database.
+fn for_tenant(tree: &Value) -> Value {
+    let (store, sqlite) = (&tree["store"], &tree["store"]["sqlite3"]);
+    json!({
+        "build": tree["build"],
+        "store": {
+            "leader": store["leader"],
+            "node_id": store["node_id"],
+            "ready": store["ready"],
+            "sqlite3": { "db_size": sqlite["db_size"], "version": sqlite["version"] },
+        },
+    })
 }
 
 /// Returns the subtree at a dot-separated path.
@@ -169,7 +196,8 @@ fn runtime() -> Value {
     })
 }
 
-fn store(options: &HostConfig, status: &NodeStatus, facts: &SqliteInfo) -> Value {
+fn store(server: &Server, status: &NodeStatus, facts: &SqliteInfo) -> Value {
+    let config = server.database.config();
     let leader = status.leader.as_ref();
     let nodes: Vec<_> = status
         .members
@@ -188,10 +216,10 @@ fn store(options: &HostConfig, status: &NodeStatus, facts: &SqliteInfo) -> Value
         "db_conf": { "fk_constraints": status.foreign_keys },
         "dir": status.data_dir,
         "dir_size": status.disk_usage.dir_bytes,
-        "election_timeout": duration::format(options.database.election_timeout()),
+        "election_timeout": duration::format(config.election_timeout()),
         "fsm_index": status.applied_index,
         "fsm_term": status.applied_term,
-        "heartbeat_timeout": duration::format(options.database.heartbeat()),
+        "heartbeat_timeout": duration::format(config.heartbeat()),
         "leader": {
             "addr": leader.map_or("", |leader| leader.raft_addr.as_str()),
             "node_id": leader.map_or("", |leader| leader.name.as_str()),
@@ -202,12 +230,12 @@ fn store(options: &HostConfig, status: &NodeStatus, facts: &SqliteInfo) -> Value
         "raft": raft(status),
         "raft_id": status.raft_id.to_string(),
         "ready": status.ready,
-        "reap_read_only_timeout": duration::format(options.database.reap_replicas),
-        "reap_timeout": duration::format(options.database.reap_voters),
-        "snapshot_interval": duration::format(options.database.checkpoint_interval),
+        "reap_read_only_timeout": duration::format(config.reap_replicas),
+        "reap_timeout": duration::format(config.reap_voters),
+        "snapshot_interval": duration::format(config.checkpoint_interval),
         "snapshot_store": snapshot_store(status),
-        "snapshot_threshold": options.database.checkpoint_entries,
-        "sqlite3": sqlite(options, status, facts),
+        "snapshot_threshold": config.checkpoint_entries,
+        "sqlite3": sqlite(server.host.config(), status, facts),
     });
     if let Some(applied_at) = status.applied_at {
         store["fsm_update_time"] = json!(timestamp(applied_at));

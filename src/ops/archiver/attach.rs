@@ -63,9 +63,14 @@ fn start_timeline(
     previous: Previous,
 ) -> Result<(Session, Option<SnapshotReader>), ArchiveError> {
     let (snapshot, state) = context.freeze()?;
+    if let Some(named) = &context.named {
+        named.create_label(&context.store)?;
+    }
     let (.., started_empty) = context.database.archiving().provenance()?;
     let (mut reason, parent, starts_ahead) = match (common, restored_from(catalog, &state)) {
         (Some(common), _) => branch(context, &common, &state, previous)?,
+        // The group may have been seeded from a survivor, whose data differs from the parent's.
+        (None, Some(parent)) if context.named.is_some() => (Reason::Restore, Some(parent), true),
         // The tag precedes the load, which may have failed.
         (None, Some(parent)) if !started_empty => {
             let is_unchanged = state
@@ -73,7 +78,10 @@ fn start_timeline(
                 .is_some_and(|it| context.database.archiving().is_first_commit(it));
             (Reason::Restore, Some(parent), !is_unchanged)
         }
-        (None, _) => (Reason::New, None, snapshot.page_count() > 1),
+        (None, _) => {
+            let has_catalog = state.settings.is_some_and(|it| it.catalog.is_some());
+            (Reason::New, None, has_catalog || snapshot.page_count() > 1)
+        }
     };
     if previous == Previous::Deleted {
         reason = Reason::Gap;

@@ -53,13 +53,7 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
                 AUDIT_RETRY
             };
             audit_at = Instant::now() + pause;
-            let problem = result.unwrap_or_else(|error| {
-                let cause = format!("checking or expiring the recovery window failed: {error}");
-                Some(Problem::warning(
-                    cause,
-                    "Check the store, and the permissions to list, read and delete objects.",
-                ))
-            });
+            let problem = problem_of(result);
             database.monitor().report(Check::ArchiveIntegrity, problem);
         }
         let is_acknowledged = earlier.is_none_or(|it| it.2 != progress.acknowledged);
@@ -75,8 +69,19 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     }
 }
 
+/// The problem that an audit has found, or has had.
+pub(super) fn problem_of(result: Result<Option<Problem>, archive::Error>) -> Option<Problem> {
+    result.unwrap_or_else(|error| {
+        Some(Problem::warning(
+            format!("checking or expiring the recovery window failed: {error}"),
+            "Check the store, and the permissions to list, read and delete objects.",
+        ))
+    })
+}
+
+/// What earlier audits have done.
 #[derive(Default)]
-struct Audit {
+pub(super) struct Audit {
     /// The newest snapshot that has been read back.
     checked: Option<(TimelineId, u64)>,
     /// The newest snapshot for which retention has been applied.
@@ -87,7 +92,7 @@ struct Audit {
 }
 
 impl Audit {
-    fn run(
+    pub(super) fn run(
         &mut self,
         context: &Context,
         progress: &Progress,
@@ -116,7 +121,8 @@ impl Audit {
         // A failure to delete must not hide the state of the recovery window.
         let mut expiry = Ok(());
         // Only a new snapshot expires old ones, so merely starting a clone deletes nothing.
-        if *self.expired.get_or_insert((id, index)) != (id, index) {
+        // A named database is not audited when it opens.
+        if *self.expired.get_or_insert((id, index)) != (id, index) || context.named.is_some() {
             expiry = archive::expire(
                 &catalog,
                 catalog.choose(Some(id))?,
@@ -196,7 +202,7 @@ fn remedy(context: &Context) -> String {
 }
 
 /// Returns whether the verification passed.
-fn verify_and_report(context: &Context, timeline: TimelineId) -> bool {
+pub(super) fn verify_and_report(context: &Context, timeline: TimelineId) -> bool {
     let database = &context.database;
     let result = verify(context, timeline);
     let problem = result.as_ref().err().map(|error| match error {

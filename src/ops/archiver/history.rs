@@ -80,6 +80,10 @@ fn compare(context: &Context, state: &State) -> Result<Match, ArchiveError> {
     let Some(commit) = state.data() else {
         return Ok(Match::No);
     };
+    // Every group of a named database starts a log of its own.
+    if context.named.is_some() && state.cluster != applied.cluster {
+        return Ok(Match::No);
+    }
     let is_same = match log.deltas_after(commit.index.saturating_sub(1), commit.index, 1)? {
         Some(own) => Some(
             own.entries

@@ -7,11 +7,13 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use archive::{Name, PageFile, State, Tag, TagKind};
 
+use super::limits::SMALL_BYTES;
 use super::session::Session;
 use super::{ArchiveError, Context};
 use replica::files::Manifest;
@@ -24,6 +26,8 @@ pub(super) struct PageUploads {
     /// Whether the session that started the running upload has ended.
     pub(super) is_orphaned: bool,
     needs_staging: bool,
+    /// The index of the last snapshot that was uploaded.
+    pub(super) stored_snapshot: Option<u64>,
     /// The error of the last upload, and when it was noticed.
     pub(super) failure: Option<(String, Instant)>,
 }
@@ -66,6 +70,8 @@ impl PageUploads {
             self.needs_staging || session.is_snapshot_due(&context.options, requested);
         let interval = match self.failure {
             Some(_) => Duration::ZERO,
+            // Each waking restarts the interval, and reads the log since the last page file.
+            None if context.named.is_some() && session.inherited >= INHERITED_MAX => Duration::ZERO,
             None => context.options.incremental_interval,
         };
         if !is_snapshot && !session.is_incremental_due(interval) {
@@ -95,6 +101,10 @@ impl PageUploads {
         self.start(context, session, source, is_snapshot)
     }
 
+    pub(super) const fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+
     /// Forgets finished uploads, on a node that no longer leads.
     pub(super) fn discard(&mut self) {
         self.running.take_if(|thread| thread.is_finished());
@@ -116,6 +126,9 @@ impl PageUploads {
             Outcome::Stored(name) => {
                 self.failure = None;
                 session.finish_page_file(name);
+                if let Name::Snapshot(index) = name {
+                    self.stored_snapshot = Some(index);
+                }
             }
             Outcome::Revoked => self.needs_staging = true,
             Outcome::Failed(error) => {
@@ -156,7 +169,14 @@ impl PageUploads {
         };
         let (store, is_first) = (session.store.clone(), session.is_new);
         let directory = context.database.config().data_dir.clone();
+        let limits = context.named.as_ref().map(|it| Arc::clone(&it.limits));
+        let runtime = context.runtime.clone();
         let upload = move || {
+            let is_small = page_count.0 as usize <= SMALL_BYTES / page_size.len();
+            let _permit = limits.map(|it| {
+                let limit = if is_small { &it.small } else { &it.large };
+                runtime.block_on(limit.acquire())
+            });
             let mut result =
                 file.upload(
                     &store,
@@ -213,4 +233,5 @@ fn stage(context: &Context) -> Result<(Source, State), ArchiveError> {
     }
 }
 
+const INHERITED_MAX: usize = 8;
 const RETRY_DELAY: Duration = Duration::from_secs(10);

@@ -8,6 +8,7 @@ use archive::{
     timestamp,
 };
 
+use super::limits::SMALL_BYTES;
 use super::{ArchiveError, ArchiveOptions, Context, history};
 use replica::{Deltas, NodeCounter, Watchdog};
 
@@ -22,6 +23,8 @@ pub(super) struct Session {
     pub(super) is_new: bool,
     /// The difference between this node's clock and the store's, at the last upload.
     pub(super) clock_skew: Duration,
+    /// The log objects of earlier sessions that no page file covers.
+    pub(super) inherited: usize,
     /// When this session uploaded `last`, by this node's clock.
     uploaded_at: Option<SystemTime>,
     /// The log object of the last upload attempt.
@@ -50,6 +53,7 @@ impl Session {
             snapshot: None,
             is_new: true,
             clock_skew: Duration::ZERO,
+            inherited: 0,
             uploaded_at: None,
             attempted: None,
             sequence: 0,
@@ -100,6 +104,7 @@ impl Session {
         for segment in log::segments(store, base, end)? {
             if segment.name.start() <= reached && segment.last > reached {
                 self.changed.add(&log::read(store, segment.name)?);
+                self.inherited += 1;
                 (reached, self.last) = (segment.last, Some(segment.name));
             }
         }
@@ -146,7 +151,10 @@ impl Session {
         // them would create an object per commit.
         let database = &context.database;
         let end = upto.unwrap_or(database.archiving().applied_state()?.index);
-        let batch_bytes = database.config().memory.log_object_bytes();
+        let batch_bytes = match context.named {
+            Some(_) => SMALL_BYTES,
+            None => database.config().memory.log_object_bytes(),
+        };
         while self.state.index < end {
             let limit = self.state.index + BATCH_ENTRIES_MAX;
             let deltas =
@@ -248,7 +256,7 @@ impl Session {
 
     /// Records that the page file of [`Session::begin_page_file`] has been stored.
     pub(super) fn finish_page_file(&mut self, name: Name) {
-        self.base = Some(name.end());
+        (self.base, self.inherited) = (Some(name.end()), 0);
         self.changed = self.changed_meanwhile.clone();
         if let Name::Snapshot(index) = name {
             (self.snapshot, self.is_new) = (Some(index), false);

@@ -1,6 +1,7 @@
 //! The archiver's main loop. A leader writes its timeline and watches for other writers. A follower
 //! tracks the end of the archive, and retains its log from there in case it becomes the leader.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use archive::{Catalog, TagKind, Timeline};
@@ -13,47 +14,20 @@ use crate::background::StopSignal;
 use crate::idle_backoff::IdleBackoff;
 use replica::{Check, NodeCounter, Problem, Watchdog};
 
-pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
-    let url = context.store.url();
-    let cause = format!("archiving to {url} has made no progress for {HANG_TIMEOUT:?}");
-    let hang = Problem::critical(cause, STORE_REMEDY);
-    let interval = context.options.incremental_interval;
-    let mut writer = Writer {
-        context,
-        watchdog: context
-            .database
-            .monitor()
-            .watchdog(Check::Archive, HANG_TIMEOUT, hang),
-        catalog: None,
-        leader_probes: IdleBackoff::new(
-            interval.min(LEADER_PROBE_INTERVAL),
-            interval.min(LEADER_IDLE_INTERVAL),
-        ),
-        follower_probes: IdleBackoff::new(FOLLOWER_PROBE_INTERVAL, FOLLOWER_IDLE_INTERVAL),
-        session: None,
-        previous: Previous::None,
-        pages: PageUploads::default(),
-    };
+pub(super) fn run(context: &Arc<Context>, stop_signal: &StopSignal) {
+    let (mut writer, watchdog) = (Writer::new(Arc::clone(context)), watchdog(context));
     let (mut pause, mut follower_pause) = (READY_POLL, READY_POLL);
     while stop_signal.wait_by_role(&context.database, pause, follower_pause) {
-        writer.watchdog.reset();
         let is_leader = context.is_active();
-        let result = if is_leader {
-            writer.lead()
-        } else {
-            writer.follow()
+        (pause, follower_pause) = match (writer.step(is_leader, &watchdog), is_leader) {
+            (false, _) => (RETRY_DELAY, RETRY_DELAY),
+            (true, true) => (UPLOAD_INTERVAL, UPLOAD_INTERVAL),
+            (true, false) => (READY_POLL, FOLLOWER_PROBE_INTERVAL),
         };
-        writer.watchdog.reset();
-        (pause, follower_pause) = match (&result, is_leader) {
-            (Err(_), _) => (RETRY_DELAY, RETRY_DELAY),
-            (Ok(()), true) => (UPLOAD_INTERVAL, UPLOAD_INTERVAL),
-            (Ok(()), false) => (READY_POLL, FOLLOWER_PROBE_INTERVAL),
-        };
-        writer.report(result.err());
     }
     // No other leader may follow to upload the commits of the last second.
     if context.is_active() {
-        let flushed = writer.lead();
+        let flushed = writer.lead(&watchdog);
         writer.pages.wait();
         if let Err(error) = flushed {
             tracing::warn!(%error, "the last commits were not archived before shutdown");
@@ -61,9 +35,21 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     }
 }
 
-struct Writer<'a> {
-    context: &'a Context,
-    watchdog: Watchdog,
+/// Reports a step that hangs.
+pub(super) fn watchdog(context: &Context) -> Watchdog {
+    let (url, monitor) = (context.store.url(), context.database.monitor());
+    let cause = format!("archiving to {url} has made no progress for {HANG_TIMEOUT:?}");
+    let hang = Problem::critical(cause, STORE_REMEDY);
+    monitor.watchdog(Check::Archive, HANG_TIMEOUT, hang)
+}
+
+/// The state that the loop keeps between its steps.
+pub(super) struct Writer {
+    context: Arc<Context>,
+    /// Whether the last step was a leader's.
+    pub(super) is_leading: bool,
+    /// Whether the last probe has failed the check `archive_timeline`.
+    pub(super) has_conflict: bool,
     catalog: Option<Catalog>,
     leader_probes: IdleBackoff,
     follower_probes: IdleBackoff,
@@ -72,12 +58,64 @@ struct Writer<'a> {
     pages: PageUploads,
 }
 
-impl Writer<'_> {
-    fn lead(&mut self) -> Result<(), ArchiveError> {
-        let result = self.write();
+impl Writer {
+    pub(super) fn new(context: Arc<Context>) -> Self {
+        let interval = context.options.incremental_interval;
+        let (leader_interval, follower_interval) = match context.named {
+            Some(_) => (NAMED_PROBE_INTERVAL, NAMED_PROBE_INTERVAL),
+            None => (LEADER_PROBE_INTERVAL, FOLLOWER_PROBE_INTERVAL),
+        };
+        Self {
+            context,
+            is_leading: false,
+            has_conflict: false,
+            catalog: None,
+            leader_probes: IdleBackoff::new(
+                interval.min(leader_interval),
+                interval.min(LEADER_IDLE_INTERVAL),
+            ),
+            follower_probes: IdleBackoff::new(follower_interval, FOLLOWER_IDLE_INTERVAL),
+            session: None,
+            previous: Previous::None,
+            pages: PageUploads::default(),
+        }
+    }
+
+    /// Does what is due, reports the outcome, and returns whether it succeeded.
+    pub(super) fn step(&mut self, is_leader: bool, watchdog: &Watchdog) -> bool {
+        watchdog.reset();
+        self.is_leading = is_leader;
+        let result = if is_leader {
+            self.lead(watchdog)
+        } else {
+            self.follow()
+        };
+        watchdog.reset();
+        let has_succeeded = result.is_ok();
+        self.report(result.err());
+        has_succeeded
+    }
+
+    /// Whether the upload of a page file has started, and no step has seen its end.
+    pub(super) const fn is_uploading(&self) -> bool {
+        self.pages.is_running()
+    }
+
+    /// The index of the last snapshot that this writer has uploaded.
+    pub(super) const fn stored_snapshot(&self) -> Option<u64> {
+        self.pages.stored_snapshot
+    }
+
+    /// Makes a leader's next step read the tags again.
+    pub(super) const fn probe_next(&mut self) {
+        self.leader_probes.reset();
+    }
+
+    fn lead(&mut self, watchdog: &Watchdog) -> Result<(), ArchiveError> {
+        let result = self.write(watchdog);
         if self.detach_after(&result) {
             // Routine after a leader change, so only a second failure is reported.
-            let result = self.write();
+            let result = self.write(watchdog);
             self.detach_after(&result);
             return result;
         }
@@ -103,8 +141,8 @@ impl Writer<'_> {
         true
     }
 
-    fn write(&mut self) -> Result<(), ArchiveError> {
-        let context = self.context;
+    fn write(&mut self, watchdog: &Watchdog) -> Result<(), ArchiveError> {
+        let context = &*self.context;
         let (session, catalog) = match (&mut self.session, &mut self.catalog) {
             (Some(session), Some(catalog)) => (session, catalog),
             (session, catalog) => {
@@ -125,7 +163,7 @@ impl Writer<'_> {
                 (session, catalog)
             }
         };
-        session.append(context, None, &self.watchdog)?;
+        session.append(context, None, watchdog)?;
         let id = session.store.timeline();
         if self.leader_probes.is_due(&context.database) {
             let is_named = context.check_name()?;
@@ -135,6 +173,7 @@ impl Writer<'_> {
             if !is_named && problem.is_none() {
                 context.claim_name()?;
             }
+            self.has_conflict = problem.is_some();
             self.leader_probes.finish(problem.is_none());
             context
                 .database
@@ -143,8 +182,7 @@ impl Writer<'_> {
         }
         let timeline = catalog.choose(Some(id))?;
         let requested = timeline.tagged(TagKind::SnapshotRequest);
-        self.pages
-            .poll(context, session, requested, &self.watchdog)?;
+        self.pages.poll(context, session, requested, watchdog)?;
         *context.progress.lock() = session.snapshot.map(|snapshot| Progress {
             timeline: id,
             state: session.state,
@@ -159,7 +197,10 @@ impl Writer<'_> {
             .database
             .archiving()
             .update_archive_status(|status| {
-                (status.timeline, status.index) = (Some(id.0), session.state.index);
+                status.timeline = Some(id.0);
+                // A named database sleeps once this index says that it can be restored.
+                let is_early = context.named.is_some() && session.snapshot.is_none();
+                status.index = if is_early { 0 } else { session.state.index };
                 status.complete_at = session.snapshot.map(|_| SystemTime::now());
             });
         Ok(())
@@ -171,7 +212,7 @@ impl Writer<'_> {
             store,
             progress,
             ..
-        } = self.context;
+        } = &*self.context;
         (self.session, self.previous) = (None, Previous::None);
         self.pages.discard();
         *progress.lock() = None;
@@ -190,8 +231,12 @@ impl Writer<'_> {
             none => none.insert(Catalog::load(store)?),
         };
         self.follower_probes.finish(true);
-        let heads = catalog.timelines().filter_map(|it| it.head?.state);
-        let own = heads.filter(|state| history::can_continue(self.context, state).unwrap_or(false));
+        let is_default = self.context.named.is_none();
+        let counts = |it: &&Timeline| is_default || it.tagged(TagKind::WindowStart).is_some();
+        let timelines = catalog.timelines().filter(counts);
+        let heads = timelines.filter_map(|it| it.head?.state);
+        let own =
+            heads.filter(|state| history::can_continue(&self.context, state).unwrap_or(false));
         if let Some(index) = own.map(|state| state.index).max() {
             database
                 .archiving()
@@ -203,7 +248,7 @@ impl Writer<'_> {
     fn report(&self, error: Option<ArchiveError>) {
         let Context {
             database, store, ..
-        } = self.context;
+        } = &*self.context;
         let is_leader = self.context.is_active();
         // Losing the leadership in mid-attempt is not a failure of the archive. A node learns
         // that it cannot commit before it learns of its successor.
@@ -292,13 +337,15 @@ fn timeline_problem(catalog: &Catalog, own: &Timeline) -> Option<Problem> {
 }
 
 /// One second between a commit and its arrival in the store, less the time for the upload.
-const UPLOAD_INTERVAL: Duration = Duration::from_millis(850);
+pub(super) const UPLOAD_INTERVAL: Duration = Duration::from_millis(850);
 /// How often a node that has been elected checks whether it can begin.
 const READY_POLL: Duration = Duration::from_millis(200);
-const RETRY_DELAY: Duration = Duration::from_secs(2);
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Together with the client's retries, a failure becomes visible within ten seconds.
 const LEADER_PROBE_INTERVAL: Duration = Duration::from_secs(4);
 const FOLLOWER_PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// The probes of the default database already notice an outage.
+const NAMED_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// The longest that an idle leader takes to notice another writer, or `wallaby archive`'s requests.
 const LEADER_IDLE_INTERVAL: Duration = Duration::from_secs(120);
 const FOLLOWER_IDLE_INTERVAL: Duration = Duration::from_secs(3600);

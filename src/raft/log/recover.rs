@@ -191,7 +191,12 @@ fn create(
         previous_chain: 0,
         metadata,
     };
-    let first = Segment::create(files, &header, options.segment_bytes)?;
+    let first = Segment::create(
+        files,
+        &header,
+        options.segment_bytes,
+        options.preallocate_bytes,
+    )?;
     let table = Table::new(metadata, options.cache_bytes_max);
     Ok(Recovered {
         table,

@@ -17,9 +17,9 @@ use super::{Corruption, LogError, LogIdentity};
 use crate::codec::decode_entry;
 use crate::{Entry, LogId};
 
-/// Preallocation step. Small enough that the extra sync is barely noticeable, and large enough that
-/// it happens only once in hundreds of batches.
-const PREALLOCATE_BYTES: u64 = 1 << 20;
+/// The largest preallocation step. Small enough that the extra sync is barely noticeable, and large
+/// enough that it happens only once in hundreds of batches.
+pub(super) const PREALLOCATE_BYTES: u64 = 1 << 20;
 /// Name of a segment that is being created. Recovery removes a leftover file with this name.
 pub(super) const TEMPORARY_NAME: &str = "segment.new";
 const SUFFIX: &str = ".log";
@@ -141,6 +141,7 @@ impl Segment {
         files: &Arc<dyn Files>,
         header: &SegmentHeader,
         capacity: u64,
+        preallocate_bytes: u64,
     ) -> Result<Self, LogError> {
         let name = SegmentName {
             number: header.number,
@@ -155,7 +156,7 @@ impl Segment {
         let file = files
             .create(TEMPORARY_NAME)
             .map_err(|source| io("create", source))?;
-        let length = PREALLOCATE_BYTES.min(capacity).max(HEADER_BYTES as u64);
+        let length = preallocate_bytes.min(capacity).max(HEADER_BYTES as u64);
         let mut bytes = head;
         bytes.resize(
             usize::try_from(length).expect("the preallocation size fits in usize"),
@@ -219,12 +220,14 @@ impl Segment {
 
     /// Preallocates more space if little is left. Called after the batch is acknowledged, to keep
     /// the extra sync out of that batch's latency.
-    pub(super) fn grow(&mut self) -> Result<(), LogError> {
+    pub(super) fn grow(&mut self, step_min: u64) -> Result<(), LogError> {
+        let step = (self.end / 2).next_multiple_of(4096);
+        let step = step.min(PREALLOCATE_BYTES).max(step_min);
         let left = self.length - self.end;
-        if left >= PREALLOCATE_BYTES / 2 || self.length >= self.capacity {
+        if left >= step / 2 || self.length >= self.capacity {
             return Ok(());
         }
-        let more = PREALLOCATE_BYTES.min(self.capacity - self.length);
+        let more = step.min(self.capacity - self.length);
         let zeros = vec![0; usize::try_from(more).expect("the preallocation size fits in usize")];
         let file = &self.shared.file;
         let written = file.write_all_at(&zeros, self.length);

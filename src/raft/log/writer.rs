@@ -23,9 +23,6 @@ use super::{LogError, LogOptions};
 use crate::LogId;
 use crate::codec::decode_entry_log_id;
 
-/// Replacing a smaller segment would free little more than its successor preallocates.
-const EARLY_ROLL_BYTES_MIN: u64 = 2 << 20;
-
 /// State owned by the writer thread, which is the only thread that modifies segments.
 struct Writer {
     shared: Arc<LogQueue>,
@@ -229,7 +226,12 @@ impl Writer {
             .options
             .segment_bytes
             .max(HEADER_BYTES as u64 + bytes as u64);
-        let next = Segment::create(&self.files, &header, capacity)?;
+        let next = Segment::create(
+            &self.files,
+            &header,
+            capacity,
+            self.options.preallocate_bytes,
+        )?;
         self.segments.push_back(next);
         Ok(())
     }
@@ -242,14 +244,16 @@ impl Writer {
         {
             remove_purged(self.files.as_ref(), &mut self.segments, self.written.purged)?;
         }
+        let preallocate_bytes = self.options.preallocate_bytes;
+        // Replacing a smaller segment would free little more than its successor preallocates.
         if self.shared.is_space_wanted.swap(false, Ordering::AcqRel)
             && self.segments.len() == 1
-            && self.current().end >= EARLY_ROLL_BYTES_MIN
+            && self.current().end >= 2 * preallocate_bytes
         {
             self.roll(0)?;
             remove_purged(self.files.as_ref(), &mut self.segments, self.written.purged)?;
         }
-        self.current().grow()?;
+        self.current().grow(preallocate_bytes)?;
         self.count_bytes();
         Ok(())
     }

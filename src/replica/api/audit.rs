@@ -2,7 +2,8 @@
 //!
 //! Each kind of event has a budget of lines per minute for each user or anonymous address, so a
 //! flood hides nothing of another kind or another user. Events beyond a budget are counted, and
-//! reported with the range of their Raft indexes.
+//! reported with the range of their Raft indexes. The named databases share a second set of
+//! budgets, so tenants hide nothing that concerns the cluster or its default database.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,7 +20,7 @@ pub const AUDIT_TARGET: &str = "audit";
 /// The kinds of event, which have separate budgets.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum AuditKind {
-    /// A wrong password, or an unknown username.
+    /// A wrong password, an unknown username, or a token that is not valid.
     FailedLogin,
     /// An administrative request without the permission for it.
     Denied,
@@ -42,7 +43,8 @@ pub struct AuditEvent<'a> {
     pub action: &'a str,
     /// How it ended.
     pub outcome: &'a str,
-    /// The index of the commit. `None` stands for the index that this node has applied.
+    /// The index of the commit. `None` stands for the index that this node has applied, or for 0
+    /// in a named database.
     pub raft_index: Option<u64>,
 }
 
@@ -54,7 +56,8 @@ pub(crate) struct AuditLog {
 
 struct State {
     window_start: Instant,
-    budgets: BTreeMap<AuditKind, BTreeMap<Source, Budget>>,
+    /// By kind, and by whether the database is a named one.
+    budgets: BTreeMap<(AuditKind, bool), BTreeMap<Source, Budget>>,
 }
 
 #[derive(Eq, Ord, PartialEq, PartialOrd)]
@@ -79,6 +82,7 @@ struct Suppressed {
 }
 
 struct Line {
+    database: Option<String>,
     user: String,
     client: String,
     action: String,
@@ -99,6 +103,7 @@ impl AuditLog {
     /// Logs an event. For a failed login, `user` is the name that was tried.
     pub(crate) fn record(
         &self,
+        database: Option<String>,
         user: Option<&str>,
         address: Option<IpAddr>,
         event: AuditEvent<'_>,
@@ -109,18 +114,20 @@ impl AuditLog {
             (_, None) => Source::Others,
         };
         let client = address.map(|address| address.to_canonical().to_string());
+        let raft_index = event.raft_index.or(database.as_ref().map(|_| 0));
         let line = Line {
+            database,
             user: truncate(user.unwrap_or_default(), USER_CHARS_MAX),
             client: client.unwrap_or_default(),
             action: truncate(event.action, ACTION_CHARS_MAX),
-            raft_index: event.raft_index.unwrap_or_else(&self.applied_index),
+            raft_index: raft_index.unwrap_or_else(&self.applied_index),
         };
         let Some(line) = self.state.lock().admit(event.kind, source, line) else {
             return;
         };
         tracing::info!(target: AUDIT_TARGET, user = line.user, client = line.client,
             raft_index = line.raft_index, action = line.action, outcome = event.outcome,
-            "{}", event.kind.name());
+            database = line.database, "{}", event.kind.name());
     }
 
     /// Reports the events that have exceeded their budgets since the last call, and renews the
@@ -128,7 +135,7 @@ impl AuditLog {
     pub(crate) fn flush(&self) {
         let mut state = self.state.lock();
         let mut reports = Vec::new();
-        for (kind, budgets) in &mut state.budgets {
+        for ((kind, _), budgets) in &mut state.budgets {
             let suppressed = budgets.values_mut().filter_map(|it| it.suppressed.take());
             reports.extend(suppressed.map(|suppressed| (*kind, suppressed)));
         }
@@ -141,7 +148,7 @@ impl AuditLog {
             let last = suppressed.last;
             tracing::warn!(target: AUDIT_TARGET, kind = kind.name(), count = suppressed.count,
                 first_raft_index = suppressed.first_index, user = last.user, client = last.client,
-                raft_index = last.raft_index, action = last.action,
+                raft_index = last.raft_index, action = last.action, database = last.database,
                 "events were suppressed; this is the last one");
         }
     }
@@ -156,7 +163,8 @@ impl fmt::Debug for AuditLog {
 impl State {
     /// Returns the line if it is within its budget, and otherwise counts it.
     fn admit(&mut self, kind: AuditKind, source: Source, line: Line) -> Option<Line> {
-        let budgets = self.budgets.entry(kind).or_default();
+        let is_named = line.database.is_some();
+        let budgets = self.budgets.entry((kind, is_named)).or_default();
         let has_place = budgets.len() < SOURCES_MAX || budgets.contains_key(&source);
         let source = if has_place { source } else { Source::Others };
         let budget = budgets.entry(source).or_default();

@@ -4,8 +4,10 @@
 //! its own credential store. A permission revoked on the leader therefore takes effect even if a
 //! follower still grants it.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -18,6 +20,27 @@ pub struct Credentials {
     /// The password in plain text.
     pub password: String,
 }
+
+impl Credentials {
+    /// The credentials of a client that has a token for `database`.
+    #[must_use]
+    pub fn of_token(database: &str, token: String) -> Self {
+        Self {
+            username: format!("{TOKEN_USER_PREFIX}{database}"),
+            password: token,
+        }
+    }
+
+    /// The database and the token that [`Self::of_token`] was given.
+    #[must_use]
+    pub fn token(&self) -> Option<(&str, &str)> {
+        let database = self.username.strip_prefix(TOKEN_USER_PREFIX)?;
+        Some((database, &self.password))
+    }
+}
+
+/// Neither the users file nor a request can have a username with a colon.
+const TOKEN_USER_PREFIX: &str = "token:";
 
 /// Omits the password, so that it never reaches a log.
 impl fmt::Debug for Credentials {
@@ -63,14 +86,17 @@ pub enum Permission {
     ChangesAdmin,
     /// `mount`: write through a mount, which can replace any page.
     Mount,
+    /// `databases`: create, list and delete databases, and issue their tokens.
+    Databases,
 }
 
 impl Permission {
     /// All permissions, by name.
-    pub const ALL: [(Self, &'static str); 16] = [
+    pub const ALL: [(Self, &'static str); 17] = [
         (Self::Backup, "backup"),
         (Self::Changes, "changes"),
         (Self::ChangesAdmin, "changes-admin"),
+        (Self::Databases, "databases"),
         (Self::Execute, "execute"),
         (Self::Join, "join"),
         (Self::JoinReadOnly, "join-read-only"),
@@ -95,6 +121,42 @@ impl Permission {
     }
 }
 
+/// The databases on which a user's permissions apply.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub enum UserDatabases {
+    /// The default database.
+    #[default]
+    Default,
+    /// Every database.
+    All,
+    /// The databases with these names. Such a user is *limited*, and cannot administer the cluster.
+    Only(Arc<BTreeSet<String>>),
+}
+
+impl UserDatabases {
+    /// The name of the default database.
+    pub const DEFAULT_NAME: &'static str = "default";
+
+    /// Whether the database with this name is one of them.
+    #[must_use]
+    pub fn contains(&self, name: &str) -> bool {
+        match self {
+            Self::Default => name == Self::DEFAULT_NAME,
+            Self::All => true,
+            Self::Only(names) => names.contains(name),
+        }
+    }
+}
+
+/// What authorization needs to know about a named database.
+pub trait DatabaseScope: fmt::Debug + Send + Sync {
+    /// The name of the database, or an empty one if this node does not know it.
+    fn name(&self) -> String;
+
+    /// The permissions that `token` grants on the database now.
+    fn token_permissions(&self, token: &str) -> &'static [Permission];
+}
+
 /// What a credential store knows about a password without computing a hash.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum PasswordCheck {
@@ -115,6 +177,17 @@ pub trait CredentialStore: fmt::Debug + Send + Sync {
     /// Whether the caller has all of `permissions`. Never computes a hash: a caller is anonymous
     /// unless [`Self::check`] finds the password correct.
     fn permits(&self, caller: Option<&Credentials>, permissions: &[Permission]) -> bool;
+
+    /// Like [`Self::permits`], which concerns the cluster and its default database, for the
+    /// database with this name.
+    fn permits_on(&self, _name: &str, _caller: Option<&Credentials>, _: &[Permission]) -> bool {
+        false
+    }
+
+    /// The databases of this user, or with `None` those of anonymous clients.
+    fn databases(&self, _username: Option<&str>) -> UserDatabases {
+        UserDatabases::Default
+    }
 
     /// Checks a password without computing a hash.
     fn check(&self, caller: &Credentials) -> PasswordCheck;

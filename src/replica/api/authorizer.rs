@@ -3,19 +3,21 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::audit::AuditLog;
-use super::auth::{CredentialStore, Credentials, Permission};
+use super::audit::{AuditEvent, AuditKind, AuditLog};
+use super::auth::{CredentialStore, Credentials, DatabaseScope, Permission, UserDatabases};
 use super::client::{Client, Login};
-use super::logins::Logins;
+use super::logins::{LoginError, Logins};
 use super::memory::MemoryLimit;
 use sql::Access;
 
-/// The credential store of a node, with its logins and its audit log.
+/// The credential store of a node, with its logins and its audit log, applied to one database.
 #[derive(Debug)]
 pub struct Authorizer {
     /// `None` without a credential store.
     pub(super) logins: Option<Arc<Logins>>,
     pub(crate) audit: Arc<AuditLog>,
+    /// `None` for the cluster and its default database, where a token grants nothing.
+    pub(super) scope: Option<Box<dyn DatabaseScope>>,
 }
 
 impl Authorizer {
@@ -31,7 +33,25 @@ impl Authorizer {
         Self {
             logins: store.map(logins),
             audit,
+            scope: None,
         }
+    }
+
+    /// The authorizer of a named database, with the same users, logins and audit log.
+    #[must_use]
+    pub fn scoped(&self, scope: Box<dyn DatabaseScope>) -> Self {
+        Self {
+            logins: self.logins.clone(),
+            audit: Arc::clone(&self.audit),
+            scope: Some(scope),
+        }
+    }
+
+    /// The databases of this user, or with `None` those of anonymous clients.
+    #[must_use]
+    pub fn databases(&self, username: Option<&str>) -> UserDatabases {
+        self.store()
+            .map_or(UserDatabases::All, |store| store.databases(username))
     }
 
     /// Reports the audit events that have exceeded their budgets, and renews those. Call this every
@@ -52,14 +72,16 @@ impl Authorizer {
 
     /// Checks the credentials of a client that connected from `address`. A database treats a hashed
     /// password as wrong until this has verified it. A wrong password takes at least 100 ms, unless
-    /// it repeats the previous one.
+    /// it repeats the previous one. A token is checked with each permission instead.
     pub async fn log_in(
         self: &Arc<Self>,
         credentials: Option<Credentials>,
         address: Option<IpAddr>,
     ) -> Client {
         let error = match (&self.logins, &credentials) {
-            (Some(logins), Some(caller)) => logins.authenticate(caller, address).await.err(),
+            (Some(logins), Some(caller)) if caller.token().is_none() => {
+                logins.authenticate(caller, address).await.err()
+            }
             _ => None,
         };
         Client::new(Login {
@@ -69,6 +91,26 @@ impl Authorizer {
             error,
             forwarded_time_limit: None,
         })
+    }
+
+    /// The client of a request whose token is not valid. It has no permission, not even those of
+    /// anonymous clients, because its statements are meant for another database.
+    #[must_use]
+    pub fn reject_token(self: &Arc<Self>, error: LoginError, address: IpAddr) -> Client {
+        let client = Client::new(Login {
+            authorizer: Arc::clone(self),
+            address: Some(address),
+            credentials: Some(Credentials::of_token("", String::new())),
+            error: Some(error),
+            forwarded_time_limit: None,
+        });
+        client.audit(AuditEvent {
+            kind: AuditKind::FailedLogin,
+            action: "log in with a token",
+            outcome: &error.to_string(),
+            raft_index: None,
+        });
+        client
     }
 
     /// Whether the caller may read and write in a session on this node.
@@ -81,7 +123,24 @@ impl Authorizer {
 
     /// Whether a caller who has logged in has all of `permissions` on this node.
     pub(crate) fn permits(&self, caller: Option<&Credentials>, permissions: &[Permission]) -> bool {
-        self.store()
-            .is_none_or(|store| store.permits(caller, permissions))
+        let are_among = |set: &[Permission]| permissions.iter().all(|it| set.contains(it));
+        let scope = self.scope.as_deref();
+        if let Some((_, token)) = caller.and_then(Credentials::token) {
+            return are_among(scope.map_or(&[], |scope| scope.token_permissions(token)));
+        }
+        self.store().is_none_or(|store| match scope {
+            Some(scope) if !are_among(MEMBERSHIP) => {
+                store.permits_on(&scope.name(), caller, permissions)
+            }
+            _ => store.permits(caller, permissions),
+        })
     }
 }
+
+/// Whoever may change the members of the cluster may change those of each database.
+const MEMBERSHIP: &[Permission] = &[
+    Permission::Join,
+    Permission::JoinReadOnly,
+    Permission::LeaderOps,
+    Permission::Remove,
+];

@@ -103,6 +103,8 @@ checks! {
     MountCommit = "mount_commit",
     /// The mount that holds the lease is not connected.
     MountLease = "mount_lease",
+    /// A named database, or the catalog of them, has a problem.
+    Databases = "databases",
 }
 
 /// How urgent a problem is.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::audit::AuditEvent;
-use super::auth::{Credentials, Permission, address_group};
+use super::auth::{Credentials, Permission, UserDatabases, address_group};
 use super::authorizer::Authorizer;
 use super::logins::LoginError;
 use sql::CancelToken;
@@ -15,7 +15,7 @@ tokio::task_local! {
 }
 
 /// A client whose credentials, if it has any, have been checked on this node. A client whose login
-/// failed is anonymous.
+/// failed is anonymous, unless it sent a token.
 #[derive(Clone, Debug)]
 pub struct Client(Arc<Login>);
 
@@ -66,6 +66,41 @@ impl Client {
         CURRENT.try_with(Self::clone).ok()
     }
 
+    /// The same client, with its permissions on the database of `authorizer`.
+    #[must_use]
+    pub fn with_authorizer(&self, authorizer: Arc<Authorizer>) -> Self {
+        Self::new(Login {
+            authorizer,
+            ..Login::clone(&self.0)
+        })
+    }
+
+    /// The named database that the client's permissions refer to.
+    #[must_use]
+    pub fn database(&self) -> Option<String> {
+        self.0.authorizer.scope.as_ref().map(|scope| scope.name())
+    }
+
+    /// Whether the client sent a token, valid or not.
+    #[must_use]
+    pub fn has_token(&self) -> bool {
+        let credentials = self.0.credentials.as_ref();
+        credentials.is_some_and(|it| it.token().is_some())
+    }
+
+    /// Whether the client has a token, or is a user who is limited to some databases.
+    #[must_use]
+    pub fn is_limited(&self) -> bool {
+        let databases = self.0.authorizer.databases(self.user());
+        self.has_token() || matches!(databases, UserDatabases::Only(_))
+    }
+
+    /// Whether the client's permissions depend on its credentials, and can therefore end.
+    #[must_use]
+    pub fn can_be_revoked(&self) -> bool {
+        self.0.authorizer.has_credential_store() || self.has_token()
+    }
+
     /// The address from which the client connected, to this node or to the one that forwarded its
     /// request.
     #[must_use]
@@ -73,18 +108,17 @@ impl Client {
         self.0.address
     }
 
-    /// The credentials, unless they were rejected. A node without authentication rejects none.
+    /// The credentials, unless they were rejected. A node without users rejects no password.
     #[must_use]
     pub fn caller(&self) -> Option<&Credentials> {
         let credentials = self.0.credentials.as_ref();
         credentials.filter(|_| self.0.error.is_none())
     }
 
-    /// The name of the authenticated user.
+    /// The name of the authenticated user. For a token, it is `token:DATABASE`.
     #[must_use]
     pub fn user(&self) -> Option<&str> {
-        let has_users = self.0.authorizer.has_credential_store();
-        let caller = self.caller().filter(|_| has_users)?;
+        let caller = self.caller().filter(|_| self.can_be_revoked())?;
         Some(&caller.username)
     }
 
@@ -101,7 +135,10 @@ impl Client {
     /// Whether the client has all of `permissions` now.
     #[must_use]
     pub fn permits(&self, permissions: &[Permission]) -> bool {
-        self.0.authorizer.permits(self.caller(), permissions)
+        match self.caller() {
+            None if self.has_token() => permissions.is_empty(),
+            caller => self.0.authorizer.permits(caller, permissions),
+        }
     }
 
     /// How long the statements of one request may run.
@@ -124,14 +161,15 @@ impl Client {
     /// Writes to the audit log what this client did.
     pub fn audit(&self, event: AuditEvent<'_>) {
         let audit = &self.0.authorizer.audit;
-        audit.record(self.user(), self.address(), event);
+        audit.record(self.database(), self.user(), self.address(), event);
     }
 
-    /// Waits until a failed login may be reported to the client.
+    /// Waits until a failed login may be reported to the client. Tokens cannot be guessed.
     pub async fn delay_rejection(&self) {
         let login = &*self.0;
         if let (Some(logins), Some(caller), Some(_)) =
             (&login.authorizer.logins, &login.credentials, login.error)
+            && !self.has_token()
         {
             logins
                 .delay_rejection(&caller.username, login.address)
@@ -151,7 +189,7 @@ impl Client {
         permissions: &[Permission],
         work: impl Future<Output = T>,
     ) -> Result<T, Revoked> {
-        let can_be_revoked = self.0.authorizer.has_credential_store() && !permissions.is_empty();
+        let can_be_revoked = self.can_be_revoked() && !permissions.is_empty();
         let revoked = async {
             loop {
                 tokio::time::sleep(PERMISSION_CHECK_INTERVAL).await;

@@ -54,6 +54,11 @@ impl NodeConfig {
 pub struct DatabaseConfig {
     /// The directory for all durable state.
     pub data_dir: PathBuf,
+    /// Whether this is one of many databases. It shares its budgets with the others, and its host
+    /// chooses the members through [`Group`](crate::Group), so it never joins or rebuilds itself.
+    pub is_named: bool,
+    /// Set by [`salvage`](crate::salvage).
+    pub is_salvaged: bool,
     /// Raft addresses of nodes to join or, with `bootstrap_expect`, to bootstrap a cluster with.
     pub join: Vec<String>,
     /// Finds further peers, and may allow this node to bootstrap a cluster alone.
@@ -157,6 +162,9 @@ impl DatabaseConfig {
         let memory = MemoryLimit::new(8 << 30);
         Self {
             data_dir,
+
+            is_named: false,
+            is_salvaged: false,
             join: Vec::new(),
             discovery: None,
             bootstrap_expect: 0,
@@ -201,6 +209,24 @@ impl DatabaseConfig {
             scrub_interval: SCRUB_INTERVAL,
             traces: false,
             log_files: None,
+        }
+    }
+
+    /// The sizes of the Raft log.
+    pub(crate) fn log_options(&self) -> LogOptions {
+        match self.is_named {
+            // Opening the log reads a whole segment into memory.
+            true => LogOptions {
+                segment_bytes: self.log_segment_bytes.min(8 << 20),
+                batch_bytes_max: 256 << 10,
+                cache_bytes_max: 256 << 10,
+                preallocate_bytes: 32 << 10,
+            },
+            false => LogOptions {
+                segment_bytes: self.log_segment_bytes,
+                cache_bytes_max: self.memory.log_cache_bytes(),
+                ..LogOptions::default()
+            },
         }
     }
 

@@ -11,7 +11,7 @@ use super::requests::RequestError;
 /// The feeds that clients have open on this node.
 pub(crate) struct Consumers {
     open: Mutex<Vec<Weak<AtomicU64>>>,
-    reading: Semaphore,
+    reading: Arc<Semaphore>,
 }
 
 /// The index that one feed has reached. The feed counts as open until this is dropped.
@@ -24,10 +24,10 @@ impl Registration {
 }
 
 impl Consumers {
-    pub(crate) fn new(reading_max: usize) -> Self {
+    pub(crate) fn new(reading: Arc<Semaphore>) -> Self {
         Self {
             open: Mutex::default(),
-            reading: Semaphore::new(reading_max),
+            reading,
         }
     }
 

@@ -36,6 +36,18 @@ pub enum LoginError {
     /// The password was not checked.
     #[error("too many logins are waiting for a password check; send the request again later")]
     Overloaded,
+    /// The token is malformed, has a wrong signature, or names no database.
+    #[error("the token is damaged or from another cluster; create one with `wallaby token create`")]
+    InvalidToken,
+    /// The token's time is up.
+    #[error("the token has expired; create a new one with `wallaby token create`")]
+    ExpiredToken,
+    /// The tokens of the database were revoked, or the database was deleted.
+    #[error("the token has been revoked; create a new one with `wallaby token create`")]
+    RevokedToken,
+    /// The token was not checked.
+    #[error("this node cannot check the token now; send the request again, or to another node")]
+    CatalogUnavailable,
 }
 
 /// The logins of one node.
@@ -201,7 +213,7 @@ impl Logins {
             raft_index: None,
         };
         self.audit
-            .record(Some(&caller.username), attempt.address, event);
+            .record(None, Some(&caller.username), attempt.address, event);
         LoginError::Rejected
     }
 

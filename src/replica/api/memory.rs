@@ -16,6 +16,8 @@
 //!
 //! The index of the log that is retained for change data capture takes up to 1/8 in addition.
 //!
+//! Named databases use the same heap, requests and responses; see `budgets.rs` for the rest.
+//!
 //! The archive, automatic backups and the webhook have no part of their own. They run on the leader
 //! alone, one step at a time, and the size of a step follows from the limit.
 
@@ -129,6 +131,12 @@ impl MemoryLimit {
     #[must_use]
     pub fn connections(self) -> usize {
         self.part(12 * (64 << 10), 4096)
+    }
+
+    /// The number of open named databases. Their timers alone take much of a core at the maximum.
+    #[must_use]
+    pub fn open_databases(self) -> usize {
+        self.part(5 << 20, 200)
     }
 
     /// The number of reader threads, such that each has the heap for an ordinary sort.

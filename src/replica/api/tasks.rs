@@ -7,22 +7,25 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
+use tracing::{Instrument as _, Span};
 
 use super::health::Health;
 
 /// The tasks of one owner, such as a replica. Clones add to the same set.
 #[derive(Clone)]
-pub(crate) struct Tasks {
+pub struct Tasks {
     /// Every task holds a receiver, so the channel also tells when the last one has ended.
     is_closed: watch::Sender<bool>,
     runtime: Handle,
     health: Arc<Health>,
+    /// Adds the name of a named database to the log lines of its tasks.
+    span: Span,
 }
 
 /// A task did not finish, because its owner was closed or it panicked.
 #[derive(Debug, thiserror::Error)]
 #[error("the operation was interrupted, because the database is closing on this node")]
-pub(crate) struct TaskStopped;
+pub struct TaskStopped;
 
 /// Keeps [`Tasks::close`] waiting for work that a task has handed to another thread.
 #[derive(Clone)]
@@ -46,6 +49,7 @@ impl Tasks {
             is_closed: watch::Sender::new(false),
             runtime: Handle::current(),
             health: Arc::clone(health),
+            span: Span::current(),
         }
     }
 
@@ -55,16 +59,12 @@ impl Tasks {
     }
 
     /// Runs `task` in the background. It is dropped unpolled if the set is closed.
-    pub(crate) fn spawn(
-        &self,
-        name: &'static str,
-        task: impl Future<Output = ()> + Send + 'static,
-    ) {
+    pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         self.runtime.spawn(self.adopt(name, task));
     }
 
     /// Like [`Self::spawn`], with a result. The task continues if the returned future is dropped.
-    pub(crate) fn run<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
+    pub fn run<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
         &self,
         name: &'static str,
         task: F,
@@ -75,7 +75,7 @@ impl Tasks {
     }
 
     /// Makes `work` one of these tasks, although the caller polls it.
-    pub(crate) fn adopt<F: Future>(
+    pub fn adopt<F: Future>(
         &self,
         name: &'static str,
         work: F,
@@ -85,6 +85,7 @@ impl Tasks {
             Arc::clone(&self.health),
         );
         let TaskGuard(mut is_closed) = guard.clone();
+        let work = work.instrument(self.span.clone());
         CURRENT.scope(guard, async move {
             let closed = async {
                 if is_closed.wait_for(|is_closed| *is_closed).await.is_err() {
@@ -107,7 +108,7 @@ impl Tasks {
 
     /// Stops every task at its next await, and waits until it and its blocking work have ended.
     /// Must not be called by one of the tasks.
-    pub(crate) async fn close(&self) {
+    pub async fn close(&self) {
         self.is_closed.send_replace(true);
         self.is_closed.closed().await;
     }

@@ -21,6 +21,10 @@ pub(crate) enum Timer {
     LogTail,
     /// Checks that this node is still a member.
     Membership,
+    /// Replaces `DiskSpace` for a named database that has ample space.
+    NamedDiskSpace,
+    /// Reads the schema of a named database, unless the last read has failed.
+    NamedSchema,
     /// Polls the other members for their progress and health.
     Progress,
     /// Purges the log, since a node that needed it may have left or caught up.
@@ -40,9 +44,9 @@ impl Timer {
             Self::Transactions => 100,
             Self::DiskSpace | Self::LogTail | Self::Restore => 200,
             Self::Connections | Self::Membership => 500,
-            Self::Health => 1000,
+            Self::Health | Self::NamedDiskSpace => 1000,
             Self::DanglingKeys | Self::Progress => 2000,
-            Self::Purge => 5000,
+            Self::NamedSchema | Self::Purge => 5000,
             Self::Spools => 60_000,
         })
     }

@@ -22,7 +22,11 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
                 step_down_for_disk_space(&cluster).await;
             }
         }
-        Timer::DiskSpace.wait().await;
+        let is_ample = cluster.disk_space.limits().free_bytes > AMPLE_BYTES;
+        match cluster.options.is_named && is_ample {
+            true => Timer::NamedDiskSpace.wait().await,
+            false => Timer::DiskSpace.wait().await,
+        }
     }
 }
 
@@ -66,5 +70,7 @@ async fn step_down_for_disk_space(cluster: &Arc<Cluster>) {
     }
 }
 
+/// More than a node writes between two of the slower polls.
+const AMPLE_BYTES: u64 = 2 << 30;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(2);

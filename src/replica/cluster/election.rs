@@ -55,3 +55,38 @@ fn leader_silence(cluster: &Cluster) -> Option<Duration> {
     let silence = cluster.contact.since_contact_with(vote.leader_id.node_id);
     silence.filter(|_| vote.committed && is_serving)
 }
+
+/// Whether this node leads a quorum, or has heard from a leader within its lease.
+pub(crate) fn has_leader(cluster: &Cluster) -> bool {
+    if cluster.raft.is_leader() {
+        return cluster.leader().is_some();
+    }
+    let sender = cluster.contact.last_sender();
+    let silence = sender.and_then(|it| cluster.contact.since_contact_with(it.node_id));
+    silence.is_some_and(|silence| silence < cluster.options.election_timeout())
+}
+
+/// Requests pre-votes until a vote is cast. A group that wakes has no leader to wait for, but its
+/// other replicas are still opening.
+pub(crate) async fn campaign(cluster: Arc<Cluster>, delay: Duration) {
+    let vote = || cluster.raft.server_metrics().borrow_watched().vote;
+    let (first, mut pause) = (vote(), CAMPAIGN_PAUSE_MIN);
+    tokio::time::sleep(delay).await;
+    while pause < cluster.options.election_timeout() && vote() == first && !has_leader(&cluster) {
+        if cluster.raft.trigger().elect(true).await.is_err() {
+            return;
+        }
+        tokio::time::sleep(pause).await;
+        // The new vote shows in the metrics only once it is on disk.
+        let cast = cluster
+            .raft
+            .with_raft_state(|state| *state.vote_ref())
+            .await;
+        if cast.ok() != Some(first) {
+            return;
+        }
+        pause = pause * 3 / 2;
+    }
+}
+
+const CAMPAIGN_PAUSE_MIN: Duration = Duration::from_millis(10);

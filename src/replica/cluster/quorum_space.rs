@@ -93,6 +93,7 @@ pub(super) fn deduct(
     if voters.is_short() {
         return Err(voters.rejection(cluster, required));
     }
+    cluster.disk_space.claimed.set(required.all());
     cluster.progress.spend(required);
     Ok(())
 }

@@ -31,10 +31,17 @@ pub(crate) async fn run(cluster: Arc<Cluster>, was_closed: bool) {
     }
     loop {
         let started = Instant::now();
-        if let Some(page_check) = cluster.repairs.page_check() {
-            pass(&cluster, page_check, rate).await;
-        }
+        once(&cluster).await;
         tokio::time::sleep(interval.saturating_sub(started.elapsed()).max(PAUSE_MIN)).await;
+    }
+}
+
+/// Runs one pass, unless scrubbing is disabled.
+pub(crate) async fn once(cluster: &Cluster) {
+    if let (Some(page_check), rate @ 1..) =
+        (cluster.repairs.page_check(), cluster.options.scrub_rate)
+    {
+        pass(cluster, page_check, rate).await;
     }
 }
 

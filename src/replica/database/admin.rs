@@ -130,6 +130,15 @@ impl<'a> Admin<'a> {
         self.slot.replica()?.maintenance.checkpoint().await
     }
 
+    /// Has the next close leave as little on disk as the archive and the change feed allow. A
+    /// follower that lags will then need a snapshot.
+    pub async fn compact(self) {
+        if let Ok(replica) = self.slot.replica() {
+            replica.reply_cache.drop_expired();
+            replica.maintenance.compact_on_close().await;
+        }
+    }
+
     /// Enables or disables change data capture for the cluster.
     ///
     /// # Errors

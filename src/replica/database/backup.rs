@@ -67,7 +67,7 @@ pub struct Backup {
     bytes: u64,
     position: FeedPosition,
     extensions: Extensions,
-    _permit: OwnedSemaphorePermit,
+    _permits: Vec<OwnedSemaphorePermit>,
 }
 
 impl Backup {
@@ -113,6 +113,15 @@ impl Backup {
         gzip.finish().map(|_| ())
     }
 
+    /// Keeps the SQLite file under `path`, on the file system of the data directory. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// The file cannot be renamed.
+    pub fn keep(self, path: &Path) -> io::Result<()> {
+        std::fs::rename(self.file.path(), path)
+    }
+
     fn write_plain(&self, out: &mut dyn Write) -> io::Result<()> {
         if let BackupFormat::Sql(tables) = &self.format {
             return sql::dump(self.file.path(), tables, &self.extensions, out)
@@ -143,10 +152,19 @@ impl Write for ByteCounter {
 pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup, RequestError> {
     let replica = slot.replica()?;
     replica.restore.check_restored()?;
-    let permit = Arc::clone(&slot.resources.backups).try_acquire_owned();
-    let permit = permit.map_err(|_| {
+    let (limits, count) = match slot.budgets() {
+        Some(shared) => (
+            vec![&slot.own_backups, &shared.backups],
+            "too many".to_owned(),
+        ),
+        None => (vec![&slot.resources.backups], BACKUPS_MAX.to_string()),
+    };
+    let permits = limits
+        .into_iter()
+        .map(|it| Arc::clone(it).try_acquire_owned());
+    let permits = permits.collect::<Result<_, _>>().map_err(|_| {
         RequestError::Busy(format!(
-            "{BACKUPS_MAX} backups are already in progress; retry later"
+            "{count} backups are already in progress; retry later"
         ))
     })?;
     let deadline = Instant::now() + request.timeout;
@@ -188,7 +206,7 @@ pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup
             bytes,
             position,
             extensions,
-            _permit: permit,
+            _permits: permits,
         })
     })
     .await

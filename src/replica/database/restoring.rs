@@ -1,5 +1,6 @@
 //! Loads the backup of `-auto-restore`.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -51,6 +52,11 @@ impl Restoring<'_> {
             tracing::warn!(%notice, "the restored backup needs attention");
         }
         Ok(served)
+    }
+
+    /// Turns a file on the file system of the data directory into an upload, which deletes it.
+    pub async fn adopt(self, file: PathBuf) -> Result<Upload, RequestError> {
+        Upload::adopt(&self.slot.options, file).await
     }
 
     /// Whether the database is still in its initial state. The page count alone is not enough: a

@@ -134,6 +134,8 @@ where
         let is_over = match policy {
             _ if unknown_outcome.is_some() => false,
             NoLeaderPolicy::Wait => false,
+            // Its client must not notice that the database has slept or moved.
+            _ if slot.options.is_named => since.elapsed() > replica.cluster.contact_timeout(),
             NoLeaderPolicy::WaitBriefly => since.elapsed() > ELECTION_WAIT,
             NoLeaderPolicy::Reject if was_accepted || replica.router.expects_leader() => false,
             NoLeaderPolicy::Reject => {

@@ -17,6 +17,9 @@ pub(crate) mod retention;
 
 use std::sync::Arc;
 
+use tokio::sync::Semaphore;
+
+use crate::api::budgets::Share;
 use crate::api::changes::FeedPosition;
 use crate::api::consumers::Consumers;
 use crate::cluster::Cluster;
@@ -30,6 +33,8 @@ pub(crate) struct Changes {
     settings: Arc<SettingsStore>,
     hash_chain: Arc<HashChain>,
     pub(crate) consumers: Consumers,
+    /// The log entries of a named database, while it captures changes.
+    retained: Option<Share>,
 }
 
 impl Changes {
@@ -39,7 +44,14 @@ impl Changes {
         hash_chain: &Arc<HashChain>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            consumers: Consumers::new(cluster.options.memory.reading_feeds()),
+            consumers: Consumers::new(match &cluster.budgets {
+                Some(shared) => Arc::clone(&shared.reading_feeds),
+                None => Arc::new(Semaphore::new(cluster.options.memory.reading_feeds())),
+            }),
+            retained: cluster
+                .budgets
+                .as_ref()
+                .map(|it| it.retained_entries.share()),
             cluster: Arc::clone(cluster),
             settings: Arc::clone(settings),
             hash_chain: Arc::clone(hash_chain),

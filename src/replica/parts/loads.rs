@@ -153,7 +153,11 @@ impl Loads {
         if reply.error.is_none() {
             reply.add_notices(notices);
         }
+        let is_named = self.cluster.options.is_named;
         match reply.error {
+            Some(reason) if is_database && is_named && reason.code == sql::ErrorCode::FULL => {
+                Err(RequestError::TooLarge(reason.message).into())
+            }
             Some(reason) if is_database => {
                 Err(LeaderError::Rejected(RequestError::Failed(reason.message)))
             }

@@ -3,6 +3,7 @@
 pub(crate) mod purge;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
@@ -48,6 +49,7 @@ pub(crate) struct Maintenance {
     pub(super) changes: Arc<Changes>,
     writer_thread: Arc<WriterHandle>,
     pub(crate) disk_sample: Sampled<DiskSample>,
+    compacts_on_close: AtomicBool,
 }
 
 impl Maintenance {
@@ -58,6 +60,7 @@ impl Maintenance {
     ) -> Arc<Self> {
         Arc::new(Self {
             disk_sample: Sampled::default(),
+            compacts_on_close: AtomicBool::new(false),
             cluster: Arc::clone(cluster),
             changes: Arc::clone(changes),
             writer_thread: Arc::clone(writer_thread),
@@ -79,6 +82,12 @@ impl Maintenance {
                 return Err(MaintenanceError::Blocked(self.with_readers(reason)));
             }
         }
+    }
+
+    /// Enables [`purge::compact`], and measures the disk for the segment that it starts.
+    pub(crate) async fn compact_on_close(&self) {
+        self.compacts_on_close.store(true, Ordering::Relaxed);
+        self.cluster.disk_space.refresh().await;
     }
 
     async fn request_checkpoint(&self) -> Result<CheckpointResult, MaintenanceError> {

@@ -107,6 +107,8 @@ impl Mounts {
         let mounts_max = cluster.options.memory.mounts();
         let has_capacity = may_write || self.capacity.available_permits() > mounts_max / 4;
         let permit = Arc::clone(&self.capacity).try_acquire_owned().ok();
+        let shared = cluster.budgets.as_ref().map(|it| Arc::clone(&it.mounts));
+        let permit = permit.zip(shared.map(Semaphore::try_acquire_owned).transpose().ok());
         let permit = permit.filter(|_| has_capacity).ok_or_else(|| {
             RequestError::Busy(format!(
                 "too many mounts are connected (the limit is {mounts_max}); stop one, or raise \

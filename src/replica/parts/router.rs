@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
+use tokio::sync::Semaphore;
 
 use crate::api::call::{CallError, Rejection, call};
 use crate::api::counters::NodeCounter;
@@ -41,12 +42,13 @@ pub(crate) struct Router {
 
 impl Router {
     pub(crate) fn new(cluster: &Arc<Cluster>, keys: KeyGenerator) -> Arc<Self> {
+        let pieces = match &cluster.budgets {
+            Some(shared) => Arc::clone(&shared.result_pieces),
+            None => Arc::new(Semaphore::new(cluster.options.memory.result_pieces())),
+        };
         Arc::new(Self {
             keys,
-            large_results: LargeResults::new(
-                &cluster.tasks,
-                cluster.options.memory.result_pieces(),
-            ),
+            large_results: LargeResults::new(&cluster.tasks, pieces),
             forwarder: WriteForwarder::new(&cluster.tasks),
             transaction_forwarder: WriteForwarder::new(&cluster.tasks),
             cluster: Arc::clone(cluster),

@@ -48,6 +48,8 @@ pub(crate) struct InFlight {
 /// Writes append requests to one peer's stream.
 pub(crate) struct AppendFeed {
     pub(crate) writer: FrameWriter,
+    /// The limit for unacknowledged entries.
+    pub(crate) window_bytes: usize,
     /// Passes one item per sent request, in order, to the receiving half.
     pub(crate) sent: mpsc::UnboundedSender<InFlight>,
     pub(crate) counters: Arc<Counters<NodeCounter>>,
@@ -62,7 +64,7 @@ impl AppendFeed {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
     {
         let requests = Arc::new(Semaphore::new(WINDOW_REQUESTS));
-        let bytes = Arc::new(Semaphore::new(WINDOW_BYTES));
+        let bytes = Arc::new(Semaphore::new(self.window_bytes));
         let mut source = Source::new(input, &self.awaited, COMMIT_DELAY);
         loop {
             // Wait for a window slot first, so that the request carries the newest commit index.
@@ -72,7 +74,7 @@ impl AppendFeed {
             let Some(request) = source.next().await else {
                 break;
             };
-            let weight = append_frame::weight(&request).clamp(1, WINDOW_BYTES);
+            let weight = append_frame::weight(&request).clamp(1, self.window_bytes);
             let permits = u32::try_from(weight).expect("clamped to the window");
             let Ok(byte_permits) = Arc::clone(&bytes).acquire_many_owned(permits).await else {
                 return;
@@ -148,7 +150,9 @@ where
 /// Matches the buffer size of openraft's receiver.
 const WINDOW_REQUESTS: usize = 64;
 /// Covers the bandwidth-delay product of 1 Gbit/s at 100 ms, which is 12.5 MB.
-const WINDOW_BYTES: usize = 16 << 20;
+pub(crate) const WINDOW_BYTES: usize = 16 << 20;
+/// Many named databases replicate over the same link at once.
+pub(crate) const NAMED_WINDOW_BYTES: usize = 2 << 20;
 /// Long enough for clients to send their next writes, and short relative to the heartbeat interval.
 const COMMIT_DELAY: Duration = Duration::from_millis(5);
 

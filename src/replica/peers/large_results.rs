@@ -62,10 +62,10 @@ pub(crate) struct LargeResults {
 }
 
 impl LargeResults {
-    pub(crate) fn new(tasks: &Tasks, pieces_max: usize) -> Self {
+    pub(crate) fn new(tasks: &Tasks, pieces: Arc<Semaphore>) -> Self {
         Self {
             kept: Mutex::default(),
-            pieces: Arc::new(Semaphore::new(pieces_max)),
+            pieces,
             tasks: tasks.clone(),
         }
     }

@@ -66,6 +66,7 @@ pub(crate) struct Network {
     pub(crate) heartbeat_interval: Duration,
     /// The duration of the leader's lease.
     pub(crate) lease: Duration,
+    pub(crate) window_bytes: usize,
     /// The highest index that a follower is waiting for.
     pub(crate) awaited: AwaitedIndex,
     /// The latest acknowledgement from each peer.
@@ -85,6 +86,7 @@ impl Network {
             raft_addr: node.raft_addr.clone(),
             snapshots: self.snapshots.clone(),
             lease: self.lease,
+            window_bytes: self.window_bytes,
             heartbeats: Heartbeats::new(self.heartbeat_interval, self.lease),
             awaited: self.awaited.clone(),
             quorum: self.quorum.clone(),
@@ -126,6 +128,7 @@ pub(crate) struct Link {
     raft_addr: String,
     snapshots: SnapshotSender,
     lease: Duration,
+    window_bytes: usize,
     heartbeats: Heartbeats,
     awaited: AwaitedIndex,
     quorum: Quorum,
@@ -263,6 +266,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             let (writer, reader, _) = opened.map_err(|error| rpc_error(&error))?;
             let (sent, outstanding) = mpsc::unbounded_channel();
             let feed = AppendFeed {
+                window_bytes: self.window_bytes,
                 writer,
                 sent,
                 counters: Arc::clone(&self.snapshots.counters),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 
 use super::snapshot_error::SnapshotSendError;
 use super::snapshot_frame::{self as frame, ReceiverFrame};
@@ -28,6 +28,8 @@ use wal::{PageHash, PageNumber};
 /// Sends snapshots to peers.
 #[derive(Clone)]
 pub(crate) struct SnapshotSender {
+    /// Limits the concurrent transfers of all named databases.
+    pub(crate) turns: Option<Arc<Semaphore>>,
     pub(crate) writer_thread: Arc<WriterHandle>,
     pub(crate) reply_cache: Arc<ReplyCache>,
     pub(crate) transfers: Arc<Transfers>,
@@ -46,6 +48,13 @@ impl SnapshotSender {
         needed: u64,
     ) -> Result<WireVote, SnapshotSendError> {
         // Connect before anything else, because Raft retries continuously while the peer is down.
+        let _turn = match &self.turns {
+            Some(turns) => {
+                peer.connect().await?;
+                turns.acquire().await.ok()
+            }
+            None => None,
+        };
         let mut streams = open(peer, vote).await?;
         let transfer = self.transfers.begin(target, true);
         loop {

@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout, timeout_at};
 
 use crate::api::blocking::blocking;
 use crate::cluster::leadership_transfer::transfer_leadership_on_shutdown;
+use crate::parts::maintenance::purge;
 use crate::replica::Replica;
 use crate::store::transaction::lost;
 use crate::store::writer_thread::Job;
@@ -86,6 +87,9 @@ impl Replica {
         // another batch, which would never be decided, so keep discarding proposals.
         while timeout(POLL_INTERVAL, &mut closed).await.is_err() {
             drop(self.cluster.in_flight.discard_any(reason));
+        }
+        if let Err(error) = purge::compact(&self.maintenance).await {
+            tracing::warn!(%error, "the log was not compacted");
         }
         let (writer_thread, log) = (Arc::clone(&self.writer_thread), self.cluster.log.clone());
         blocking(move || {

@@ -7,6 +7,7 @@ use tokio::sync::watch;
 
 use super::{Slot, tasks};
 use crate::api::blocking::blocking;
+use crate::api::config::DatabaseConfig;
 use crate::api::error::Error;
 use crate::api::health::Health;
 use crate::api::idempotency_key::KeyGenerator;
@@ -29,7 +30,7 @@ use crate::parts::restore::Restore;
 use crate::parts::router::Router;
 use crate::parts::settings_leader::SettingsLeader;
 use crate::peers::addresses::Addresses;
-use crate::peers::append_feed::AwaitedIndex;
+use crate::peers::append_feed::{AwaitedIndex, NAMED_WINDOW_BYTES, WINDOW_BYTES};
 use crate::peers::network::{Network, ReplyValidator};
 use crate::peers::quorum::Quorum;
 use crate::peers::snapshot_sender::SnapshotSender;
@@ -110,6 +111,9 @@ impl<'a> Assembly<'a> {
         };
         let gate = self.gate_state(origin, &applied_state, &stages, &from.settings);
         let (log, reply_cache) = (from.log.clone(), Arc::clone(&from.reply_cache));
+        if let Some(budgets) = self.slot.budgets() {
+            reply_cache.share(budgets);
+        }
         let was_closed = from.was_closed;
         let repairs = self.repairs(&applied_state, &log);
         reconcile(log.clone(), from.fence.last_applied).await?;
@@ -229,6 +233,7 @@ impl<'a> Assembly<'a> {
         );
         Arc::new(Cluster {
             options: self.slot.options.clone(),
+            budgets: self.slot.budgets().cloned(),
             membership: Arc::clone(&self.slot.membership),
             health: Arc::clone(&self.health),
             endpoint: self.slot.endpoint.clone(),
@@ -240,6 +245,7 @@ impl<'a> Assembly<'a> {
             transactions: Transactions::new(
                 self.slot.options.transactions,
                 &self.slot.resources.counters,
+                self.slot.budgets().map(|it| it.idle_readers.share()),
             ),
             applied_state: Arc::clone(&gate_state.applied_state),
             counters: Arc::clone(&self.slot.resources.counters),
@@ -332,15 +338,7 @@ impl<'a> Assembly<'a> {
             membership: from.membership,
         });
         let (watch_senders, watches) = WatchSenders::new(recorded);
-        let limits = Limits {
-            result_bytes_max: options.result_bytes_max,
-            row_bytes_max: options.memory.row_bytes(),
-            cache_bytes_max: usize::try_from(
-                heap_bytes_max().unwrap_or(u64::MAX) / CACHES_PER_HEAP,
-            )
-            .unwrap_or(usize::MAX),
-            ..Limits::default()
-        };
+        let limits = sql_limits(options);
         let foreign_keys = &from.settings.foreign_keys;
         let context = WriterContext {
             database: DatabaseOptions {
@@ -371,6 +369,7 @@ impl<'a> Assembly<'a> {
             checkpoint_wal_bytes: options.checkpoint_wal_bytes,
             checkpoint_entries: options.checkpoint_entries,
             dir: options.data_dir.clone(),
+            is_named: options.is_named,
             snapshot_wal_bytes_max: options.snapshot_wal_bytes_max,
             checkpoint_interval: options.checkpoint_interval,
             watch_senders,
@@ -395,12 +394,17 @@ impl<'a> Assembly<'a> {
             hash_chain: Arc::clone(&self.hash_chain),
             validator: Arc::clone(&self.validator) as Arc<dyn ReplyValidator>,
             snapshots: SnapshotSender {
+                turns: self.slot.budgets().map(|it| Arc::clone(&it.sent_snapshots)),
                 writer_thread: Arc::clone(writer_thread),
                 reply_cache: Arc::clone(&machine.reply_cache),
                 transfers: Arc::clone(&self.slot.snapshots.transfers),
                 counters: Arc::clone(&self.slot.resources.counters),
             },
             heartbeat_interval: self.slot.options.heartbeat(),
+            window_bytes: match self.slot.options.is_named {
+                true => NAMED_WINDOW_BYTES,
+                false => WINDOW_BYTES,
+            },
             lease: self.slot.options.election_timeout(),
             awaited: self.awaited.clone(),
             quorum: self.quorum.clone(),
@@ -416,6 +420,22 @@ impl<'a> Assembly<'a> {
         started.map_err(|error| Error::Raft(error.to_string()))?;
         self.view.update(&raft);
         Ok(raft)
+    }
+}
+
+fn sql_limits(options: &DatabaseConfig) -> Limits {
+    let heap_bytes = heap_bytes_max().unwrap_or(u64::MAX);
+    let cache_bytes = match options.is_named {
+        // The four caches of each open database take up to half of the heap.
+        true => (heap_bytes / 8 / options.memory.open_databases() as u64).min(2 << 20),
+        false => heap_bytes / CACHES_PER_HEAP,
+    };
+    Limits {
+        result_bytes_max: options.result_bytes_max,
+        row_bytes_max: options.memory.row_bytes(),
+        cache_bytes_max: usize::try_from(cache_bytes).unwrap_or(usize::MAX),
+        is_heap_shared: options.is_named,
+        ..Limits::default()
     }
 }
 

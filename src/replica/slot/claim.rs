@@ -65,6 +65,12 @@ impl ClaimedDirectory {
         rebuild::begin(node, &mut options.clone(), error).map(|()| true)
     }
 
+    /// Whether opening has failed with `error` because the files are corrupt.
+    #[must_use]
+    pub fn is_corrupt(error: &Error) -> bool {
+        rebuild::is_corruption(error)
+    }
+
     /// The replica's Raft id.
     #[must_use]
     pub const fn raft_id(&self) -> u64 {
@@ -111,7 +117,8 @@ fn identity_of(
         ))),
         Some(_) => Ok(identity),
         None => {
-            (identity.cluster, identity.is_bootstrapper) = (Some(own), options.join.is_empty());
+            identity.cluster = Some(own);
+            identity.is_bootstrapper = options.join.is_empty() && !options.is_named;
             identity.save(dir).map(|()| identity)
         }
     }

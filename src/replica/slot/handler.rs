@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 
 use super::Slot;
 use super::install_snapshot::install;
-use super::state::UsedReplica;
+use super::state::{SlotState, UsedReplica};
 use crate::api::RequestError;
 use crate::api::auth::Permission;
 use crate::api::blocking::blocking;
@@ -55,6 +55,7 @@ impl Handler for PeerHandler {
     fn request(&self, peer: PeerReplica, kind: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
         let peers = self.clone();
         Box::pin(async move {
+            peers.wait_for_waking().await;
             let served = async { peers.serve_call(&peer, admit(&peer, kind, body)?).await };
             Bytes::from(respond(&peer, kind, served.await))
         })
@@ -69,6 +70,14 @@ impl Handler for PeerHandler {
         replies: FrameWriter,
     ) -> BoxFuture<'static, ()> {
         let peers = self.clone();
+        if peers.is_waking() {
+            return Box::pin(async move {
+                peers.wait_for_waking().await;
+                if !peers.is_waking() {
+                    peers.stream(peer, kind, first, frames, replies).await;
+                }
+            });
+        }
         let replica = peers.replica();
         let tasks = replica.as_ref().ok().map(|it| it.cluster.tasks.clone());
         let serve = async move {
@@ -154,6 +163,18 @@ async fn serve_stream(
 }
 
 impl PeerHandler {
+    /// Holds a request while the replica wakes. After a rejection, the peer would back off.
+    async fn wait_for_waking(&self) {
+        if self.is_waking() {
+            let opened = self.0.cell.wait_for(|_| ready(Some(())));
+            let _ = tokio::time::timeout(self.0.options.election_timeout(), opened).await;
+        }
+    }
+
+    fn is_waking(&self) -> bool {
+        self.0.options.is_named && matches!(self.0.cell.state(), SlotState::Opening)
+    }
+
     fn replica(&self) -> Result<UsedReplica, Rejection> {
         self.0
             .cell

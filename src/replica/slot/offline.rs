@@ -2,14 +2,18 @@
 //!
 //! Crash tests use it to inspect thousands of data directories quickly.
 
+use std::path::PathBuf;
+
 use super::claim::ClaimedDirectory;
 use crate::api::blocking::blocking;
 use crate::api::config::{DatabaseConfig, NodeConfig};
 use crate::api::error::Error;
+use crate::store::identity::Identity;
 use crate::store::recovery::{reconcile, recover};
+use pages::StartLock;
 use raft::log::Log;
 use transport::{BoxFuture, DatabaseId};
-use wal::Position;
+use wal::{ClusterId, Position, Settings};
 
 /// The state of a data directory after crash recovery.
 pub struct Offline {
@@ -54,4 +58,19 @@ pub fn recover_offline(
             log: recovered.log,
         }))
     })
+}
+
+/// Applies the whole log in a copy of a replica's directory, also the entries that are not known to
+/// be committed: a lost quorum may have acknowledged them. Returns the database file. Blocks.
+///
+/// # Errors
+///
+/// The files are corrupt, or cannot be read or written.
+pub fn salvage(mut options: DatabaseConfig, id: DatabaseId) -> Result<(PathBuf, Settings), Error> {
+    options.is_salvaged = true;
+    let identity = Identity::load_or_create(&options.data_dir, None, "")?;
+    let recovered = recover(&options, ClusterId(id.0), identity.raft_id, None)?;
+    recovered.log.close();
+    let file = options.data_dir.join(StartLock::FILE_NAME);
+    Ok((file, recovered.settings.get()))
 }

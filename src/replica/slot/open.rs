@@ -110,7 +110,9 @@ pub(super) async fn open_replica(
                 .await;
         });
     }
-    tasks.spawn("join", maintain_membership(Arc::clone(&replica.cluster)));
+    if !options.is_named {
+        tasks.spawn("join", maintain_membership(Arc::clone(&replica.cluster)));
+    }
     Ok(replica)
 }
 

@@ -64,27 +64,35 @@ impl ReplicaCell {
     /// Waits until the slot has an open replica that Raft regards as the leader. Holds no replica
     /// meanwhile.
     pub(crate) async fn wait_elected(&self) {
-        let mut states = self.0.subscribe();
-        loop {
-            let leader_view = self.get().map(|replica| {
-                let cluster = &replica.cluster;
-                (
-                    cluster.leader_view.subscribe(),
-                    cluster.membership.raft_id(),
-                )
-            });
-            let elected = async {
-                let (mut view, id) = leader_view?;
+        self.wait_for(|replica| {
+            let cluster = &replica.cluster;
+            let (mut view, id) = (
+                cluster.leader_view.subscribe(),
+                cluster.membership.raft_id(),
+            );
+            async move {
                 view.wait_for(|it| it.leader == Some(id))
                     .await
                     .ok()
                     .map(drop)
-            };
+            }
+        })
+        .await;
+    }
+
+    /// Calls `watch` for each replica that the slot opens, until its future returns a value.
+    pub(crate) async fn wait_for<T, F: Future<Output = Option<T>>>(
+        &self,
+        watch: impl Fn(&Replica) -> F,
+    ) -> T {
+        let mut states = self.0.subscribe();
+        loop {
+            let watching = self.get().map(|replica| watch(&replica));
             tokio::select! {
                 biased;
                 // `self` owns the sender, so the channel cannot close.
                 _ = states.changed() => {}
-                Some(()) = elected => return,
+                Some(found) = async { watching?.await } => return found,
             }
         }
     }

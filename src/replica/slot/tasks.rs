@@ -33,7 +33,6 @@ pub(crate) fn start(replica: &Arc<Replica>, origin: Origin, was_closed: bool) {
         Arc::clone(&replica.cluster.health),
     );
     let member_changes = Arc::clone(&replica.cluster.member_changes);
-    tasks.spawn("save members", rebuild_tasks::persist_members(cluster()));
     tasks.spawn(
         "check log tail",
         rebuild_tasks::detect_lost_log_tail(cluster()),
@@ -56,9 +55,7 @@ pub(crate) fn start(replica: &Arc<Replica>, origin: Origin, was_closed: bool) {
     tasks.spawn("watch Raft", watch_raft(whole()));
     tasks.spawn("watch lease", election::watch_lease(cluster()));
     tasks.spawn("watch leader", monitor::watch_leader(cluster()));
-    tasks.spawn("watch peers", monitor::watch_peers(cluster()));
     tasks.spawn("finish member changes", member_changes.finish_changes());
-    tasks.spawn("reap", reap(cluster()));
     tasks.spawn("poll members", progress::poll_members(cluster()));
     tasks.spawn(
         "check health",
@@ -67,7 +64,12 @@ pub(crate) fn start(replica: &Arc<Replica>, origin: Origin, was_closed: bool) {
     tasks.spawn("watch disk space", disk_monitor::run(cluster()));
     tasks.spawn("resign", resignation::run(cluster()));
     tasks.spawn("stop Raft", stop_raft_on_failure(whole()));
-    tasks.spawn("connect", keep_connections(whole()));
+    if !replica.cluster.options.is_named {
+        tasks.spawn("save members", rebuild_tasks::persist_members(cluster()));
+        tasks.spawn("watch peers", monitor::watch_peers(cluster()));
+        tasks.spawn("reap", reap(cluster()));
+        tasks.spawn("connect", keep_connections(whole()));
+    }
 }
 
 /// Keeps a connection open to every member. Followers do not talk to each other until the leader
@@ -126,7 +128,8 @@ fn ready_to_create(replica: &Replica) -> Option<LeaderId> {
 }
 
 async fn propose_genesis(replica: &Replica, origin: Origin, leader: LeaderId) {
-    let awaits_restore = restore::is_restore_requested(&replica.restore).await;
+    let awaits_restore =
+        !replica.cluster.options.is_named && restore::is_restore_requested(&replica.restore).await;
     let page_size = replica.cluster.options.page_size;
     let image = genesis_page(page_size, AutoVacuum::None);
     let hash = DatabaseHash::default().with(PageHash::of(PageNumber::FIRST, &image));

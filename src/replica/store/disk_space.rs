@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::api::budgets::{Budgets, Share};
 use crate::api::config::DatabaseConfig;
 use crate::api::error::Error;
 use crate::api::sampled::Sampled;
@@ -49,6 +50,12 @@ pub(crate) struct DiskSpace {
     /// The operations that are waiting for space, each with a description.
     blocked: Mutex<BTreeMap<BlockedOperation, String>>,
     reservations: Mutex<Reservations>,
+    /// Tells the other databases the sum of `reservations`.
+    accepted: Share,
+    /// Tells them the space for the leader's current transaction, or else for the next checkpoint.
+    pub(crate) claimed: Share,
+    /// The size in bytes that an operator allows the database.
+    pub(crate) size_limit: Mutex<Option<u64>>,
     /// Async code uses the last measurement, because a hung disk would block its thread.
     measured: Sampled<Measurement>,
 }
@@ -105,7 +112,7 @@ pub(crate) enum BlockedOperation {
 }
 
 impl DiskSpace {
-    pub(crate) fn new(options: &DatabaseConfig) -> Self {
+    pub(crate) fn new(options: &DatabaseConfig, budgets: &Budgets) -> Self {
         let disk = |dir: &Path| dir.metadata().map(|found| found.dev()).ok();
         let (data_dir, log_dir) = (options.data_dir.clone(), options.data_dir.join("log"));
         // A log directory that does not exist yet will be created on the same file system.
@@ -121,6 +128,9 @@ impl DiskSpace {
             low_space_warning: Mutex::default(),
             blocked: Mutex::default(),
             reservations: Mutex::default(),
+            accepted: budgets.accepted_space.share(),
+            claimed: budgets.writer_space.share(),
+            size_limit: Mutex::default(),
             measured: Sampled::default(),
         };
         space.measure();
@@ -268,7 +278,8 @@ impl DiskSpace {
     /// The space to advertise to the leader for new transactions. It is slightly less than this
     /// node would accept, so that a leader that relies on it is not rejected.
     pub(crate) fn advertised(&self, database_bytes: u64) -> FreeSpace {
-        let reserved = self.reservations.lock().sum;
+        let mut reserved = self.reservations.lock().sum;
+        reserved.data = reserved.data.saturating_add(self.others_bytes());
         let (log, data) = (HEADROOM_BYTES, HEADROOM_BYTES);
         let headroom = match self.log_dir {
             Some(_) => Reservation { log, data },
@@ -288,7 +299,11 @@ impl DiskSpace {
             return true;
         }
         let left = self.available(database_bytes);
-        let taken = self.reservations.lock().reserve(entries, left, applied);
+        let mut reservations = self.reservations.lock();
+        reservations.others_bytes = self.others_bytes();
+        let taken = reservations.reserve(entries, left, applied);
+        self.accepted.set(reservations.sum.all());
+        drop(reservations);
         let missing = taken.err().map(Reservation::all);
         if let Some(bytes) = missing {
             self.purge_requests.request(bytes);
@@ -385,7 +400,26 @@ impl DiskSpace {
 
     /// Releases the reservations of all entries up to and including `index`.
     pub(crate) fn release(&self, index: u64) {
-        self.reservations.lock().release(index);
+        let mut reservations = self.reservations.lock();
+        reservations.release(index);
+        self.accepted.set(reservations.sum.all());
+    }
+
+    /// Keeps other databases from using the space that the main file needs for `page_count` pages.
+    pub(crate) fn claim_growth(&self, page_count: PageCount, page_size: PageSize) {
+        let bytes = u64::from(page_count.0) * u64::from(page_size.bytes());
+        self.claimed.set(self.growth(bytes));
+    }
+
+    /// Withdraws all claims, because handles may outlive a closed database.
+    pub(crate) fn close(&self) {
+        self.release(u64::MAX);
+        self.claimed.set(0);
+    }
+
+    /// The free space that the host's other databases count on.
+    fn others_bytes(&self) -> u64 {
+        self.accepted.others().saturating_add(self.claimed.others())
     }
 
     /// Checks that there is enough space for the files that a node writes at startup.
@@ -469,7 +503,7 @@ mod tests {
     fn low_space_warning_clears_with_hysteresis() {
         let dir = Path::new("data");
         let options = DatabaseConfig::new(dir.to_owned());
-        let space = DiskSpace::new(&options);
+        let space = DiskSpace::new(&options, &Budgets::new(options.memory));
         space.update_low_space_warning(dir, 100, 100);
         assert_eq!(space.low_space_warning(), None);
         space.update_low_space_warning(dir, 99, 100);

@@ -14,6 +14,7 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
 use super::applied_state::AppliedStateTracker;
+use super::disk_space::DiskSpace;
 use super::hash_chain::HashChain;
 use super::in_flight::{Discard, InFlight, ProposalOutcome, Signal};
 use super::proposer::{Proposer, Ticket};
@@ -190,7 +191,11 @@ impl GateState {
 }
 
 /// The [`Gate`] of the replicated database.
-pub(crate) struct QuorumGate(pub(crate) Arc<GateState>, pub(crate) Arc<Health>);
+pub(crate) struct QuorumGate(
+    pub(crate) Arc<GateState>,
+    pub(crate) Arc<Health>,
+    pub(crate) Arc<DiskSpace>,
+);
 
 impl Gate for QuorumGate {
     fn check_space(
@@ -206,6 +211,10 @@ impl Gate for QuorumGate {
         let ticket = self.0.state.lock().ticket.clone();
         // Without a batch, the commit is discarded.
         ticket.map_or(Ok(()), |it| it.consensus.reserve(required, database_bytes))
+    }
+
+    fn size_limit(&self) -> u64 {
+        self.2.size_limit.lock().unwrap_or(u64::MAX)
     }
 
     fn commit(&mut self, transaction: &Captured<'_>) -> CommitDecision {

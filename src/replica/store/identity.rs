@@ -90,7 +90,9 @@ impl Identity {
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let identity = Self {
-                    raft_id: if mutants::is(Bug::RaftIdReused) {
+                    raft_id: if mutants::is(Bug::RaftIdReused)
+                        || mutants::is(Bug::MissingReplicaRecreated)
+                    {
                         u64::from(crc32fast::hash(name.unwrap_or(fallback).as_bytes())) + 1
                     } else {
                         random_u64()?

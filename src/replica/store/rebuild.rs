@@ -131,6 +131,9 @@ pub(crate) fn resume(node: &NodeConfig, options: &mut DatabaseConfig) -> Result<
             file: options.data_dir.clone(),
             advice: "",
         };
+        if options.is_named {
+            return Err(corruption);
+        }
         return begin(node, options, &corruption);
     }
     let plan = RebuildPlan::parse(&lines).ok_or_else(|| Error::Corrupt {

@@ -28,7 +28,7 @@ use crate::api::error::{Error, REBUILD};
 use pages::{Change, CheckpointRecord, Installation, PageHashes, StartLock, is_remnant};
 use pages::{DiskTarget, disk_call};
 use raft::codec::{decode_membership, encode_membership};
-use raft::log::{Files, Log, LogIdentity, LogOptions, RealFiles};
+use raft::log::{Files, Log, LogIdentity, RealFiles};
 use raft::{StoredMembership, log_id_of, position_of};
 use wal::{ClusterId, DatabaseHash, DeltaHeader, Fence, PageNumber, Position};
 
@@ -64,12 +64,7 @@ fn open_log(
         (None, Some(files)) => Watched::files(files),
         (None, None) => Watched::files(real_files(&options.data_dir.join("log"))?),
     };
-    let sizes = LogOptions {
-        segment_bytes: options.log_segment_bytes,
-        cache_bytes_max: options.memory.log_cache_bytes(),
-        ..LogOptions::default()
-    };
-    let log = Log::open(Arc::clone(&files), identity, sizes)?;
+    let log = Log::open(Arc::clone(&files), identity, options.log_options())?;
     // Uploads and backups outlive a replica. The log's lock shows that no other process has any.
     if is_first {
         super::spool::remove_scratch_files(&options.data_dir)?;
@@ -102,12 +97,8 @@ pub(crate) fn recover(
 ) -> Result<Recovered, Error> {
     let dir = &options.data_dir;
     let (log, log_files) = open_log(options, LogIdentity { cluster, node }, reopened)?;
-    // The last process may have died between a rename and its sync, and recovery relies on names.
-    let synced = disk_call(DiskTarget::Directory, || fs::File::open(dir)?.sync_all());
-    synced.map_err(Error::io(format!("sync {}", dir.display())))?;
-    let mut reply_cache = ReplyCache::open(dir)?;
-    reply_cache.bytes_max = options.memory.reply_cache_bytes();
-    let reply_cache = Arc::new(reply_cache);
+    sync_names(dir)?;
+    let reply_cache = Arc::new(ReplyCache::of(options)?);
     let settings = Arc::new(SettingsStore::open(options)?);
     let record = CheckpointRecord::load(dir)?;
     let pending = pending_spool(dir, record.as_ref())?;
@@ -115,7 +106,7 @@ pub(crate) fn recover(
     let was_closed = record.as_ref().is_none_or(|record| record.is_closed);
     // Verify every page if this may be the last copy of the data. Also do so after an interrupted
     // installation, which relies on the local pages that were not sent.
-    let last_copy = options.recovery.is_some();
+    let last_copy = options.recovery.is_some() || options.is_salvaged;
     let force_verify = last_copy || pending.is_some();
     let record = match (pending, record) {
         (Some(spool), record) => {
@@ -149,10 +140,13 @@ pub(crate) fn recover(
     if let Some(data) = fence.last_data {
         verify_against_log(&log, data, redo.hash(), &dir.join(StartLock::FILE_NAME))?;
     }
-    let encoded = encode_membership(&membership);
     reply_cache.sync()?;
     settings.sync()?;
-    let (lock, hashes) = redo.finish(applied, fence.last_data, &encoded)?;
+    let is_wake = options.is_named && !force_verify && applied == record.applied;
+    let (lock, hashes) = match is_wake && redo.is_recorded_by(&record)? {
+        true => redo.finish_unchanged(),
+        false => redo.finish(applied, fence.last_data, &encode_membership(&membership))?,
+    };
     remove_installed(dir)?;
     Ok(Recovered {
         log,
@@ -167,6 +161,12 @@ pub(crate) fn recover(
         corrupted,
         was_closed,
     })
+}
+
+/// The last process may have died between a rename and its sync, and recovery relies on names.
+fn sync_names(dir: &Path) -> Result<(), Error> {
+    let synced = disk_call(DiskTarget::Directory, || fs::File::open(dir)?.sync_all());
+    synced.map_err(Error::io(format!("sync {}", dir.display())))
 }
 
 /// The applied state that `record` describes.

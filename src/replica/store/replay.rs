@@ -34,6 +34,8 @@ impl Replay<'_> {
     ) -> Result<(), Error> {
         // Entries in the main file are committed, even if the commit index was not yet saved.
         let committed = log.committed().map_or(0, |committed| committed.index);
+        let last = log.last().filter(|_| options.is_salvaged);
+        let committed = last.map_or(committed, |last| last.index);
         let upto = committed.max(self.covered);
         let applied = self.state.fence.last_applied;
         let mut next = applied.map_or(0, |applied| applied.index + 1);

@@ -35,6 +35,8 @@ use bytes::Bytes;
 use ttl_cache::{Found, TtlCache};
 
 use crate::api::RequestError;
+use crate::api::budgets::Budgets;
+use crate::api::config::DatabaseConfig;
 use crate::api::error::Error;
 use crate::api::idempotency_key::IdempotencyKey;
 use sql::Reply;
@@ -54,7 +56,7 @@ pub(crate) enum CacheLookup {
 /// A node's cached replies.
 pub(crate) struct ReplyCache {
     /// The memory limit for the replies to each kind of key. There is none by default.
-    pub(crate) bytes_max: usize,
+    bytes_max: usize,
     named: TtlCache,
     generated: TtlCache,
 }
@@ -75,26 +77,49 @@ impl ReplyCache {
         })
     }
 
+    /// Like [`Self::open`], for a database with this configuration.
+    pub(crate) fn of(options: &DatabaseConfig) -> Result<Self, Error> {
+        let mut cache = Self::open(&options.data_dir)?;
+        cache.bytes_max = options.memory.reply_cache_bytes();
+        if options.is_named {
+            cache.named.resume_after_sleep();
+            cache.generated.resume_after_sleep();
+        }
+        Ok(cache)
+    }
+
+    /// Shares the memory limit with other databases. They can never evict a reply.
+    pub(crate) fn share(&self, budgets: &Budgets) {
+        self.named.share(&budgets.replies[0]);
+        self.generated.share(&budgets.replies[1]);
+    }
+
+    /// Drops the replies for generated keys if all have expired. No write may be in progress.
+    pub(crate) fn drop_expired(&self) {
+        self.generated.drop_expired();
+    }
+
     /// Whether optional replies should be omitted, to leave capacity for those of forwarded writes.
     pub(crate) fn is_half_full(&self) -> bool {
-        self.generated.bytes() > self.bytes_max / 2
+        self.generated.bytes() > self.generated.limit(self.bytes_max) / 2
     }
 
     /// Whether forwarded writes should go without a generated key, to leave capacity for the
     /// commits of transactions. If the leader fails, such a write has an unknown outcome.
     pub(crate) fn is_crowded(&self) -> bool {
-        self.generated.unexpired_bytes() > self.bytes_max / 4 * 3
+        self.generated.unexpired_bytes() > self.generated.limit(self.bytes_max) / 4 * 3
     }
 
     /// Looks up a key. The result is authoritative only on the leader, which has applied all
     /// commits.
     pub(crate) fn lookup(&self, key: IdempotencyKey) -> CacheLookup {
         let cache = self.cache(key);
+        let bytes_max = cache.limit(self.bytes_max);
         match cache.find(key) {
-            Found::Miss if cache.is_full(self.bytes_max) => {
+            Found::Miss if cache.is_full(bytes_max) => {
                 CacheLookup::Rejected(RequestError::Overloaded(format!(
                     "cached replies for idempotency keys exceed {} MiB",
-                    self.bytes_max >> 20
+                    (bytes_max >> 20).max(1)
                 )))
             }
             Found::Miss => CacheLookup::Miss,

@@ -105,6 +105,9 @@ pub(crate) struct Reservations {
     released: u64,
     entries: BTreeMap<u64, (LogId, Reservation)>,
     pub(crate) sum: Reservation,
+    /// The bytes that other databases have claimed. They delay only the start of a transaction, or
+    /// two incomplete ones could wait for each other.
+    pub(crate) others_bytes: u64,
 }
 
 impl Reservations {
@@ -151,6 +154,7 @@ impl Reservations {
             let mut now = reservation.now;
             if reservation.begins {
                 now += sum;
+                now.data = now.data.saturating_add(self.others_bytes);
             }
             if !free.holds(now) {
                 return Err(reservation.now);

@@ -30,7 +30,7 @@ use crate::api::config::DatabaseConfig;
 use crate::api::error::{Error, REBUILD};
 use pages::{CheckpointRecord, DiskTarget, disk_call};
 use sql::{Capture, CaptureLimits};
-use wal::{CommitTime, Delta, MountLease, SessionSecret, Settings};
+use wal::{CatalogLocation, CommitTime, Delta, MountLease, SessionSecret, Settings};
 
 /// A change to the settings.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -50,10 +50,16 @@ pub(crate) enum Change {
     CreateSecret(SessionSecret),
     /// Has no effect unless the epoch is the next one.
     MountLease(MountLease),
+    /// Has no effect unless the location is `from`.
+    Catalog {
+        from: Option<CatalogLocation>,
+        to: CatalogLocation,
+    },
     /// Data is loaded. What was on in its archive is turned on, and nothing is turned off.
     Load {
         foreign_keys: bool,
         capture: bool,
+        catalog: Option<CatalogLocation>,
     },
 }
 
@@ -64,6 +70,7 @@ impl Change {
         Self::Load {
             foreign_keys: archived.foreign_keys == Some(true),
             capture: archived.capture_index.is_some(),
+            catalog: archived.catalog,
         }
     }
 
@@ -88,10 +95,14 @@ impl Change {
                     it.mount_lease = next;
                 }
             }
+            Self::Catalog { from, .. } if from != it.catalog => {}
+            Self::Catalog { to, .. } => it.catalog = Some(to),
             Self::Load {
                 foreign_keys,
                 capture,
+                catalog,
             } => {
+                it.catalog = it.catalog.or(catalog);
                 (it.created_by, it.awaits_restore) = (None, false);
                 it.foreign_keys = foreign_keys.then_some(true).or(it.foreign_keys);
                 it.capture_index = start(it.capture_index)

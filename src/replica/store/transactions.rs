@@ -11,6 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::fairness::largest_holder;
 use super::transaction::{Ending, Location, Transaction, lost, revoked, timed_out};
 use crate::api::RequestError;
+use crate::api::budgets::Share;
 use crate::api::client::ClientKey;
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::session::{TransactionId, TransactionLimits, TransactionOwner};
@@ -25,6 +26,8 @@ pub(crate) struct Transactions {
     reader_slots: Arc<Semaphore>,
     /// One permit for each request that may wait for such a slot.
     reader_waiters: Semaphore,
+    /// What the idle readers of a named database hold.
+    idle_heap: Option<Share>,
 }
 
 /// The right to hold a read connection between requests.
@@ -41,9 +44,11 @@ impl Transactions {
     pub(crate) fn new(
         limits: TransactionLimits,
         counters: &Arc<Counters<NodeCounter>>,
+        idle_heap: Option<Share>,
     ) -> Arc<Self> {
         Arc::new(Self {
             limits,
+            idle_heap,
             counters: Arc::clone(counters),
             state: Mutex::default(),
             reader_slots: Arc::new(Semaphore::new(limits.readers_max)),
@@ -192,14 +197,19 @@ impl Transactions {
             .filter_map(|it| Some((it.with_location(bytes)?, it)))
             .collect();
         idle.sort_by_key(|(bytes, _)| *bytes);
+        let (share, budget) = (self.idle_heap.as_ref(), heap_bytes_max / IDLE_HEAP_DIVISOR);
+        let bytes_max = share.map_or(budget, |it| it.limit(budget, GUARANTEED_IDLE_BYTES));
         let mut total = 0;
         for (bytes, reader) in idle {
             total += bytes;
-            if total > heap_bytes_max / IDLE_HEAP_DIVISOR {
+            if total > bytes_max {
                 reader.abort(lost(
                     "open cursors and read transactions held too much memory (-memory-limit)",
                 ));
             }
+        }
+        if let Some(share) = share {
+            share.set(total.min(bytes_max));
         }
     }
 
@@ -246,6 +256,8 @@ impl Transactions {
 const EVICT_AFTER: Duration = Duration::from_secs(1);
 /// Idle readers may hold a quarter of SQLite's heap.
 const IDLE_HEAP_DIVISOR: u64 = 4;
+/// An ordinary reader of a named database, however much the others hold.
+const GUARANTEED_IDLE_BYTES: u64 = 512 << 10;
 const ABANDONED_AFTER: Duration = Duration::from_secs(30);
 /// 16 MiB by default, which is four times the size that triggers a checkpoint.
 const ABANDONED_GROWTH_DIVISOR: u64 = 64;
@@ -261,7 +273,7 @@ mod tests {
 
     #[test]
     fn reader_is_rolled_back_when_the_wal_outgrows_its_limit() {
-        let transactions = Transactions::new(TransactionLimits::default(), &Arc::default());
+        let transactions = Transactions::new(TransactionLimits::default(), &Arc::default(), None);
         let insert = |id, location| {
             let (client, caller) = (Ipv4Addr::LOCALHOST.into(), None);
             transactions.insert(

@@ -62,6 +62,21 @@ impl Upload {
         blocking(move || Self::create(dir, limits)).await
     }
 
+    /// Takes over a file on the same file system, without copying it.
+    pub(crate) async fn adopt(
+        options: &DatabaseConfig,
+        path: PathBuf,
+    ) -> Result<Self, RequestError> {
+        let mut upload = Self::begin(options).await?;
+        let adopted = blocking(move || {
+            std::fs::rename(path, upload.path())?;
+            upload.file = File::open(upload.path())?;
+            upload.bytes = upload.file.metadata()?.len();
+            io::Result::Ok(upload)
+        });
+        adopted.await.map_err(|error| failed(&error))
+    }
+
     fn create(dir: PathBuf, limits: Limits) -> Result<Self, RequestError> {
         check_space_with_reserve(&dir, 0, limits.spare_bytes)?;
         let scratch = Scratch::name(&dir).map_err(|error| failed(&error))?;

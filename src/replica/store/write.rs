@@ -110,7 +110,9 @@ impl WriteQueue {
         health: &Arc<Health>,
         tasks: &Tasks,
     ) -> Arc<Self> {
-        let bytes_max = options.memory.waiting_writes_bytes();
+        // Waiting writes hold the budgets for requests, which one of many databases must not fill.
+        let parts = if options.is_named { 8 } else { 1 };
+        let bytes_max = options.memory.waiting_writes_bytes() / parts;
         Arc::new(Self {
             state: Mutex::default(),
             batch_ready: Condvar::new(),

@@ -122,6 +122,7 @@ pub(crate) struct WriterContext {
     pub(crate) counters: Arc<Counters<NodeCounter>>,
     /// The data directory.
     pub(crate) dir: PathBuf,
+    pub(crate) is_named: bool,
     pub(crate) checkpoint_wal_bytes: u64,
     /// Number of entries since the last checkpoint record that triggers a checkpoint; 0 disables
     /// it.

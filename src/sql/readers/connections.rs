@@ -8,17 +8,30 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
+use crate::limits::Limits;
 use crate::reader::Reader;
 
-#[derive(Default)]
 pub(crate) struct Connections {
     /// The most recently used connection is last. Its caches are the most useful.
     idle: Mutex<VecDeque<Reader>>,
     /// The latest measurement by any connection.
     schema_bytes: AtomicU64,
+    /// What the idle connections may hold of a scarce heap.
+    idle_bytes_max: u64,
 }
 
 impl Connections {
+    pub(super) fn new(limits: &Limits) -> Self {
+        Self {
+            idle: Mutex::default(),
+            schema_bytes: AtomicU64::new(0),
+            idle_bytes_max: match limits.is_heap_shared {
+                true => (limits.cache_bytes_max as u64).saturating_mul(2),
+                false => u64::MAX,
+            },
+        }
+    }
+
     /// Takes an idle connection.
     pub(crate) fn take(&self) -> Option<Reader> {
         self.idle.lock().pop_back()
@@ -32,8 +45,9 @@ impl Connections {
         }
         self.measure(&mut reader);
         let (bytes_max, mut surplus) = (bytes_max(), Vec::new());
+        let idle_bytes_max = bytes_max.min(self.idle_bytes_max);
         let is_too_large = |idle: &VecDeque<Reader>| {
-            idle.len() > 1 && idle.iter().map(Reader::heap_bytes).sum::<u64>() > bytes_max
+            idle.len() > 1 && idle.iter().map(Reader::heap_bytes).sum::<u64>() > idle_bytes_max
         };
         let is_scarce = pages::heap_bytes() > bytes_max;
         let mut idle = self.idle.lock();

@@ -6,7 +6,8 @@
 //! therefore never wait for long ones to finish.
 //!
 //! A query that hangs on its disk cannot be preempted, so one database can hold even the reserved
-//! threads. A database that has no running job may therefore exceed the maximum by one time slice.
+//! threads. Each database may therefore exceed the maximum by one time slice. A few may also exceed
+//! it by one long query, so that the endless queries of one database starve no other.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -203,7 +204,12 @@ impl Queue {
         let next = lane.jobs.front().or(lane.long.front())?;
         let own_max = self.threads_max.min(next.source.connections.capacity());
         let own = lane.running.limit_within(own_max)?;
-        let extra = (lane.running.all == 0).then_some(TimeLimit::TimeSlice);
+        let has_spare =
+            self.running.unlimited < self.threads_max.saturating_add(EXTRA_THREADS_MAX / 2);
+        if has_spare && lane.running.unlimited == 0 && !lane.long.is_empty() {
+            return Some(TimeLimit::Unlimited);
+        }
+        let extra = (lane.running.all == lane.running.unlimited).then_some(TimeLimit::TimeSlice);
         match self.running.limit_within(self.threads_max).or(extra)? {
             TimeLimit::Unlimited if own == TimeLimit::Unlimited => Some(own),
             _ => (!lane.jobs.is_empty()).then_some(TimeLimit::TimeSlice),

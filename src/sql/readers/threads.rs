@@ -42,7 +42,7 @@ struct Pool {
 
 impl ReaderThreads {
     /// Starts the threads. Most of `threads_max` exist only while slow queries occupy the others.
-    /// A database that finds all of them busy with other databases gets one more, up to 16 in
+    /// A database that finds all of them busy with other databases gets two more, up to 16 in
     /// total. Each thread that runs queries calls `on_thread_start` first.
     ///
     /// # Errors

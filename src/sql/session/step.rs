@@ -218,6 +218,8 @@ impl ErrorCode {
     pub const OUTDATED: Self = Self::Sqlite(ffi::SQLITE_BUSY_SNAPSHOT);
     /// `SQLITE_CORRUPT`: the statement needs a corrupt page.
     pub const CORRUPT: Self = Self::Sqlite(ffi::SQLITE_CORRUPT);
+    /// `SQLITE_FULL` because of a size limit.
+    pub const FULL: Self = Self::Sqlite(ffi::SQLITE_FULL);
     /// `SQLITE_FULL` because of a full disk, as opposed to a size limit.
     pub const NO_SPACE: Self = Self::Sqlite(NO_SPACE);
     /// `SQLITE_INTERRUPT`: the statement or transaction was cancelled.

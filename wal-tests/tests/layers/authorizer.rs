@@ -106,7 +106,7 @@ fn access_outside_the_database_is_rejected() {
     let attach = format!("ATTACH '{outside}' AS other");
     let vacuum = format!("VACUUM INTO '{outside}'");
     let nested = format!("VACUUM main INTO (SELECT '{outside}')");
-    let detail_attach = "a cluster has a single database; ATTACH and DETACH are not supported";
+    let detail_attach = "a request uses one database; ATTACH and DETACH are not supported";
     let detail_vacuum = "VACUUM INTO would write a file on the server";
     let table = [
         (attach.as_str(), detail_attach),

@@ -25,6 +25,7 @@ pub(crate) const SMALL: LogOptions = LogOptions {
     segment_bytes: 4096,
     batch_bytes_max: 2048,
     cache_bytes_max: 1000,
+    preallocate_bytes: 1 << 20,
 };
 
 pub(crate) fn log_id(term: u64, index: u64) -> LogId {

@@ -161,7 +161,7 @@ impl Runner {
         if let Some(error) = &mut reply.error
             && !matches!(
                 error.code,
-                ErrorCode::CANCELLED | ErrorCode::TemporaryObjectLost
+                ErrorCode::CANCELLED | ErrorCode::FULL | ErrorCode::TemporaryObjectLost
             )
         {
             error.code = ErrorCode::OTHER;

@@ -18,13 +18,31 @@ pub(crate) struct RetainedLog<'a> {
     settings: Settings,
     /// The index that each open feed has reached.
     consumers: Vec<u64>,
+    entries_max: u64,
 }
 
 impl<'a> RetainedLog<'a> {
     pub(crate) fn of(source: &'a Changes) -> Self {
+        let (cluster, settings) = (&*source.cluster, source.settings.get());
+        let mut entries_max = cluster
+            .options
+            .memory
+            .retained_entries()
+            .max(TAIL_ENTRIES_MAX);
+        if let Some(share) = &source.retained {
+            let ends = [cluster.log.purged(), cluster.log.last()];
+            let [purged, last] = ends.map(|end| end.map_or(0, |it| it.index));
+            share.set(
+                settings
+                    .capture_index
+                    .map_or(0, |_| last.saturating_sub(purged)),
+            );
+            entries_max = share.limit(entries_max, GUARANTEED_ENTRIES);
+        }
         Self {
-            cluster: &source.cluster,
-            settings: source.settings.get(),
+            cluster,
+            settings,
+            entries_max,
             consumers: source.consumers.indexes(),
         }
     }
@@ -90,7 +108,7 @@ impl<'a> RetainedLog<'a> {
         let default_bytes = BACKLOG_BYTES.saturating_add(rewritten_bytes.saturating_mul(2));
         LogSize {
             bytes: options.changes.backlog_bytes_max.unwrap_or(default_bytes),
-            entries: options.memory.retained_entries().max(TAIL_ENTRIES_MAX),
+            entries: self.entries_max,
         }
     }
 
@@ -140,6 +158,8 @@ impl<'a> RetainedLog<'a> {
     }
 }
 
+/// What a named database retains, however much the others do.
+const GUARANTEED_ENTRIES: u64 = 10_000;
 /// The default backlog of an empty database.
 const BACKLOG_BYTES: u64 = 1 << 30;
 /// Retention by time takes at most this fraction of the space that the log could use. Spill files

@@ -55,7 +55,7 @@ async fn monitor_storage(monitor: Arc<HealthMonitor>) {
     let cluster = &monitor.cluster;
     let reported = &cluster.health.reported;
     let (mut blocked_samples, mut stalled_samples, mut applied) = (0_u64, 0_u64, 0);
-    let mut memory = MemoryMonitor::new(cluster.options.memory);
+    let mut memory = MemoryMonitor::new(cluster.options.memory, !cluster.options.is_named);
     while cluster.health.failure().is_none() {
         let schema_bytes = monitor
             .cluster

@@ -11,6 +11,8 @@ use crate::api::memory::MemoryLimit;
 /// Samples the memory of the process.
 pub(super) struct MemoryMonitor {
     limit: MemoryLimit,
+    /// Only the default database reports the problems of the process.
+    covers_process: bool,
     heap_failures: RecentCount,
     spill_failures: RecentCount,
 }
@@ -29,9 +31,10 @@ impl RecentCount {
 }
 
 impl MemoryMonitor {
-    pub(super) fn new(limit: MemoryLimit) -> Self {
+    pub(super) fn new(limit: MemoryLimit, covers_process: bool) -> Self {
         Self {
             limit,
+            covers_process,
             heap_failures: RecentCount(pages::heap_failures(), None),
             spill_failures: RecentCount(SpillUsage::now().failures, None),
         }
@@ -43,7 +46,12 @@ impl MemoryMonitor {
         let lacks_space = self.spill_failures.has_risen(SpillUsage::now().failures);
         let schema_bytes_max = sql::schema_bytes_max();
         let limit_mib = self.limit.bytes() >> 20;
-        let resident_mib = platform::resident_bytes().unwrap_or(0) >> 20;
+        let resident_mib = self
+            .covers_process
+            .then(platform::resident_bytes)
+            .flatten()
+            .unwrap_or(0)
+            >> 20;
         let (cause, remedy) = if resident_mib > limit_mib / 20 * 19 {
             (
                 format!("The process uses {resident_mib} MiB of its {limit_mib} MiB."),
@@ -59,14 +67,14 @@ impl MemoryMonitor {
                 ),
                 "Raise -memory-limit, or drop tables, indexes, views or triggers.",
             )
-        } else if lacks_space {
+        } else if lacks_space && self.covers_process {
             (
                 "Statements have failed because their temporary data did not fit on the disk."
                     .to_owned(),
                 "Have the clients process fewer rows, or enlarge what their error names: the disk \
                  or -max-spill-bytes.",
             )
-        } else if lacks_memory {
+        } else if lacks_memory && self.covers_process {
             (
                 format!("Statements have failed for lack of memory; the limit is {limit_mib} MiB."),
                 "Raise -memory-limit, or have the clients process shorter values.",

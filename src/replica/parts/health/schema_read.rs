@@ -55,7 +55,10 @@ pub(super) async fn monitor(monitor: &HealthMonitor) {
                 }
             }
         }
-        Timer::Health.wait().await;
+        match cluster.options.is_named && failures == 0 {
+            true => Timer::NamedSchema.wait().await,
+            false => Timer::Health.wait().await,
+        }
     }
 }
 

@@ -5,11 +5,14 @@
 //! first. Entries that a reachable follower or the archive still needs are given up only when they
 //! would stop all writes.
 
+use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
+use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
 
 use super::Maintenance;
 use crate::api::timers::Timer;
@@ -89,7 +92,7 @@ async fn purge_old_entries(maintenance: &Maintenance, recorded: u64) {
     let upto = purgeable(maintenance, recorded, u64::MAX);
     let purged = log.purged().map_or(0, |purged| purged.index);
     // Purging only a few entries is not worthwhile unless they are large.
-    let large = log.bytes() > options.log_tail_bytes + 2 * options.log_segment_bytes;
+    let large = log.bytes() > options.log_tail_bytes + 2 * options.log_options().segment_bytes;
     if upto > purged + PURGE_ENTRIES_MIN || (large && upto > purged) {
         // These calls fail only if Raft has stopped, which takes the node out of service.
         drop(maintenance.cluster.raft.trigger().snapshot().await);
@@ -128,6 +131,32 @@ async fn purge_for_space(maintenance: &Maintenance, recorded: u64, excess_bytes:
             cluster.poll_disk_space().await;
         }
     }
+}
+
+/// Purges the log without keeping a tail, if the database is going to sleep. Raft and the writer
+/// thread must have stopped: Raft would postpone the purge while it replicates to a closed peer.
+pub(crate) async fn compact(maintenance: &Maintenance) -> io::Result<()> {
+    let (cluster, mut log) = (&maintenance.cluster, maintenance.cluster.log.clone());
+    let is_wanted = maintenance.compacts_on_close.load(Ordering::Relaxed)
+        && cluster.health.failure().is_none()
+        && log.bytes() > SLEEPING_BYTES_MAX;
+    let recorded = cluster.watches.recorded.borrow().clone();
+    let Some(recorded) = recorded.filter(|_| is_wanted).map(|it| it.applied) else {
+        return Ok(());
+    };
+    // After an interrupted snapshot installation, the entries may be from another history.
+    if log.wait_durable(recorded).await.is_err() {
+        return Ok(());
+    }
+    let for_feeds = RetainedLog::of(&maintenance.changes).consumer_purge_limit(u64::MAX);
+    let upto = recorded.index.min(purge_limit(maintenance)).min(for_feeds);
+    if let Some(entry) = log.try_get_log_entries(upto..=upto).await?.pop() {
+        log.purge(entry.log_id).await?;
+    }
+    if cluster.disk_space.data_free_bytes() >= NEW_SEGMENT_BYTES {
+        log.release_space().await.map_err(io::Error::other)?;
+    }
+    Ok(())
 }
 
 /// The highest index that can be purged without affecting the readers of the log.
@@ -183,6 +212,8 @@ const ACK_GRACE_PERIOD: Duration = Duration::from_secs(1);
 const LAG_BYTES_MIN: i128 = 4 << 20;
 /// What a new segment preallocates, with a margin.
 const NEW_SEGMENT_BYTES: u64 = 3 << 20;
+/// A shorter log is not worth the four syncs that replace it.
+const SLEEPING_BYTES_MAX: u64 = 128 << 10;
 const CHECKPOINT_WAIT: Duration = Duration::from_secs(2);
 const PURGE_ENTRIES_MIN: u64 = 64;
 const SNAPSHOT_DELAY: Duration = Duration::from_millis(100);

@@ -139,7 +139,10 @@ async fn pass_on(
 
 /// How long a renewal lasts. The holder must be able to find the next leader within this time.
 fn term(mounts: &Mounts) -> Duration {
-    TERM_MIN.max(RECONNECT_TIME + mounts.cluster.options.election_timeout() * 4)
+    let options = &mounts.cluster.options;
+    // A named database has twice the election timeout, but its host must be replaced as quickly.
+    let elections = if options.is_named { 2 } else { 4 };
+    TERM_MIN.max(RECONNECT_TIME + options.election_timeout() * elections)
 }
 
 /// A dead host is replaced within ten seconds, even if it also ran the leader.

@@ -43,6 +43,15 @@ impl Journal {
         })
     }
 
+    /// Takes the journal as synced if its last frame is a marker, which follows a successful sync.
+    pub(super) fn trust_final_marker(&mut self) {
+        let bytes = fs::read(&self.path).unwrap_or_default();
+        let mut rest = &bytes[..];
+        while let Some((index, _, remaining)) = first(rest) {
+            (self.is_synced, rest) = (index == SYNC_MARKER, remaining);
+        }
+    }
+
     pub(super) fn path(&self) -> &Path {
         &self.path
     }

@@ -5,6 +5,9 @@
 //! under continuous writes, and nothing expires while nothing commits, unless the cache is full. No
 //! clocks need to agree.
 //!
+//! A database that sleeps may never be open for a whole TTL. Its generations are therefore numbered
+//! by the Unix time of their start, from which the next opening learns their age.
+//!
 //! Only [`TtlCache::sync`] writes to the journals. Until then the Raft log has the replies, so
 //! inserts and lookups never wait for the disk.
 
@@ -12,13 +15,15 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::sync::OnceLock;
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::journal::{self, Journal};
 use super::{CachedReply, MetadataReader};
+use crate::api::budgets::{Pool, Share};
 use crate::api::error::Error;
 use crate::api::idempotency_key::IdempotencyKey;
 use pages::{DiskTarget, disk_call};
@@ -27,6 +32,8 @@ pub(super) struct TtlCache {
     dir: PathBuf,
     name: &'static str,
     ttl: Duration,
+    is_dated: bool,
+    share: OnceLock<Share>,
     state: Mutex<Generations>,
     /// The journals by generation number. Locked before `state`, and during disk I/O.
     journals: Mutex<BTreeMap<u64, Journal>>,
@@ -87,6 +94,8 @@ impl TtlCache {
             dir: dir.to_owned(),
             name,
             ttl,
+            is_dated: false,
+            share: OnceLock::new(),
             state: Mutex::new(Generations {
                 young,
                 old,
@@ -94,6 +103,45 @@ impl TtlCache {
             }),
             journals: Mutex::new(journals),
         })
+    }
+
+    /// Counts the time for which the cache was closed, and spares its journals needless syncs.
+    pub(super) fn resume_after_sleep(&mut self) {
+        self.is_dated = true;
+        let (state, journals) = (self.state.get_mut(), self.journals.get_mut());
+        if journals.is_empty() {
+            state.young.number = unix_seconds() + 1;
+        }
+        let age = Duration::from_secs(unix_seconds().saturating_sub(state.young.number));
+        state.since = state.since.checked_sub(age).unwrap_or(state.since);
+        journals.values_mut().for_each(Journal::trust_final_marker);
+    }
+
+    pub(super) fn share(&self, pool: &Pool) {
+        self.share.get_or_init(|| pool.share());
+        self.publish(&self.state.lock());
+    }
+
+    fn publish(&self, state: &Generations) {
+        if let Some(share) = self.share.get() {
+            share.set((state.young.bytes + state.old.bytes) as u64);
+        }
+    }
+
+    /// The part of `budget` that this cache may fill.
+    pub(super) fn limit(&self, budget: usize) -> usize {
+        let limit = |it: &Share| usize::try_from(it.limit(budget as u64, GUARANTEED_BYTES)).ok();
+        self.share.get().and_then(limit).unwrap_or(budget)
+    }
+
+    /// Empties the cache if every reply has expired. The last one is from the young generation's
+    /// first TTL.
+    pub(super) fn drop_expired(&self) {
+        let mut state = self.state.lock();
+        if state.since.elapsed() > 2 * self.ttl {
+            self.rotate(&mut state);
+            self.rotate(&mut state);
+        }
     }
 
     pub(super) fn find(&self, key: IdempotencyKey) -> Found {
@@ -124,15 +172,20 @@ impl TtlCache {
 
     /// Drops the old generation and starts a new one, if the young one is older than the TTL.
     fn expire(&self, state: &mut Generations) {
-        if state.since.elapsed() <= self.ttl {
-            return;
+        if state.since.elapsed() > self.ttl {
+            self.rotate(state);
         }
+    }
+
+    fn rotate(&self, state: &mut Generations) {
+        let date = if self.is_dated { unix_seconds() } else { 0 };
         let next = Generation {
-            number: state.young.number + 1,
+            number: state.young.number.max(date) + 1,
             ..Generation::default()
         };
         state.old = std::mem::replace(&mut state.young, next);
         state.since = Instant::now();
+        self.publish(state);
     }
 
     /// The memory that the entries use.
@@ -165,6 +218,7 @@ impl TtlCache {
             young.put(index, *cached);
         }
         young.unwritten.extend(journal::frame(index, &metadata));
+        self.publish(&state);
     }
 
     /// Makes all inserts durable, and deletes the journals of expired generations. Blocks.
@@ -267,6 +321,12 @@ pub(super) fn numbers(dir: &Path, name: &str) -> Result<Vec<u64>, Error> {
     Ok(numbers)
 }
 
+fn unix_seconds() -> u64 {
+    UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs())
+}
+
+/// About a thousand replies, however much the other databases use.
+const GUARANTEED_BYTES: u64 = 128 << 10;
 /// Comparable to the size of a frame of snapshot pages.
 const CHUNK_BYTES: usize = 512 << 10;
 /// Estimated hash table overhead per entry, excluding the reply.
@@ -292,6 +352,24 @@ mod tests {
                 elapsed: Duration::ZERO,
             }],
             error: None,
+        }
+    }
+
+    #[test]
+    fn replies_age_while_database_sleeps() {
+        let dir = tempfile::tempdir().unwrap();
+        let metadata = |name| batch_metadata([(Some(key(name)), false, &reply(1))]);
+        for (name, age) in [(1, 2000), (2, 1000)] {
+            let path = path(dir.path(), "named", unix_seconds() - age);
+            fs::write(path, journal::frame(1, &metadata(name))).unwrap();
+        }
+        for name in [3, 4] {
+            let mut cache = TtlCache::open(dir.path(), "named", Duration::from_secs(600)).unwrap();
+            cache.resume_after_sleep();
+            cache.insert(2, &MetadataReader(&metadata(name)).collect::<Vec<_>>());
+            cache.sync().unwrap();
+            let is_cached = [1, 2, 3].map(|it| matches!(cache.find(key(it)), Found::Hit { .. }));
+            assert_eq!(is_cached, [false, true, true]);
         }
     }
 

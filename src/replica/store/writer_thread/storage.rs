@@ -76,6 +76,8 @@ impl<'a> Storage<'a> {
 
     pub(super) fn publish_stats(&self) {
         if let DatabaseState::Open(open) = &self.state {
+            let (pages, page_size) = (open.database.page_count(), open.database.page_size());
+            self.context.disk_space.claim_growth(pages, page_size);
             // The database and its data position change only on this thread, so they agree.
             let data = self.context.gate_state.applied_state.positions().data;
             self.context
@@ -108,8 +110,12 @@ impl<'a> Storage<'a> {
                 let cause = "a callback has panicked while a connection was closed";
                 self.context.health.fail(cause.to_owned());
             }
+            let close = match self.context.is_named {
+                true => Database::close_and_remove_wal,
+                false => Database::close,
+            };
             if self.context.health.failure().is_none()
-                && let Err(error) = database.close()
+                && let Err(error) = close(database)
             {
                 tracing::warn!(%error, "closing the database failed");
             }
@@ -160,6 +166,7 @@ impl<'a> Storage<'a> {
         let gate = QuorumGate(
             Arc::clone(&self.context.gate_state),
             Arc::clone(&self.context.health),
+            Arc::clone(&self.context.disk_space),
         );
         let gate = Box::new(gate);
         let options = self.context.database;

@@ -34,7 +34,8 @@ pub(crate) type SubmitResult = Result<Option<u64>, Rejection>;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Rejection {
     #[error(
-        "the mount's user lacks the permission `mount`; grant it in the -auth file of every node"
+        "the mount's user lacks the permission `mount`, which no token has; grant it to a user in \
+         the -auth file of every node"
     )]
     NotPermitted,
     #[error(

@@ -61,6 +61,8 @@ fn endless_queries_do_not_starve_another_database() {
         submit_endless(&saturated, &endless);
         wait_started(&endless[0]);
         (0..5).for_each(|_| assert_answers(&other, 2));
+        let long = other.run(counting(2_000_000)).outcomes.remove(0);
+        assert_eq!(single(long.result), Value::Integer(2_000_000));
     }
 }
 

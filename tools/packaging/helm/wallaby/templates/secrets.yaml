@@ -35,6 +35,9 @@ data:
 {{- $anonymous := list "ready" }}
 {{- range .Values.auth.users }}
 {{- if eq .username "*" }}
+{{- if hasKey . "databases" }}
+{{- fail "auth.users: the user * cannot have databases, because the probes use it" }}
+{{- end }}
 {{- $anonymous = concat $anonymous .perms | uniq }}
 {{- else }}
 {{- $users = append $users . }}

@@ -1,0 +1,92 @@
+//! The flags that select a cluster, a database and credentials.
+
+use std::path::PathBuf;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use clap::builder::NonEmptyStringValueParser;
+
+use crate::{ClientError, UsageError, address};
+
+/// The connection flags that all client commands share.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct ClusterFlags {
+    /// Comma-separated nodes to try in order, each as HOST:PORT or a URL.
+    #[arg(
+        long,
+        alias = "to",
+        env = "WALLABY_HOST",
+        hide_env_values = true,
+        value_name = "LIST",
+        value_delimiter = ',',
+        default_value = "localhost:4001"
+    )]
+    pub host: Vec<String>,
+    /// Credentials, if the cluster requires authentication.
+    #[arg(
+        long,
+        env = "WALLABY_USER",
+        hide_env_values = true,
+        value_name = "NAME:PASSWORD"
+    )]
+    pub user: Option<String>,
+    /// Named database to act on (default: that of the token or the user, else `default`).
+    #[arg(long, env = "WALLABY_DATABASE", hide_env_values = true, value_name = "NAME",
+        value_parser = NonEmptyStringValueParser::new())]
+    pub database: Option<String>,
+    /// Token of a named database. Takes precedence over -user.
+    #[arg(long, env = "WALLABY_TOKEN", hide_env_values = true, value_name = "TOKEN",
+        value_parser = NonEmptyStringValueParser::new())]
+    pub token: Option<String>,
+    /// CA certificates (PEM) for verifying https:// nodes (default: the public web CAs).
+    #[arg(long, value_name = "FILE")]
+    pub ca_cert: Option<PathBuf>,
+}
+
+impl ClusterFlags {
+    /// Returns the URLs of the nodes without any `/d/NAME`, and the `Authorization` header.
+    ///
+    /// # Errors
+    /// An address is malformed.
+    pub fn nodes_and_authorization(&self) -> Result<(Vec<String>, Option<String>), ClientError> {
+        let mut nodes = Vec::new();
+        let mut user = self.user.clone();
+        for host in &self.host {
+            let (url, url_user) = address::parse_host(host)?;
+            nodes.push(address::split_database(&url).0.to_owned());
+            user = user.or(url_user);
+        }
+        let bearer = self
+            .token
+            .as_ref()
+            .map(|token| format!("Bearer {}", token.trim()));
+        let basic = user.map(|user| format!("Basic {}", STANDARD.encode(user)));
+        Ok((nodes, bearer.or(basic)))
+    }
+
+    /// The database that `-database` or a URL in `-host` names. It applies to all nodes.
+    ///
+    /// # Errors
+    /// An address is malformed, or different databases are named.
+    pub fn database_name(&self) -> Result<Option<String>, ClientError> {
+        let mut name = self.database.clone();
+        for host in &self.host {
+            let (url, _) = address::parse_host(host)?;
+            if let (_, Some(other)) = address::split_database(&url) {
+                let first = name.get_or_insert_with(|| other.to_owned());
+                if first != other {
+                    return Err(UsageError::TwoDatabases(first.clone(), other.to_owned()).into());
+                }
+            }
+        }
+        Ok(name)
+    }
+
+    /// Accepts a flag before or after an action, and hides those that administration ignores.
+    pub(crate) fn for_admin_actions(flag: clap::Arg) -> clap::Arg {
+        let is_ignored = ["database", "token"].contains(&flag.get_id().as_str());
+        flag.global(true)
+            .hide(is_ignored)
+            .help_heading("Connection")
+    }
+}

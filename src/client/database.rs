@@ -1,0 +1,225 @@
+//! `wallaby database`: manages named databases through the platform API.
+
+mod create;
+
+use bytesize::ByteSize;
+use serde_json::{Value, json};
+use ureq::http::{Method, StatusCode};
+
+use crate::output::report;
+use crate::prompt::confirm;
+use crate::status::text;
+use crate::switch::switch;
+use crate::table::table;
+use crate::{ClientError, Cluster, ClusterFlags, UsageError, address};
+
+const DATABASES: &str = "/v1/organizations/default/databases";
+
+/// The flags of `wallaby database`.
+#[derive(clap::Args)]
+#[command(mut_args(ClusterFlags::for_admin_actions))]
+pub struct DatabaseFlags {
+    #[command(flatten)]
+    cluster: ClusterFlags,
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(clap::Subcommand)]
+enum Action {
+    /// Create a database: empty, from a file, or as a fork of another one.
+    Create(create::CreateFlags),
+    /// List the databases, without waking any.
+    List {
+        /// List the deleted databases that can still be brought back.
+        #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+            default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+        deleted: bool,
+    },
+    /// Show the state, URL, nodes and size of a database.
+    Show {
+        /// Name of the database.
+        name: String,
+    },
+    /// Delete a database, and revoke its tokens.
+    Delete {
+        /// Name of the database.
+        name: String,
+        /// Also destroy its files and its archive, so that it cannot be brought back.
+        #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+            default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+        purge: bool,
+        /// Delete without asking for confirmation.
+        #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+            default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+        yes: bool,
+    },
+    /// Bring back the most recently deleted database of a name.
+    Undelete {
+        /// Name of the database.
+        name: String,
+    },
+    /// Set or remove the size limit of a database.
+    Limit {
+        /// Name of the database.
+        name: String,
+        /// A size such as 500MB or 2GiB, or 0 for no limit.
+        size: ByteSize,
+    },
+    /// Give new replicas to a database that has lost its quorum for good.
+    Recover {
+        /// Name of the database.
+        name: String,
+        /// Where the data comes from: the most advanced surviving replica, or the archive.
+        #[arg(long, value_name = "SOURCE", default_value = "survivor",
+            value_parser = ["survivor", "archive"])]
+        from: String,
+        /// Accept the possible loss of writes without asking for confirmation.
+        #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+            default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+        yes: bool,
+    },
+}
+
+/// Performs the action, and prints its outcome.
+///
+/// # Errors
+/// The database does not exist, the action is not confirmed, or the request failed.
+pub fn run(flags: &DatabaseFlags) -> Result<(), ClientError> {
+    let cluster = Cluster::for_admin(&flags.cluster)?;
+    let (summary, json) = match &flags.action {
+        Action::Create(flags) => create::run(&cluster, flags)?,
+        Action::List { deleted } => list(&cluster, *deleted)?,
+        Action::Show { name } => show(&cluster, name)?,
+        Action::Delete { name, purge, yes } => delete(&cluster, name, *purge, *yes)?,
+        Action::Undelete { name } => {
+            let mut reply =
+                cluster.exchange(Method::POST, &path(name, "/undelete")?, &json!({}))?;
+            let summary = format!("Brought back database {name}. Its old tokens stay revoked.");
+            (summary, reply["database"].take())
+        }
+        Action::Limit { name, size } => {
+            let limit = json!({ "size_limit": size.0 });
+            let reply = cluster.exchange(Method::PATCH, &path(name, "/configuration")?, &limit)?;
+            let summary = format!("Size limit of {name}: {}", size_limit(&reply));
+            (summary, reply)
+        }
+        Action::Recover { name, from, yes } => {
+            let path = path(name, "/recover")?;
+            let warning = format!(
+                "Database {name} will continue from the {from}. Acknowledged writes that have not \
+                 reached the {from} will be lost, even if the other nodes return. Those must be \
+                 stopped, and not merely cut off."
+            );
+            confirm(*yes, &warning)?;
+            let reply = cluster.exchange(Method::POST, &path, &json!({ "from": from }))?;
+            (text(&reply["message"]), reply)
+        }
+    };
+    report(summary, &json);
+    Ok(())
+}
+
+/// The URL path of an operation on a database.
+pub(crate) fn path(name: &str, operation: &str) -> Result<String, UsageError> {
+    Ok(format!(
+        "{DATABASES}/{}{operation}",
+        address::database_segment(name)?
+    ))
+}
+
+fn fetch(cluster: &Cluster, name: &str) -> Result<Value, ClientError> {
+    Ok(cluster.json(&path(name, "")?)?["database"].take())
+}
+
+/// Returns the outcome as text and as JSON, as the functions below do.
+fn list(cluster: &Cluster, deleted: bool) -> Result<(String, Value), ClientError> {
+    let databases = cluster.json(&format!("{DATABASES}?deleted={deleted}"))?["databases"].take();
+    let (header, time) = if deleted {
+        ("DELETED", "deleted_at")
+    } else {
+        ("CREATED", "created_at")
+    };
+    let rows = databases.as_array().into_iter().flatten().map(|it| {
+        let [name, state, time] = ["Name", "state", time].map(|key| text(&it[key]));
+        [name, state, nodes(it), size_limit(it), time]
+    });
+    Ok((
+        table(&["NAME", "STATE", "NODES", "LIMIT", header], rows),
+        databases,
+    ))
+}
+
+fn show(cluster: &Cluster, name: &str) -> Result<(String, Value), ClientError> {
+    let mut database = fetch(cluster, name)?;
+    // Only the size needs a quorum. Without one, the operator most needs to see the nodes.
+    let size = match cluster.send_once(Method::GET, &path(name, "/usage?timeout=5s")?) {
+        Ok(mut reply) => {
+            database["storage_bytes"] = reply["database"]["usage"]["storage_bytes"].take();
+            size(&database["storage_bytes"]).unwrap_or_default()
+        }
+        Err(error) => format!("unknown: {error}"),
+    };
+    let lines = [
+        ("Name", text(&database["Name"])),
+        ("ID", text(&database["DbId"])),
+        ("State", text(&database["state"])),
+        ("URL", text(&database["url"])),
+        ("Nodes", nodes(&database)),
+        ("Group", text(&database["group_id"])),
+        ("Size", size),
+        ("Size limit", size_limit(&database)),
+        ("Created", text(&database["created_at"])),
+        ("Fork of", text(&database["parent"]["name"])),
+    ];
+    let lines = lines.iter().filter(|(_, value)| !value.is_empty());
+    let lines: Vec<_> = lines
+        .map(|(label, value)| format!("{label:12}{value}"))
+        .collect();
+    Ok((lines.join("\n"), database))
+}
+
+fn delete(
+    cluster: &Cluster,
+    name: &str,
+    purge: bool,
+    is_confirmed: bool,
+) -> Result<(String, Value), ClientError> {
+    let which = match fetch(cluster, name) {
+        Err(ClientError::Rejected {
+            status: StatusCode::NOT_FOUND,
+            ..
+        }) if purge => "last deleted",
+        found => found.map(|_| "live")?,
+    };
+    let (done, consequence) = if purge {
+        (
+            "purged. Its files and its archive are destroyed in the background",
+            "This cannot be undone.".to_owned(),
+        )
+    } else {
+        let undo = format!("`wallaby database undelete {name}` works for the retention period.");
+        ("deleted, and its tokens revoked", undo)
+    };
+    confirm(
+        is_confirmed,
+        &format!("The {which} database {name} will be {done}. {consequence}"),
+    )?;
+    // A repeated purge would destroy an earlier database of the same name.
+    cluster.send_once(Method::DELETE, &path(name, &format!("?purge={purge}"))?)?;
+    let json = json!({ "deleted": name, "purged": purge });
+    Ok((format!("Database {name} is {done}."), json))
+}
+
+fn nodes(database: &Value) -> String {
+    let nodes = database["nodes"].as_array().into_iter().flatten();
+    nodes.map(text).collect::<Vec<_>>().join(",")
+}
+
+fn size(bytes: &Value) -> Option<String> {
+    Some(ByteSize(bytes.as_u64()?).to_string())
+}
+
+fn size_limit(database: &Value) -> String {
+    size(&database["size_limit"]).unwrap_or_else(|| "none".to_owned())
+}

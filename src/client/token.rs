@@ -1,0 +1,78 @@
+//! `wallaby token`: issues and revokes the tokens of a named database.
+
+use serde_json::json;
+
+use crate::address::percent_encode;
+use crate::database::path;
+use crate::output::{report, warn};
+use crate::status::text;
+use crate::switch::switch;
+use crate::{ClientError, Cluster, ClusterFlags};
+
+/// The flags of `wallaby token`.
+#[derive(clap::Args)]
+#[command(mut_args(ClusterFlags::for_admin_actions))]
+pub struct TokenFlags {
+    #[command(flatten)]
+    cluster: ClusterFlags,
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(clap::Subcommand)]
+enum Action {
+    /// Print a new token that gives access to one database.
+    Create {
+        /// Name of the database.
+        name: String,
+        /// Permit no writes.
+        #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+            default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+        read_only: bool,
+        /// How long the token is valid, such as 12h, 30d or 2w.
+        #[arg(long, value_name = "DURATION", default_value = "never")]
+        expires: String,
+    },
+    /// Revoke all tokens of a database.
+    Revoke {
+        /// Name of the database.
+        name: String,
+    },
+}
+
+/// Prints a new token, or revokes the existing ones.
+///
+/// # Errors
+/// The database does not exist, or the request failed.
+pub fn run(flags: &TokenFlags) -> Result<(), ClientError> {
+    let cluster = Cluster::for_admin(&flags.cluster)?;
+    match &flags.action {
+        Action::Create {
+            name,
+            read_only,
+            expires,
+        } => {
+            let access = if *read_only {
+                "read-only"
+            } else {
+                "full-access"
+            };
+            let expires = percent_encode(expires);
+            let operation = format!("/auth/tokens?authorization={access}&expiration={expires}");
+            let reply = cluster.post_idempotent(&path(name, &operation)?, &json!({}))?;
+            report(text(&reply["jwt"]), &reply);
+        }
+        Action::Revoke { name } => {
+            cluster.post_idempotent(&path(name, "/auth/rotate")?, &json!({}))?;
+            let json = json!({ "revoked": name });
+            report(format_args!("Revoked all tokens of {name}."), &json);
+        }
+    }
+    if cluster
+        .json("/status?key=http.auth")
+        .is_ok_and(|auth| auth == "disabled")
+    {
+        warn("clients without a token have full access; start the nodes with -auth FILE");
+    }
+    Ok(())
+}

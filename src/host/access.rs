@@ -1,0 +1,221 @@
+//! Decides which databases a client may use, from its token or its entry in the users file.
+//!
+//! A token travels between nodes as a password does, and every check of a permission compares it
+//! with that node's copy of the catalog. Expiry, revocation and deletion therefore also end
+//! forwarded requests, transactions and feeds.
+
+mod ed25519;
+mod token;
+
+use std::net::IpAddr;
+use std::sync::{Arc, Once};
+use std::time::{Duration, UNIX_EPOCH};
+
+use crate::{Catalog, DatabaseError, DatabaseRecord, DatabaseUuid, Databases, Host};
+use replica::{Authorizer, Client, Credentials, DatabaseScope, LoginError};
+use replica::{Permission, UserDatabases};
+use token::Token;
+pub use token::{TokenAccess, is_token};
+
+/// Logs clients in, and issues tokens.
+#[derive(Clone, Copy)]
+pub struct Access<'a> {
+    users: &'a Arc<Authorizer>,
+    databases: &'a Databases,
+}
+
+/// A client that has logged in, but has not selected a database yet.
+#[derive(Clone)]
+pub struct Identity {
+    client: Client,
+    users: Arc<Authorizer>,
+    catalog: Catalog,
+}
+
+struct Scope {
+    catalog: Catalog,
+    uuid: DatabaseUuid,
+}
+
+impl Host {
+    /// Logins and tokens.
+    #[must_use]
+    pub fn access(&self) -> Access<'_> {
+        Access {
+            users: self.users(),
+            databases: self.databases(),
+        }
+    }
+}
+
+impl Access<'_> {
+    /// Checks the credentials of a request. If the password is a token, the username is ignored.
+    pub async fn log_in(self, mut credentials: Option<Credentials>, address: IpAddr) -> Identity {
+        // `https://TOKEN@host` puts the token in place of the username.
+        let text = credentials.as_ref().and_then(|it| {
+            let mut fields = [&it.password, &it.username].into_iter();
+            fields.find(|text| is_token(text)).cloned()
+        });
+        if let Some(text) = text {
+            match Box::pin(self.check_token(&text)).await {
+                Ok(token) => credentials = Some(Credentials::of_token(&token.name, text)),
+                Err(error) => return self.identity(self.users.reject_token(error, address)),
+            }
+        }
+        self.identity(self.users.log_in(credentials, Some(address)).await)
+    }
+
+    fn identity(self, client: Client) -> Identity {
+        Identity {
+            client,
+            users: Arc::clone(self.users),
+            catalog: self.databases.catalog().clone(),
+        }
+    }
+
+    async fn check_token(self, text: &str) -> Result<Arc<Token>, LoginError> {
+        let catalog = self.databases.catalog();
+        match check(catalog, text) {
+            Err(Rejection::UnlessStale(_)) => {
+                let refreshed = self.databases.refresh().await;
+                refreshed.map_err(|_| LoginError::CatalogUnavailable)?;
+                check(catalog, text)
+            }
+            checked => checked,
+        }
+        .map_err(|(Rejection::Final(error) | Rejection::UnlessStale(error))| error)
+    }
+
+    /// Creates a token for the database with this name. Without a `lifetime`, it never expires.
+    ///
+    /// # Errors
+    ///
+    /// The database does not exist, or the catalog is unavailable.
+    pub async fn issue_token(
+        self,
+        name: &str,
+        access: TokenAccess,
+        lifetime: Option<Duration>,
+    ) -> Result<String, DatabaseError> {
+        static WARNING: Once = Once::new();
+        // A token with a stale generation would be revoked from the start.
+        self.databases.refresh().await?;
+        let record = self.databases.find(name).await?;
+        let secret = self.databases.catalog().token_secret().ok_or_else(|| {
+            DatabaseError::Unavailable("the key for tokens is not known yet; try again".to_owned())
+        })?;
+        if !self.users.has_credential_store() {
+            WARNING.call_once(|| {
+                tracing::warn!(
+                    "a token was issued, but clients without one have full access to every \
+                     database; to isolate tenants, start the nodes with -auth"
+                );
+            });
+        }
+        let token = Token {
+            name: record.name.to_string(),
+            uuid: record.uuid,
+            generation: record.token_generation,
+            access,
+            expires_at: lifetime.map(|it| now().saturating_add(it).as_secs().saturating_add(1)),
+        };
+        Ok(token.sign(&secret))
+    }
+}
+
+impl Identity {
+    /// The client, with its permissions on the cluster and the default database.
+    #[must_use]
+    pub const fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// The client, with its permissions on a named database.
+    #[must_use]
+    pub fn client_for(&self, record: &DatabaseRecord) -> Client {
+        let authorizer = authorizer(&self.users, &self.catalog, record.uuid);
+        self.client.with_authorizer(authorizer)
+    }
+
+    /// The database of a request that names none, unless that is the default one.
+    #[must_use]
+    pub fn implied_database(&self) -> Option<String> {
+        if let Some((name, _)) = self.client.caller()?.token() {
+            return Some(name.to_owned());
+        }
+        let UserDatabases::Only(names) = self.users.databases(Some(self.client.user()?)) else {
+            return None;
+        };
+        let is_implied = names.len() == 1 && !names.contains(UserDatabases::DEFAULT_NAME);
+        names.first().filter(|_| is_implied).cloned()
+    }
+
+    /// Whether the client may learn if a database with this name exists. The catalog is not read,
+    /// so not even the time of the response depends on that.
+    #[must_use]
+    pub fn may_see(&self, name: &str) -> bool {
+        if self.client.has_token() {
+            return self.implied_database().is_some_and(|own| own == name);
+        }
+        let mut users = [self.client.user(), None].into_iter();
+        users.any(|user| self.users.databases(user).contains(name))
+    }
+}
+
+/// The authorizer of a named database.
+pub(crate) fn authorizer(
+    users: &Arc<Authorizer>,
+    catalog: &Catalog,
+    uuid: DatabaseUuid,
+) -> Arc<Authorizer> {
+    let catalog = catalog.clone();
+    Arc::new(users.scoped(Box::new(Scope { catalog, uuid })))
+}
+
+impl DatabaseScope for Scope {
+    fn name(&self) -> String {
+        let record = self.catalog.by_uuid(self.uuid);
+        record.map(|it| it.name.to_string()).unwrap_or_default()
+    }
+
+    fn token_permissions(&self, token: &str) -> &'static [Permission] {
+        match check(&self.catalog, token) {
+            Ok(token) if token.uuid == self.uuid => token.access.permissions(),
+            _ => &[],
+        }
+    }
+}
+
+/// Omits the catalog, which has the key for tokens.
+impl std::fmt::Debug for Scope {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Scope({})", self.uuid)
+    }
+}
+
+enum Rejection {
+    Final(LoginError),
+    /// A newer copy of the catalog may accept the token.
+    UnlessStale(LoginError),
+}
+
+/// Checks a token against this node's copy of the catalog.
+fn check(catalog: &Catalog, text: &str) -> Result<Arc<Token>, Rejection> {
+    use LoginError::{ExpiredToken, InvalidToken, RevokedToken};
+    use Rejection::{Final, UnlessStale};
+    let secret = catalog.token_secret().ok_or(UnlessStale(InvalidToken))?;
+    let token = Token::verify(text, &secret).ok_or(Final(InvalidToken))?;
+    if token.expires_at.is_some_and(|at| at <= now().as_secs()) {
+        return Err(Final(ExpiredToken));
+    }
+    match catalog.by_uuid(token.uuid) {
+        // A higher generation only shows that this copy lags.
+        Some(record) if token.generation < record.token_generation => Err(Final(RevokedToken)),
+        Some(record) if record.deleted_at.is_none() => Ok(token),
+        _ => Err(UnlessStale(RevokedToken)),
+    }
+}
+
+fn now() -> Duration {
+    UNIX_EPOCH.elapsed().unwrap_or_default()
+}

@@ -1,0 +1,196 @@
+//! The token of a database: a JWT with sqld's claims, signed with Ed25519.
+//!
+//! | Claim | Meaning |
+//! |---|---|
+//! | `id`, `a` | sqld's old form: the name of the database, and `ro` or `rw` |
+//! | `p` | sqld's new form of the same: `{"rw": {"ns": [NAME]}}` |
+//! | `sub` | the UUID of the database, which another database of the same name does not have |
+//! | `gen` | the token generation of the database, which a revocation raises |
+//! | `exp` | the expiry, if there is one |
+//! | `iss` | `wallaby` |
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use jsonwebtoken::{Algorithm, Header, Validation, dangerous};
+use parking_lot::RwLock;
+use ring::digest;
+use serde::{Deserialize, Serialize};
+
+use super::ed25519;
+use crate::DatabaseUuid;
+use replica::Permission;
+
+/// What a token allows on its database.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+pub enum TokenAccess {
+    /// Queries, backups and the change feed.
+    #[serde(rename = "ro")]
+    ReadOnly,
+    /// Also writes and loads.
+    #[serde(rename = "rw")]
+    ReadWrite,
+}
+
+impl TokenAccess {
+    pub(super) const fn permissions(self) -> &'static [Permission] {
+        use Permission::{Backup, Changes, Execute, Load, Query, Ready};
+        match self {
+            Self::ReadOnly => &[Query, Backup, Changes, Ready],
+            Self::ReadWrite => &[Query, Backup, Changes, Ready, Execute, Load],
+        }
+    }
+}
+
+/// The content of a token.
+#[derive(Debug, Eq, PartialEq)]
+pub(super) struct Token {
+    pub(super) name: String,
+    pub(super) uuid: DatabaseUuid,
+    pub(super) generation: u64,
+    pub(super) access: TokenAccess,
+    /// In seconds since 1970.
+    pub(super) expires_at: Option<u64>,
+}
+
+#[derive(Deserialize, Serialize)]
+struct Claims {
+    id: Option<String>,
+    a: Option<TokenAccess>,
+    #[serde(default)]
+    p: BTreeMap<TokenAccess, Names>,
+    sub: String,
+    #[serde(rename = "gen")]
+    generation: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    exp: Option<u64>,
+    iss: String,
+}
+
+#[derive(Deserialize, Serialize)]
+struct Names {
+    ns: [String; 1],
+}
+
+/// Whether `text` is meant as a token of Wallaby, even if it is truncated or forged. The JWTs of
+/// other issuers are not: a node without users ignores them, like any other password.
+#[must_use]
+pub fn is_token(text: &str) -> bool {
+    #[derive(Deserialize)]
+    struct Issuer {
+        iss: String,
+    }
+    text.contains(ENCODED_HEADER)
+        || (text.len() <= TOKEN_BYTES_MAX
+            && dangerous::insecure_decode_claims(text).is_ok_and(|it: Issuer| it.iss == ISSUER))
+}
+
+impl Token {
+    pub(super) fn sign(&self, secret: &[u8; 32]) -> String {
+        self.claims().sign(secret)
+    }
+
+    fn claims(&self) -> Claims {
+        let ns = [self.name.clone()];
+        Claims {
+            id: Some(self.name.clone()),
+            a: Some(self.access),
+            p: BTreeMap::from([(self.access, Names { ns })]),
+            sub: self.uuid.to_string(),
+            generation: self.generation,
+            exp: self.expires_at,
+            iss: ISSUER.to_owned(),
+        }
+    }
+
+    /// Returns the content of a token that `secret` has signed. It may be expired or revoked.
+    pub(super) fn verify(text: &str, secret: &[u8; 32]) -> Option<Arc<Self>> {
+        /// By a hash of the secret and the token. Only valid signatures take up space.
+        static VERIFIED: RwLock<BTreeMap<Vec<u8>, Arc<Token>>> = RwLock::new(BTreeMap::new());
+        if text.len() > TOKEN_BYTES_MAX {
+            return None;
+        }
+        let key = digest::digest(&digest::SHA256, &[secret, text.as_bytes()].concat());
+        if let Some(token) = VERIFIED.read().get(key.as_ref()) {
+            return Some(Arc::clone(token));
+        }
+        let token = Arc::new(Self::decode(text, secret)?);
+        let mut verified = VERIFIED.write();
+        if verified.len() >= VERIFIED_MAX {
+            verified.clear();
+        }
+        verified.insert(key.as_ref().to_vec(), Arc::clone(&token));
+        Some(token)
+    }
+
+    fn decode(text: &str, secret: &[u8; 32]) -> Option<Self> {
+        let mut validation = Validation::new(Algorithm::EdDSA);
+        // The expiry is optional, and is checked at each use of the cached result.
+        validation.required_spec_claims.clear();
+        validation.validate_exp = false;
+        let decoded = jsonwebtoken::decode(text, &ed25519::keys(secret).1, &validation);
+        let mut claims: Claims = decoded.ok()?.claims;
+        let (access, name) = match claims.p.pop_first() {
+            Some((access, Names { ns: [name] })) => (access, name),
+            None => claims.a.zip(claims.id)?,
+        };
+        Some(Self {
+            name,
+            uuid: claims.sub.parse().ok()?,
+            generation: claims.generation,
+            access,
+            expires_at: claims.exp,
+        })
+    }
+}
+
+impl Claims {
+    fn sign(&self, secret: &[u8; 32]) -> String {
+        let mut header = Header::new(Algorithm::EdDSA);
+        header.kid = Some(ISSUER.to_owned());
+        jsonwebtoken::encode(&header, self, &ed25519::keys(secret).0)
+            .expect("any 32 bytes are a key, and the claims are plain JSON")
+    }
+}
+
+const ISSUER: &str = "wallaby";
+/// `{"typ":"JWT","alg":"EdDSA","kid":"wallaby"}`, with which every token starts.
+const ENCODED_HEADER: &str = "eyJ0eXAiOiJKV1QiLCJhbGciOiJFZERTQSIsImtpZCI6IndhbGxhYnkifQ";
+const TOKEN_BYTES_MAX: usize = 2048;
+const VERIFIED_MAX: usize = 16 << 10;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECRET: [u8; 32] = [7; 32];
+
+    fn token() -> Token {
+        Token {
+            name: "acme".to_owned(),
+            uuid: DatabaseUuid::CATALOG,
+            generation: 3,
+            access: TokenAccess::ReadOnly,
+            expires_at: Some(1),
+        }
+    }
+
+    #[test]
+    fn token_must_name_its_database_in_either_form() {
+        for (has_old, has_new) in [(true, true), (true, false), (false, true), (false, false)] {
+            let mut claims = token().claims();
+            claims.id.take_if(|_| !has_old);
+            claims.p.retain(|_, _| has_new);
+            let decoded = Token::decode(&claims.sign(&SECRET), &SECRET);
+            assert_eq!(decoded, (has_old || has_new).then(token));
+        }
+    }
+
+    #[test]
+    fn cached_token_is_invalid_under_another_secret() {
+        let text = token().sign(&SECRET);
+        assert!(text.starts_with(ENCODED_HEADER));
+        assert!(Token::verify(&text, &SECRET).is_some());
+        assert!(Token::verify(&text, &[8; 32]).is_none());
+    }
+}

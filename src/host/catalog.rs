@@ -1,0 +1,111 @@
+//! A node's copy of the catalog in memory, from which requests are routed and authorized.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use crate::record::{DatabaseName, DatabaseRecord, DatabaseUuid};
+
+/// The named databases, as far as this node has applied the catalog's log. Clones share the copy.
+#[derive(Clone, Default)]
+pub struct Catalog(pub(crate) watch::Sender<Records>);
+
+/// The content of a [`Catalog`].
+#[derive(Default)]
+pub(crate) struct Records {
+    pub(crate) by_uuid: BTreeMap<DatabaseUuid, Arc<DatabaseRecord>>,
+    by_name: BTreeMap<DatabaseName, Arc<DatabaseRecord>>,
+    /// The number of planned replicas of each node.
+    pub(crate) load: BTreeMap<String, usize>,
+    /// `None` until the catalog has been read.
+    pub(crate) token_secret: Option<[u8; 32]>,
+}
+
+impl Catalog {
+    /// The database that has this name and is not deleted.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<Arc<DatabaseRecord>> {
+        self.0.borrow().by_name.get(name).cloned()
+    }
+
+    /// The database with this ID, even if it is deleted.
+    #[must_use]
+    pub fn by_uuid(&self, uuid: DatabaseUuid) -> Option<Arc<DatabaseRecord>> {
+        self.0.borrow().by_uuid.get(&uuid).cloned()
+    }
+
+    /// The seed of the Ed25519 key that signs tokens.
+    #[must_use]
+    pub fn token_secret(&self) -> Option<[u8; 32]> {
+        self.0.borrow().token_secret
+    }
+
+    pub(crate) fn is_loaded(&self) -> bool {
+        self.token_secret().is_some()
+    }
+
+    /// The records that `filter` accepts. It must not use the catalog.
+    pub(crate) fn select(
+        &self,
+        filter: impl Fn(&DatabaseRecord) -> bool,
+    ) -> Vec<Arc<DatabaseRecord>> {
+        let records = self.0.borrow();
+        records
+            .by_uuid
+            .values()
+            .filter(|it| filter(it))
+            .cloned()
+            .collect()
+    }
+
+    /// How logs and health reports refer to a database.
+    pub(crate) fn describe(&self, uuid: DatabaseUuid) -> String {
+        match self.by_uuid(uuid) {
+            Some(record) => record.name.to_string(),
+            None if uuid == DatabaseUuid::CATALOG => CATALOG_NAME.to_owned(),
+            None => uuid.to_string(),
+        }
+    }
+}
+
+impl fmt::Debug for Catalog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Catalog(..)")
+    }
+}
+
+impl Records {
+    pub(crate) fn insert(&mut self, record: DatabaseRecord) {
+        self.remove(record.uuid);
+        let record = Arc::new(record);
+        for node in record.planned() {
+            *self.load.entry(node.clone()).or_default() += 1;
+        }
+        if record.deleted_at.is_none() {
+            self.by_name
+                .insert(record.name.clone(), Arc::clone(&record));
+        }
+        self.by_uuid.insert(record.uuid, record);
+    }
+
+    pub(crate) fn remove(&mut self, uuid: DatabaseUuid) {
+        let Some(old) = self.by_uuid.remove(&uuid) else {
+            return;
+        };
+        for node in old.planned() {
+            self.load.entry(node.clone()).and_modify(|it| *it -= 1);
+        }
+        if self
+            .by_name
+            .get(&old.name)
+            .is_some_and(|it| it.uuid == uuid)
+        {
+            self.by_name.remove(&old.name);
+        }
+    }
+}
+
+/// No database can have this name.
+pub(crate) const CATALOG_NAME: &str = "_catalog";

@@ -1,0 +1,418 @@
+//! The operations of operators on named databases.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use super::messages::Request;
+use super::{Databases, catalog_group, founding, service, survivors};
+use crate::catalog::CATALOG_NAME;
+use crate::error::{DatabaseError, Result};
+use crate::record::{DatabaseName, DatabaseRecord, DatabaseState, DatabaseUuid, GroupKey, Source};
+use replica::RequestError;
+use transport::BoxFuture;
+
+/// What a new database starts with.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub enum Seed {
+    /// Nothing.
+    Empty,
+    /// A file that the client loads next; see [`Databases::finish_upload`].
+    Upload,
+    /// A copy of another database.
+    Fork {
+        /// Its name, or `default`.
+        source: String,
+        /// A time in its recovery window. `None` copies its current state.
+        at: Option<SystemTime>,
+    },
+}
+
+/// Where a database that has lost its quorum gets its data.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum RecoverFrom {
+    /// The reachable replica with the longest log.
+    Survivor,
+    /// The newest archived state.
+    Archive,
+}
+
+impl Databases {
+    /// Creates a database, and waits until it serves. The first one also creates the catalog.
+    pub fn create(
+        &self,
+        name: DatabaseName,
+        seed: Seed,
+        size_limit_bytes: Option<u64>,
+    ) -> BoxFuture<'_, Result<Arc<DatabaseRecord>>> {
+        Box::pin(async move {
+            let mut record =
+                DatabaseRecord::new(DatabaseUuid::generate(&name), name, Source::Empty);
+            (record.size_limit_bytes, record.awaits_upload) =
+                (size_limit_bytes, seed == Seed::Upload);
+            let mut timeout = CREATE_TIMEOUT;
+            if let Seed::Fork { source, at } = seed {
+                let parent = self.parent(&source, at).await?;
+                record.parent = parent.as_ref().map(|it| it.name.clone());
+                record.source = Some(Source::Fork {
+                    parent: parent.map(|it| it.uuid),
+                    at,
+                });
+                timeout = COPY_TIMEOUT;
+            }
+            if self.0.default.group().catalog().is_none() {
+                self.found_catalog(false).await?;
+            }
+            let records_max = self.0.default.config().memory.bytes() / MEMORY_BYTES_PER_DATABASE;
+            if self.0.catalog.0.borrow().by_uuid.len() as u64 >= records_max {
+                return Err(DatabaseError::Invalid(format!(
+                    "-memory-limit allows {records_max} databases; raise it, or purge deleted ones"
+                )));
+            }
+            if !self.0.store.put(&record).await? {
+                return Err(DatabaseError::Exists(record.name.to_string()));
+            }
+            let created = self.wait_founded(&record, timeout).await?;
+            if created.deleted_at.is_some() {
+                let cause = created
+                    .failure
+                    .as_deref()
+                    .unwrap_or("it was deleted meanwhile");
+                return Err(DatabaseError::Invalid(format!(
+                    "cannot create \"{}\": {cause}",
+                    record.name
+                )));
+            }
+            Ok(created)
+        })
+    }
+
+    /// The source of a fork, or `None` for the default database.
+    async fn parent(
+        &self,
+        name: &str,
+        at: Option<SystemTime>,
+    ) -> Result<Option<Arc<DatabaseRecord>>> {
+        if at.is_some_and(|at| at < UNIX_EPOCH) {
+            return Err(DatabaseError::Invalid(
+                "the time of the fork is before 1970".to_owned(),
+            ));
+        } else if name == "default" {
+            return Ok(None);
+        }
+        let parent = self.founded(self.current(name).await?.uuid).await?;
+        if parent.awaits_upload {
+            return Err(DatabaseError::Invalid(format!(
+                "database {name:?} still awaits its upload"
+            )));
+        }
+        Ok(Some(parent))
+    }
+
+    async fn found_catalog(&self, is_recovery: bool) -> Result<()> {
+        let context = &self.0;
+        context.default.catch_up(ANNOUNCE_TIMEOUT).await?;
+        let leader = context
+            .default
+            .monitor()
+            .leader()
+            .ok_or(RequestError::LeaderNotFound)?;
+        let local = Box::pin(catalog_group::found(context, is_recovery));
+        let request = Request::FoundCatalog { is_recovery };
+        context
+            .nodes
+            .call_or(&leader.name, &request, COPY_TIMEOUT, local)
+            .await?;
+        Ok(context.default.catch_up(ANNOUNCE_TIMEOUT).await?)
+    }
+
+    /// Lets clients use a database that was created with [`Seed::Upload`].
+    pub async fn finish_upload(&self, uuid: DatabaseUuid) -> Result<()> {
+        let replica = self
+            .0
+            .catalog
+            .by_uuid(uuid)
+            .and_then(|it| self.0.replicas.get(it.key()?));
+        let mut index = 0;
+        if let Some(replica) = replica {
+            replica.database.catch_up(CREATE_TIMEOUT).await?;
+            index = replica.database.group().applied_index();
+        }
+        let finish = |it: &mut DatabaseRecord| {
+            (it.awaits_upload, it.seed_index) = (false, index.max(it.seed_index));
+        };
+        self.change(uuid, &finish).await.map(drop)
+    }
+
+    /// Deletes a database, and revokes its tokens. With `purge`, its files and its archive are not
+    /// retained, and the name may be that of a deleted database.
+    pub async fn delete(&self, name: &str, purge: bool) -> Result<()> {
+        let record = match self.current(name).await {
+            Err(DatabaseError::NotFound(_)) if purge => {
+                let deleted = self.last_deleted(name)?;
+                // A client that repeats its request must not destroy an older database too.
+                let is_newer = |it: &DatabaseRecord| {
+                    it.name == deleted.name && it.deleted_at > deleted.deleted_at
+                };
+                if !self.0.catalog.select(is_newer).is_empty() {
+                    return Err(DatabaseError::Invalid(format!(
+                        "{name:?} has just been purged; to purge an older database of that name, \
+                         repeat the request in a minute"
+                    )));
+                }
+                deleted
+            }
+            found => found?,
+        };
+        let delete = |it: &mut DatabaseRecord| {
+            if purge || it.state() == DatabaseState::Creating {
+                it.purge();
+            }
+            it.deleted_at = Some(SystemTime::now());
+            it.revoke_tokens();
+        };
+        self.change(record.uuid, &delete).await.map(drop)
+    }
+
+    /// Brings back the most recently deleted database of this name.
+    pub async fn undelete(&self, name: &str) -> Result<Arc<DatabaseRecord>> {
+        self.refresh().await?;
+        if self.0.catalog.get(name).is_some() {
+            return Err(DatabaseError::Exists(name.to_owned()));
+        }
+        let undelete =
+            |it: &mut DatabaseRecord| it.deleted_at = it.deleted_at.filter(|_| it.is_purged);
+        let record = self
+            .change(self.last_deleted(name)?.uuid, &undelete)
+            .await?;
+        Some(record)
+            .filter(|it| !it.is_purged)
+            .ok_or(DatabaseError::NotFound(name.to_owned()))
+    }
+
+    /// Sets or removes the size limit. A database above its limit can still shrink.
+    pub async fn set_size_limit(
+        &self,
+        name: &str,
+        bytes: Option<u64>,
+    ) -> Result<Arc<DatabaseRecord>> {
+        self.change(self.current(name).await?.uuid, &|it| {
+            it.size_limit_bytes = bytes;
+        })
+        .await
+    }
+
+    /// Makes all tokens of a database invalid.
+    pub async fn revoke_tokens(&self, name: &str) -> Result<()> {
+        self.change(
+            self.current(name).await?.uuid,
+            &DatabaseRecord::revoke_tokens,
+        )
+        .await
+        .map(drop)
+    }
+
+    /// Gives a database that has lost its quorum new replicas. Returns what may have been lost.
+    pub fn recover<'a>(
+        &'a self,
+        name: &'a str,
+        from: RecoverFrom,
+    ) -> BoxFuture<'a, Result<String>> {
+        Box::pin(async move {
+            if name == CATALOG_NAME {
+                self.found_catalog(true).await?;
+                return Ok(CATALOG_RECOVERED.to_owned());
+            }
+            let invalid =
+                |why: &str| DatabaseError::Invalid(format!("cannot recover {name:?}: {why}"));
+            let record = self.current(name).await?;
+            let (group, mut best) = (record.group, None);
+            if let Some(id) = group {
+                let key = GroupKey {
+                    uuid: record.uuid,
+                    id,
+                };
+                best = survivors::best(&self.0, key, record.holders().cloned().collect()).await?;
+                let is_intact =
+                    record.target.is_empty() && self.0.poll().await.has_quorum(&record.nodes, id);
+                if record.source.is_none()
+                    && (is_intact || best.as_ref().is_some_and(|it| it.1.has_quorum))
+                {
+                    return Err(invalid("it has a quorum"));
+                }
+            } else if record.state() == DatabaseState::Creating {
+                return Err(invalid("it is being created"));
+            }
+            let (origin, source) = match (best.zip(group), from) {
+                (_, RecoverFrom::Archive) => ("the archive".to_owned(), Source::Archive),
+                (Some(((node, _), group)), _) => (
+                    format!("the replica on {node}"),
+                    Source::Survivor { group, node },
+                ),
+                (None, _) => {
+                    return Err(invalid("no intact replica is reachable; use the archive"));
+                }
+            };
+            let replace = |it: &mut DatabaseRecord| {
+                if it.group == group {
+                    it.tombstones.append(&mut it.attempt);
+                    (it.source, it.is_wanted, it.failure) = (Some(source.clone()), true, None);
+                }
+            };
+            let record = self.change(record.uuid, &replace).await?;
+            let record = self.wait_founded(&record, COPY_TIMEOUT).await?;
+            if record.group == group || record.deleted_at.is_some() {
+                return Err(invalid(
+                    record.failure.as_deref().unwrap_or("it was deleted"),
+                ));
+            }
+            Ok(format!(
+                "Recovered {name} from {origin}. Acknowledged writes that had not reached \
+                 {origin} are lost."
+            ))
+        })
+    }
+
+    /// Waits until a member can be removed without harm to a named database. A reachable node has
+    /// its replicas moved away first, which continues for a minute after the last call.
+    pub fn drain<'a>(&'a self, node: &'a str, timeout: Duration) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let (context, deadline) = (&self.0, Instant::now() + timeout);
+            if context.default.group().catalog().is_none() {
+                return Ok(());
+            }
+            loop {
+                self.refresh().await?;
+                let nodes = context.poll().await;
+                let has_others = nodes
+                    .0
+                    .iter()
+                    .any(|(name, it)| name != node && it.member.voter);
+                if !nodes.0.contains_key(node) || !has_others {
+                    return Ok(());
+                }
+                let held = context
+                    .catalog
+                    .select(|it| it.holders().chain(&it.target).any(|it| it == node));
+                let needs_node = |it: &&Arc<DatabaseRecord>| {
+                    it.deleted_at.is_none()
+                        && it
+                            .key()
+                            .is_some_and(|key| !nodes.has_quorum(&it.nodes, key.id))
+                };
+                if let Some(record) = held.iter().find(needs_node) {
+                    return Err(DatabaseError::Invalid(format!(
+                        "database \"{}\" has no quorum, and a replica on {node}; start its nodes \
+                         or recover it first, or force the removal",
+                        record.name
+                    )));
+                }
+                let members = context.store.attached().map(|it| it.group().members());
+                let votes =
+                    members.is_none_or(|it| it.iter().any(|it| it.name == node && it.voter));
+                // A deleted database that cannot move would hold the node until it is purged.
+                let is_awaited = |it: &&Arc<DatabaseRecord>| {
+                    it.deleted_at.is_none()
+                        || it
+                            .key()
+                            .is_some_and(|key| nodes.has_quorum(&it.nodes, key.id))
+                };
+                let left = held.iter().filter(is_awaited).count().max(votes.into());
+                if !nodes.is_reachable(node) {
+                    return Ok(());
+                }
+                let lapse = if left == 0 {
+                    ANNOUNCE_TIMEOUT
+                } else {
+                    DRAIN_LAPSE
+                };
+                context
+                    .draining
+                    .lock()
+                    .insert(node.to_owned(), Instant::now() + lapse);
+                if left == 0 {
+                    return Ok(());
+                } else if Instant::now() + DRAIN_INTERVAL >= deadline {
+                    return Err(DatabaseError::Draining {
+                        node: node.to_owned(),
+                        left,
+                    });
+                }
+                sleep(DRAIN_INTERVAL).await;
+            }
+        })
+    }
+
+    /// Has the reachable ones of these nodes refresh their catalog. Returns those that have not.
+    async fn announce(&self, mut names: Vec<String>) -> Vec<String> {
+        let (context, nodes) = (&self.0, self.0.nodes.list());
+        names.retain(|it| nodes.is_reachable(it));
+        let refreshed = join_all(names.iter().map(|name| {
+            let local = Box::pin(service::refresh(context));
+            context
+                .nodes
+                .call_or(name, &Request::Refresh, ANNOUNCE_TIMEOUT, local)
+        }))
+        .await;
+        let failed = names.into_iter().zip(refreshed).filter(|it| it.1.is_err());
+        failed.map(|it| it.0).collect()
+    }
+
+    fn last_deleted(&self, name: &str) -> Result<Arc<DatabaseRecord>> {
+        let is_meant = |it: &DatabaseRecord| {
+            it.name.as_str() == name && it.deleted_at.is_some() && !it.is_purged
+        };
+        let last = self
+            .0
+            .catalog
+            .select(is_meant)
+            .into_iter()
+            .max_by_key(|it| it.deleted_at);
+        last.ok_or(DatabaseError::NotFound(name.to_owned()))
+    }
+
+    /// Changes a record, and waits briefly until all reachable nodes and the archive have it.
+    fn change<'a>(
+        &'a self,
+        uuid: DatabaseUuid,
+        change: &'a (dyn Fn(&mut DatabaseRecord) + Sync),
+    ) -> BoxFuture<'a, Result<Arc<DatabaseRecord>>> {
+        Box::pin(async move {
+            let context = &self.0;
+            let record = context.store.update(uuid, change).await?;
+            let names: Vec<String> = context.nodes.list().0.keys().cloned().collect();
+            let mut stale = self.announce(names.clone()).await;
+            if !stale.is_empty() {
+                // They may have stopped a moment ago.
+                context.poll().await;
+                stale = self.announce(stale).await;
+            }
+            if !stale.is_empty() {
+                return Err(DatabaseError::Pending(format!(
+                    "the change is stored, but not in effect on {}; repair or stop those nodes",
+                    stale.join(", ")
+                )));
+            }
+            if let Some(key) = context
+                .catalog_key()
+                .filter(|_| context.default.config().is_archived)
+            {
+                founding::archive_now(context, key, &names).await;
+            }
+            Ok(record)
+        })
+    }
+}
+
+const CATALOG_RECOVERED: &str = "Recovered the catalog. Its last changes may be lost: check the \
+                                 list of databases, and repeat recent revocations of tokens.";
+const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A copy that takes longer continues without its client.
+const COPY_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
+const DRAIN_INTERVAL: Duration = Duration::from_millis(250);
+const DRAIN_LAPSE: Duration = Duration::from_secs(60);
+/// Every node has each record in memory, where it takes under 1 KiB.
+const MEMORY_BYTES_PER_DATABASE: u64 = 16 << 10;

@@ -1,0 +1,166 @@
+//! Changes the catalog through this node's replica of it, and keeps the copy in memory current.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use super::tables::{Tables, unavailable};
+use crate::catalog::Catalog;
+use crate::error::{DatabaseError, Result};
+use crate::record::{DatabaseRecord, DatabaseUuid};
+use replica::Database;
+
+/// The only writer of the [`Catalog`] in memory.
+pub(crate) struct CatalogStore {
+    copy: Catalog,
+    replica: watch::Sender<Option<Database>>,
+    /// Locked while the copy is brought up to date.
+    read: tokio::sync::Mutex<ReadPosition>,
+    /// When a refresh of a copy without a leader has last failed.
+    failed_at: Mutex<Option<Instant>>,
+}
+
+/// How far the copy reflects the replica with this Raft id.
+#[derive(Default)]
+struct ReadPosition {
+    raft_id: u64,
+    applied_index: u64,
+    version: i64,
+}
+
+impl CatalogStore {
+    pub(crate) fn new(copy: Catalog) -> Self {
+        Self {
+            copy,
+            replica: watch::Sender::default(),
+            read: tokio::sync::Mutex::default(),
+            failed_at: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn attach(&self, replica: Option<Database>) {
+        self.replica.send_replace(replica);
+    }
+
+    /// This node's replica of the catalog, if it is open.
+    pub(crate) fn attached(&self) -> Option<Database> {
+        self.replica.borrow().clone()
+    }
+
+    pub(crate) fn is_leader(&self) -> bool {
+        self.attached().is_some_and(|it| it.is_leader())
+    }
+
+    async fn replica(&self) -> Result<Database> {
+        let mut replica = self.replica.subscribe();
+        drop(timeout(TIMEOUT, replica.wait_for(Option::is_some)).await);
+        self.attached()
+            .ok_or_else(|| unavailable(&"this node has no copy of it yet"))
+    }
+
+    /// Makes the copy reflect every change that was acknowledged before the call.
+    pub(crate) async fn refresh(&self) -> Result<()> {
+        let replica = self.replica().await?;
+        replica
+            .catch_up(TIMEOUT)
+            .await
+            .map_err(|error| unavailable(&error))?;
+        self.reload(&replica).await
+    }
+
+    /// Refreshes a copy that has lost contact with the leader, as after a pause of this process.
+    /// Databases keep serving from an old copy, so this rarely delays a request for long.
+    pub(crate) async fn refresh_if_cut_off(&self) {
+        let has_failed = self
+            .failed_at
+            .lock()
+            .is_some_and(|at| at.elapsed() < TIMEOUT * 2);
+        if has_failed || self.attached().is_none_or(|it| it.group().has_leader()) {
+            return;
+        }
+        if !matches!(timeout(TIMEOUT / 10, self.refresh()).await, Ok(Ok(()))) {
+            *self.failed_at.lock() = Some(Instant::now());
+        }
+    }
+
+    /// Makes the copy reflect what `replica` has applied.
+    pub(crate) async fn reload(&self, replica: &Database) -> Result<()> {
+        let (mut read, tables) = (self.read.lock().await, Tables(replica));
+        let (raft_id, applied_index) = (replica.group().raft_id(), replica.group().applied_index());
+        if read.raft_id != raft_id {
+            *read = ReadPosition {
+                raft_id,
+                ..ReadPosition::default()
+            };
+        } else if read.applied_index == applied_index {
+            return Ok(());
+        }
+        let (total, token_secret) = loop {
+            let changes = tables.changes(read.version).await?;
+            read.version = changes.records.last().map_or(read.version, |it| it.version);
+            let records = changes.records.into_iter();
+            self.copy
+                .0
+                .send_modify(|copy| records.for_each(|it| copy.insert(it)));
+            if !changes.has_more {
+                break (changes.total, changes.token_secret);
+            }
+        };
+        let mut removed = Vec::new();
+        if usize::try_from(total) != Ok(self.copy.0.borrow().by_uuid.len()) {
+            let uuids = tables.uuids().await?;
+            removed = self.copy.select(|it| !uuids.contains(&it.uuid));
+        }
+        self.copy.0.send_modify(|copy| {
+            for record in removed {
+                copy.remove(record.uuid);
+            }
+            copy.token_secret = Some(token_secret);
+        });
+        read.applied_index = applied_index;
+        Ok(())
+    }
+
+    /// Stores a record, and refreshes the copy. Returns `false` as [`Tables::put`] does.
+    pub(crate) async fn put(&self, record: &DatabaseRecord) -> Result<bool> {
+        let is_stored = Tables(&self.replica().await?).put(record).await?;
+        match self.refresh().await {
+            Err(error) if is_stored => Err(DatabaseError::Pending(error.to_string())),
+            refreshed => refreshed.map(|()| is_stored),
+        }
+    }
+
+    /// Applies `change` to the current record atomically. It is called again after a conflict.
+    pub(crate) async fn update(
+        &self,
+        uuid: DatabaseUuid,
+        change: &(dyn Fn(&mut DatabaseRecord) + Sync),
+    ) -> Result<Arc<DatabaseRecord>> {
+        let current = || {
+            self.copy
+                .by_uuid(uuid)
+                .ok_or(DatabaseError::NotFound(uuid.to_string()))
+        };
+        loop {
+            let mut record = DatabaseRecord::clone(&*current()?);
+            change(&mut record);
+            if self.put(&record).await? {
+                return Ok(current().unwrap_or_else(|_| Arc::new(record)));
+            }
+            if current()?.version == record.version {
+                return Err(DatabaseError::Exists(record.name.to_string()));
+            }
+        }
+    }
+
+    pub(crate) async fn remove(&self, uuid: DatabaseUuid) -> Result<()> {
+        Tables(&self.replica().await?).remove(uuid).await?;
+        self.refresh().await
+    }
+}
+
+/// Covers an election.
+const TIMEOUT: Duration = Duration::from_secs(5);

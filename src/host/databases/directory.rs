@@ -1,0 +1,173 @@
+//! The files of the named databases, below `databases` in the data directory. All functions block.
+//!
+//! | Path | Content |
+//! |---|---|
+//! | `GROUP/` | a replica, laid out like the data directory itself |
+//! | `unsettled/UUID.GROUP` | empty; the group is open, or left work undone when it closed |
+//! | `archive` | the value of `-archive` under which the other replicas have settled |
+//! | `trash/TIME.GROUP/` | a replica that was removed at that Unix time |
+//! | `scratch/GROUP/` | the initial data of a group that is being founded |
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
+use crate::record::GroupKey;
+use pages::{DiskTarget, disk_call};
+use replica::DatabaseId;
+
+/// The directory of the named databases, which exists only once there is one.
+#[derive(Clone)]
+pub(crate) struct Directory(PathBuf);
+
+impl Directory {
+    pub(crate) fn within(data_dir: &Path) -> Self {
+        Self(data_dir.join("databases"))
+    }
+
+    pub(crate) fn replica(&self, id: DatabaseId) -> PathBuf {
+        self.0.join(id.to_string())
+    }
+
+    /// Without its log, a replica has forgotten its vote and must not use its Raft id again.
+    pub(crate) fn has_replica(&self, id: DatabaseId) -> io::Result<bool> {
+        let has_log = names(&self.replica(id).join("log"))?
+            .iter()
+            .any(|it| it.contains(".log"));
+        Ok(has_log && fs::exists(self.replica(id).join(replica::files::IDENTITY))?)
+    }
+
+    pub(crate) fn replicas(&self) -> io::Result<BTreeSet<DatabaseId>> {
+        Ok(names(&self.0)?
+            .iter()
+            .filter_map(|it| parse_id(it))
+            .collect())
+    }
+
+    /// Creates an empty directory for a replica durably, in place of whatever is there.
+    pub(crate) fn create_replica(&self, id: DatabaseId) -> io::Result<()> {
+        if !fs::exists(self.0.join(UNSETTLED))? {
+            fs::create_dir_all(&self.0)?;
+            sync(&self.0.join(".."))?;
+            fs::create_dir_all(self.0.join(UNSETTLED))?;
+        }
+        self.trash(id)?;
+        disk_call(DiskTarget::Directory, || fs::create_dir(self.replica(id)))?;
+        sync(&self.0)
+    }
+
+    /// Moves a replica to the trash in one step, and returns its new path.
+    pub(crate) fn trash(&self, id: DatabaseId) -> io::Result<Option<PathBuf>> {
+        if !fs::exists(self.replica(id))? {
+            return Ok(None);
+        }
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        let path =
+            self.0
+                .join(TRASH)
+                .join(format!("{}.{:06}.{id}", now.as_secs(), now.subsec_micros()));
+        fs::create_dir_all(self.0.join(TRASH))?;
+        fs::rename(self.replica(id), &path)?;
+        sync(&self.0).map(|()| Some(path))
+    }
+
+    /// Deletes the replicas that have been in the trash for the grace period.
+    pub(crate) fn empty_trash(&self) -> io::Result<()> {
+        let oldest = UNIX_EPOCH
+            .elapsed()
+            .unwrap_or_default()
+            .saturating_sub(GRACE_PERIOD);
+        for name in names(&self.0.join(TRASH))? {
+            let seconds = name.split_once('.').and_then(|(it, _)| it.parse().ok());
+            if seconds.is_some_and(|it: u64| it < oldest.as_secs()) {
+                fs::remove_dir_all(self.0.join(TRASH).join(name))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that the group must be woken after a crash.
+    pub(crate) fn mark_unsettled(&self, key: GroupKey) -> io::Result<()> {
+        disk_call(DiskTarget::Directory, || File::create(self.marker(key)))?;
+        sync(&self.0.join(UNSETTLED))
+    }
+
+    /// Marks all these groups if the node has had another archive, or none, since they settled.
+    pub(crate) fn follow_archive(&self, archive: &str, groups: &[GroupKey]) -> io::Result<()> {
+        let path = self.0.join("archive");
+        if fs::read_to_string(&path).unwrap_or_default() == archive {
+            return Ok(());
+        }
+        for key in groups.iter().filter(|_| !archive.is_empty()) {
+            File::create(self.marker(*key))?;
+        }
+        sync(&self.0.join(UNSETTLED))?;
+        fs::write(&path, archive)?;
+        sync(&path).and_then(|()| sync(&self.0))
+    }
+
+    /// A mark that remains costs only one wake, so this neither syncs nor fails.
+    pub(crate) fn mark_settled(&self, key: GroupKey) {
+        drop(disk_call(DiskTarget::Directory, || {
+            fs::remove_file(self.marker(key))
+        }));
+    }
+
+    pub(crate) fn unsettled(&self) -> io::Result<Vec<GroupKey>> {
+        let parse = |name: &String| {
+            let (uuid, id) = name.split_once('.')?;
+            Some(GroupKey {
+                uuid: uuid.parse().ok()?,
+                id: parse_id(id)?,
+            })
+        };
+        Ok(names(&self.0.join(UNSETTLED))?
+            .iter()
+            .filter_map(parse)
+            .collect())
+    }
+
+    fn marker(&self, key: GroupKey) -> PathBuf {
+        self.0
+            .join(UNSETTLED)
+            .join(format!("{}.{}", key.uuid, key.id))
+    }
+
+    pub(crate) fn scratch(&self) -> PathBuf {
+        self.0.join("scratch")
+    }
+}
+
+/// Copies a directory with everything in it.
+pub(crate) fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
+    if !from.is_dir() {
+        return fs::copy(from, to).map(drop);
+    }
+    fs::create_dir_all(to)?;
+    names(from)?
+        .iter()
+        .try_for_each(|name| copy_all(&from.join(name), &to.join(name)))
+}
+
+fn names(dir: &Path) -> io::Result<Vec<String>> {
+    let name = |entry: fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
+    match fs::read_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        entries => entries?.map(|entry| entry.map(name)).collect(),
+    }
+}
+
+fn parse_id(name: &str) -> Option<DatabaseId> {
+    u128::from_str_radix(name, 16).ok().map(DatabaseId)
+}
+
+fn sync(path: &Path) -> io::Result<()> {
+    disk_call(DiskTarget::Directory, || File::open(path)?.sync_all())
+}
+
+const TRASH: &str = "trash";
+const UNSETTLED: &str = "unsettled";
+/// Long enough for an operator to notice a mistake. A move frees its disk space only afterwards.
+const GRACE_PERIOD: Duration = Duration::from_secs(60 * 60);

@@ -1,0 +1,217 @@
+//! The members of the cluster, what each has last reported, and requests to them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+
+use super::messages::{HOSTS, Report, Request, decode, encode};
+use crate::error::{DatabaseError, Result};
+use crate::record::DatabaseUuid;
+use replica::{Database, DatabaseId, MemberRole, MemberStatus};
+use transport::{Endpoint, Peer, Priority};
+
+/// A member of the cluster.
+#[derive(Clone)]
+pub(crate) struct Node {
+    /// Its entry in the membership of the default database.
+    pub(crate) member: MemberStatus,
+    /// Whether it has replied to the last poll. It is presumed to until the first has ended.
+    pub(crate) is_reachable: bool,
+    pub(crate) report: Arc<Report>,
+}
+
+/// The members at one moment, by name.
+#[derive(Clone, Default)]
+pub(crate) struct NodeList(pub(crate) BTreeMap<String, Node>);
+
+impl NodeList {
+    pub(crate) fn is_reachable(&self, name: &str) -> bool {
+        self.0.get(name).is_some_and(|it| it.is_reachable)
+    }
+
+    /// Whether the node is reachable, and its disk neither hangs nor is almost full.
+    pub(crate) fn is_healthy(&self, name: &str) -> bool {
+        self.0
+            .get(name)
+            .is_some_and(|it| it.is_reachable && !it.report.has_disk_problem)
+    }
+
+    /// The number of replicas of each database. One wrong flag must not remove any.
+    pub(crate) fn replicas(&self) -> usize {
+        self.0
+            .values()
+            .map(|it| it.report.replicas)
+            .fold(1, usize::max)
+    }
+
+    pub(crate) fn is_draining(&self, name: &str) -> bool {
+        let reachable = self.0.values().filter(|it| it.is_reachable);
+        reachable
+            .flat_map(|it| &it.report.draining)
+            .any(|it| it == name)
+    }
+
+    /// Whether the replica on this node is gone for good.
+    pub(crate) fn has_lost(&self, name: &str, group: DatabaseId) -> bool {
+        self.0
+            .get(name)
+            .is_none_or(|it| it.report.broken.contains(&group))
+    }
+
+    /// Whether a majority of the replicas on `names` can vote.
+    pub(crate) fn has_quorum(&self, names: &[String], group: DatabaseId) -> bool {
+        let can_vote = |it: &&String| self.is_reachable(it) && !self.has_lost(it, group);
+        names.iter().filter(can_vote).count() * 2 > names.len()
+    }
+
+    /// Sorts the holders of a database by their turn to lead it. That spreads the leaders, and
+    /// lets a node without a replica guess the leader.
+    pub(crate) fn sort_by_preference(&self, uuid: DatabaseUuid, names: &mut [String]) {
+        names.sort_by_key(|name| {
+            (
+                !self.is_reachable(name),
+                !self.is_healthy(name),
+                uuid.hash_with(name),
+            )
+        });
+    }
+
+    pub(crate) fn members(&self) -> Vec<MemberStatus> {
+        self.0.values().map(|it| it.member.clone()).collect()
+    }
+}
+
+/// Tracks the members, and sends requests to their hosts.
+pub(crate) struct Nodes {
+    /// The name of this node.
+    pub(crate) own: String,
+    own_id: u64,
+    default: Database,
+    endpoint: Endpoint,
+    list: Mutex<Arc<NodeList>>,
+}
+
+impl Nodes {
+    pub(crate) fn new(default: &Database, endpoint: &Endpoint) -> Self {
+        Self {
+            own: default.monitor().status().name,
+            own_id: default.group().raft_id(),
+            default: default.clone(),
+            endpoint: endpoint.clone(),
+            list: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn list(&self) -> Arc<NodeList> {
+        Arc::clone(&self.list.lock())
+    }
+
+    /// Reads the membership. The last one remains while the default database is reopened.
+    pub(crate) fn update(&self) -> Arc<NodeList> {
+        let (mut members, mut list) = (self.default.group().members(), self.list.lock());
+        if !members.is_empty() {
+            members.retain(|it| it.role != MemberRole::Removed);
+            // A wiped node has the name of a voter until it replaces that one.
+            members.sort_by_key(|it| it.voter);
+            let nodes = members.into_iter().map(|member| {
+                let old = list
+                    .0
+                    .get(&member.name)
+                    .filter(|it| it.member.raft_id == member.raft_id);
+                let is_reachable = old.is_none_or(|it| it.is_reachable);
+                let report = old.map(|it| Arc::clone(&it.report)).unwrap_or_default();
+                (
+                    member.name.clone(),
+                    Node {
+                        member,
+                        is_reachable,
+                        report,
+                    },
+                )
+            });
+            *list = Arc::new(NodeList(nodes.collect()));
+        }
+        Arc::clone(&list)
+    }
+
+    /// Asks every other member for its report.
+    pub(crate) async fn poll(&self, own: Report) -> Arc<NodeList> {
+        let list = self.update();
+        let record = |name: &str, report: Option<Report>| {
+            if let Some(node) = Arc::make_mut(&mut self.list.lock()).0.get_mut(name) {
+                node.is_reachable = report.is_some();
+                node.report = report.map_or_else(|| Arc::clone(&node.report), Arc::new);
+            }
+        };
+        record(&self.own, Some(own));
+        let others = list.0.keys().filter(|name| **name != self.own);
+        join_all(others.map(|name| async move {
+            record(
+                name,
+                self.call(name, &Request::Report, POLL_TIMEOUT).await.ok(),
+            );
+        }))
+        .await;
+        self.list()
+    }
+
+    /// Corrects the last reports of reachable nodes, so that a repair is not repeated.
+    pub(crate) fn mark_repaired(&self, group: DatabaseId) {
+        for node in Arc::make_mut(&mut self.list.lock()).0.values_mut() {
+            if node.is_reachable && node.report.broken.contains(&group) {
+                Arc::make_mut(&mut node.report).broken.remove(&group);
+            }
+        }
+    }
+
+    pub(crate) fn endpoint(&self, service: DatabaseId) -> Endpoint {
+        self.endpoint.for_replica(service, self.own_id)
+    }
+
+    pub(crate) fn peer(&self, name: &str, service: DatabaseId) -> Result<Peer> {
+        let list = Some(self.list()).filter(|it| it.0.contains_key(name));
+        let list = list.unwrap_or_else(|| self.update());
+        let unknown = || DatabaseError::Unavailable(format!("node {name} is not a member"));
+        let member = &list.0.get(name).ok_or_else(unknown)?.member;
+        Ok(self
+            .endpoint(service)
+            .peer(&member.raft_addr, Some(member.raft_id)))
+    }
+
+    /// Sends a request to another node. Dropping the future cancels the request there.
+    pub(crate) async fn call<T: DeserializeOwned>(
+        &self,
+        name: &str,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<T> {
+        let peer = self.peer(name, HOSTS)?;
+        let reply = peer
+            .request(0, Priority::Control, encode(request), timeout)
+            .await;
+        decode(
+            &reply.map_err(|error| DatabaseError::Unavailable(format!("node {name}: {error}")))?,
+        )?
+    }
+
+    /// Like [`Self::call`], but awaits `local` instead if `name` is this node.
+    pub(crate) async fn call_or<T: DeserializeOwned>(
+        &self,
+        name: &str,
+        request: &Request,
+        timeout: Duration,
+        local: transport::BoxFuture<'_, Result<T>>,
+    ) -> Result<T> {
+        if name != self.own {
+            return self.call(name, request, timeout).await;
+        }
+        let late = |_| DatabaseError::Unavailable(format!("node {name} needs over {timeout:?}"));
+        tokio::time::timeout(timeout, local).await.map_err(late)?
+    }
+}
+
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);

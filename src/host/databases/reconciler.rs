@@ -1,0 +1,352 @@
+//! Brings the replicas of all databases in line with their records, on the catalog's leader.
+//!
+//! Each step first records in the catalog which replicas it may create. The next leader can
+//! therefore repeat or discard a step at any point.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
+use tokio::time::{Instant, interval, sleep};
+
+use super::context::Context;
+use super::founding::{self, COPY_TIMEOUT};
+use super::inventory::Backoff;
+use super::messages::{Founding, Request};
+use super::moves;
+use super::nodes::NodeList;
+use super::placement::Placement;
+use crate::error::{DatabaseError, Result};
+use crate::record::{DatabaseRecord, DatabaseState, DatabaseUuid, GroupKey, Source, Tombstone};
+
+/// The next thing to do for a database.
+enum Step {
+    /// Founds a group on these nodes, if there are enough.
+    Found(Result<Vec<String>>),
+    Move(Vec<String>),
+    /// Ends the retention of a deleted database.
+    Purge,
+    /// Removes the archive and the record of a purged database.
+    Forget,
+}
+
+/// The steps that one leader is running or will repeat.
+#[derive(Default)]
+struct Schedule {
+    /// For each running step, whether a client waits for it.
+    running: BTreeMap<DatabaseUuid, bool>,
+    backoffs: BTreeMap<DatabaseUuid, Backoff>,
+    /// The last database that got a background step. The next search starts there.
+    cursor: Option<DatabaseUuid>,
+    /// When the search for background steps last found none, and in which state of the cluster.
+    idle: Option<(Instant, Arc<NodeList>)>,
+}
+
+/// Runs until the host closes.
+pub(crate) async fn run(context: Arc<Context>) {
+    loop {
+        if context.store.is_leader() && context.store.refresh().await.is_ok() {
+            context.poll().await;
+            lead(&context).await;
+        }
+        sleep(INTERVAL / 4).await;
+    }
+}
+
+/// Returns, and cancels its steps, when this node no longer leads the catalog.
+async fn lead(context: &Arc<Context>) {
+    let (mut schedule, mut steps) = (Schedule::default(), FuturesUnordered::new());
+    let (mut changes, mut ticks) = (context.catalog.0.subscribe(), interval(INTERVAL));
+    let mut searches = true;
+    while context.store.is_leader() {
+        for (record, step) in schedule.plan(context, std::mem::take(&mut searches)) {
+            let uuid = record.uuid;
+            let failures = schedule.backoffs.get(&uuid).map_or(0, |it| it.failures);
+            let performing = perform(context, record, step, failures);
+            steps.push(performing.map(move |is_done| (uuid, is_done)).boxed());
+        }
+        tokio::select! {
+            Some((uuid, is_done)) = steps.next() => {
+                searches = schedule.running.remove(&uuid) == Some(false);
+                match is_done {
+                    true => drop(schedule.backoffs.remove(&uuid)),
+                    false => schedule.backoffs.entry(uuid).or_default().fail(),
+                }
+            }
+            _ = changes.changed() => schedule.idle = None,
+            _ = ticks.tick() => searches = true,
+        }
+    }
+}
+
+impl Schedule {
+    /// Starts the steps that clients wait for, and if it `searches`, those in the background.
+    fn plan(&mut self, context: &Context, searches: bool) -> Vec<(Arc<DatabaseRecord>, Step)> {
+        let (nodes, mut steps) = (context.nodes.list(), Vec::new());
+        let is_idle = |(since, then): &(Instant, Arc<NodeList>)| {
+            since.elapsed() < IDLE_INTERVAL.min(context.config.deleted_retention)
+                && is_same(then, &nodes)
+        };
+        if self.idle.as_ref().is_some_and(is_idle) {
+            return steps;
+        }
+        let load = context.catalog.0.borrow().load.clone();
+        let mut placement = Placement::new(&nodes, &load);
+        let is_urgent = |it: &DatabaseRecord| it.source.is_some() && it.is_wanted;
+        let mut records = context.catalog.select(|it| searches || is_urgent(it));
+        let searched = records.partition_point(|it| Some(it.uuid) <= self.cursor);
+        records.rotate_left(searched);
+        // Balancing comes after everything else.
+        for balances in [false, true] {
+            if balances && !(searches && placement.is_stable()) {
+                break;
+            }
+            for record in &records {
+                let is_urgent = is_urgent(record);
+                let running = self.running.values().filter(|it| **it == is_urgent).count();
+                let limit = if is_urgent {
+                    URGENT_STEPS_MAX
+                } else {
+                    BACKGROUND_STEPS_MAX
+                };
+                if running >= limit
+                    || self.running.contains_key(&record.uuid)
+                    || self
+                        .backoffs
+                        .get(&record.uuid)
+                        .is_some_and(|it| !it.is_due())
+                {
+                    continue;
+                }
+                let step = match balances {
+                    false => next_step(context, &nodes, &mut placement, record),
+                    true if record.state() != DatabaseState::Ready => None,
+                    true => placement.improve(record).map(Step::Move),
+                };
+                if let Some(step) = step {
+                    self.running.insert(record.uuid, is_urgent);
+                    if !is_urgent {
+                        self.cursor = Some(record.uuid);
+                    }
+                    steps.push((Arc::clone(record), step));
+                }
+            }
+        }
+        if searches && self.running.is_empty() && self.backoffs.values().all(|it| it.is_due()) {
+            self.backoffs.clear();
+            self.idle = Some((Instant::now(), Arc::clone(&nodes)));
+        }
+        steps
+    }
+}
+
+fn is_same(one: &NodeList, other: &NodeList) -> bool {
+    let [one, other] = [one, other].map(|list| {
+        list.0.iter().map(|(name, it)| {
+            let report = &it.report;
+            let flags = [
+                it.member.voter,
+                it.is_reachable,
+                report.has_inventory,
+                report.has_disk_problem,
+            ];
+            (
+                name,
+                flags,
+                report.replicas,
+                &report.zone,
+                &report.broken,
+                &report.draining,
+            )
+        })
+    });
+    one.eq(other)
+}
+
+fn next_step(
+    context: &Context,
+    nodes: &NodeList,
+    placement: &mut Placement<'_>,
+    record: &DatabaseRecord,
+) -> Option<Step> {
+    let deleted_for = record.deleted_at.map(|at| at.elapsed().unwrap_or_default());
+    if record.is_purged {
+        let has_replicas = record
+            .tombstones
+            .iter()
+            .any(|it| nodes.0.contains_key(&it.node));
+        // The client of a failed creation must find the reason, and that of a purge may repeat it.
+        let is_namesake = |it: &DatabaseRecord| {
+            it.name == record.name && it.deleted_at.is_some() && !it.is_purged
+        };
+        let is_awaited = || {
+            deleted_for < Some(IDLE_INTERVAL)
+                && (record.failure.is_some() || !context.catalog.select(is_namesake).is_empty())
+        };
+        return (!has_replicas && !is_awaited()).then_some(Step::Forget);
+    }
+    let founders = match &record.source {
+        _ if deleted_for >= Some(context.config.deleted_retention) => return Some(Step::Purge),
+        None => return placement.repair(record).map(Step::Move),
+        Some(_) if deleted_for.is_some() => return None,
+        Some(Source::Undecided) => return None,
+        Some(Source::Survivor { node, .. }) => vec![node.clone()],
+        Some(Source::Fork {
+            parent: Some(parent),
+            ..
+        }) => {
+            let parent = context.catalog.by_uuid(*parent);
+            let intact = parent.iter().flat_map(|parent| {
+                let is_intact =
+                    |name: &&String| parent.group.is_some_and(|it| !nodes.has_lost(name, it));
+                parent.nodes.iter().filter(is_intact)
+            });
+            intact.cloned().collect()
+        }
+        Some(_) => Vec::new(),
+    };
+    Some(Step::Found(placement.for_new_group(record, &founders)))
+}
+
+/// Returns whether the step has succeeded. A lasting failure goes into the record.
+async fn perform(
+    context: &Arc<Context>,
+    record: Arc<DatabaseRecord>,
+    step: Step,
+    failures: u32,
+) -> bool {
+    let mut next = DatabaseRecord::clone(&record);
+    let result = match step {
+        Step::Found(Ok(nodes)) => found(context, next, nodes).await,
+        Step::Found(Err(error)) => Err(error),
+        Step::Move(target) => move_to(context, next, target).await,
+        Step::Purge => {
+            next.purge();
+            context.store.put(&next).await.map(drop)
+        }
+        Step::Forget => forget(context, record.uuid).await,
+    };
+    let Err(error) = result else {
+        return true;
+    };
+    tracing::info!(database = %record.name, %error, "a change of replicas has failed");
+    let is_permanent = matches!(error, DatabaseError::Invalid(_));
+    let note = |it: &mut DatabaseRecord| {
+        if it.source == record.source {
+            it.failure = Some(error.to_string());
+            it.tombstones.append(&mut it.attempt);
+            if is_permanent && it.state() == DatabaseState::Creating {
+                it.purge();
+            } else if is_permanent && it.group.is_some() && it.source.take().is_some() {
+                it.target.clone_from(&it.nodes);
+            }
+        }
+    };
+    if is_permanent || (failures >= FAILURES_TOLERATED && record.failure.is_none()) {
+        drop(context.store.update(record.uuid, &note).await);
+    }
+    false
+}
+
+async fn found(
+    context: &Arc<Context>,
+    mut record: DatabaseRecord,
+    nodes: Vec<String>,
+) -> Result<()> {
+    let key = GroupKey::generate(record.uuid);
+    let attempt = nodes.iter().map(|node| Tombstone {
+        group: key.id,
+        node: node.clone(),
+    });
+    record.tombstones.append(&mut record.attempt);
+    (record.attempt, record.target) = (attempt.collect(), nodes.clone());
+    record.target.sort_unstable();
+    let (Some(source), true) = (record.source.clone(), context.store.put(&record).await?) else {
+        return Ok(());
+    };
+    let seed_index = founding::delegate(context, Founding { key, source, nodes }).await?;
+    let publish = |it: &mut DatabaseRecord| {
+        if it.attempt == record.attempt {
+            it.retain_only(Vec::new());
+            (it.group, it.nodes, it.seed_index) = (Some(key.id), record.target.clone(), seed_index);
+            (it.source, it.attempt, it.failure) = (None, Vec::new(), None);
+        }
+    };
+    context.store.update(record.uuid, &publish).await.map(drop)
+}
+
+async fn move_to(
+    context: &Arc<Context>,
+    mut record: DatabaseRecord,
+    target: Vec<String>,
+) -> Result<()> {
+    if record.target != target {
+        let new = target
+            .iter()
+            .filter(|name| !record.holders().any(|it| it == *name));
+        let new: Vec<String> = new.cloned().collect();
+        record.joining.extend(new);
+        record.target = target;
+        if !context.store.put(&record).await? {
+            return Ok(());
+        }
+    }
+    let (uuid, nodes, mut holders) = (record.uuid, context.nodes.list(), record.nodes.clone());
+    nodes.sort_by_preference(uuid, &mut holders);
+    holders.extend_from_slice(&record.joining);
+    holders.retain(|name| nodes.is_reachable(name));
+    holders.reverse();
+    let mut failure = None;
+    for _ in 0..holders.len() + REDIRECTS_MAX {
+        let Some(name) = holders.pop() else { break };
+        let local = Box::pin(moves::complete(context, uuid));
+        match context
+            .nodes
+            .call_or(&name, &Request::Move(uuid), COPY_TIMEOUT, local)
+            .await
+        {
+            Ok(Some(leader)) => holders.push(leader),
+            Ok(None) => {
+                let (from, to) = (&record.nodes, &record.target);
+                tracing::info!(database = %record.name, ?from, ?to, "replicas moved");
+                if let Some(group) = record.group {
+                    context.nodes.mark_repaired(group);
+                }
+                return context.store.refresh().await;
+            }
+            Err(error) => failure = Some(error),
+        }
+    }
+    Err(failure.unwrap_or_else(|| DatabaseError::unavailable("the database has no leader")))
+}
+
+async fn forget(context: &Context, uuid: DatabaseUuid) -> Result<()> {
+    if let Ok(operations) = context.operations() {
+        // A restored catalog must not list a database whose archive is gone.
+        let catalog = context
+            .catalog_key()
+            .and_then(|key| context.replicas.get(key));
+        let not_archived = || DatabaseError::unavailable("the catalog is not archived yet");
+        if !catalog
+            .ok_or_else(not_archived)?
+            .archive(IDLE_INTERVAL)
+            .await
+        {
+            return Err(not_archived());
+        }
+        operations.remove(uuid).await?;
+    }
+    context.store.remove(uuid).await
+}
+
+const INTERVAL: Duration = Duration::from_millis(500);
+/// How often all records are examined although nothing has changed.
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+const URGENT_STEPS_MAX: usize = 8;
+/// Bounds the disk and network bandwidth that moves and restores take from clients.
+const BACKGROUND_STEPS_MAX: usize = 3;
+/// A step fails routinely when a node restarts.
+const FAILURES_TOLERATED: u32 = 3;
+const REDIRECTS_MAX: usize = 3;

@@ -1,0 +1,214 @@
+//! Puts an idle group to sleep.
+//!
+//! Closing replicas is always safe for Raft. This protocol only keeps clients from noticing:
+//!
+//! 1. The leader locks its replica, so that new requests wait, and sends a [`Proposal`] to each
+//!    follower on a stream.
+//! 2. A follower without clients locks its replica too, catches up, and sends its [`Answer`].
+//! 3. The leader closes, without a leadership transfer, and sends the [`Decision`].
+//! 4. The followers close. If the stream ends before the decision, they unlock instead.
+//!
+//! A request that has waited for one of the locks then wakes the group again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout};
+
+use super::context::Context;
+use super::messages::{HOSTS, decode, encode};
+use super::open_replica::OpenReplica;
+use crate::record::GroupKey;
+use mutants::Bug;
+use replica::{Check, Problem};
+use transport::{FrameReader, FrameWriter, Priority};
+
+/// Opens the stream.
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub(crate) struct Proposal {
+    key: GroupKey,
+    /// For how long the database must have had no client.
+    idle_min: Duration,
+    applied_index: u64,
+}
+
+#[derive(Deserialize, Serialize)]
+enum Answer {
+    /// A client has used the database this long ago.
+    Used(Duration),
+    /// The node's own work uses the replica.
+    Busy,
+    Behind,
+    Ready,
+}
+
+#[derive(Deserialize, Serialize)]
+struct Decision {
+    /// Whether all members have all commits, the archive has them too, and no check fails.
+    is_settled: bool,
+    /// The URL of the leader's archive, and the index that it reaches.
+    archived: Option<(String, u64)>,
+}
+
+/// Why the leader may close the group.
+#[derive(Clone, Copy)]
+pub(crate) enum Reason {
+    /// It has had no client for `sleep_after`. It waits for the archive and for lagging followers.
+    Idle,
+    /// A node needs its place, and it has had no client for this time.
+    Evicted(Duration),
+}
+
+/// On the leader, tries to close the group. Returns `None` if it stays awake.
+pub(crate) async fn lead(
+    context: &Arc<Context>,
+    replica: &OpenReplica,
+    reason: Reason,
+) -> Option<()> {
+    let (key, database) = (replica.key, &replica.database);
+    let is_served = context
+        .catalog
+        .by_uuid(key.uuid)
+        .is_some_and(|it| it.is_served_by(key));
+    let (idle_min, is_patient) = match reason {
+        Reason::Idle if is_served => (context.config.sleep_after, true),
+        Reason::Idle => (Duration::ZERO, context.is_published(key)),
+        Reason::Evicted(idle_min) => (idle_min, false),
+    };
+    let is_idle = || (database.is_leader() && replica.idle_for() >= Some(idle_min)).then_some(());
+    is_idle()?;
+    context.configure(replica);
+    (replica.archive(ARCHIVE_TIMEOUT).await || !is_patient).then_some(())?;
+    let lock = context.replicas.lock(key).await;
+    is_idle()?;
+    let data = || database.archiving().applied_state().ok().map(|it| it.data);
+    let (last_commit, applied_index) = (data(), database.group().applied_index());
+    let proposal = Proposal {
+        key,
+        idle_min,
+        applied_index,
+    };
+    let followers = ask_followers(context, replica, proposal, is_patient).await?;
+    (data() == last_commit)
+        .then_some(())
+        .and_then(|()| is_idle())?;
+    let have_all = followers
+        .iter()
+        .all(|it| matches!(it, Some((Answer::Ready, ..))));
+    if !replica.archive(ANSWER_TIMEOUT / 10).await {
+        let cause = "It was closed before its last commits were archived.";
+        let problem = Problem::warning(cause, "The cluster retries. Check the object store.");
+        let problem = context.replicas.problem(key, Check::ArchiveLag, problem);
+        context
+            .replicas
+            .inventory
+            .lock()
+            .problems
+            .entry(key)
+            .or_insert(problem);
+    }
+    let decision = Decision {
+        is_settled: (have_all || mutants::is(Bug::LaggingReplicaForgotten))
+            && !context
+                .replicas
+                .inventory
+                .lock()
+                .problems
+                .contains_key(&key),
+        archived: (database.monitor().status().archive).map(|it| (it.url, it.index)),
+    };
+    database.admin().compact().await;
+    let lock = context.replicas.close(lock, decision.is_settled).await;
+    let mut replies = Vec::new();
+    for (_, mut writer, reader) in followers.into_iter().flatten() {
+        // A follower that misses this closes once it has had no leader for a while.
+        drop(writer.send(&encode(&decision), &[]).await);
+        writer.finish();
+        replies.push(reader);
+    }
+    drop(lock);
+    for mut reader in replies {
+        // Dropping the stream earlier would cancel the follower's side.
+        drop(timeout(DECISION_TIMEOUT, reader.next()).await);
+    }
+    Some(())
+}
+
+/// Returns the answer of each follower that has one, or `None` as soon as one objects.
+async fn ask_followers(
+    context: &Context,
+    leader: &OpenReplica,
+    proposal: Proposal,
+    is_patient: bool,
+) -> Option<Vec<Option<(Answer, FrameWriter, FrameReader)>>> {
+    let (members, nodes) = (leader.database.group().members(), &context.nodes.list());
+    let others = members.iter().filter(|it| it.name != context.nodes.own);
+    let answers = others.map(|member| async move {
+        let exchange = async {
+            (member.reachable || nodes.is_reachable(&member.name)).then_some(())?;
+            let peer = context.nodes.peer(&member.name, HOSTS).ok()?;
+            let opened = peer
+                .open_stream(0, Priority::Control, encode(&proposal))
+                .await;
+            let (writer, mut reader) = opened.ok()?;
+            Some((decode(&reader.next().await.ok()??).ok()?, writer, reader))
+        };
+        match timeout(ANSWER_TIMEOUT, exchange).await.ok().flatten() {
+            Some((Answer::Used(ago), ..)) => {
+                leader.state.lock().used_at = Instant::now().checked_sub(ago);
+                Err(())
+            }
+            Some((Answer::Busy, ..)) => Err(()),
+            Some((Answer::Behind, ..)) if is_patient && nodes.is_healthy(&member.name) => Err(()),
+            answer => Ok(answer),
+        }
+    });
+    try_join_all(answers).await.ok()
+}
+
+/// Serves the leader's stream. Returns `None` if the replica stays as it is.
+pub(crate) async fn follow(
+    context: &Arc<Context>,
+    proposal: Proposal,
+    mut frames: FrameReader,
+    mut replies: FrameWriter,
+) -> Option<()> {
+    let lock = context.replicas.lock(proposal.key).await;
+    let replica = context.replicas.get(proposal.key)?;
+    let database = &replica.database;
+    let has_clients = replica.state.lock().clients > 0 || database.group().has_transactions();
+    let answer = match replica.idle_for() {
+        None if has_clients => Answer::Used(Duration::ZERO),
+        None => Answer::Busy,
+        Some(idle) if idle < proposal.idle_min => Answer::Used(idle),
+        Some(_) if database.group().applied_index() >= proposal.applied_index => Answer::Ready,
+        Some(_) => database
+            .catch_up(ANSWER_TIMEOUT / 4)
+            .await
+            .map_or(Answer::Behind, |()| Answer::Ready),
+    };
+    let lock = matches!(answer, Answer::Behind | Answer::Ready).then_some(lock);
+    replies.send(&encode(&answer), &[]).await.ok()?;
+    let decision = timeout(DECISION_TIMEOUT, frames.next()).await;
+    let decision: Decision = decode(&decision.ok()?.ok()??).ok()?;
+    database.archiving().update_archive_status(|it| {
+        // While `-archive` is being changed, the leader's archive may not be this node's.
+        if let Some((_, index)) = decision.archived.filter(|(url, _)| *url == it.url) {
+            it.index = it.index.max(index);
+        }
+    });
+    database.admin().compact().await;
+    context
+        .replicas
+        .close(lock?, decision.is_settled)
+        .await
+        .ok()
+        .map(drop)
+}
+
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(3);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Clients wait this long if the leader's disk hangs while it closes.
+const DECISION_TIMEOUT: Duration = Duration::from_secs(4);

@@ -1,0 +1,270 @@
+//! Summarizes all named databases from the catalog and the nodes' reports, without waking any.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::context::Context;
+use super::messages::DatabaseProblem;
+use super::nodes::NodeList;
+use crate::catalog::CATALOG_NAME;
+use crate::record::{DatabaseRecord, DatabaseState};
+use replica::{Check, Problem};
+
+/// The state of the named databases. Its size does not depend on their number.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct DatabasesSummary {
+    /// The number of databases that are not deleted.
+    pub total: usize,
+    /// The number of deleted databases that can be brought back.
+    pub deleted: usize,
+    /// The number of databases that are being created.
+    pub creating: usize,
+    /// The number of databases that wait to be restored or recovered.
+    pub restoring: usize,
+    /// The number of databases whose replicas are being moved, or wait for that.
+    pub moving: usize,
+    /// The number of databases with a problem.
+    pub with_problems: usize,
+    /// The members of the cluster.
+    pub nodes: Vec<NodeSummary>,
+    /// The most severe problems.
+    pub problems: Vec<DatabaseProblem>,
+}
+
+/// The replicas of named databases on one node.
+#[derive(Clone, Debug, Serialize)]
+pub struct NodeSummary {
+    /// `-node-id`.
+    pub name: String,
+    /// `-zone`.
+    pub zone: Option<String>,
+    /// Whether the node responds. Otherwise its numbers are the last known ones.
+    pub reachable: bool,
+    /// The number of its replicas.
+    pub replicas: usize,
+    /// The number of those that are awake.
+    pub open: usize,
+    /// The number of those that lead their database.
+    pub leaders: usize,
+}
+
+pub(crate) fn summarize(context: &Context) -> DatabasesSummary {
+    let (nodes, mut summary) = (context.nodes.update(), DatabasesSummary::default());
+    let mut problems = catalog_problems(context, &nodes);
+    problems.extend(differing_flag(&nodes));
+    let (records, mut replicas) = (context.catalog.select(|it| !it.is_purged), BTreeMap::new());
+    let voters = nodes
+        .0
+        .values()
+        .filter(|it| it.member.voter && !nodes.is_draining(&it.member.name));
+    let wanted = nodes.replicas().min(voters.count());
+    for record in &records {
+        let state = record.state();
+        summary.total += usize::from(state != DatabaseState::Deleted);
+        summary.deleted += usize::from(state == DatabaseState::Deleted);
+        summary.creating += usize::from(state == DatabaseState::Creating);
+        summary.restoring += usize::from(state == DatabaseState::Restoring);
+        let must_move = !record.target.is_empty()
+            || record.nodes.len() != wanted
+            || record.nodes.iter().any(|it| nodes.is_draining(it));
+        summary.moving += usize::from(must_move && record.key().is_some());
+        for name in &record.nodes {
+            *replicas.entry(name).or_default() += 1;
+        }
+        if state != DatabaseState::Deleted {
+            problems.extend(problem_of(record, &nodes, &context.nodes.own));
+        }
+    }
+    // The default database reports the disk of such a node.
+    let is_known =
+        |it: &DatabaseProblem| it.check == Check::DiskHung.name() && !nodes.is_healthy(&it.node);
+    for (name, node) in &nodes.0 {
+        problems.extend(
+            node.report
+                .problems
+                .iter()
+                .filter(|it| node.is_reachable && !is_known(it))
+                .cloned(),
+        );
+        summary.nodes.push(NodeSummary {
+            name: name.clone(),
+            zone: node.report.zone.clone(),
+            reachable: node.is_reachable,
+            replicas: replicas.get(name).copied().unwrap_or(0),
+            open: node.report.open,
+            leaders: node.report.leaders,
+        });
+    }
+    problems.sort_by_key(|it| Reverse(it.problem.severity));
+    let mut named = BTreeSet::new();
+    problems.retain(|it| named.insert(it.database.clone()));
+    problems.truncate(PROBLEMS_MAX);
+    DatabasesSummary {
+        with_problems: named.len(),
+        problems,
+        ..summary
+    }
+}
+
+fn problem_of(record: &DatabaseRecord, nodes: &NodeList, own: &String) -> Option<DatabaseProblem> {
+    let group = record.key().map(|it| it.id);
+    let lost = group.and_then(|group| record.nodes.iter().find(|it| nodes.has_lost(it, group)));
+    let (check, problem) = if group.is_some_and(|it| !nodes.has_quorum(&record.nodes, it)) {
+        let names = record.nodes.join(", ");
+        let cause = format!("No majority of its replicas on {names} is reachable and intact.");
+        ("quorum", Problem::critical(cause, QUORUM_REMEDY))
+    } else if let (None, Some(failure)) = (group, &record.failure) {
+        let remedy = "The cluster keeps trying. Remove the cause, or delete the database.";
+        (
+            "replicas",
+            Problem::critical(format!("It has no replicas: {failure}."), remedy),
+        )
+    } else if let Some(failure) = record
+        .failure
+        .as_ref()
+        .filter(|_| !record.target.is_empty())
+    {
+        let remedy = "The cluster keeps trying. Check the nodes that it is moving to.";
+        (
+            "replicas",
+            Problem::warning(format!("Its replicas cannot be moved: {failure}."), remedy),
+        )
+    } else {
+        let cause = format!("Its replica on {} is lost.", lost?);
+        ("replicas", Problem::warning(cause, REPAIR_REMEDY))
+    };
+    let down = || record.nodes.iter().find(|it| !nodes.is_reachable(it));
+    Some(DatabaseProblem {
+        database: record.name.to_string(),
+        node: lost.or_else(down).unwrap_or(own).clone(),
+        check: check.to_owned(),
+        problem,
+    })
+}
+
+fn differing_flag(nodes: &NodeList) -> Option<DatabaseProblem> {
+    let mut reported = nodes
+        .0
+        .iter()
+        .filter(|(_, it)| it.is_reachable && it.report.has_inventory);
+    let has_users = reported.clone().any(|(_, it)| it.report.has_users);
+    reported.find_map(|(name, it)| {
+        let cause = if it.report.has_users != has_users {
+            format!("Node {name} has no -auth, so anyone can get tokens for all nodes there.")
+        } else if it.report.replicas < nodes.replicas() {
+            format!("Node {name} has a lower -database-replicas than another, which prevails.")
+        } else {
+            return None;
+        };
+        Some(DatabaseProblem {
+            database: CATALOG_NAME.to_owned(),
+            node: name.clone(),
+            check: "flags".to_owned(),
+            problem: Problem::warning(cause, "Start all nodes with the same flag."),
+        })
+    })
+}
+
+/// A node is not known to have its replicas until it has the catalog.
+fn catalog_problems(context: &Context, nodes: &NodeList) -> Vec<DatabaseProblem> {
+    let of = |node: &String, problem| DatabaseProblem {
+        database: CATALOG_NAME.to_owned(),
+        node: node.clone(),
+        check: "replicas".to_owned(),
+        problem,
+    };
+    if context.catalog_key().is_none() {
+        let error = context
+            .catalog_founding
+            .try_lock()
+            .ok()
+            .and_then(|it| it.clone());
+        let error = error.map(|it| format!(": {it}")).unwrap_or_default();
+        let cause = format!("The catalog of databases is not restored yet{error}.");
+        let remedy = "Start all voters, with -auto-restore if the cluster comes from an archive.";
+        return vec![of(&context.nodes.own, Problem::critical(cause, remedy))];
+    }
+    let voters = nodes
+        .0
+        .values()
+        .filter(|it| it.member.voter)
+        .map(|it| it.member.name.clone());
+    let has_leader = context
+        .store
+        .attached()
+        .is_some_and(|it| it.group().has_leader());
+    let voters: Vec<String> = voters.collect();
+    if !has_leader
+        && context
+            .catalog_key()
+            .is_some_and(|it| !nodes.has_quorum(&voters, it.id))
+    {
+        let cause = "No majority of its replicas is reachable and intact.";
+        return vec![of(
+            &context.nodes.own,
+            Problem::critical(cause, QUORUM_REMEDY),
+        )];
+    }
+    let members = context
+        .store
+        .attached()
+        .map(|it| it.group().members())
+        .unwrap_or_default();
+    let incomplete = nodes.0.iter().filter(|(name, node)| {
+        let member = members
+            .iter()
+            .find(|it| Some(it.raft_id) == node.report.catalog_raft_id);
+        let has_joined =
+            member.is_some_and(|it| it.voter || !node.member.voter || nodes.is_draining(name));
+        node.is_reachable && !(has_joined && node.report.has_inventory)
+    });
+    let problem =
+        |name| Problem::warning(format!("Node {name} has no copy of it yet."), REPAIR_REMEDY);
+    incomplete
+        .map(|(name, _)| of(name, problem(name)))
+        .collect()
+}
+
+/// Polls the nodes, and reports the check `databases`. Runs until the host closes.
+pub(crate) async fn monitor(context: Arc<Context>) {
+    for round in 0_u64.. {
+        context.poll().await;
+        // Every node would report the same. The first rounds see only that this one is starting.
+        let problem =
+            (context.default.is_leader() && round > 1).then(|| health_of(&summarize(&context)));
+        context
+            .default
+            .monitor()
+            .report(Check::Databases, problem.flatten());
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+fn health_of(summary: &DatabasesSummary) -> Option<Problem> {
+    let Some(DatabaseProblem {
+        database, problem, ..
+    }) = summary.problems.first()
+    else {
+        let cause = format!("{} databases are not restored yet.", summary.restoring);
+        let remedy = "Wait. A database that a client asks for is restored first.";
+        return (summary.restoring > 0).then(|| Problem::warning(cause, remedy));
+    };
+    let others = match summary.with_problems - 1 {
+        0 => String::new(),
+        count => format!(" (and {count} more)"),
+    };
+    Some(Problem {
+        cause: format!("Database {database}{others}: {}", problem.cause),
+        ..problem.clone()
+    })
+}
+
+const QUORUM_REMEDY: &str = "Start those nodes. If their data is lost for good, use `wallaby \
+                             database recover`; see `wallaby help recovery`.";
+const REPAIR_REMEDY: &str = "The cluster repairs this. Stop no other node until it has.";
+const PROBLEMS_MAX: usize = 20;
+const INTERVAL: Duration = Duration::from_secs(1);

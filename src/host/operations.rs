@@ -1,0 +1,72 @@
+//! What the host needs from the archive and the background jobs, which are built on top of it.
+
+use std::fmt::Debug;
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+use crate::catalog::Catalog;
+use crate::error::DatabaseError;
+use crate::record::{DatabaseName, DatabaseUuid};
+use replica::{Database, DatabaseId};
+use transport::BoxFuture;
+
+/// The archive of the named databases and of their catalog. No method may block.
+pub trait Operations: Debug + Send + Sync {
+    /// Starts the jobs of an open replica, whether or not it leads.
+    fn start(&self, uuid: DatabaseUuid, catalog: &Catalog, database: &Database) -> Box<dyn Jobs>;
+
+    /// Restores a database into a file. Returns `None` if the archive has nothing of it. Only
+    /// [`DatabaseError::Invalid`] is not retried.
+    fn download(
+        &self,
+        request: Download,
+    ) -> BoxFuture<'_, Result<Option<Downloaded>, DatabaseError>>;
+
+    /// The databases in the archive that the cluster is restored from.
+    fn list(&self) -> BoxFuture<'_, Result<Vec<DatabaseUuid>, DatabaseError>>;
+
+    /// The name that is stored beside an archived database.
+    fn label(
+        &self,
+        uuid: DatabaseUuid,
+    ) -> BoxFuture<'_, Result<Option<DatabaseName>, DatabaseError>>;
+
+    /// Lets `group`, which starts from a surviving replica, continue the database's archive.
+    fn record_recovery(&self, uuid: DatabaseUuid, group: DatabaseId) -> BoxFuture<'_, ()>;
+
+    /// Deletes everything that is archived of a database.
+    fn remove(&self, uuid: DatabaseUuid) -> BoxFuture<'_, Result<(), DatabaseError>>;
+}
+
+/// The request of [`Operations::download`].
+#[derive(Clone, Debug)]
+pub struct Download {
+    /// The database, or with `None` the default one.
+    pub source: Option<DatabaseUuid>,
+    /// The point in time, or with `None` the newest state.
+    pub at: Option<SystemTime>,
+    /// The group that will continue the archive. A fork has none.
+    pub successor: Option<DatabaseId>,
+    /// The file to create.
+    pub path: PathBuf,
+}
+
+/// The result of [`Operations::download`].
+#[derive(Clone, Copy, Debug)]
+pub struct Downloaded {
+    /// The settings of the restored state.
+    pub settings: Option<wal::Settings>,
+}
+
+/// The background jobs of one open replica.
+pub trait Jobs: Send + Sync {
+    /// On the leader, uploads now. Returns whether every applied commit is archived, or there is no
+    /// archive. The future may be dropped.
+    fn drain(&self) -> BoxFuture<'_, bool>;
+
+    /// Does the periodic work that a sleeping database misses.
+    fn maintain(&self) -> BoxFuture<'_, ()>;
+
+    /// Ends the jobs within a few seconds. The replica is closed afterwards.
+    fn stop(&self) -> BoxFuture<'_, ()>;
+}

@@ -1,0 +1,347 @@
+//! What the catalog stores about a database.
+//!
+//! A record is stored as the JSON that its type derives, so its field names are a disk format.
+//!
+//! ```text
+//!  create, fork                   published              delete           retention ends
+//! -------------> has a `source` ------------> serving <----------> deleted -------------> purged
+//!                       ^------------------------'       undelete
+//!                           restore, recover
+//! ```
+
+use std::borrow::Borrow;
+use std::fmt;
+use std::str::FromStr;
+use std::time::SystemTime;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+
+use crate::error::DatabaseError;
+use mutants::Bug;
+use replica::DatabaseId;
+
+/// The name of a database other than the default one. It is safe in paths, URLs and host names.
+#[derive(Clone, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
+#[serde(try_from = "String")]
+pub struct DatabaseName(String);
+
+impl DatabaseName {
+    /// The name as text.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl TryFrom<String> for DatabaseName {
+    type Error = DatabaseError;
+
+    fn try_from(name: String) -> Result<Self, DatabaseError> {
+        let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
+        if (1..=64).contains(&name.len()) && name.bytes().all(is_allowed) && name != "default" {
+            return Ok(Self(name));
+        }
+        Err(DatabaseError::InvalidName(name.chars().take(80).collect()))
+    }
+}
+
+impl FromStr for DatabaseName {
+    type Err = DatabaseError;
+
+    fn from_str(name: &str) -> Result<Self, DatabaseError> {
+        name.to_owned().try_into()
+    }
+}
+
+impl Borrow<str> for DatabaseName {
+    fn borrow(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for DatabaseName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// Identifies a database for its whole life, also across a restore. It is never used again.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
+pub struct DatabaseUuid(Uuid);
+
+impl DatabaseUuid {
+    /// The catalog itself.
+    pub const CATALOG: Self = Self(Uuid::nil());
+
+    pub(crate) fn generate(name: &DatabaseName) -> Self {
+        if mutants::is(Bug::DatabaseUuidReused) {
+            return Self(Uuid::from_u128(xxh3_128(name.0.as_bytes())));
+        }
+        Self(Uuid::new_v4())
+    }
+
+    /// A number that all nodes agree on, and that differs for each database and `subject`.
+    pub(crate) fn hash_with(self, subject: &str) -> u64 {
+        xxhash_rust::xxh3::xxh3_64_with_seed(subject.as_bytes(), xxh3_64(self.0.as_bytes()))
+    }
+}
+
+impl FromStr for DatabaseUuid {
+    type Err = uuid::Error;
+
+    fn from_str(text: &str) -> Result<Self, uuid::Error> {
+        text.parse().map(Self)
+    }
+}
+
+impl fmt::Display for DatabaseUuid {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// A Raft group, and the database whose data it holds.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+pub(crate) struct GroupKey {
+    pub(crate) uuid: DatabaseUuid,
+    pub(crate) id: DatabaseId,
+}
+
+impl GroupKey {
+    pub(crate) fn generate(uuid: DatabaseUuid) -> Self {
+        let id = DatabaseId(Uuid::new_v4().as_u128());
+        Self { uuid, id }
+    }
+}
+
+/// Where a new group gets its data.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) enum Source {
+    Empty,
+    /// Another database, or with `None` the default one. Without a time, its current state.
+    Fork {
+        parent: Option<DatabaseUuid>,
+        at: Option<SystemTime>,
+    },
+    /// The newest archived state of the same database.
+    Archive,
+    /// The catalog was recovered from a state in which the group was being founded. It may have
+    /// been published since, so only an operator may replace it.
+    Undecided,
+    /// This node's replica of an earlier group of the same database.
+    Survivor {
+        group: DatabaseId,
+        node: String,
+    },
+}
+
+/// Permits a node to remove its replica of a group. Nothing else does.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) struct Tombstone {
+    pub(crate) group: DatabaseId,
+    pub(crate) node: String,
+}
+
+/// A named database.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct DatabaseRecord {
+    /// The permanent ID.
+    pub uuid: DatabaseUuid,
+    /// The name, which a deleted database may share with others.
+    pub name: DatabaseName,
+    /// The size beyond which the database does not grow.
+    pub size_limit_bytes: Option<u64>,
+    /// Tokens of an earlier generation are invalid.
+    pub token_generation: u64,
+    /// When the database was created.
+    pub created_at: SystemTime,
+    /// When the database was deleted.
+    pub deleted_at: Option<SystemTime>,
+    /// The named database that this one is a fork of.
+    pub parent: Option<DatabaseName>,
+    /// The names of the nodes that have a replica, in order.
+    pub nodes: Vec<String>,
+    /// The Raft group, once there is one.
+    pub group: Option<DatabaseId>,
+    /// A replica has the group's initial data once it has applied this index.
+    pub(crate) seed_index: u64,
+    /// Set while the database waits for a new group.
+    pub(crate) source: Option<Source>,
+    /// Whether a client waits for that group.
+    pub(crate) is_wanted: bool,
+    /// The replicas of the group that is being founded. They are removed unless it is published.
+    pub(crate) attempt: Vec<Tombstone>,
+    /// What `nodes` is being changed to, or empty.
+    pub(crate) target: Vec<String>,
+    /// The other nodes that this or an interrupted move may have made members.
+    pub(crate) joining: Vec<String>,
+    pub(crate) tombstones: Vec<Tombstone>,
+    pub(crate) awaits_upload: bool,
+    /// Whether the data is being destroyed, after which the record is removed.
+    pub(crate) is_purged: bool,
+    /// Why the reconciler's last steps have failed.
+    pub(crate) failure: Option<String>,
+    /// The version of the catalog that last changed the record.
+    #[serde(skip)]
+    pub(crate) version: i64,
+}
+
+/// The stage of a database's life.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum DatabaseState {
+    /// Its first replicas are being created.
+    Creating,
+    /// It is being restored from the archive, or recovered from a surviving replica.
+    Restoring,
+    /// It accepts only the file that it is to start with.
+    AwaitingUpload,
+    /// It serves, or wakes to do so.
+    Ready,
+    /// It serves, while a replica is added, removed or replaced.
+    Moving,
+    /// It is deleted, but can still be brought back.
+    Deleted,
+}
+
+impl DatabaseState {
+    /// The name in the HTTP API.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Creating => "creating",
+            Self::Restoring => "restoring",
+            Self::AwaitingUpload => "awaiting_upload",
+            Self::Ready => "ready",
+            Self::Moving => "moving",
+            Self::Deleted => "deleted",
+        }
+    }
+}
+
+impl DatabaseRecord {
+    pub(crate) fn new(uuid: DatabaseUuid, name: DatabaseName, source: Source) -> Self {
+        Self {
+            uuid,
+            name,
+            size_limit_bytes: None,
+            token_generation: 0,
+            created_at: SystemTime::now(),
+            deleted_at: None,
+            parent: None,
+            nodes: Vec::new(),
+            group: None,
+            seed_index: 0,
+            is_wanted: source != Source::Archive,
+            source: Some(source),
+            attempt: Vec::new(),
+            target: Vec::new(),
+            joining: Vec::new(),
+            tombstones: Vec::new(),
+            awaits_upload: false,
+            is_purged: false,
+            failure: None,
+            version: 0,
+        }
+    }
+
+    /// The stage of the database's life.
+    #[must_use]
+    pub fn state(&self) -> DatabaseState {
+        match self.source {
+            _ if self.deleted_at.is_some() => DatabaseState::Deleted,
+            Some(Source::Empty | Source::Fork { .. }) => DatabaseState::Creating,
+            Some(Source::Archive | Source::Undecided | Source::Survivor { .. }) => {
+                DatabaseState::Restoring
+            }
+            None if self.awaits_upload => DatabaseState::AwaitingUpload,
+            None if self.target.is_empty() => DatabaseState::Ready,
+            None => DatabaseState::Moving,
+        }
+    }
+
+    /// The group, unless it is being replaced.
+    pub(crate) fn key(&self) -> Option<GroupKey> {
+        let id = self.group.filter(|_| self.source.is_none())?;
+        Some(GroupKey {
+            uuid: self.uuid,
+            id,
+        })
+    }
+
+    /// Whether clients may use this group.
+    pub(crate) fn is_served_by(&self, key: GroupKey) -> bool {
+        self.key() == Some(key) && self.deleted_at.is_none()
+    }
+
+    /// Every node that may be a member of the group.
+    pub(crate) fn holders(&self) -> impl Iterator<Item = &String> {
+        self.nodes.iter().chain(&self.joining)
+    }
+
+    /// Whether the node may have a replica of `group`, and gets a tombstone when that ends.
+    pub(crate) fn lists_replica(&self, group: DatabaseId, node: &str) -> bool {
+        let mut attempt = self.attempt.iter();
+        attempt.any(|it| it.group == group && it.node == node)
+            || (self.group == Some(group) && self.holders().any(|it| it == node))
+    }
+
+    /// Whether the current move changes no node, and at most replaces their replicas.
+    pub(crate) fn is_repair(&self) -> bool {
+        self.target == self.nodes && self.joining.is_empty()
+    }
+
+    /// The nodes that will have a replica when the current move or founding has ended.
+    pub(crate) fn planned(&self) -> &[String] {
+        if self.target.is_empty() {
+            &self.nodes
+        } else {
+            &self.target
+        }
+    }
+
+    /// Makes `nodes` the holders of the group, and lets the others remove their replicas.
+    pub(crate) fn retain_only(&mut self, nodes: Vec<String>) {
+        let left = self.holders().filter(|it| !nodes.contains(it)).cloned();
+        let tombstones = left.filter_map(|node| {
+            Some(Tombstone {
+                group: self.group?,
+                node,
+            })
+        });
+        let tombstones: Vec<Tombstone> = tombstones.collect();
+        self.tombstones.extend(tombstones);
+        (self.nodes, self.target, self.joining) = (nodes, Vec::new(), Vec::new());
+    }
+
+    /// The generation follows the clock, so that a restored catalog does not use one twice.
+    pub(crate) fn revoke_tokens(&mut self) {
+        let now_ms = SystemTime::UNIX_EPOCH
+            .elapsed()
+            .unwrap_or_default()
+            .as_millis();
+        self.token_generation = u64::try_from(now_ms)
+            .unwrap_or(0)
+            .max(self.token_generation + 1);
+    }
+
+    /// Withdraws the plans that would destroy data if this record is out of date.
+    pub(crate) fn distrust(&mut self) {
+        if !self.attempt.is_empty() || self.state() == DatabaseState::Creating {
+            self.group = self.attempt.first().map(|it| it.group);
+            self.nodes = self.attempt.drain(..).map(|it| it.node).collect();
+            self.source = Some(Source::Undecided);
+            self.failure = Some("the catalog was recovered; use `wallaby database recover`".into());
+        }
+        self.tombstones.retain(|it| Some(it.group) != self.group);
+    }
+
+    /// Deletes the database for good.
+    pub(crate) fn purge(&mut self) {
+        self.retain_only(Vec::new());
+        self.tombstones.append(&mut self.attempt);
+        self.deleted_at.get_or_insert_with(SystemTime::now);
+        (self.group, self.source, self.is_purged) = (None, None, true);
+    }
+}

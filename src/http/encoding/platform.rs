@@ -1,0 +1,149 @@
+//! The requests of the platform API.
+//!
+//! Unknown fields are rejected. A client that asks Turso for encryption, a shared schema or blocked
+//! writes must not conclude that it got them.
+
+use std::time::Duration;
+
+use bytesize::ByteSize;
+use serde::de::{DeserializeOwned, Error as _, IgnoredAny};
+use serde::{Deserialize, Deserializer};
+use serde_json::{Value, json};
+
+use archive::timestamp;
+use host::{DatabaseError, RecoverFrom, Seed, TokenAccess};
+
+use crate::encoding::duration;
+
+/// The only one of Turso's groups. With others, a filtered list would have too many databases.
+pub(crate) const GROUP: &str = "default";
+
+/// The request to create a database.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Creation {
+    pub(crate) name: String,
+    pub(crate) group: Option<String>,
+    seed: Option<SeedField>,
+    #[serde(default, deserialize_with = "size_limit")]
+    pub(crate) size_limit: Option<u64>,
+    /// The release of Turso's server.
+    #[serde(rename = "image")]
+    _image: Option<IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "snake_case", tag = "type")]
+enum SeedField {
+    Database {
+        name: String,
+        timestamp: Option<String>,
+    },
+    DatabaseUpload {},
+}
+
+/// The request to change the configuration of a database.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Configuration {
+    #[serde(deserialize_with = "size_limit")]
+    pub(crate) size_limit: Option<u64>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "snake_case", tag = "from")]
+enum Recovery {
+    Survivor {},
+    Archive {},
+}
+
+impl Creation {
+    /// What the database starts with.
+    pub(crate) fn seed(&self) -> Result<Seed, DatabaseError> {
+        let time = |text: &str| {
+            let time = timestamp::parse(text).map(timestamp::system_time);
+            time.ok_or_else(|| invalid("timestamp", text, "a time like 2026-01-31T12:00:00Z"))
+        };
+        Ok(match &self.seed {
+            None => Seed::Empty,
+            Some(SeedField::DatabaseUpload {}) => Seed::Upload,
+            Some(SeedField::Database { name, timestamp }) => Seed::Fork {
+                source: name.clone(),
+                at: timestamp.as_deref().map(time).transpose()?,
+            },
+        })
+    }
+}
+
+pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, DatabaseError> {
+    let rejected = |error| format!("the request body is invalid or not supported: {error}");
+    serde_json::from_slice(body).map_err(|error| DatabaseError::Invalid(rejected(error)))
+}
+
+pub(crate) fn recovery(body: &[u8]) -> Result<RecoverFrom, DatabaseError> {
+    Ok(match parse(body)? {
+        Recovery::Survivor {} => RecoverFrom::Survivor,
+        Recovery::Archive {} => RecoverFrom::Archive,
+    })
+}
+
+pub(crate) fn check_group(group: Option<&str>) -> Result<(), DatabaseError> {
+    match group {
+        None | Some(GROUP) => Ok(()),
+        Some(other) => Err(invalid("group", other, "\"default\", the only group")),
+    }
+}
+
+/// Parses the parameter `authorization`, and checks that the body asks for nothing else.
+pub(crate) fn token_access(text: Option<&str>, body: &[u8]) -> Result<TokenAccess, DatabaseError> {
+    let no_attach = json!({ "permissions": { "read_attach": { "databases": [] } } });
+    if !body.is_empty() && ![Value::Null, json!({}), no_attach].contains(&parse(body)?) {
+        let message = "a token has no permissions for ATTACH or single tables; omit the body, and \
+                       use the parameters `authorization` and `expiration`";
+        return Err(DatabaseError::Invalid(message.to_owned()));
+    }
+    match text {
+        None | Some("full-access") => Ok(TokenAccess::ReadWrite),
+        Some("read-only") => Ok(TokenAccess::ReadOnly),
+        Some(other) => Err(invalid("authorization", other, "full-access or read-only")),
+    }
+}
+
+/// Parses the parameter `expiration`: `never`, or a duration that may start with weeks and days.
+pub(crate) fn token_lifetime(text: Option<&str>) -> Result<Option<Duration>, DatabaseError> {
+    let Some(text) = text.filter(|text| *text != "never") else {
+        return Ok(None);
+    };
+    let lifetime = || {
+        let (weeks, rest) = text.split_once('w').unwrap_or(("0", text));
+        let (days, rest) = rest.split_once('d').unwrap_or(("0", rest));
+        let hours = |days: &str| days.parse::<u32>().ok().map(|days| u64::from(days) * 24);
+        duration::parse(&format!("{}h{rest}", hours(weeks)? * 7 + hours(days)?))
+    };
+    let lifetime = lifetime().filter(|it| !it.is_zero()).map(Some);
+    lifetime.ok_or_else(|| invalid("expiration", text, "never, or a duration like 2w1d30m"))
+}
+
+/// Parses a parameter that is on if it has no value.
+pub(crate) fn switch(name: &str, value: Option<&str>) -> Result<bool, DatabaseError> {
+    match value {
+        None | Some("false") => Ok(false),
+        Some("" | "true") => Ok(true),
+        Some(other) => Err(invalid(name, other, "true or false")),
+    }
+}
+
+fn size_limit<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    let bytes = match Value::deserialize(deserializer)? {
+        Value::Null => Some(0),
+        Value::String(text) => text.parse::<ByteSize>().ok().map(|size| size.0),
+        other => other.as_u64(),
+    };
+    let bytes = bytes.filter(|bytes| i64::try_from(*bytes).is_ok());
+    let expected = "size_limit must be a number of bytes, a size like \"256mb\", or null";
+    Ok(Some(bytes.ok_or_else(|| D::Error::custom(expected))?).filter(|bytes| *bytes > 0))
+}
+
+fn invalid(name: &str, value: &str, expected: &str) -> DatabaseError {
+    DatabaseError::Invalid(format!("{name} cannot be {value:?}; use {expected}"))
+}

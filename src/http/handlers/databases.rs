@@ -1,0 +1,264 @@
+//! The platform API under `/v1/organizations/ANY/databases`, which manages named databases and
+//! their tokens. It follows Turso's, and adds `undelete` and `recover`.
+
+use http::uri::Authority;
+use http::{Request, Response, StatusCode};
+use serde_json::{Value, json};
+
+use host::{DatabaseError, DatabaseRecord};
+
+use crate::auth::origin::request_authority;
+use crate::encoding::date::timestamp;
+use crate::encoding::json;
+use crate::encoding::platform::{self, Configuration, Creation};
+use crate::server::body::{self, Body};
+use crate::server::parameters::Parameters;
+use crate::server::routes::Route;
+use crate::server::state::Server;
+use crate::server::{audit, failure, forward, respond};
+
+const BODY_BYTES_MAX: usize = 16 << 10;
+
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum Operation {
+    List,
+    Create,
+    Get,
+    Delete,
+    GetConfiguration,
+    Configure,
+    Usage,
+    Instances,
+    IssueToken,
+    RevokeTokens,
+    Undelete,
+    Recover,
+}
+
+/// One request to the API.
+struct Call<'a> {
+    server: &'a Server,
+    route: &'a Route,
+    parameters: &'a Parameters,
+    operation: Operation,
+    /// The database that the path names.
+    name: &'a str,
+    /// The host and port by which the client has reached the cluster.
+    authority: String,
+}
+
+pub(crate) async fn handle(
+    server: &Server,
+    (route, path): (&Route, &str),
+    parameters: &Parameters,
+    request: Request<Body>,
+) -> Response<Body> {
+    let Some((operation, name)) = Operation::of(request.method().as_str(), path) else {
+        body::ignore(request).await;
+        let message = "the platform API has no such operation; see `wallaby help endpoints`";
+        return failure::response(route, StatusCode::NOT_FOUND, message);
+    };
+    let mut names = parameters.all().iter().map(|(name, _)| name);
+    if let Some(unknown) = names.find(|name| !operation.accepts(name)) {
+        body::ignore(request).await;
+        let message = format!("this operation does not support the parameter {unknown:?}");
+        return failure::response(route, StatusCode::BAD_REQUEST, &message);
+    }
+    let authority = match request_authority(&request) {
+        "" => server.host.config().node.http_adv_addr.clone(),
+        authority => authority.to_owned(),
+    };
+    let call = Call {
+        server,
+        route,
+        parameters,
+        operation,
+        name,
+        authority,
+    };
+    let (head, content) = request.into_parts();
+    let request = Request::from_parts(head.clone(), content);
+    let (content, _lease) = match body::read(server, request, BODY_BYTES_MAX).await {
+        Ok(read) => read,
+        Err(error) => return failure::response(route, error.status(), &error.to_string()),
+    };
+    let result = call.run(Request::from_parts(head, content)).await;
+    result.unwrap_or_else(|error| failure::of_database(route, &error))
+}
+
+impl Operation {
+    /// Returns the operation of a request, and the name in its path.
+    fn of<'a>(method: &str, path: &'a str) -> Option<(Self, &'a str)> {
+        let segments: Vec<&str> = path.trim_end_matches('/').split('/').collect();
+        let ["", "v1", "organizations", _, "databases", rest @ ..] = &segments[..] else {
+            return None;
+        };
+        let operation = match (method, rest) {
+            ("GET", []) => Self::List,
+            ("POST", []) => Self::Create,
+            ("GET", [_]) => Self::Get,
+            ("DELETE", [_]) => Self::Delete,
+            ("GET", [_, "configuration"]) => Self::GetConfiguration,
+            ("PATCH", [_, "configuration"]) => Self::Configure,
+            ("GET", [_, "usage"]) => Self::Usage,
+            ("GET", [_, "instances"]) => Self::Instances,
+            ("POST", [_, "auth", "tokens"]) => Self::IssueToken,
+            ("POST", [_, "auth", "rotate"]) => Self::RevokeTokens,
+            ("POST", [_, "undelete"]) => Self::Undelete,
+            ("POST", [_, "recover"]) => Self::Recover,
+            _ => return None,
+        };
+        Some((operation, rest.first().copied().unwrap_or_default()))
+    }
+
+    /// Other parameters are rejected, or a typo would yield a token that never expires.
+    fn accepts(self, parameter: &str) -> bool {
+        matches!(
+            (self, parameter),
+            (_, "pretty" | "timeout")
+                | (Self::List, "deleted" | "group")
+                | (Self::Delete, "purge")
+                | (Self::IssueToken, "authorization" | "expiration")
+        )
+    }
+}
+
+impl Call<'_> {
+    async fn run(&self, request: Request<Vec<u8>>) -> Result<Response<Body>, DatabaseError> {
+        let (databases, name, body) = (self.server.host.databases(), self.name, request.body());
+        let parameter = |name| self.parameters.text(name);
+        if matches!(self.operation, Operation::Get | Operation::GetConfiguration) {
+            // Shows a change that was made through another node. Without a quorum, the local copy
+            // still tells an operator where the database is.
+            let _ = databases.refresh().await;
+        }
+        Ok(self.respond(match self.operation {
+            Operation::List => return self.list().await,
+            Operation::Create => return self.create(platform::parse(body)?).await,
+            Operation::Usage | Operation::Instances => return self.inspect(request).await,
+            Operation::Get => json!({ "database": self.describe(&*databases.find(name).await?) }),
+            Operation::Delete => {
+                let purge = platform::switch("purge", parameter("purge"))?;
+                databases.delete(name, purge).await?;
+                json!({ "database": name })
+            }
+            Operation::GetConfiguration => configuration(&*databases.find(name).await?),
+            Operation::Configure => {
+                let Configuration { size_limit } = platform::parse(body)?;
+                configuration(&*databases.set_size_limit(name, size_limit).await?)
+            }
+            Operation::IssueToken => {
+                let access = platform::token_access(parameter("authorization"), body)?;
+                let lifetime = platform::token_lifetime(parameter("expiration"))?;
+                let issuer = self.server.host.access();
+                json!({ "jwt": issuer.issue_token(name, access, lifetime).await? })
+            }
+            Operation::RevokeTokens => databases.revoke_tokens(name).await.map(|()| json!({}))?,
+            Operation::Undelete => {
+                json!({ "database": self.describe(&*databases.undelete(name).await?) })
+            }
+            Operation::Recover => {
+                json!({ "message": databases.recover(name, platform::recovery(body)?).await? })
+            }
+        }))
+    }
+
+    async fn list(&self) -> Result<Response<Body>, DatabaseError> {
+        platform::check_group(self.parameters.text("group"))?;
+        let deleted = platform::switch("deleted", self.parameters.text("deleted"))?;
+        let mut records = self.server.host.databases().list().await?;
+        records.retain(|record| record.deleted_at.is_some() == deleted);
+        // A tree of thousands of databases would take ten times the memory of its text.
+        let mut texts = Vec::new();
+        for record in records {
+            texts.push(self.describe(&record).to_string());
+            tokio::task::consume_budget().await;
+        }
+        Ok(self.respond(format_args!(r#"{{"databases":[{}]}}"#, texts.join(","))))
+    }
+
+    async fn create(&self, creation: Creation) -> Result<Response<Body>, DatabaseError> {
+        platform::check_group(creation.group.as_deref())?;
+        let (name, seed) = (creation.name.parse()?, creation.seed()?);
+        let databases = self.server.host.databases();
+        let response = match databases.create(name, seed, creation.size_limit).await {
+            Ok(record) => self.respond(json!({ "database": self.describe(&record) })),
+            Err(error) => failure::of_database(self.route, &error),
+        };
+        Ok(audit::with_member(response, Some(creation.name)))
+    }
+
+    /// Reports what only an open replica knows: the size or the leader.
+    async fn inspect(&self, request: Request<Vec<u8>>) -> Result<Response<Body>, DatabaseError> {
+        let uuid = self.server.host.databases().find(self.name).await?.uuid;
+        let (target, request) = ((self.route, self.parameters), request.map(body::full));
+        let database = match forward::unless_here(self.server, uuid, target, request).await {
+            Ok((database, _)) => database,
+            Err(response) => return Ok(response),
+        };
+        if let Err(error) = database.catch_up(self.parameters.timeout).await {
+            return Err(DatabaseError::Unavailable(error.to_string()));
+        }
+        if self.operation == Operation::Usage {
+            let status = database.monitor().status();
+            let bytes = u64::from(status.page_count) * u64::from(status.page_size);
+            let usage = json!({ "storage_bytes": bytes });
+            let usage = json!({ "uuid": uuid.to_string(), "usage": usage, "instances": [] });
+            return Ok(self.respond(json!({ "database": usage })));
+        }
+        let members = database.monitor().members(self.parameters.timeout).await;
+        let instances = members.iter().map(|member| {
+            json!({
+                "uuid": member.raft_id.to_string(),
+                "name": member.name,
+                "type": if member.leader { "primary" } else { "replica" },
+                "hostname": format!("{}/d/{}/", member.http_addr, self.name),
+            })
+        });
+        Ok(self.respond(json!({ "instances": instances.collect::<Value>() })))
+    }
+
+    fn describe(&self, record: &DatabaseRecord) -> Value {
+        // Applications put a scheme before the host name, so it includes the port and the path.
+        let hostname = match &self.server.options.database_domain {
+            Some(domain) => {
+                let authority = self.authority.parse::<Authority>().ok();
+                let port = authority.and_then(|it| Some(format!(":{}", it.port_u16()?)));
+                format!("{}.{domain}{}", record.name, port.unwrap_or_default())
+            }
+            None => format!("{}/d/{}/", self.authority, record.name),
+        };
+        json!({
+            "Name": record.name.as_str(),
+            "DbId": record.uuid.to_string(),
+            "Hostname": hostname,
+            "url": self.server.url(&hostname),
+            "state": record.state().name(),
+            "nodes": record.nodes,
+            "group_id": record.group.map(|group| format!("{:032x}", group.0)),
+            "size_limit": record.size_limit_bytes,
+            "created_at": timestamp(record.created_at),
+            "deleted_at": record.deleted_at.map(timestamp),
+            "parent": record.parent.as_ref().map(|name| json!({ "name": name.as_str() })),
+            "group": platform::GROUP,
+            "type": "logical",
+            "version": env!("CARGO_PKG_VERSION"),
+            "allow_attach": false,
+            "block_reads": false,
+            "block_writes": false,
+            "is_schema": false,
+        })
+    }
+
+    fn respond(&self, body: impl std::fmt::Display) -> Response<Body> {
+        let mut body = body.to_string().into_bytes();
+        if self.parameters.flag("pretty") {
+            body = json::indent(&body);
+        }
+        respond::json(StatusCode::OK, body)
+    }
+}
+
+fn configuration(record: &DatabaseRecord) -> Value {
+    json!({ "size_limit": record.size_limit_bytes })
+}

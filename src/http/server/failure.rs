@@ -1,0 +1,49 @@
+//! Error responses for requests that no handler has answered, in the form of each route's API.
+
+use http::{Response, StatusCode};
+use serde_json::json;
+
+use host::DatabaseError;
+use replica::{ErrorCode, RequestError};
+
+use crate::hrana::error::{self, code_name};
+use crate::server::body::Body;
+use crate::server::respond;
+use crate::server::routes::{Endpoint, Route};
+
+/// The response if a named database cannot be found, reached or changed.
+pub(crate) fn of_database(route: &Route, cause: &DatabaseError) -> Response<Body> {
+    let status = match cause {
+        DatabaseError::InvalidName(_) | DatabaseError::Invalid(_) => StatusCode::BAD_REQUEST,
+        DatabaseError::NotFound(_) => StatusCode::NOT_FOUND,
+        DatabaseError::Exists(_) => StatusCode::CONFLICT,
+        DatabaseError::Draining { .. }
+        | DatabaseError::Unavailable(_)
+        | DatabaseError::Pending(_) => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    response(route, status, &cause.to_string())
+}
+
+/// The response if a forwarded request has failed.
+pub(crate) fn of_request(route: &Route, cause: &RequestError) -> Response<Body> {
+    response(route, respond::status(cause), &cause.to_string())
+}
+
+/// A response with this status and message.
+pub(crate) fn response(route: &Route, status: StatusCode, message: &str) -> Response<Body> {
+    let body = match route.endpoint {
+        Endpoint::Hrana(_) => {
+            let code = match status {
+                StatusCode::NOT_FOUND => "DATABASE_NOT_FOUND",
+                StatusCode::CONFLICT => code_name(ErrorCode::OutcomeUnknown),
+                StatusCode::SERVICE_UNAVAILABLE => code_name(ErrorCode::BUSY),
+                _ => "PROTOCOL_ERROR",
+            };
+            return error::response(status, code, message);
+        }
+        Endpoint::Statements(_) | Endpoint::Load => json!({ "results": [], "error": message }),
+        _ if route.is_json => json!({ "error": message }),
+        _ => return respond::text(status, message),
+    };
+    respond::json(status, body.to_string())
+}

@@ -1,0 +1,160 @@
+//! Archiving, restoring and maintenance for the named databases, which the host calls back.
+
+mod archives;
+mod jobs;
+
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use archive::{Store, timestamp};
+use futures_util::future::BoxFuture;
+use host::{
+    Catalog, DatabaseError, DatabaseName, DatabaseUuid, Download, Downloaded, Jobs, Operations,
+};
+use tokio::time::{Instant, sleep};
+
+use crate::archiver::limits::{Limit, Limits};
+use crate::archiver::named::{Named, NamedArchiver};
+use crate::{ArchiveOptions, MaintenanceOptions};
+use archives::Archives;
+pub use archives::SourceArchive;
+use jobs::ReplicaJobs;
+use replica::{Database, DatabaseId, MemoryLimit};
+
+/// The [`Operations`] of `wallaby serve`.
+pub struct DatabaseOperations {
+    archives: Arc<Archives>,
+    limits: Arc<Limits>,
+    maintenance: MaintenanceOptions,
+    /// Set by [`Self::attach`], because the host is opened with this value.
+    default: OnceLock<Database>,
+}
+
+impl DatabaseOperations {
+    /// `own` is `-archive`. `source` is the archive of `-auto-restore`, if that is another one.
+    #[must_use]
+    pub fn new(
+        own: Option<(Store, ArchiveOptions)>,
+        source: Option<SourceArchive>,
+        maintenance: MaintenanceOptions,
+        memory: MemoryLimit,
+    ) -> Self {
+        Self {
+            archives: Arc::new(Archives { own, source }),
+            limits: Arc::new(Limits::new(memory)),
+            maintenance,
+            default: OnceLock::new(),
+        }
+    }
+
+    /// Supplies the default database, once the host is open.
+    pub fn attach(&self, default: &Database) {
+        self.default.get_or_init(|| default.clone());
+    }
+
+    /// Waits until the default database's commits up to `time` are archived. The host cannot drain
+    /// that database as it drains the others.
+    async fn await_default(&self, time: wal::CommitTime) -> Result<(), DatabaseError> {
+        let late = || unavailable("the archive of the default database is behind; try again");
+        let database = self.default.get().ok_or_else(late)?;
+        let deadline = Instant::now() + DEFAULT_TIMEOUT;
+        (database.catch_up(DEFAULT_TIMEOUT).await).map_err(unavailable)?;
+        let applied = database.archiving().applied_state().map_err(unavailable)?;
+        let covers = move |archives: &Archives| archives.covers_default(&applied, time);
+        while !self.run(&self.limits.small, covers).await? {
+            if Instant::now() >= deadline {
+                return Err(late());
+            }
+            sleep(DEFAULT_POLL).await;
+        }
+        Ok(())
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        limit: &Limit,
+        work: impl FnOnce(&Archives) -> Result<T, archive::Error> + Send + 'static,
+    ) -> Result<T, DatabaseError> {
+        let archives = Arc::clone(&self.archives);
+        let result = limit.run(move || work(&archives)).await;
+        result.map_err(unavailable)
+    }
+}
+
+impl Operations for DatabaseOperations {
+    fn start(&self, uuid: DatabaseUuid, catalog: &Catalog, database: &Database) -> Box<dyn Jobs> {
+        let archiver = self.archives.own.as_ref().map(|(store, options)| {
+            let (catalog, limits) = (catalog.clone(), Arc::clone(&self.limits));
+            let named = Named {
+                uuid,
+                catalog,
+                limits,
+            };
+            let store = store.database(&uuid.to_string());
+            NamedArchiver::new(database, store, options.clone(), named)
+        });
+        let maintenance = Some(self.maintenance).filter(|_| uuid != DatabaseUuid::CATALOG);
+        let maintenance = maintenance.unwrap_or_default();
+        Box::new(ReplicaJobs::start(database, archiver, maintenance))
+    }
+
+    fn download(
+        &self,
+        request: Download,
+    ) -> BoxFuture<'_, Result<Option<Downloaded>, DatabaseError>> {
+        Box::pin(async move {
+            let is_fork = request.successor.is_none();
+            if self.archives.own.is_none() && (is_fork || self.archives.source.is_none()) {
+                let reason = "this operation needs an archive; start the nodes with -archive";
+                return Err(DatabaseError::Invalid(reason.to_owned()));
+            }
+            if request.source.is_none() {
+                let time = request.at.map_or_else(timestamp::now, timestamp::of);
+                self.await_default(time).await?;
+            }
+            let archives = Arc::clone(&self.archives);
+            let download = move || archives.download(&request);
+            let result = self.limits.downloads.run(download).await;
+            result.map_err(|error| match error {
+                archive::Error::OutOfReach(reason) if is_fork => DatabaseError::Invalid(reason),
+                // An operator can repair the archive, or select a timeline.
+                error => unavailable(error),
+            })
+        })
+    }
+
+    fn list(&self) -> BoxFuture<'_, Result<Vec<DatabaseUuid>, DatabaseError>> {
+        Box::pin(self.run(&self.limits.small, Archives::list))
+    }
+
+    fn label(
+        &self,
+        uuid: DatabaseUuid,
+    ) -> BoxFuture<'_, Result<Option<DatabaseName>, DatabaseError>> {
+        Box::pin(self.run(&self.limits.small, move |it| it.label(uuid)))
+    }
+
+    fn record_recovery(&self, uuid: DatabaseUuid, group: DatabaseId) -> BoxFuture<'_, ()> {
+        let archives = Arc::clone(&self.archives);
+        let record = move || archives.record_recovery(uuid, group);
+        Box::pin(self.limits.small.run(record))
+    }
+
+    fn remove(&self, uuid: DatabaseUuid) -> BoxFuture<'_, Result<(), DatabaseError>> {
+        Box::pin(self.run(&self.limits.audits, move |it| it.remove(uuid)))
+    }
+}
+
+impl fmt::Debug for DatabaseOperations {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("DatabaseOperations")
+    }
+}
+
+fn unavailable(reason: impl fmt::Display) -> DatabaseError {
+    DatabaseError::Unavailable(format!("{reason}"))
+}
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(20);
+const DEFAULT_POLL: Duration = Duration::from_millis(300);

@@ -1,0 +1,187 @@
+//! Finds and downloads named databases in the archives of `-archive` and `-auto-restore`. Blocks.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use archive::{
+    ArchiveKey, Catalog, ClusterName, Error, Store, Tag, TagKind, Target, TimelineId, timestamp,
+};
+use host::{DatabaseName, DatabaseUuid, Download, Downloaded};
+use wal::{ClusterId, CommitTime};
+
+use crate::ArchiveOptions;
+use replica::{AppliedState, DatabaseId};
+
+/// The archive of `-auto-restore`. It is opened for each use: a deleted database may need it weeks
+/// after the restore, and yet a node must start when it is gone.
+pub struct SourceArchive {
+    /// The URL.
+    pub address: String,
+    /// The key file.
+    pub key: Option<PathBuf>,
+    /// The name that the archive must have, unless it has none.
+    pub cluster_name: Option<ClusterName>,
+}
+
+/// The archives that can hold a database. The cluster's own takes precedence.
+pub(super) struct Archives {
+    pub(super) own: Option<(Store, ArchiveOptions)>,
+    pub(super) source: Option<SourceArchive>,
+}
+
+impl Archives {
+    pub(super) fn download(&self, request: &Download) -> Result<Option<Downloaded>, Error> {
+        let own = timelines(self.own()?, request.source)?;
+        let mut downloaded = restore(own.as_ref(), request)?;
+        if let Some(group) = request.successor {
+            if downloaded.is_none() {
+                let source = timelines(self.source()?, request.source)?;
+                downloaded = restore(source.as_ref(), request)?;
+            }
+            record_successor(Ok(own), group);
+        }
+        Ok(downloaded)
+    }
+
+    pub(super) fn record_recovery(&self, uuid: DatabaseUuid, group: DatabaseId) {
+        record_successor(self.own().and_then(|it| timelines(it, Some(uuid))), group);
+    }
+
+    /// Whether the archive has the default database's commits up to `time`, or all of `applied`.
+    pub(super) fn covers_default(
+        &self,
+        applied: &AppliedState,
+        time: CommitTime,
+    ) -> Result<bool, Error> {
+        let Some(catalog) = timelines(self.own()?, None)? else {
+            return Ok(false);
+        };
+        let (timeline, commit) = (catalog.choose(None)?, applied.data.map_or(0, |it| it.index));
+        let end = timeline.head.and_then(|head| head.state);
+        let end = end.filter(|state| state.cluster == applied.cluster);
+        Ok(
+            end.is_some_and(|it| it.index >= commit || it.time > time)
+                && timeline.had_snapshot()?,
+        )
+    }
+
+    fn own_ids(&self) -> Result<BTreeSet<String>, Error> {
+        let ids = self.own()?.map(|it| it.database_ids()).transpose()?;
+        Ok(ids.into_iter().flatten().collect())
+    }
+
+    /// The databases of the archive from which the catalog is restored. A copy that recovers its
+    /// catalog later must not acquire what the original has created meanwhile.
+    pub(super) fn list(&self) -> Result<Vec<DatabaseUuid>, Error> {
+        let mut ids = self.own_ids()?;
+        if ids
+            .iter()
+            .all(|id| *id == DatabaseUuid::CATALOG.to_string())
+            && let Some(source) = self.source()?
+        {
+            ids.extend(source.database_ids()?);
+        }
+        let uuids = ids.iter().filter_map(|id| id.parse().ok());
+        Ok(uuids.filter(|it| *it != DatabaseUuid::CATALOG).collect())
+    }
+
+    /// `None` also for a database that was lost before its first snapshot was stored.
+    pub(super) fn label(&self, uuid: DatabaseUuid) -> Result<Option<DatabaseName>, Error> {
+        match self.read_label(uuid) {
+            // One corrupt object must neither hide its database nor hold up all the others.
+            Err(error) if error.is_defect() => Ok(format!("restored-{uuid}").parse().ok()),
+            result => result,
+        }
+    }
+
+    fn read_label(&self, uuid: DatabaseUuid) -> Result<Option<DatabaseName>, Error> {
+        for open in [Self::own, Self::source] {
+            let Some(store) = open(self)?.map(|it| it.database(&uuid.to_string())) else {
+                continue;
+            };
+            for timeline in Catalog::load(&store)?.timelines() {
+                if timeline.had_snapshot()? {
+                    return Ok(store.label()?.and_then(|name| name.parse().ok()));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    pub(super) fn remove(&self, uuid: DatabaseUuid) -> Result<(), Error> {
+        let own = self.own()?;
+        own.map_or(Ok(()), |it| it.remove_database(&uuid.to_string()))
+    }
+
+    fn own(&self) -> Result<Option<Store>, Error> {
+        let Some((store, options)) = &self.own else {
+            return Ok(None);
+        };
+        with_name(store.clone(), options.cluster_name.as_ref()).map(Some)
+    }
+
+    fn source(&self) -> Result<Option<Store>, Error> {
+        let Some(source) = &self.source else {
+            return Ok(None);
+        };
+        let key = source.key.as_deref().map(ArchiveKey::read).transpose()?;
+        let store = Store::open(&source.address)?.with_key(key);
+        with_name(store, source.cluster_name.as_ref()).map(Some)
+    }
+}
+
+fn with_name(store: Store, name: Option<&ClusterName>) -> Result<Store, Error> {
+    ClusterName::check(ClusterName::of(&store)?.as_ref(), name).map(|()| store)
+}
+
+/// The timelines of a named database or of the default one, unless none has an object.
+fn timelines(root: Option<Store>, uuid: Option<DatabaseUuid>) -> Result<Option<Catalog>, Error> {
+    let store = match (root, uuid) {
+        (None, _) => return Ok(None),
+        (Some(root), None) => root,
+        (Some(root), Some(uuid)) => root.database(&uuid.to_string()),
+    };
+    Ok(Some(Catalog::load(&store.cached())?).filter(|it| !it.tips().is_empty()))
+}
+
+fn restore(catalog: Option<&Catalog>, request: &Download) -> Result<Option<Downloaded>, Error> {
+    let Some((catalog, id)) = catalog.zip(catalog.map_or(Ok(None), restorable)?) else {
+        return Ok(None);
+    };
+    let time = request.at.map(timestamp::of);
+    let target = time.map_or(Target::Newest, Target::Time);
+    let restored = archive::restore(catalog, Some(id), target, &request.path, &mut |_| {})?;
+    let (url, warnings) = (catalog.choose(Some(id))?.store.url(), restored.warnings);
+    let last_commit = timestamp::text(restored.time);
+    tracing::info!(
+        url,
+        last_commit,
+        ?warnings,
+        "downloaded an archived database"
+    );
+    let settings = restored.settings;
+    Ok(Some(Downloaded { settings }))
+}
+
+/// The default timeline or, if that was lost during its first upload, its nearest ancestor.
+fn restorable(catalog: &Catalog) -> Result<Option<TimelineId>, Error> {
+    for (timeline, _) in catalog.lineage(catalog.choose(None)?) {
+        if timeline.had_snapshot()? {
+            return Ok(Some(timeline.id()));
+        }
+    }
+    Ok(None)
+}
+
+/// Makes the timeline of `group` a child of the default one. The tag has no effect if the group
+/// never archives. A failure must not prevent recovery; the timelines then show a conflict.
+fn record_successor(catalog: Result<Option<Catalog>, Error>, group: DatabaseId) {
+    let tag = |catalog: Catalog| {
+        let parent = catalog.choose(None)?;
+        let index = parent.head.map_or(0, |head| head.data_index());
+        Tag::create(&parent.store, index, TagKind::Restored(ClusterId(group.0)))
+    };
+    if let Err(error) = catalog.and_then(|it| it.map_or(Ok(()), tag)) {
+        tracing::warn!(%error, "cannot record the recovery of a database in the archive");
+    }
+}

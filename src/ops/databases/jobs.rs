@@ -1,0 +1,64 @@
+//! The background work of one open replica of a named database.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use host::Jobs;
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+
+use crate::archiver::named::NamedArchiver;
+use crate::{Maintenance, MaintenanceOptions, maintenance};
+use replica::Database;
+
+/// Owns the replica's archiver and maintenance timers. Dropping it ends their tasks.
+pub(super) struct ReplicaJobs {
+    database: Database,
+    options: MaintenanceOptions,
+    archiver: Option<Arc<NamedArchiver>>,
+    tasks: Mutex<Option<(Maintenance, JoinSet<()>)>>,
+}
+
+impl ReplicaJobs {
+    pub(super) fn start(
+        database: &Database,
+        archiver: Option<NamedArchiver>,
+        options: MaintenanceOptions,
+    ) -> Self {
+        let archiver = archiver.map(Arc::new);
+        let archiving = archiver.iter().cloned().map(NamedArchiver::run).collect();
+        Self {
+            database: database.clone(),
+            options,
+            archiver,
+            tasks: Mutex::new(Some((Maintenance::start(database, options), archiving))),
+        }
+    }
+}
+
+impl Jobs for ReplicaJobs {
+    fn drain(&self) -> BoxFuture<'_, bool> {
+        match &self.archiver {
+            Some(archiver) => Box::pin(archiver.drain()),
+            None => Box::pin(async { true }),
+        }
+    }
+
+    fn maintain(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            maintenance::run_all(&self.database, self.options).await;
+            if let Some(archiver) = &self.archiver {
+                archiver.maintain().await;
+            }
+        })
+    }
+
+    fn stop(&self) -> BoxFuture<'_, ()> {
+        *self.tasks.lock() = None;
+        Box::pin(async {
+            if let Some(archiver) = &self.archiver {
+                archiver.stop().await;
+            }
+        })
+    }
+}

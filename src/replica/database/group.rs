@@ -1,0 +1,267 @@
+//! What a host needs to manage the Raft group of a database: founding it, electing its leader
+//! after a wake, and changing its members.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver as _;
+
+use crate::api::tasks::Tasks;
+use crate::api::{LeaderError, MemberStatus, RequestError};
+use crate::cluster::leadership_transfer::{step_down, transfer_leadership_on_shutdown};
+use crate::cluster::{election, scrub, set_members};
+use crate::parts::router::Route;
+use crate::parts::settings_leader::WRITE_TIMEOUT;
+use crate::slot::Slot;
+use crate::store::settings::Change;
+use raft::{Member, Role};
+use transport::BoxFuture;
+use wal::{CatalogLocation, Position};
+
+/// The Raft group of a database, as this node's replica sees it. No method checks a permission.
+#[derive(Clone, Copy)]
+pub struct Group<'a> {
+    pub(super) slot: &'a Slot,
+}
+
+impl<'a> Group<'a> {
+    /// The Raft id of this replica.
+    #[must_use]
+    pub fn raft_id(self) -> u64 {
+        self.slot.membership.raft_id()
+    }
+
+    /// The members, or none while the replica is not open. `reachable` is known only to a leader.
+    #[must_use]
+    pub fn members(self) -> Vec<MemberStatus> {
+        let Some(replica) = self.slot.cell.get() else {
+            return Vec::new();
+        };
+        let mut members = replica.cluster.known_members();
+        for it in &mut members {
+            it.reachable = it.leader || replica.cluster.is_responsive(it.raft_id);
+        }
+        members
+    }
+
+    /// Whether this replica is in service, and has a vote.
+    #[must_use]
+    pub fn is_voter(self) -> bool {
+        self.slot.replica().is_ok_and(|replica| {
+            let config = replica.cluster.view.get().config;
+            let own = self.raft_id();
+            config.membership().voter_ids().any(|id| id == own)
+        })
+    }
+
+    /// Why this node is no member of its cluster any more, if it was removed.
+    #[must_use]
+    pub fn removal_reason(self) -> Option<String> {
+        self.slot.health.removal_reason()
+    }
+
+    /// Whether a request would reach a leader without waiting.
+    #[must_use]
+    pub fn has_route(self) -> bool {
+        (self.slot.replica()).is_ok_and(|replica| match replica.router.route() {
+            Some(Route::Local) => replica.cluster.leading().is_some(),
+            route => route.is_some(),
+        })
+    }
+
+    /// Whether this replica leads a quorum, or has heard from a leader within its lease.
+    #[must_use]
+    pub fn has_leader(self) -> bool {
+        let replica = self.slot.cell.get();
+        replica.is_some_and(|replica| election::has_leader(&replica.cluster))
+    }
+
+    /// The term in which this replica is the leader and ready for writes.
+    #[must_use]
+    pub fn leading_term(self) -> Option<u64> {
+        Some(self.slot.cell.get()?.cluster.leading()?.term)
+    }
+
+    /// Whether this replica holds an interactive transaction.
+    #[must_use]
+    pub fn has_transactions(self) -> bool {
+        let replica = self.slot.cell.get();
+        replica.is_some_and(|replica| !replica.cluster.transactions.all().is_empty())
+    }
+
+    /// The index of the last applied entry, or 0 while the replica is not open.
+    #[must_use]
+    pub fn applied_index(self) -> u64 {
+        self.slot.applied_index()
+    }
+
+    /// The end of this replica's log, whether committed or not. `None` without a database.
+    #[must_use]
+    pub fn last_position(self) -> Option<Position> {
+        let cluster = &self.slot.cell.get()?.cluster;
+        let reached = cluster.applied_state.positions();
+        reached.data.and(cluster.log.last().or(reached.applied))
+    }
+
+    /// Waits until an entry after `index` is applied, but at most for `timeout`.
+    pub fn wait_applied_after(self, index: u64, timeout: Duration) -> BoxFuture<'a, ()> {
+        let watch = (self.slot.cell.get()).map(|it| it.cluster.applied_state.watch());
+        Box::pin(async move {
+            let applied = async {
+                watch?
+                    .wait_for(|it| it.index() > index)
+                    .await
+                    .ok()
+                    .map(drop)
+            };
+            tokio::select! {
+                Some(()) = applied => {}
+                () = tokio::time::sleep(timeout) => {}
+            }
+        })
+    }
+
+    /// Starts the group with these members. Only one replica may ever do that for a group.
+    ///
+    /// # Errors
+    ///
+    /// The replica is closed, or has a log already.
+    pub fn initialize(self, members: &[MemberStatus]) -> BoxFuture<'a, Result<(), RequestError>> {
+        let members = by_raft_id(members);
+        Box::pin(async move {
+            let initialized = self.slot.replica()?.cluster.raft.initialize(members).await;
+            initialized.map_err(|error| RequestError::NotCommitted(error.to_string()))
+        })
+    }
+
+    /// Stands for election after `delay`, unless a leader appears. Returns at once.
+    pub fn campaign(self, delay: Duration) {
+        if let Some(replica) = self.slot.cell.get() {
+            let campaign = election::campaign(replica.cluster.clone(), delay);
+            replica.cluster.tasks.spawn("campaign", campaign);
+        }
+    }
+
+    /// Makes `members` the only members, once the new voters have caught up. Every step is taken
+    /// in `term` or not at all, and the call can be repeated.
+    ///
+    /// # Errors
+    ///
+    /// `LeaderNotFound` if the next leader must continue, as when this one loses its vote.
+    pub fn set_members(
+        self,
+        term: u64,
+        members: &[MemberStatus],
+    ) -> BoxFuture<'a, Result<(), RequestError>> {
+        let members = by_raft_id(members);
+        Box::pin(async move {
+            let cluster = &self.slot.replica()?.cluster;
+            let changing = set_members::set_members(cluster, term, members);
+            let changed = cluster.tasks.adopt("set the members", changing).await;
+            let changed = changed.map_err(Into::into).and_then(|changed| changed);
+            changed.map_err(|error| LeaderError::from(error).into_request_error())
+        })
+    }
+
+    /// Reaches each member at the addresses that the node of the same name has in `nodes`. A
+    /// leader also records them in the membership.
+    pub fn follow_addresses(self, nodes: &[MemberStatus]) {
+        let Some(replica) = self.slot.cell.get() else {
+            return;
+        };
+        let cluster = &replica.cluster;
+        let metrics = cluster.raft.server_metrics();
+        let config = metrics.borrow_watched().membership_config.clone();
+        let moved = config.nodes().filter_map(|(id, known)| {
+            let current = member_of(nodes.iter().find(|it| it.name == known.name)?);
+            (!known.has_same_name_and_addrs(&current)).then_some((*id, current))
+        });
+        let moved: BTreeMap<u64, Member> = moved.collect();
+        let addrs = moved.iter().map(|(id, it)| (*id, it.raft_addr.clone()));
+        cluster.endpoint.redirect(addrs.collect());
+        if !moved.is_empty() && cluster.leading().is_some() {
+            let recording = set_members::record_addresses(cluster.clone(), moved);
+            cluster.tasks.spawn("record addresses", recording);
+        }
+    }
+
+    /// Tries to transfer leadership to the named member, or before a shutdown to any.
+    pub fn transfer_leadership(self, to: Option<String>) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            match (self.slot.cell.get(), to) {
+                (None, _) => {}
+                (Some(it), None) => transfer_leadership_on_shutdown(&it.cluster).await,
+                (Some(it), to) => drop(step_down(&it.cluster, to, true, WRITE_TIMEOUT).await),
+            }
+        })
+    }
+
+    /// Verifies every page of this replica once, unless scrubbing is disabled.
+    pub fn scrub(self) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            if let Some(replica) = self.slot.cell.get() {
+                let cluster = &replica.cluster;
+                drop(cluster.tasks.adopt("scrub", scrub::once(cluster)).await);
+            }
+        })
+    }
+
+    /// Where the catalog of the named databases is, according to the default database.
+    #[must_use]
+    pub fn catalog(self) -> Option<CatalogLocation> {
+        self.slot.cell.get()?.settings.get().catalog
+    }
+
+    /// Waits until there is a [`Self::catalog`] other than `known`. Uses no timer.
+    pub fn wait_catalog(self, known: Option<CatalogLocation>) -> BoxFuture<'a, CatalogLocation> {
+        Box::pin(self.slot.cell.wait_for(move |replica| {
+            let mut settings = replica.settings.watch();
+            async move {
+                let is_new = |it: &wal::Settings| it.catalog.is_some() && it.catalog != known;
+                settings.wait_for(is_new).await.ok()?.catalog
+            }
+        }))
+    }
+
+    /// On the leader, replaces [`Self::catalog`] if it is still `from`.
+    ///
+    /// # Errors
+    ///
+    /// See [`RequestError`].
+    pub fn set_catalog(
+        self,
+        from: Option<CatalogLocation>,
+        to: CatalogLocation,
+    ) -> BoxFuture<'a, Result<(), RequestError>> {
+        Box::pin(async move {
+            let (replica, change) = (self.slot.replica()?, Change::Catalog { from, to });
+            replica.restore.check_restored()?;
+            let committed = replica.settings_leader.commit(change, WRITE_TIMEOUT).await;
+            committed.map_err(LeaderError::into_request_error)
+        })
+    }
+
+    /// A new set of tasks on the current runtime. A panic in one fails the database for good.
+    #[must_use]
+    pub fn new_tasks(self) -> Tasks {
+        Tasks::new(&self.slot.health)
+    }
+}
+
+fn by_raft_id(members: &[MemberStatus]) -> BTreeMap<u64, Member> {
+    let members = members.iter();
+    members.map(|it| (it.raft_id, member_of(it))).collect()
+}
+
+fn member_of(status: &MemberStatus) -> Member {
+    Member {
+        name: status.name.clone(),
+        raft_addr: status.raft_addr.clone(),
+        http_addr: status.http_addr.clone(),
+        role: if status.voter {
+            Role::Voter
+        } else {
+            Role::Replica
+        },
+    }
+}
