@@ -90,7 +90,7 @@ struct File {
     content: &'static str,
 }
 
-const FILES: [File; 23] = [
+const FILES: [File; 24] = [
     File {
         name: "",
         content_type: "text/html; charset=utf-8",
@@ -105,6 +105,7 @@ const FILES: [File; 23] = [
     script("catalog.js", include_str!("assets/catalog.js")),
     script("changes.js", include_str!("assets/changes.js")),
     script("chart.js", include_str!("assets/chart.js")),
+    script("databases.js", include_str!("assets/databases.js")),
     script("elements.js", include_str!("assets/elements.js")),
     script("export.js", include_str!("assets/export.js")),
     script("health.js", include_str!("assets/health.js")),

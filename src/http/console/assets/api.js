@@ -8,11 +8,18 @@ const RESPONSE_BYTES_MAX = 256 * 1024 * 1024;
 // A node that is suspended, or whose disk hangs, accepts requests but never responds.
 const TIMEOUT_MS = 10_000;
 
+// The selected database. It is part of the page's URL, so selecting another one reloads the page,
+// and no result or feed position survives. A name such as ".." must not reach the default database.
+export const DATABASE = new URLSearchParams(location.search).get("database")?.trim()
+  .replace(/[^a-z0-9-]/g, "_") ?? "";
+const DATABASE_PATHS = /^(db\/|boot|statements)/;
+
 // A failed request. The status is 0 if there was no usable response.
 export class RequestError extends Error {
-  constructor(status, message) {
+  constructor(status, message, headers) {
     super(status ? `${status}: ${message}` : message);
     this.status = status;
+    this.headers = headers;
   }
 }
 
@@ -39,7 +46,8 @@ async function request(path, options, read) {
   try {
     const response = await fetch(address(path), options);
     if (response.ok) return await read(response);
-    throw new RequestError(response.status, errorMessage(response, await text(response)));
+    const message = errorMessage(response, await text(response));
+    throw new RequestError(response.status, message, response.headers);
   } catch (error) {
     if (error instanceof RequestError || error.name === "AbortError") throw error;
     throw new RequestError(0, "The node is not responding. It may be stopped or unreachable.");
@@ -97,7 +105,8 @@ function errorMessage(response, body) {
 // Removes any credentials of the page's URL. The browser has cached them, and `fetch` rejects URLs
 // that contain them.
 export function address(path) {
-  return Object.assign(new URL(BASE + path, document.baseURI), { username: "", password: "" }).href;
+  const base = DATABASE && DATABASE_PATHS.test(path) ? `${BASE}d/${DATABASE}/` : BASE;
+  return Object.assign(new URL(base + path, document.baseURI), { username: "", password: "" }).href;
 }
 
 // Runs statements on `db/query` or `db/request`. Returns one result per executed statement.

@@ -1,7 +1,8 @@
 // Entry point: routing, periodic refresh and the error banner.
 
-import { send } from "./api.js";
+import { DATABASE, send } from "./api.js";
 import * as changes from "./changes.js";
+import * as databases from "./databases.js";
 import { find } from "./elements.js";
 import * as query from "./query.js";
 import * as running from "./running.js";
@@ -18,6 +19,7 @@ const ping = () => send("OPTIONS", "status");
 // For each page, the function to call when it is opened and the function to call on each refresh.
 const PAGES = {
   status: [status.show, status.show],
+  databases: [databases.show, databases.refresh],
   query: [ping, ping],
   schema: [schema.show, ping],
   running: [running.show, running.show],
@@ -41,6 +43,7 @@ function open() {
     if (isCurrent) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
+  find("database").parentElement.hidden = ["status", "databases"].includes(current);
   changes.disconnect();
   attempt(PAGES[current][0], rest.join("/"));
 }
@@ -68,8 +71,17 @@ function refresh() {
   else attempt(PAGES[current][1]);
 }
 
-for (const part of [changes, query, running, status, transfer]) part.prepare();
+for (const part of [changes, databases, query, running, status, transfer]) part.prepare();
 find("host").textContent = location.host;
+find("database").value = DATABASE;
+find("database").addEventListener("change", ({ target }) => {
+  if (target.value === DATABASE) return;
+  // Until the new page has loaded, a click would still act on the old database.
+  document.querySelector("main").inert = true;
+  location.search = new URLSearchParams({ database: target.value });
+});
+// The Back button can revive the page in that state.
+addEventListener("pageshow", ({ persisted }) => persisted && location.reload());
 addEventListener("hashchange", open);
 open();
 find("no-script").remove();

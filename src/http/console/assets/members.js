@@ -119,7 +119,15 @@ async function remove(id) {
   if (!await confirmAction(`Remove ${id} from the cluster?`, text, "Remove")) return;
   await report(find("nodes-message"), `Removing ${id} ...`, async () => {
     const headers = { "Content-Type": "application/json" };
-    await send("DELETE", "remove", { headers, body: JSON.stringify({ id }) });
+    // The node's replicas of named databases move only while the request is repeated.
+    const request = () => send("DELETE", "remove", { headers, body: JSON.stringify({ id }) })
+      .catch((error) => {
+        const left = error.headers?.get("Wallaby-Draining");
+        if (!left) throw error;
+        find("nodes-message").textContent = `Removing ${id}: ${count(left, "replica")} to move ...`;
+        return request();
+      });
+    await request();
     await refresh();
     return `${id} was removed.`;
   });

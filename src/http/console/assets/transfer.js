@@ -1,6 +1,6 @@
 // The Backup and Restore pages.
 
-import { address, post } from "./api.js";
+import { DATABASE, address, post } from "./api.js";
 import { find, report } from "./elements.js";
 import { parse } from "./json.js";
 import { confirmAction } from "./confirm.js";
@@ -30,7 +30,7 @@ function backup(event) {
   const link = document.createElement("a");
   link.href = address("db/backup?" + parameters);
   const extension = form.get("fmt") === "sql" ? "sql" : "sqlite";
-  link.download = `backup.${extension}${form.get("compress") ? ".gz" : ""}`;
+  link.download = `${DATABASE || "backup"}.${extension}${form.get("compress") ? ".gz" : ""}`;
   link.click();
   find("backup-message").textContent = `Downloading ${link.download}.`;
 }
@@ -41,7 +41,8 @@ async function restore(event) {
   const file = form.get("file");
   const boots = form.get("mode") === "boot";
   const text = `All current data will be replaced by ${file.name} (${size(file.size)}).`;
-  if (!await confirmAction("Replace the whole database?", text, "Replace")) return;
+  const title = `Replace the whole database${DATABASE && ` ${DATABASE}`}?`;
+  if (!await confirmAction(title, text, "Replace")) return;
   const button = event.target.querySelector("button");
   button.disabled = true;
   await report(find("restore-message"), "Restoring, please wait ...", async () => {
