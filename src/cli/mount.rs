@@ -1,11 +1,13 @@
 //! `wallaby mount`: its flags, and their translation for the `mount` crate.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use client::{ClientError, ClusterFlags, output, switch};
-use mount::{MountConfig, MountError};
+use host::{DatabaseError, DatabaseName};
+use mount::{DEFAULT_DATABASE, MountConfig, MountError};
 use tracing::level_filters::LevelFilter;
 
 use crate::cli::log_output;
@@ -15,6 +17,9 @@ use crate::cli::logging::{self, LogFormat, LogOptions};
 #[derive(clap::Args)]
 #[command(mut_arg("ca_cert", |flag| flag.help(
     "CA certificates (PEM) for verifying https:// nodes (default: the system's trust store)"
+)))]
+#[command(mut_arg("database", |flag| flag.value_name("LIST").help(
+    "Comma-separated databases to mount (default: the database `default`)"
 )))]
 pub(crate) struct MountFlags {
     #[command(flatten)]
@@ -29,7 +34,7 @@ pub(crate) struct MountFlags {
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     allow_other: bool,
-    /// Mount point, created if it is missing. The database is DIR/default.db.
+    /// Mount point, created if it is missing. Each database is DIR/NAME.db.
     #[arg(value_name = "DIR")]
     directory: PathBuf,
     /// Program and arguments to run on one host at a time. The other hosts stand by.
@@ -46,6 +51,27 @@ pub(crate) enum MountCommandError {
     Mount(#[from] MountError),
     #[error("`wallaby mount` needs Linux; on this system, use the HTTP API or a libSQL client")]
     Unsupported,
+    #[error(transparent)]
+    Name(#[from] DatabaseError),
+    #[error("a mount has at most {DATABASES_MAX} databases; start another mount for the rest")]
+    TooManyDatabases,
+}
+
+/// Each takes a thread, and one of the mount connections of its leader.
+const DATABASES_MAX: usize = 16;
+
+fn databases(flags: &ClusterFlags) -> Result<BTreeSet<String>, MountCommandError> {
+    let list = flags.database_name()?;
+    let names = list.as_deref().unwrap_or(DEFAULT_DATABASE).split(',');
+    let names: BTreeSet<_> = names.map(str::to_owned).collect();
+    // The names become parts of paths and URLs.
+    for name in names.iter().filter(|it| *it != DEFAULT_DATABASE) {
+        name.parse::<DatabaseName>()?;
+    }
+    if names.len() > DATABASES_MAX {
+        return Err(MountCommandError::TooManyDatabases);
+    }
+    Ok(names)
 }
 
 /// Runs a mount until a signal stops it or its command exits.
@@ -66,6 +92,7 @@ pub(crate) fn run(flags: MountFlags) -> Result<ExitCode, MountCommandError> {
     });
     let config = MountConfig {
         directory: flags.directory,
+        databases: databases(&flags.cluster)?,
         cache: flags.cache,
         name: flags.name,
         nodes,

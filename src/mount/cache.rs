@@ -11,7 +11,6 @@ use std::path::Path;
 
 use parking_lot::RwLock;
 
-use crate::config::DATABASE;
 use wal::format::{FRAME_HEADER_BYTES, frame_bytes, frame_offset};
 use wal::{ClusterId, DeltaError, FrameHeader, PageCount, PageHash, PageNumber, PageSize};
 
@@ -50,13 +49,14 @@ pub(crate) struct Cache {
 }
 
 impl Cache {
-    /// Keeps only the main file of an earlier process. See [`Self::adopt`].
-    pub(crate) fn open(dir: &Path, cluster: ClusterId, page_size: PageSize) -> io::Result<Self> {
-        set_aside_foreign_copy(dir, cluster)?;
+    /// Keeps only the main file of an earlier process. See [`Self::adopt`]. `stem` is the path of
+    /// the files without their extensions.
+    pub(crate) fn open(stem: &Path, cluster: ClusterId, page_size: PageSize) -> io::Result<Self> {
+        set_aside_foreign_copy(stem, cluster)?;
         let open = |extension, truncates| {
             let mut options = OpenOptions::new();
             options.create(true).read(true).write(true).mode(0o600);
-            let path = dir.join(DATABASE).with_extension(extension);
+            let path = stem.with_extension(extension);
             options.truncate(truncates).open(path)
         };
         Ok(Self {
@@ -253,16 +253,16 @@ impl Cache {
 }
 
 /// The copy of another cluster may be all that is left of that cluster.
-fn set_aside_foreign_copy(dir: &Path, cluster: ClusterId) -> io::Result<()> {
-    let path = |extension: &str| dir.join(DATABASE).with_extension(extension);
+fn set_aside_foreign_copy(stem: &Path, cluster: ClusterId) -> io::Result<()> {
+    let path = |extension: &str| stem.with_extension(extension);
     let recorded = fs::read_to_string(path("cluster")).unwrap_or_default();
     let earlier = u128::from_str_radix(&recorded, 16).ok().map(ClusterId);
     if let Some(earlier) = earlier.filter(|it| *it != cluster && path("pages").exists()) {
         let kept = path(&format!("{earlier}.db"));
         fs::rename(path("pages"), &kept)?;
         tracing::warn!(
-            "the cache has the database of another cluster, which is now {}; delete that file \
-             unless you need its data",
+            "the cache has the database of another cluster, or an earlier one of this name, which \
+             is now {}; delete that file unless you need its data",
             kept.display()
         );
     }

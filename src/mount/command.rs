@@ -19,7 +19,7 @@ use tokio::time::{sleep, sleep_until};
 
 use crate::config::MountConfig;
 use crate::error::MountError;
-use crate::lease::Lease;
+use crate::lease::{Lease, LeasePart};
 use crate::mount::Mount;
 
 /// The command starts only under a lease that lasts at least this much longer.
@@ -37,7 +37,7 @@ const STOP_SIGNALS: [Signal; 3] = [Signal::TERM, Signal::INT, Signal::QUIT];
 /// These go to the command alone, because a server's workers often do not handle them.
 const CONTROL_SIGNALS: [Signal; 4] = [Signal::HUP, Signal::USR1, Signal::USR2, Signal::WINCH];
 
-/// Mounts the database, and runs `command`, unless it is empty, whenever the mount holds the lease.
+/// Mounts the databases, and runs `command`, unless it is empty, while the mount holds the lease.
 /// Returns the command's exit status, or success if a signal stops a mount that runs no command.
 ///
 /// # Errors
@@ -58,7 +58,7 @@ pub fn run(config: MountConfig, command: &[OsString]) -> Result<ExitCode, MountE
             () = signals.stop_requested() => return Ok(ExitCode::SUCCESS),
         };
         notify_systemd(ServiceState::Ready);
-        let leases = mount.lease();
+        let leases = mount.leases.clone();
         let result = tokio::select! {
             biased;
             error = mount.failed() => Err(error),
@@ -73,7 +73,7 @@ pub fn run(config: MountConfig, command: &[OsString]) -> Result<ExitCode, MountE
     result
 }
 
-type Leases = tokio::sync::watch::Receiver<Option<Lease>>;
+type Leases = tokio::sync::watch::Receiver<Vec<LeasePart>>;
 
 /// Alternates between standing by and running the command. Dropping the future kills the command.
 async fn supervise(
@@ -94,9 +94,10 @@ async fn supervise(
         };
         let mut command = Command::new(program);
         command.args(arguments);
-        // The password and the notifications to systemd belong to the mount.
+        // The credentials and the notifications to systemd belong to the mount.
         command
             .env_remove("WALLABY_USER")
+            .env_remove("WALLABY_TOKEN")
             .env_remove("NOTIFY_SOCKET");
         let group = ProcessGroup::spawn(command).map_err(start_error(program))?;
         tracing::info!(pid = group.id(), epoch = lease.epoch, "started the command");
@@ -119,8 +120,8 @@ async fn supervise(
 /// Waits for a lease under which the command can start. Returns `None` if the mount has failed.
 async fn fresh_lease(leases: &mut Leases) -> Option<Lease> {
     let is_fresh = |lease: Lease| lease.expires > Instant::now() + START_MARGIN;
-    let lease = leases.wait_for(|lease| lease.is_some_and(is_fresh)).await;
-    *lease.ok()?
+    let parts = leases.wait_for(|it| Lease::joint(it).is_some_and(is_fresh));
+    Lease::joint(&parts.await.ok()?)
 }
 
 /// One run of the command.
@@ -144,7 +145,7 @@ impl Instance {
     async fn wait(&mut self, leases: &mut Leases, signals: &mut Signals) -> io::Result<ExitStatus> {
         loop {
             // The lease comes first, so that a command that failed for lack of it runs again.
-            let current = *leases.borrow_and_update();
+            let current = Lease::joint(&leases.borrow_and_update());
             let deadline = self.enforce(current);
             if let Some(status) = self.group.try_wait()? {
                 return Ok(status);

@@ -1,5 +1,6 @@
 //! The configuration of a mount.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 /// What to mount, and where.
@@ -7,6 +8,8 @@ use std::path::PathBuf;
 pub struct MountConfig {
     /// The mount point. It is created if it does not exist.
     pub directory: PathBuf,
+    /// At least one valid name. Every mount acquires the leases in this order.
+    pub databases: BTreeSet<String>,
     /// The directory for the local copy. By default, it is in the user's cache directory.
     pub cache: Option<PathBuf>,
     /// The name that operators see. By default, it is the host name and the mount point.
@@ -23,5 +26,5 @@ pub struct MountConfig {
     pub wants_lease: bool,
 }
 
-/// The name of the database, until a cluster has several.
-pub(crate) const DATABASE: &str = "default";
+/// The name of the database that every cluster has.
+pub const DEFAULT_DATABASE: &str = "default";

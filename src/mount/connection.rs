@@ -46,6 +46,8 @@ pub(crate) enum ConnectionError {
     Unexpected,
     #[error("the node belongs to another cluster; if the cluster was restored, restart the mount")]
     OtherCluster,
+    #[error("the node has another database of this name")]
+    OtherDatabase,
 }
 
 impl ConnectionError {
@@ -56,7 +58,7 @@ impl ConnectionError {
             Self::Rejected(status, _) => status.is_client_error(),
             Self::Tls(error) => error.kind() == io::ErrorKind::InvalidData,
             Self::Http(error) => error.is_parse(),
-            Self::Request(_) | Self::OtherCluster => true,
+            Self::Request(_) | Self::OtherCluster | Self::OtherDatabase => true,
             _ => false,
         }
     }
@@ -112,6 +114,7 @@ impl Connection {
     /// Connects to the node with this base URL.
     pub(crate) async fn open(
         node: &str,
+        database: &str,
         authentication: &Authentication,
         reclaims: bool,
     ) -> Result<Self, ConnectionError> {
@@ -120,7 +123,8 @@ impl Connection {
         let chunks = stream::poll_fn(move |context| chunks.poll_recv(context));
         let body = StreamBody::new(chunks.map(|it| Ok::<_, Infallible>(Frame::data(it))));
         let reclaim = if reclaims { "&reclaim" } else { "" };
-        let mut head = Request::post(format!("{PATH}?version={VERSION}{reclaim}"))
+        // Without a name, the credentials or the host name could select another database.
+        let mut head = Request::post(format!("/d/{database}{PATH}?version={VERSION}{reclaim}"))
             .header(HOST, url.authority().map_or("", |it| it.as_str()))
             .header(CONTENT_TYPE, "application/octet-stream")
             // A node that rejects the request must not wait for the end of its body.

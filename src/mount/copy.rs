@@ -32,8 +32,6 @@ pub(crate) struct Version {
 /// What programs can read.
 pub(crate) struct LocalCopy {
     pub(crate) files: Arc<Files>,
-    /// `None` until the directory is mounted.
-    pub(crate) kernel: Option<Notifier>,
     /// A notification has failed, so programs may see something else than this state.
     pub(crate) failure: Option<io::Error>,
     pub(crate) version: Version,
@@ -86,7 +84,7 @@ impl Injection {
 }
 
 impl LocalCopy {
-    pub(crate) fn new(cache: Cache) -> Self {
+    pub(crate) fn new(cache: Cache, position: usize) -> Self {
         Self {
             header: IndexHeader {
                 change: 0,
@@ -97,8 +95,7 @@ impl LocalCopy {
                 frame_checksum: Checksum::default(),
                 salts: Salts::default(),
             },
-            files: Arc::new(Files::new(cache)),
-            kernel: None,
+            files: Arc::new(Files::new(cache, position)),
             failure: None,
             version: Version::default(),
             backfilled: 0,
@@ -270,7 +267,7 @@ impl LocalCopy {
             let offset = run[0].offset(size).cast_signed();
             let length = ((run.len() * size.len()) as u64).cast_signed();
             // This invalidates the size too.
-            self.notify(|kernel| kernel.inval_inode(MAIN, offset, length));
+            self.notify(|kernel| kernel.inval_inode(files.inode(MAIN), offset, length));
         }
         self.set_backfilled(last);
         Ok(last < limit)
@@ -361,12 +358,13 @@ impl LocalCopy {
     fn store(&mut self, offset: usize, bytes: &[u8]) {
         if self.failure.is_none() {
             self.files.index.lock().set(offset, bytes);
-            self.notify(|kernel| kernel.store(SHM, offset as u64, bytes));
+            let inode = self.files.inode(SHM);
+            self.notify(|kernel| kernel.store(inode, offset as u64, bytes));
         }
     }
 
     pub(crate) fn notify(&mut self, notify: impl FnOnce(&Notifier) -> io::Result<()>) {
-        if let Some(Err(error)) = self.kernel.as_ref().map(notify) {
+        if let Some(Err(error)) = self.files.kernel.get().map(notify) {
             self.failure = Some(error);
         }
     }

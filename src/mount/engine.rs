@@ -1,4 +1,4 @@
-//! The event loop, which owns all state that the FUSE threads do not need.
+//! The event loop of one database, which owns all state that the FUSE threads do not need.
 //!
 //! It takes one input at a time from the kernel, the leader or a timer, and then lets each part do
 //! what has become possible. Work on the disk comes in short steps, so that heartbeats continue.
@@ -34,6 +34,8 @@ enum Input {
     Message(LeaderMessage),
     Lost(ConnectionError),
     Event(Event),
+    /// The mount may now ask for the lease of this database.
+    Unblocked,
     /// A timer has fired, or there is capacity for more work.
     Wake,
 }
@@ -109,6 +111,7 @@ impl Engine {
             let input = tokio::select! {
                 Some(event) = self.events.recv() => Input::Event(event),
                 input = self.leader.next(&mut self.outbox) => input?,
+                Some(()) = async { self.lease.as_mut()?.unblocked().await } => Input::Unblocked,
                 () = sleep_until(deadline.into()) => Input::Wake,
                 () = tokio::task::yield_now(), if has_work => Input::Wake,
             };
@@ -117,6 +120,7 @@ impl Engine {
                 Input::Message(message) => self.on_message(message)?,
                 Input::Lost(cause) => self.disconnect(&cause),
                 Input::Event(event) => self.on_event(event)?,
+                Input::Unblocked => self.next_heartbeat = Instant::now(),
                 Input::Wake => {}
             }
         }
@@ -164,7 +168,9 @@ impl Engine {
         match &mut self.lease {
             Some(_) if self.stop_by.is_some() => self.outbox.send(&MountMessage::Release),
             // A host whose cache has failed leaves the command to another.
-            Some(lease) if self.copy.kernel.is_some() && !self.follower.has_failed() => {
+            Some(lease)
+                if self.copy.files.kernel.get().is_some() && !self.follower.has_failed() =>
+            {
                 lease.renew(self.follower.keeps_up(), &mut self.outbox);
             }
             _ => {}
@@ -241,7 +247,7 @@ impl Engine {
                 Some(lease),
             ) => lease.on_leased(epoch, until, index),
             (LeaderMessage::NotLeased(reason), Some(lease)) => lease.on_not_leased(reason),
-            (LeaderMessage::Released, Some(lease)) => lease.needs_release = false,
+            (LeaderMessage::Released, Some(lease)) => lease.on_released(),
             _ => self.disconnect(&ConnectionError::Unexpected),
         }
         Ok(())
@@ -261,6 +267,7 @@ impl Engine {
             }
             Event::Corruption => self.follower.repair(),
             Event::Overwritten(file) => self.copy.notify(|it| it.inval_inode(file, 0, 0)),
+            Event::Mounted => self.next_heartbeat = Instant::now(),
             Event::Unmounted => return Err(MountError::Unmounted),
             Event::Stop => {
                 self.next_heartbeat = Instant::now();

@@ -54,6 +54,18 @@ pub enum MountError {
     /// The node with this URL cannot be used with this configuration.
     #[error("cannot use {0}: {1}")]
     Node(String, Box<dyn std::error::Error + Send + Sync>),
+    /// The credentials give no access to the default database. Has the node's URL and its reason.
+    #[error("cannot use {0}: {1}. For a token or a user of a named database, pass -database NAME")]
+    Unauthorized(String, Box<dyn std::error::Error + Send + Sync>),
+    /// The nodes no longer serve a named database to this mount.
+    #[error("it was deleted, or the mount has lost access to it ({0})")]
+    Gone(Box<dyn std::error::Error + Send + Sync>),
+    /// The name of the mounted database now belongs to another Raft group.
+    #[error("it was deleted and created again, or restored; restart the mount to use the new one")]
+    Replaced,
+    /// The named database has failed.
+    #[error("database {0:?}: {1}")]
+    Database(String, Box<Self>),
     /// Another process has unmounted the file system.
     #[error("the directory was unmounted")]
     Unmounted,

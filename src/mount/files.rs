@@ -1,8 +1,9 @@
-//! The state of the three files, and the events that the FUSE threads send to the engine.
+//! The state of a database's three files, and the events that the FUSE threads send to its engine.
 
+use std::sync::OnceLock;
 use std::sync::atomic::AtomicU64;
 
-use fuser::{INodeNo, ReplyEmpty, ReplyWrite};
+use fuser::{INodeNo, Notifier, ReplyEmpty, ReplyWrite};
 use parking_lot::Mutex;
 
 use crate::cache::Cache;
@@ -11,12 +12,18 @@ use crate::transaction::{Changes, Transaction};
 use crate::wal_index::WalIndex;
 use crate::warnings::Warnings;
 
+// The inodes of the first database, which also stand for the kinds of file. See `Files::inode`.
 pub(crate) const MAIN: INodeNo = INodeNo(2);
 pub(crate) const WAL: INodeNo = INodeNo(3);
 pub(crate) const SHM: INodeNo = INodeNo(4);
+pub(crate) const FILES: [INodeNo; 3] = [MAIN, WAL, SHM];
 
 /// What the FUSE threads need to serve reads, read locks and spills without the engine.
 pub(crate) struct Files {
+    /// The position of the database among those of the mount.
+    position: usize,
+    /// Set before the first request is served, so the kernel has cached nothing until then.
+    pub(crate) kernel: OnceLock<Notifier>,
     pub(crate) cache: Cache,
     pub(crate) index: Mutex<WalIndex>,
     /// Only the engine begins and ends it. Locked before `index` and `locks`.
@@ -28,15 +35,22 @@ pub(crate) struct Files {
 }
 
 impl Files {
-    pub(crate) fn new(cache: Cache) -> Self {
+    pub(crate) fn new(cache: Cache, position: usize) -> Self {
         Self {
+            position,
+            kernel: OnceLock::new(),
             cache,
             index: Mutex::new(WalIndex::new()),
             transaction: Mutex::default(),
             locks: Mutex::default(),
-            warnings: Warnings::default(),
+            warnings: Warnings::in_current_span(),
             heartbeats: AtomicU64::new(0),
         }
+    }
+
+    /// The kernel's number for one of the [`FILES`] of this database.
+    pub(crate) const fn inode(&self, file: INodeNo) -> INodeNo {
+        INodeNo(file.0 + (self.position * FILES.len()) as u64)
     }
 }
 
@@ -54,8 +68,10 @@ pub(crate) enum Event {
     ReadersLeft(ReplyEmpty),
     /// A page in the cache is corrupt.
     Corruption,
-    /// A write to this file was rejected, but the kernel has cached its bytes.
+    /// A write to this inode was rejected, but the kernel has cached its bytes.
     Overwritten(INodeNo),
+    /// Programs can open the files.
+    Mounted,
     /// The kernel has ended the FUSE session.
     Unmounted,
     /// The process is about to exit.

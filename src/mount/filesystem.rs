@@ -1,4 +1,4 @@
-//! Serves the kernel's requests for a directory with three fixed files.
+//! Serves the kernel's requests for a directory with three fixed files per database.
 //!
 //! | File | Kernel cache | Writable |
 //! |---|---|---|
@@ -22,26 +22,61 @@ use fuser::{
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::cache::CacheError;
-use crate::config::DATABASE;
-use crate::files::{BeginRequest, CommitRequest, Event, Files, MAIN, SHM, WAL};
+use crate::files::{BeginRequest, CommitRequest, Event, FILES, Files, MAIN, SHM, WAL};
 use crate::locks::{CHECKPOINT, CONNECTED, LockHolder, READERS, WAL_READERS, WRITE};
 use crate::mount_point::Access;
 use crate::transaction::WriteError;
 use crate::wal_index::FILE_BYTES;
+use crate::warnings::Warnings;
 use platform::{READ_LOCK, UNLOCK, WRITE_LOCK};
 use wal::format::WAL_HEADER_BYTES;
 
 pub(crate) struct DatabaseDirectory {
-    pub(crate) files: Arc<Files>,
-    pub(crate) events: UnboundedSender<Event>,
-    pub(crate) access: Access,
+    pub(crate) databases: Vec<MountedDatabase>,
+    pub(crate) warnings: Warnings,
     /// The number of files that have been opened.
     pub(crate) handles: AtomicU64,
 }
 
 impl DatabaseDirectory {
+    /// Every file as its database and its kind, in the order of the inodes.
+    fn entries(&self) -> impl Iterator<Item = (&MountedDatabase, INodeNo)> {
+        self.databases
+            .iter()
+            .flat_map(|it| FILES.map(|file| (it, file)))
+    }
+
+    /// The database and the kind of a file. The first database serves the directory itself.
+    fn find(&self, ino: INodeNo) -> (&MountedDatabase, INodeNo) {
+        let found = self
+            .entries()
+            .find(|(it, file)| it.files.inode(*file) == ino);
+        found.unwrap_or((&self.databases[0], INodeNo::ROOT))
+    }
+
+    fn reject(&self, request: &Request, action: &str, name: &OsStr) -> Errno {
+        let message = format!(
+            "file operation rejected: cannot {action} {name:?}, because a mount has only the files \
+             of its -database; link to a database from a directory for the other files, and \
+             replace it with `wallaby import`"
+        );
+        self.warnings.warn(Some(request.pid()), message);
+        Errno::EPERM
+    }
+}
+
+/// A database whose first copy is complete. Its methods take one of [`FILES`] as the inode.
+#[derive(Clone)]
+pub(crate) struct MountedDatabase {
+    pub(crate) name: String,
+    pub(crate) files: Arc<Files>,
+    pub(crate) events: UnboundedSender<Event>,
+    pub(crate) access: Access,
+}
+
+impl MountedDatabase {
     /// If the engine has stopped, the reply in the event is dropped, which sends an I/O error.
-    fn send(&self, event: Event) {
+    pub(crate) fn send(&self, event: Event) {
         drop(self.events.send(event));
     }
 
@@ -64,7 +99,7 @@ impl DatabaseDirectory {
             _ => (FileType::RegularFile, self.access.mode & 0o666),
         };
         let attributes = FileAttr {
-            ino,
+            ino: self.files.inode(ino),
             size,
             blocks: if ino == SHM { 0 } else { size.div_ceil(512) },
             atime: time,
@@ -90,14 +125,12 @@ impl DatabaseDirectory {
         )
     }
 
-    fn reject(&self, request: &Request, action: &str, name: &OsStr) -> Errno {
-        let message = format!(
-            "file operation rejected: cannot {action} {name:?}, because a mount has only the \
-             database {DATABASE}.db; link to it from a directory for the other files, and replace \
-             it with `wallaby import`"
-        );
-        self.files.warnings.warn(Some(request.pid()), message);
-        Errno::EPERM
+    fn file_name(&self, ino: INodeNo) -> String {
+        match ino {
+            WAL => format!("{}.db-wal", self.name),
+            SHM => format!("{}.db-shm", self.name),
+            _ => format!("{}.db", self.name),
+        }
     }
 
     fn fail(&self, request: &Request, error: &CacheError) -> Errno {
@@ -188,16 +221,18 @@ impl Filesystem for DatabaseDirectory {
     }
 
     fn lookup(&self, _: &Request, _: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let Some(ino) = FILES.into_iter().find(|it| name == file_name(*it).as_str()) else {
+        let mut entries = self.entries();
+        let Some((database, ino)) = entries.find(|(it, file)| name == &*it.file_name(*file)) else {
             return reply.error(Errno::ENOENT);
         };
-        let (_, attributes) = self.attributes(ino);
+        let (_, attributes) = database.attributes(ino);
         // The engine cannot invalidate the size of a file that the kernel does not know yet.
         reply.entry_with_ttls(&Duration::ZERO, &CACHE_TIME, &attributes, Generation(0));
     }
 
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        let (time, attributes) = self.attributes(ino);
+        let (database, ino) = self.find(ino);
+        let (time, attributes) = database.attributes(ino);
         reply.attr(&time, &attributes);
     }
 
@@ -221,22 +256,23 @@ impl Filesystem for DatabaseDirectory {
         _: bool,
         reply: ReplyAttr,
     ) {
+        let (database, ino) = self.find(ino);
         if size.is_some() && ino != WAL {
-            return reply.error(self.reject(request, "truncate", file_name(ino).as_ref()));
+            return reply.error(self.reject(request, "truncate", database.file_name(ino).as_ref()));
         }
-        let (_, now) = self.attributes(ino);
+        let (_, now) = database.attributes(ino);
         let wanted = [
             (mode.map(|it| it & 0o777), now.perm.into()),
             (user, now.uid),
             (group, now.gid),
         ];
         // Many programs set a mode, which means nothing unless other users have access.
-        if self.access.allows_others
+        if database.access.allows_others
             && wanted
                 .iter()
                 .any(|(new, old)| new.is_some_and(|it| it != *old))
         {
-            self.files.warnings.warn(Some(request.pid()), FIXED_ACCESS);
+            self.warnings.warn(Some(request.pid()), FIXED_ACCESS);
             return reply.error(Errno::EPERM);
         }
         reply.attr(&Duration::ZERO, &now);
@@ -296,8 +332,9 @@ impl Filesystem for DatabaseDirectory {
         offset: u64,
         mut reply: ReplyDirectory,
     ) {
-        for ino in FILES.into_iter().filter(|it| it.0 > offset) {
-            if reply.add(ino, ino.0, FileType::RegularFile, file_name(ino)) {
+        for (database, file) in self.entries() {
+            let (ino, name) = (database.files.inode(file), database.file_name(file));
+            if ino.0 > offset && reply.add(ino, ino.0, FileType::RegularFile, name) {
                 break;
             }
         }
@@ -306,7 +343,7 @@ impl Filesystem for DatabaseDirectory {
 
     /// Some programs do not start on a disk that seems full.
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        let Ok(it) = rustix::fs::fstatvfs(&self.files.cache.main) else {
+        let Ok(it) = rustix::fs::fstatvfs(&self.databases[0].files.cache.main) else {
             return reply.error(Errno::EIO);
         };
         let block = u32::try_from(it.f_frsize).unwrap_or(u32::MAX);
@@ -323,6 +360,7 @@ impl Filesystem for DatabaseDirectory {
     }
 
     fn open(&self, _: &Request, ino: INodeNo, mode: OpenFlags, _: bool, reply: ReplyOpen) {
+        let (_, ino) = self.find(ino);
         let flags = match ino {
             // Not SQLite. Readers must not see what it tries to write, even briefly.
             MAIN if mode.acc_mode() == OpenAccMode::O_WRONLY => FopenFlags::FOPEN_DIRECT_IO,
@@ -346,7 +384,8 @@ impl Filesystem for DatabaseDirectory {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let files = &self.files;
+        let (database, ino) = self.find(ino);
+        let files = &database.files;
         if let Some(transaction) = &mut *files.transaction.lock() {
             transaction.is_busy |= transaction.pid == request.pid();
         }
@@ -357,7 +396,7 @@ impl Filesystem for DatabaseDirectory {
         };
         match read {
             Ok(bytes) => reply.data(&bytes),
-            Err(error) => reply.error(self.fail(request, &error)),
+            Err(error) => reply.error(database.fail(request, &error)),
         }
     }
 
@@ -373,16 +412,18 @@ impl Filesystem for DatabaseDirectory {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
+        let (database, ino) = self.find(ino);
         match ino {
-            WAL => self.write_wal(request, offset, bytes, reply),
+            WAL => database.write_wal(request, offset, bytes, reply),
             SHM if flags.contains(WriteFlags::FUSE_WRITE_CACHE) => {
                 // Before a transaction has changed the memory, this can only be an older state.
-                let transaction = self.files.transaction.lock();
+                let transaction = database.files.transaction.lock();
                 if transaction
                     .as_ref()
                     .is_some_and(|it| it.has_restarted || !it.pages.is_empty())
                 {
-                    self.files
+                    database
+                        .files
                         .index
                         .lock()
                         .write_back(shm_offset(offset), bytes);
@@ -391,14 +432,15 @@ impl Filesystem for DatabaseDirectory {
             }
             _ => {
                 // Sent first, so that it precedes the program's next transaction.
-                self.send(Event::Overwritten(ino));
-                reply.error(self.reject(request, "overwrite", file_name(ino).as_ref()));
+                database.send(Event::Overwritten(database.files.inode(ino)));
+                reply.error(self.reject(request, "overwrite", database.file_name(ino).as_ref()));
             }
         }
     }
 
     fn flush(&self, _: &Request, ino: INodeNo, _: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
-        self.unlock_shm(reply, |holder, _| ino == SHM && holder.owner == owner.0);
+        let (database, ino) = self.find(ino);
+        database.unlock_shm(reply, |holder, _| ino == SHM && holder.owner == owner.0);
     }
 
     fn release(
@@ -411,10 +453,11 @@ impl Filesystem for DatabaseDirectory {
         _: bool,
         reply: ReplyEmpty,
     ) {
+        let (database, ino) = self.find(ino);
         if ino == WAL {
-            self.files.warnings.note_wal_closed();
+            database.files.warnings.note_wal_closed();
         }
-        self.unlock_shm(reply, |holder, _| holder.handle == handle.0);
+        database.unlock_shm(reply, |holder, _| holder.handle == handle.0);
     }
 
     /// The mount appears as another connection, so no program recovers or deletes the WAL.
@@ -430,6 +473,7 @@ impl Filesystem for DatabaseDirectory {
         _: u32,
         reply: ReplyLock,
     ) {
+        let (_, ino) = self.find(ino);
         reply.locked(start, end, if ino == SHM { READ_LOCK } else { UNLOCK }, 0);
     }
 
@@ -446,13 +490,14 @@ impl Filesystem for DatabaseDirectory {
         _: bool,
         reply: ReplyEmpty,
     ) {
+        let (database, ino) = self.find(ino);
         let (holder, pid, bytes) = (LockHolder { owner, handle }, request.pid(), start..=end);
-        self.files.warnings.note_alive(owner);
+        database.files.warnings.note_alive(owner);
         match (ino, kind) {
             (SHM, UNLOCK) => {
-                self.unlock_shm(reply, |it, byte| it.owner == owner && bytes.contains(&byte));
+                database.unlock_shm(reply, |it, byte| it.owner == owner && bytes.contains(&byte));
             }
-            (SHM, _) => self.lock_shm(
+            (SHM, _) => database.lock_shm(
                 BeginRequest { holder, pid, reply },
                 bytes,
                 kind == WRITE_LOCK,
@@ -461,21 +506,13 @@ impl Filesystem for DatabaseDirectory {
             (_, WRITE_LOCK) => {
                 let Files {
                     locks, warnings, ..
-                } = &*self.files;
+                } = &*database.files;
                 let has_wal_open = locks.lock().holds(owner, &(CONNECTED..=CONNECTED));
                 warnings.exclusive_lock_denied(owner, pid, has_wal_open);
                 reply.error(Errno::EAGAIN);
             }
             _ => reply.ok(),
         }
-    }
-}
-
-fn file_name(ino: INodeNo) -> String {
-    match ino {
-        WAL => format!("{DATABASE}.db-wal"),
-        SHM => format!("{DATABASE}.db-shm"),
-        _ => format!("{DATABASE}.db"),
     }
 }
 
@@ -491,6 +528,5 @@ fn length(bytes: &[u8]) -> u32 {
 const EXPLICIT_INVAL_DATA: InitFlags = InitFlags::from_bits_retain(1 << 25);
 const FIXED_ACCESS: &str = "file operation rejected: the files have the owner and the mode of the \
     mount point; change those while the mount is stopped";
-const FILES: [INodeNo; 3] = [MAIN, WAL, SHM];
 /// The engine invalidates whatever changes.
 const CACHE_TIME: Duration = Duration::from_secs(3600);

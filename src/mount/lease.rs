@@ -1,11 +1,19 @@
 //! The mount's side of the lease, which lets one of several mounts run its command.
+//!
+//! Each database has a lease of its own, and the command needs them all. Two rules keep mounts from
+//! blocking each other with a part each. A mount has a claim on a database only while:
+//! * it holds the leases of all databases with earlier names, so that no wait is circular;
+//! * it holds or could take those with later names, so that a host which is cut off from one
+//!   database leaves all of them to another.
+//!
+//! The leases of a dead host expire side by side, so its successor waits for only one term.
 
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
 use crate::connection::Outbox;
-use mount_protocol::MountMessage;
+use mount_protocol::{HEARTBEAT_INTERVAL, MountMessage};
 
 /// The right to run the command.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -13,6 +21,48 @@ pub(crate) struct Lease {
     pub(crate) epoch: u64,
     /// When another mount may get the lease, unless it is renewed.
     pub(crate) expires: Instant,
+}
+
+impl Lease {
+    /// The lease on all databases. Epochs only grow, so their sum changes whenever one does.
+    pub(crate) fn joint(parts: &[LeasePart]) -> Option<Self> {
+        let (first, others) = parts.split_first()?;
+        others.iter().try_fold(first.usable?, |all, part| {
+            part.usable.map(|it| Self {
+                epoch: all.epoch.wrapping_add(it.epoch),
+                expires: all.expires.min(it.expires),
+            })
+        })
+    }
+}
+
+/// What the engine of one database tells the other engines, and the command's supervisor.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct LeasePart {
+    /// The lease, once the copy includes the commits of all earlier holders. It does not change
+    /// when it merely expires.
+    usable: Option<Lease>,
+    /// When the copy was last fit to take the lease. A hung engine could not reset a flag.
+    warm_at: Option<Instant>,
+}
+
+impl LeasePart {
+    fn is_held(&self) -> bool {
+        self.usable.is_some_and(|it| it.expires > Instant::now())
+    }
+
+    fn is_attainable(&self) -> bool {
+        self.is_held()
+            || self
+                .warm_at
+                .is_some_and(|at| at.elapsed() < 4 * HEARTBEAT_INTERVAL)
+    }
+}
+
+/// The two rules of this module, for the database at `position`.
+fn may_claim(parts: &[LeasePart], position: usize) -> bool {
+    parts[..position].iter().all(LeasePart::is_held)
+        && parts[position + 1..].iter().all(LeasePart::is_attainable)
 }
 
 /// Whether a transaction that begins now may commit.
@@ -25,10 +75,15 @@ pub(crate) enum WriteRight {
     Standby,
 }
 
-/// Acquires, renews and releases the lease.
+/// Acquires, renews and releases the lease of one database.
 pub(crate) struct LeaseClaim {
-    /// Has the lease once the copy includes the commits of all earlier holders.
-    usable: watch::Sender<Option<Lease>>,
+    /// The parts of all databases, in the order of their names.
+    parts: watch::Sender<Vec<LeasePart>>,
+    position: usize,
+    /// Whether the other databases prevented the last renewal.
+    is_blocked: bool,
+    /// Whether a release is unconfirmed. A grant that arrives meanwhile is void.
+    is_releasing: bool,
     /// The lease, and the index that the copy must reach.
     granted: Option<(Lease, u64)>,
     /// The start of the clock in the requests.
@@ -40,9 +95,12 @@ pub(crate) struct LeaseClaim {
 }
 
 impl LeaseClaim {
-    pub(crate) fn new(usable: watch::Sender<Option<Lease>>) -> Self {
+    pub(crate) fn new(parts: watch::Sender<Vec<LeasePart>>, position: usize) -> Self {
         Self {
-            usable,
+            parts,
+            position,
+            is_blocked: false,
+            is_releasing: false,
             granted: None,
             origin: Instant::now(),
             needs_release: false,
@@ -51,20 +109,54 @@ impl LeaseClaim {
     }
 
     pub(crate) fn right(&self) -> WriteRight {
-        let usable = *self.usable.borrow();
+        let parts = self.parts.borrow();
+        let usable = Lease::joint(&parts).and(parts[self.position].usable);
         usable.map_or(WriteRight::Standby, |it| WriteRight::Leased(it.epoch))
     }
 
     /// Renews the lease, or asks for it if the copy `is_warm`. A new holder that cannot catch up
     /// lets the lease expire, so that another mount runs the command.
     pub(crate) fn renew(&mut self, is_warm: bool, outbox: &mut Outbox) {
-        if is_warm || self.usable.borrow().is_some() {
+        if is_warm {
+            let now = Some(Instant::now());
+            self.parts.send_modify(|it| it[self.position].warm_at = now);
+        }
+        self.is_blocked = !may_claim(&self.parts.borrow(), self.position);
+        self.is_releasing |= self.is_blocked && self.needs_release;
+        if self.is_releasing {
+            // Another part is missing or has expired, so the command does not run.
+            self.granted = None;
+            outbox.send(&MountMessage::Release);
+        } else if !self.is_blocked
+            && (is_warm || self.parts.borrow()[self.position].usable.is_some())
+        {
             outbox.send(&MountMessage::Renew(self.origin.elapsed()));
             self.needs_release = true;
         }
     }
 
+    /// Completes when the other databases no longer prevent a renewal, which saves a heartbeat
+    /// interval per database at a failover. Returns `None` at once if they did not.
+    pub(crate) async fn unblocked(&mut self) -> Option<()> {
+        let mut parts = self.is_blocked.then(|| self.parts.subscribe())?;
+        parts
+            .wait_for(|it| may_claim(it, self.position))
+            .await
+            .ok()?;
+        self.is_blocked = false;
+        Some(())
+    }
+
+    pub(crate) const fn on_released(&mut self) {
+        (self.needs_release, self.is_releasing) = (false, false);
+    }
+
     pub(crate) fn on_leased(&mut self, epoch: u64, until: Duration, index: u64) {
+        if self.is_releasing {
+            return;
+        }
+        // The leader may have repeated `Released` since the request.
+        self.needs_release = true;
         let expires = self.origin.checked_add(until).unwrap_or(self.origin);
         let continues = |it: &(Lease, _)| it.0.epoch == epoch && it.0.expires > Instant::now();
         let index = self.granted.filter(continues).map_or(index, |it| it.1);
@@ -79,10 +171,11 @@ impl LeaseClaim {
         (self.granted, self.reason) = (None, reason);
     }
 
-    /// Tells the command's supervisor about any change. `index` is that of the copy.
+    /// Updates this database's part. `index` is that of the copy.
     pub(crate) fn publish(&self, index: u64) {
         let lease = self.granted.filter(|it| it.1 <= index).map(|it| it.0);
-        self.usable
-            .send_if_modified(|it| std::mem::replace(it, lease) != lease);
+        self.parts.send_if_modified(|it| {
+            std::mem::replace(&mut it[self.position].usable, lease) != lease
+        });
     }
 }

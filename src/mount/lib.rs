@@ -1,8 +1,11 @@
-//! `wallaby mount`: a FUSE file system whose files are a replicated database in WAL mode.
+//! `wallaby mount`: a FUSE file system whose files are replicated databases in WAL mode.
 //!
 //! Programs run their own SQLite on a local copy. They only append frames to the WAL. The mount
 //! holds back the write that completes a commit until a quorum has the pages, appends the commits
 //! of others, runs the checkpoints, and poses as a connection that never closes.
+//!
+//! Each database has its own engine thread, connection and files. The databases share only the
+//! FUSE session and the state of their leases.
 //!
 //! | Modules | Threads | Responsibility |
 //! |---|---|---|
@@ -45,5 +48,5 @@ mod warnings;
 mod writer;
 
 pub use command::run;
-pub use config::MountConfig;
+pub use config::{DEFAULT_DATABASE, MountConfig};
 pub use error::MountError;

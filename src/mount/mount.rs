@@ -1,4 +1,4 @@
-//! Starts and stops the engine's thread and the FUSE session.
+//! Starts and stops the engines' threads and the FUSE session.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -7,35 +7,50 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::{io, thread};
 
 use fuser::{Config, MountOption, Session, SessionACL, SessionUnmounter};
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use futures_util::StreamExt as _;
+use futures_util::future::{select_all, try_join_all};
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::mpsc::unbounded_channel;
 use tokio::sync::{oneshot, watch};
 
 use crate::cache::Cache;
-use crate::config::{DATABASE, MountConfig};
+use crate::config::{DEFAULT_DATABASE, MountConfig};
 use crate::copy::LocalCopy;
 use crate::engine::{Engine, STOP_TIMEOUT};
 use crate::error::MountError;
 use crate::files::{Event, Files};
-use crate::filesystem::DatabaseDirectory;
-use crate::lease::{Lease, LeaseClaim};
+use crate::filesystem::{DatabaseDirectory, MountedDatabase};
+use crate::lease::{LeaseClaim, LeasePart};
 use crate::mount_point::{MountPoint, SUBTYPE};
 use crate::search::Nodes;
+use crate::warnings::Warnings;
 use mount_protocol::{HEARTBEAT_INTERVAL, MountId};
 
-/// A mounted database.
+/// A mounted directory.
 pub(crate) struct Mount {
-    events: UnboundedSender<Event>,
-    lease: watch::Receiver<Option<Lease>>,
-    /// The result of the engine, until it has been taken.
-    ended: oneshot::Receiver<Result<(), MountError>>,
-    mounted: Mounted,
+    databases: Vec<MountedDatabase>,
+    pub(crate) leases: watch::Receiver<Vec<LeasePart>>,
+    /// The results of the engines, until they have been taken.
+    ended: FuturesUnordered<Ended>,
+    _mounted: Mounted,
+}
+
+type Ended = oneshot::Receiver<Result<(), MountError>>;
+
+/// What the engines have in common.
+struct MountSetup {
+    id: MountId,
+    name: String,
+    nodes: Nodes,
+    point: MountPoint,
+    leases: watch::Sender<Vec<LeasePart>>,
+    config: MountConfig,
 }
 
 /// Unmounts when it is dropped, even if programs have the files open.
 struct Mounted {
     unmounter: SessionUnmounter,
     path: PathBuf,
-    files: Arc<Files>,
 }
 
 impl Drop for Mounted {
@@ -49,51 +64,71 @@ impl Drop for Mounted {
 }
 
 impl Mount {
-    /// Waits for a leader, updates the copy, and mounts it. Dropping the future stops that.
+    /// Waits for the leaders, updates the copies, and mounts them. If that fails or is cancelled,
+    /// the engines end with the process.
     pub(crate) async fn start(config: MountConfig) -> Result<Self, MountError> {
-        let ((events, inbox), (usable, lease)) = (unbounded_channel(), watch::channel(None));
-        let ((ready, mounted), (end, ended)) = (oneshot::channel(), oneshot::channel());
-        let claim = config.wants_lease.then(|| LeaseClaim::new(usable));
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build();
-        let runtime = runtime.map_err(MountError::io("start a runtime"))?;
-        let channel = (events.clone(), inbox);
-        spawn("engine", move || {
-            drop(end.send(runtime.block_on(serve(&config, channel, claim, ready))));
-        })?;
-        match mounted.await {
-            Ok(mounted) => Ok(Self {
-                events,
-                lease,
-                ended,
-                mounted,
-            }),
-            Err(_) => Err(failure(ended.await.ok())),
+        // The mount point may belong to a frozen mount, and signals must still be handled.
+        let setup = tokio::task::spawn_blocking(|| MountSetup::new(config)).await;
+        let setup = Arc::new(setup.map_err(|_| MountError::Panicked)??);
+        let (mut copies, mut ended) = (Vec::new(), FuturesUnordered::new());
+        for (position, name) in setup.config.databases.iter().cloned().enumerate() {
+            let (ready, copy) = oneshot::channel();
+            ended.push(spawn_engine(Arc::clone(&setup), position, name, ready)?);
+            copies.push(copy);
         }
+        let databases = tokio::select! {
+            biased;
+            error = first_failure(&mut ended) => return Err(error),
+            Ok(databases) = try_join_all(copies) => databases,
+        };
+        Ok(Self {
+            _mounted: mount(&setup.point, &databases)?,
+            leases: setup.leases.subscribe(),
+            databases,
+            ended,
+        })
     }
 
-    /// The lease, once the copy has caught up. It does not change when it merely expires.
-    pub(crate) fn lease(&self) -> watch::Receiver<Option<Lease>> {
-        self.lease.clone()
-    }
-
-    /// Completes, once, when the mount has failed.
+    /// Completes when the engine of any database has failed.
     pub(crate) async fn failed(&mut self) -> MountError {
-        if self.ended.is_terminated() {
-            return std::future::pending().await;
-        }
+        let watches = self
+            .databases
+            .iter()
+            .map(|it| Box::pin(watch_engine(&it.files)));
         tokio::select! {
-            ended = &mut self.ended => failure(ended.ok()),
-            never = watch_engine(&self.mounted.files) => match never {},
+            error = first_failure(&mut self.ended) => error,
+            (never, ..) = select_all(watches) => match never {},
         }
     }
 
-    /// Releases the lease, and unmounts. An engine whose disk hangs is left behind.
+    /// Releases the leases, and unmounts. An engine whose disk hangs is left behind.
     pub(crate) async fn stop(self) {
-        if self.events.send(Event::Stop).is_ok() && !self.ended.is_terminated() {
-            drop(tokio::time::timeout(STOP_TIMEOUT * 2, self.ended).await);
+        for database in &self.databases {
+            database.send(Event::Stop);
         }
+        let _ = tokio::time::timeout(STOP_TIMEOUT * 2, self.ended.count()).await;
+    }
+}
+
+impl MountSetup {
+    fn new(config: MountConfig) -> Result<Self, MountError> {
+        let (nodes, point) = (Nodes::new(&config)?, MountPoint::claim(&config)?);
+        let id = getrandom::u64().map_err(|error| io::Error::other(error.to_string()));
+        let id = MountId(id.map_err(MountError::io("generate an ID"))?);
+        let name = config.name.clone().unwrap_or_else(|| {
+            let system = rustix::system::uname();
+            let host = system.nodename().to_string_lossy();
+            format!("{host}:{}", point.path.display())
+        });
+        let leases = watch::Sender::new(vec![LeasePart::default(); config.databases.len()]);
+        Ok(Self {
+            id,
+            name,
+            nodes,
+            point,
+            leases,
+            config,
+        })
     }
 }
 
@@ -105,58 +140,73 @@ async fn watch_engine(files: &Files) -> Infallible {
         let count = files.heartbeats.load(Ordering::Relaxed);
         (last, missed) = (count, if count == last { missed + 1 } else { 0 });
         if missed == MISSED_HEARTBEATS_MAX {
-            tracing::warn!("reads may return old data: the disk of -cache does not respond");
+            let message = "reads may return old data: the disk of -cache does not respond";
+            files.warnings.warn(None, message);
         }
     }
 }
 
-fn failure(result: Option<Result<(), MountError>>) -> MountError {
-    result.and_then(Result::err).unwrap_or(MountError::Panicked)
+async fn first_failure(ended: &mut FuturesUnordered<Ended>) -> MountError {
+    match ended.next().await {
+        Some(Ok(Err(error))) => error,
+        _ => MountError::Panicked,
+    }
+}
+
+/// The engine of a named database has that name in its log lines, and in its error.
+fn spawn_engine(
+    setup: Arc<MountSetup>,
+    position: usize,
+    name: String,
+    ready: oneshot::Sender<MountedDatabase>,
+) -> Result<Ended, MountError> {
+    let (end, ended) = oneshot::channel();
+    spawn("engine", move || {
+        let is_named = name != DEFAULT_DATABASE;
+        let _span = is_named.then(|| tracing::error_span!("database", name).entered());
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = match builder.enable_all().build() {
+            Ok(runtime) => runtime,
+            Err(error) => return drop(end.send(Err(MountError::io("start a runtime")(error)))),
+        };
+        let result = runtime.block_on(serve(&setup, position, &name, ready));
+        drop(end.send(result.map_err(|error| match is_named {
+            true => MountError::Database(name, error.into()),
+            false => error,
+        })));
+    })?;
+    Ok(ended)
 }
 
 async fn serve(
-    config: &MountConfig,
-    (events, inbox): (UnboundedSender<Event>, UnboundedReceiver<Event>),
-    lease: Option<LeaseClaim>,
-    mut ready: oneshot::Sender<Mounted>,
+    setup: &MountSetup,
+    position: usize,
+    name: &str,
+    ready: oneshot::Sender<MountedDatabase>,
 ) -> Result<(), MountError> {
-    let (nodes, point) = (Nodes::new(config)?, MountPoint::claim(config)?);
-    let id = getrandom::u64().map_err(|error| io::Error::other(error.to_string()));
-    let id = MountId(id.map_err(MountError::io("generate an ID"))?);
-    let name = config.name.clone().unwrap_or_else(|| {
-        let system = rustix::system::uname();
-        format!(
-            "{}:{}",
-            system.nodename().to_string_lossy(),
-            point.path.display()
-        )
-    });
-    let copying = async {
-        let found = nodes.find_leader(false).await?;
-        tracing::info!(cache = %point.cache.display(), "updating the local copy");
-        let unusable = MountError::io(format!("use {} as -cache", point.cache.display()));
-        let cache = Cache::open(&point.cache, found.cluster, found.page_size).map_err(unusable)?;
-        let mut engine = Engine::new((id, name), found, LocalCopy::new(cache), inbox, lease);
-        engine.run_until(LocalCopy::exists).await.map(|()| engine)
-    };
-    let mut engine = tokio::select! {
-        engine = copying => engine?,
-        () = ready.closed() => return Ok(()),
-    };
-    drop(ready.send(mount(config, &point, &mut engine.copy, events)?));
+    let (point, (events, inbox)) = (&setup.point, unbounded_channel());
+    let found = setup.nodes.for_database(name).find_leader(false).await?;
+    tracing::info!(cache = %point.cache.display(), "updating the local copy");
+    let unusable = MountError::io(format!("use {} as -cache", point.cache.display()));
+    let cache = Cache::open(&point.cache.join(name), found.cluster, found.page_size);
+    let copy = LocalCopy::new(cache.map_err(unusable)?, position);
+    let claim = || LeaseClaim::new(setup.leases.clone(), position);
+    let lease = setup.config.wants_lease.then(claim);
+    let mut engine = Engine::new((setup.id, setup.name.clone()), found, copy, inbox, lease);
+    engine.run_until(LocalCopy::exists).await?;
+    drop(ready.send(MountedDatabase {
+        name: name.to_owned(),
+        files: Arc::clone(&engine.copy.files),
+        events,
+        access: point.access,
+    }));
     engine.run_until(|_| false).await
 }
 
-fn mount(
-    config: &MountConfig,
-    point: &MountPoint,
-    copy: &mut LocalCopy,
-    events: UnboundedSender<Event>,
-) -> Result<Mounted, MountError> {
+fn mount(point: &MountPoint, databases: &[MountedDatabase]) -> Result<Mounted, MountError> {
     let directory = DatabaseDirectory {
-        files: Arc::clone(&copy.files),
-        events: events.clone(),
-        access: point.access,
+        databases: databases.to_vec(),
+        warnings: Warnings::in_current_span(),
         handles: AtomicU64::new(0),
     };
     let mut options = Config::default();
@@ -167,25 +217,28 @@ fn mount(
         MountOption::CUSTOM(format!("subtype={SUBTYPE}")),
         MountOption::NoAtime,
     ];
-    if config.allows_others {
+    if point.access.allows_others {
         options.acl = SessionACL::All;
         options.mount_options.push(MountOption::DefaultPermissions);
     }
     let session = Session::new(directory, &point.path, &options);
     let mut session = session.map_err(|error| MountError::Mount(point.path.clone(), error))?;
-    copy.kernel = Some(session.notifier());
+    for database in databases {
+        database.files.kernel.get_or_init(|| session.notifier());
+        database.send(Event::Mounted);
+        tracing::info!("mounted {}/{}.db", point.path.display(), database.name);
+    }
     let mounted = Mounted {
         unmounter: session.unmount_callable(),
         path: point.path.clone(),
-        files: Arc::clone(&copy.files),
     };
+    let events = databases[0].events.clone();
     spawn("fuse", move || {
         if let Err(error) = session.run() {
             tracing::error!(%error, "the FUSE session has failed");
         }
         drop(events.send(Event::Unmounted));
     })?;
-    tracing::info!("mounted {}/{DATABASE}.db", point.path.display());
     Ok(mounted)
 }
 

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use crate::config::{DATABASE, MountConfig};
+use crate::config::MountConfig;
 use crate::error::MountError;
 
 /// The subtype of the file system.
@@ -37,7 +37,7 @@ impl MountPoint {
         let path = resolve(&config.directory).map_err(failed(&config.directory))?;
         clear(&path)?;
         fs::create_dir_all(&path).map_err(failed(&path))?;
-        if has_files(&path).map_err(failed(&path))? {
+        if has_files(&path, config).map_err(failed(&path))? {
             return Err(MountError::NotEmpty(path));
         }
         let cache = config.cache.clone().or_else(|| default_cache(&path));
@@ -85,8 +85,9 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
 }
 
 /// Ignores what SQLite creates if the directory is unmounted while a program opens the database.
-fn has_files(path: &Path) -> io::Result<bool> {
-    let ignored = ["wal", "shm"].map(|end| path.join(format!("{DATABASE}.db-{end}")));
+fn has_files(path: &Path, config: &MountConfig) -> io::Result<bool> {
+    let beside = |name| ["wal", "shm"].map(|end| path.join(format!("{name}.db-{end}")));
+    let ignored = Vec::from_iter(config.databases.iter().flat_map(beside));
     Ok(!fs::read_dir(path)?.all(|entry| entry.is_ok_and(|it| ignored.contains(&it.path()))))
 }
 

@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use http::StatusCode;
 use tokio::time::{sleep, timeout};
 
-use crate::config::MountConfig;
+use crate::config::{DEFAULT_DATABASE, MountConfig};
 use crate::connection::{Authentication, Connection, ConnectionError, Outbox};
 use crate::error::MountError;
 use mount_protocol::{LeaderMessage, Welcome};
@@ -18,11 +19,12 @@ use wal::{ClusterId, PageSize};
 /// The nodes that may be the leader, as base URLs.
 #[derive(Clone)]
 pub(crate) struct Nodes {
+    database: String,
     configured: Vec<String>,
     /// The voters, according to the last leader.
     learned: Vec<String>,
     /// The cluster of the first leader. Another cluster's database must not replace the copy under
-    /// running programs.
+    /// running programs. A named database has the ID of its Raft group here.
     cluster: Option<u128>,
     authentication: Arc<Authentication>,
 }
@@ -44,6 +46,7 @@ impl Nodes {
             setting_names: ["-ca-cert", "the certificate", "the key"],
         };
         Ok(Self {
+            database: DEFAULT_DATABASE.to_owned(),
             configured: config.nodes.clone(),
             learned: Vec::new(),
             cluster: None,
@@ -54,8 +57,16 @@ impl Nodes {
         })
     }
 
-    /// Tries until a leader accepts the mount. Only the first search can fail, if the configuration
-    /// is wrong.
+    /// The same nodes, for a search that has not started.
+    pub(crate) fn for_database(&self, name: &str) -> Self {
+        Self {
+            database: name.to_owned(),
+            ..self.clone()
+        }
+    }
+
+    /// Tries until a leader accepts the mount. The first search fails if the configuration is
+    /// wrong, and a later one if a named database is gone.
     pub(crate) async fn find_leader(self, reclaims: bool) -> Result<Found, MountError> {
         let nodes = &self;
         let attempt = |node: String, delay| async move {
@@ -83,11 +94,8 @@ impl Nodes {
             let (node, found) = attempts.next().await.expect("there is at least one node");
             let error = match found {
                 Ok(found) => return Ok(found),
-                Err(error) => error,
+                Err(error) => self.tolerate(&node, error, started.elapsed())?,
             };
-            if error.is_permanent() && self.cluster.is_none() && self.configured.contains(&node) {
-                return Err(MountError::Node(node, error.into()));
-            }
             if let ConnectionError::Redirected(leader) = &error {
                 let leader = url_like(&node, leader);
                 if failures.len() < NODES_MAX && !failures.contains_key(&leader) {
@@ -110,8 +118,38 @@ impl Nodes {
         }
     }
 
+    /// Returns the error of an attempt, unless it ends a search of this age.
+    fn tolerate(
+        &self,
+        node: &String,
+        error: ConnectionError,
+        age: Duration,
+    ) -> Result<ConnectionError, MountError> {
+        use ConnectionError::{OtherDatabase, Rejected};
+        let (is_first, is_named) = (self.cluster.is_none(), self.database != DEFAULT_DATABASE);
+        if is_first && error.is_permanent() && self.configured.contains(node) {
+            return Err(match error {
+                Rejected(StatusCode::UNAUTHORIZED, _) if !is_named => {
+                    MountError::Unauthorized(node.clone(), error.into())
+                }
+                _ => MountError::Node(node.clone(), error.into()),
+            });
+        }
+        match error {
+            // One misconfigured node must not end the mount while the others elect a leader.
+            _ if is_first || !is_named || age < ELECTION_TIME => Ok(error),
+            OtherDatabase => Err(MountError::Replaced),
+            // Deleting a database revokes its tokens.
+            Rejected(StatusCode::NOT_FOUND | StatusCode::UNAUTHORIZED, _) => {
+                Err(MountError::Gone(error.into()))
+            }
+            _ => Ok(error),
+        }
+    }
+
     async fn connect(&self, node: &str, reclaims: bool) -> Result<Found, ConnectionError> {
-        let mut connection = Connection::open(node, &self.authentication, reclaims).await?;
+        let mut connection =
+            Connection::open(node, &self.database, &self.authentication, reclaims).await?;
         let Some(LeaderMessage::Welcome(Welcome {
             cluster,
             page_bytes,
@@ -121,7 +159,10 @@ impl Nodes {
             return Err(ConnectionError::Unexpected);
         };
         if self.cluster.is_some_and(|it| it != cluster) {
-            return Err(ConnectionError::OtherCluster);
+            return Err(match self.database.as_str() {
+                DEFAULT_DATABASE => ConnectionError::OtherCluster,
+                _ => ConnectionError::OtherDatabase,
+            });
         }
         let page_size = PageSize::new(page_bytes).ok_or(ConnectionError::Unexpected)?;
         tracing::info!(node, "connected to the leader");

@@ -6,16 +6,26 @@ use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tracing::Span;
 
 /// Logs warnings that a program can cause in a loop.
-#[derive(Default)]
 pub(crate) struct Warnings {
+    /// Names the database, also on a FUSE thread.
+    span: Span,
     /// The recent messages, and when each was logged.
     recent: Mutex<BTreeMap<String, Instant>>,
     denials: Mutex<Vec<Denial>>,
 }
 
 impl Warnings {
+    pub(crate) fn in_current_span() -> Self {
+        Self {
+            span: Span::current(),
+            recent: Mutex::default(),
+            denials: Mutex::default(),
+        }
+    }
+
     /// Logs a message, unless it has just been logged.
     pub(crate) fn warn(&self, pid: Option<u32>, message: impl Display) {
         let (message, mut recent) = (message.to_string(), self.recent.lock());
@@ -23,7 +33,7 @@ impl Warnings {
         if recent.len() < RECENT_MAX && !recent.contains_key(&message) {
             recent.insert(message.clone(), Instant::now());
             drop(recent);
-            tracing::warn!(pid, "{message}");
+            tracing::warn!(parent: &self.span, pid, "{message}");
         }
     }
 
