@@ -67,6 +67,20 @@ pub struct Client {
     timeout: Duration,
 }
 
+impl Response {
+    /// The body as JSON.
+    ///
+    /// # Panics
+    ///
+    /// If the status is not 200, or the body is not JSON.
+    #[must_use]
+    #[track_caller]
+    pub fn expect_json(&self) -> Value {
+        assert_eq!(self.status, 200, "{}", self.body);
+        serde_json::from_str(&self.body).expect("the body is not JSON")
+    }
+}
+
 impl SqlResults {
     /// The error of the first failed statement.
     #[must_use]
@@ -187,6 +201,31 @@ impl Client {
     ) -> Result<Response, ureq::Error> {
         let request = self.agent.post(format!("http://{address}{path}"));
         read(request.header("Content-Type", content_type).send(body)?)
+    }
+
+    /// Sends a request with any method and headers. `body` is sent as JSON unless it is null.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no response is received.
+    pub fn send(
+        &self,
+        method: &str,
+        address: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &Value,
+    ) -> Result<Response, ureq::Error> {
+        let request = ureq::http::Request::builder().method(method);
+        let mut request = request.uri(format!("http://{address}{path}"));
+        for &(name, value) in headers {
+            request = request.header(name, value);
+        }
+        if body.is_null() {
+            return read(self.agent.run(request.body(())?)?);
+        }
+        let request = request.header("Content-Type", "application/json");
+        read(self.agent.run(request.body(body.to_string())?)?)
     }
 
     /// Removes a node from the cluster.

@@ -11,6 +11,7 @@ pub mod consumers;
 pub mod control_group;
 pub mod corruption;
 pub mod counter;
+pub mod databases;
 pub mod faulty_cluster;
 pub mod faulty_vfs;
 pub mod files;

@@ -182,10 +182,18 @@ impl Mount {
         self.dir().join("mnt")
     }
 
-    /// The database file.
+    /// The file of the first database after `-database`, or of the default one.
     #[must_use]
     pub fn database(&self) -> PathBuf {
-        self.point().join("default.db")
+        let mut words = self.command_line.iter().skip_while(|it| *it != "-database");
+        let name = words.nth(1).and_then(|list| list.split(',').next());
+        self.file(name.unwrap_or("default"))
+    }
+
+    /// The file of the database with this name.
+    #[must_use]
+    pub fn file(&self, name: &str) -> PathBuf {
+        self.point().join(format!("{name}.db"))
     }
 
     /// The cache directory.

@@ -196,12 +196,13 @@ fn verify(database: &rusqlite::Connection, output: &str, route: Route) -> BTreeM
     counts
 }
 
-/// The bearer token of the only user that is not anonymous.
+/// The bearer token of the only user that may run SQL.
 pub const TOKEN: &str = "app:secret";
 
 /// Anonymous users may do what the harness and joining nodes need, but may not run SQL.
-const USERS: &str = r#"[
+pub const USERS: &str = r#"[
     {"username": "*", "perms": ["backup", "join", "ready", "status"]},
+    {"username": "platform", "password": "secret", "perms": ["databases"]},
     {"username": "app", "password": "secret", "perms": ["query", "execute"]}
 ]"#;
 

@@ -14,6 +14,7 @@
 //! | `clients` | the clients and the guarantees that they check |
 //! | `transactions` | clients that run interactive transactions, checked for serializability |
 //! | `consumers` | a mirror of the change feed, and restores from the archive |
+//! | `tenants` | named databases that are created, used, put to sleep and deleted |
 //! | `faults` | fault injection |
 //! | `trial` | one run and its verdict |
 //! | `command` | many runs, each in its own process |
@@ -21,7 +22,7 @@
 //! Not covered:
 //!
 //! * Threads switch only when they block, so instruction-level races are not found.
-//! * Only the Raft log loses unsynced data. All other files survive as written.
+//! * Only the default database's Raft log loses unsynced data. All other files survive as written.
 //! * Only syncs and positional writes can hang.
 //! * There is no HTTP layer. Requests go directly to [`Database`](replica::Database).
 //! * Computation takes no simulated time.
@@ -35,6 +36,7 @@ pub mod events;
 pub mod faults;
 pub mod network;
 pub mod system;
+pub mod tenants;
 pub mod threads;
 pub mod transactions;
 pub mod trial;

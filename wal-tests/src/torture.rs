@@ -16,12 +16,12 @@ mod nemesis;
 mod report;
 mod sampler;
 mod schedule;
+mod tenants;
 mod transactions;
 
 use std::time::{Duration, Instant};
 
 use crate::checker;
-use crate::client::Snapshot;
 use crate::cluster::{Formation, ProcessCluster};
 use crate::consumers::Consumers;
 use crate::history::SCHEMA;
@@ -34,6 +34,7 @@ use disks::Disks;
 use mounts::Mounts;
 use nemesis::Nemesis;
 use sampler::Sampler;
+use tenants::Tenants;
 use transactions::TransactionClients;
 
 pub use clients::Counters;
@@ -43,6 +44,7 @@ pub use nemesis::InjectedFaults;
 pub use report::{Report, Verdicts};
 pub use sampler::NodeTotals;
 pub use schedule::Schedule;
+pub use tenants::TenantVerdict;
 
 /// The parameters of a run.
 #[derive(Clone, Debug)]
@@ -81,10 +83,7 @@ pub fn run(plan: &Plan) -> Report {
     let mut random = Random::new(plan.seed);
     let (mut cluster, network) = prepare(plan, &mut random);
     let disks = Disks::mount(&cluster, plan.schedule.needs_disks());
-    let can_stall = plan.schedule.stalls_disks() && cluster.use_stalling_disks();
-    if plan.schedule.stalls_disks() && !can_stall {
-        println!("skipped: hung and slow disks, because seccomp notifications are unavailable");
-    }
+    let can_stall = plan.schedule.stalls_disks() && use_stalling_disks(&mut cluster);
     let mut consumers = plan.has_consumers.then(|| Consumers::prepare(&mut cluster));
     cluster.start_all(&Formation::Expect);
     create_tables(&cluster);
@@ -93,8 +92,10 @@ pub fn run(plan: &Plan) -> Report {
     }
     let start_mounts = || Mounts::start(plan, &cluster, &network, random.fork());
     let mut mounts = plan.schedule.has_mounts().then(start_mounts);
+    let start_tenants = || Tenants::start(cluster.addresses(), &mut random);
+    let tenants = plan.schedule.has_databases().then(start_tenants);
     let sampler = Sampler::start(cluster.addresses());
-    let clients = Clients::start(plan.clients, cluster.addresses(), &mut random);
+    let clients = Clients::start(plan.clients, cluster.addresses(), 1, &mut random);
     let transactions =
         TransactionClients::start(plan.transaction_clients, &cluster.addresses(), &mut random);
     let mut nemesis = Nemesis::new(plan, cluster, network, disks, &clients, random.fork());
@@ -114,15 +115,14 @@ pub fn run(plan: &Plan) -> Report {
     let (operations, queued, counters) = clients.stop();
     let totals = sampler.stop();
     cluster.wait_all_ready();
+    let tenants = tenants.map(|it| it.check(&mut cluster));
     let snapshot = cluster.assert_identical();
     cluster.assert_healthy_logs();
     let checking = Instant::now();
-    let verdicts = run_checkers(&cluster, &snapshot, operations, &queued);
+    let verdicts = run_checkers(&cluster.open(&snapshot), operations, &queued);
     let checked = consumers.as_mut().map(|it| it.check(&mut cluster));
     let mounts = mounts.map(|it| it.check(&cluster, &snapshot));
-    for node in 0..cluster.size() {
-        cluster.kill(node);
-    }
+    (0..cluster.size()).for_each(|node| cluster.kill(node));
     let report = Report {
         plan: plan.clone(),
         network: network.name(),
@@ -134,6 +134,7 @@ pub fn run(plan: &Plan) -> Report {
         totals,
         consumers: checked,
         mounts,
+        tenants,
         snapshot_bytes: snapshot.bytes.len(),
         time: begin.elapsed(),
         checking: checking.elapsed(),
@@ -149,7 +150,7 @@ pub fn run(plan: &Plan) -> Report {
 
 fn prepare(plan: &Plan, random: &mut Random) -> (ProcessCluster, Network) {
     let mounts = usize::from(plan.schedule.has_mounts()) * mounts::COUNT;
-    let flags = [&FLAGS[..], &transactions::FLAGS].concat();
+    let flags = [&FLAGS[..], &transactions::FLAGS, &tenants::FLAGS].concat();
     let (cluster, network) = partition::prepare(plan.nodes, mounts, &flags, random.bits());
     let (nodes, schedule, seed) = (plan.nodes, plan.schedule.name(), plan.seed);
     println!(
@@ -159,28 +160,34 @@ fn prepare(plan: &Plan, random: &mut Random) -> (ProcessCluster, Network) {
     (cluster, network)
 }
 
+fn use_stalling_disks(cluster: &mut ProcessCluster) -> bool {
+    let can_stall = cluster.use_stalling_disks();
+    if !can_stall {
+        println!("skipped: hung and slow disks, because seccomp notifications are unavailable");
+    }
+    can_stall
+}
+
 fn create_tables(cluster: &ProcessCluster) {
     let statements = serde_json::json!([&SCHEMA[..], &[crate::transactions::TABLE]].concat());
     let outcome = cluster.client().execute(cluster.address(0), &statements);
     let _ = outcome.expect_success();
 }
 
-/// Runs all checkers. The snapshot supplies the journal of committed requests and the final state,
+/// Runs all checkers. The database supplies the journal of committed requests and the final state,
 /// which is appended to the history as a last read of every object.
 fn run_checkers(
-    cluster: &ProcessCluster,
-    snapshot: &Snapshot,
+    database: &rusqlite::Connection,
     mut operations: Vec<crate::history::Operation>,
     queued: &crate::workload::History,
 ) -> Verdicts {
-    let database = cluster.open(snapshot);
-    let journal = clients::journal(&database).expect("failed to read the journal");
+    let journal = clients::journal(database).expect("failed to read the journal");
     let (witness, checked) = checker::witness::check(&operations, &journal);
-    clients::add_last_reads(&mut operations, &database).expect("failed to read the tables");
+    clients::add_last_reads(&mut operations, database).expect("failed to read the tables");
     let registers = checker::register::check(&operations);
     let lists = checker::append::check(&operations);
     let (sets, set_reads) = checker::set::check(&operations);
-    let rows = checker::items(&database).expect("failed to read the queued rows");
+    let rows = checker::items(database).expect("failed to read the queued rows");
     Verdicts {
         witness,
         checked,

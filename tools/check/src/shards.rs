@@ -161,6 +161,20 @@ const GROUPS: &[Group] = &[
         sizes: "WAL_SIMULATIONS=198 WAL_SIMULATED_SECONDS=5 WAL_SIMULATION_JOBS=1",
     },
     Group {
+        name: "database-simulation",
+        parts: 16,
+        minutes: 12,
+        tests: &["cluster simulation::databases"],
+        sizes: "WAL_SIMULATIONS=125 WAL_SIMULATED_SECONDS=5 WAL_SIMULATION_JOBS=1",
+    },
+    Group {
+        name: "database-torture",
+        parts: 3,
+        minutes: 10,
+        tests: &["nightly database_torture::"],
+        sizes: "WAL_EVENTS=335",
+    },
+    Group {
         name: "power",
         parts: 2,
         minutes: 10,
@@ -223,6 +237,13 @@ const GROUPS: &[Group] = &[
             "process recovery::random::",
         ],
         sizes: "WAL_DESTROYED=15 WAL_RESTORES=200 WAL_SEQUENCES=15",
+    },
+    Group {
+        name: "database-restores",
+        parts: 1,
+        minutes: 6,
+        tests: &["process recovery::databases::destroyed_cluster"],
+        sizes: "WAL_RESTORED_DATABASES=200",
     },
     Group {
         name: "object-stores",
@@ -318,12 +339,13 @@ const GROUPS: &[Group] = &[
     Group {
         name: "javascript-orms",
         parts: 1,
-        minutes: 8,
+        minutes: 10,
         tests: &[
             "nightly orms::drizzle",
             "nightly orms::kysely",
             "nightly orms::libsql_client",
             "nightly orms::prisma",
+            "nightly orms::tenants",
         ],
         sizes: "WAL_ORM_KILLS=2",
     },

@@ -118,7 +118,9 @@ pub struct Client {
     pub number: usize,
     /// The cluster under test.
     pub cluster: Arc<Cluster>,
-    /// The ledger shared by all clients.
+    /// The named database that the client uses instead of the default one.
+    pub database: Option<host::DatabaseUuid>,
+    /// The ledger shared by all clients of the database.
     pub ledger: Arc<Mutex<Ledger>>,
     /// The source of the client's random choices.
     pub random: Random,
@@ -143,6 +145,11 @@ impl Client {
 
     fn ledger(&self) -> MutexGuard<'_, Ledger> {
         self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn label(&self) -> String {
+        let database = self.database.map(|it| format!(" of {:.8}", it.to_string()));
+        format!("{}{}", self.number, database.unwrap_or_default())
     }
 
     /// Picks a random running node.
@@ -172,7 +179,7 @@ impl Client {
         let (outcome, commit_status, index) = loop {
             // Like an HTTP client, wait slightly longer than the timeout sent to the node.
             let client_timeout = timeout + Duration::from_millis(500);
-            let pending = self.cluster.execute(node, write.clone());
+            let pending = self.cluster.run(node, self.database, write.clone());
             let outcome = tokio::time::timeout(client_timeout, pending).await;
             let (commit_status, index) = match &outcome {
                 Ok(Some(Ok(response))) if is_done(response) => {
@@ -205,7 +212,7 @@ impl Client {
             Err(_) => "no response".to_owned(),
             Ok(Some(Ok(_))) => String::new(),
         };
-        let (client, events) = (self.number, &self.cluster.events);
+        let (client, events) = (self.label(), &self.cluster.events);
         events.record(&format!(
             "client {client} write {value} at node {} -> {commit_status:?} {index:?} {why}",
             node + 1
@@ -304,12 +311,13 @@ impl Client {
             }
         };
         let client_timeout = timeout + Duration::from_millis(500);
-        let outcome = tokio::time::timeout(client_timeout, self.cluster.query(node, read)).await;
+        let pending = self.cluster.run(node, self.database, read);
+        let outcome = tokio::time::timeout(client_timeout, pending).await;
         let marks = match &outcome {
             Ok(Some(Ok(response))) => marks(response, least.len()),
             _ => None,
         };
-        let (client, events) = (self.number, &self.cluster.events);
+        let (client, events) = (self.label(), &self.cluster.events);
         events.record(&format!(
             "client {client} reads {level:?} at node {} -> {marks:?}",
             node + 1
@@ -338,14 +346,15 @@ impl Client {
         }
         let floor = match level {
             Level::Linearizable | Level::Strong => &mut ledger.seen,
-            Level::None => {
+            // Any replica may answer for a named database, so its reads are not monotonic.
+            Level::None if self.database.is_none() => {
                 let clients = marks.len();
                 ledger
                     .by_incarnation
                     .entry(incarnation)
                     .or_insert_with(|| vec![0; clients])
             }
-            Level::Weak => return,
+            Level::None | Level::Weak => return,
         };
         for (floor, mark) in floor.iter_mut().zip(marks) {
             *floor = (*floor).max(*mark);

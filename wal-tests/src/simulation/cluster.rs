@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use archive::{Retention, Store};
-use host::HostConfig;
+use host::{DatabaseRecord, DatabaseUuid, Host, HostConfig, Location};
 use ops::ArchiveOptions;
 use replica::{
     ChangeEvent, ClusterKey, Consumer, Database, FeedError, FeedPosition, FeedRequest, FeedStart,
@@ -24,22 +24,8 @@ use crate::in_process::{DatabaseSnapshot, read_snapshot, stage_count};
 
 /// A command to a node's thread. It takes the place of the HTTP interface.
 enum Command {
-    Changes(FeedPosition, oneshot::Sender<Delivery>),
-    EnableCapture(oneshot::Sender<Result<(), RequestError>>),
     Close(oneshot::Sender<()>),
-    Execute(
-        SqlRequest,
-        oneshot::Sender<Result<SqlResponse, RequestError>>,
-    ),
-    Session(
-        Box<SessionRequest>,
-        oneshot::Sender<Result<SessionResponse, StaleSession>>,
-    ),
-    Snapshot(oneshot::Sender<Result<DatabaseSnapshot, RequestError>>),
-    Query(
-        SqlRequest,
-        oneshot::Sender<Result<SqlResponse, RequestError>>,
-    ),
+    Run(Box<dyn FnOnce(Host) + Send>),
 }
 
 /// The events of a feed, and the position at its end or the error that ended it.
@@ -53,6 +39,8 @@ pub struct Cluster {
     pub events: Arc<Events>,
     /// Whether the leader archives its commits.
     pub is_archived: bool,
+    /// Whether the run has named databases, and wipes and drains nodes.
+    pub has_databases: bool,
     dir: PathBuf,
     slots: Vec<Mutex<Slot>>,
     incarnations: Mutex<u32>,
@@ -63,6 +51,7 @@ pub struct Cluster {
 struct Slot {
     dir: PathBuf,
     disk: Disk,
+    was_wiped: bool,
     incarnation: Option<Incarnation>,
 }
 
@@ -71,7 +60,7 @@ struct Slot {
 struct Incarnation {
     group: u32,
     commands: mpsc::UnboundedSender<Command>,
-    node: Arc<OnceLock<Database>>,
+    node: Arc<OnceLock<Host>>,
     is_paused: bool,
 }
 
@@ -80,6 +69,8 @@ struct Incarnation {
 pub struct Counts {
     /// Node starts.
     pub starts: u64,
+    /// Data directories destroyed.
+    pub wipes: u64,
     /// Snapshots installed.
     pub installs: u64,
     /// Log entries truncated because they conflicted with a new leader's log.
@@ -120,6 +111,7 @@ impl Cluster {
             Mutex::new(Slot {
                 dir: dir.join(format!("node{}-0", node + 1)),
                 disk: Disk::new(disks_lie),
+                was_wiped: false,
                 incarnation: None,
             })
         };
@@ -127,6 +119,7 @@ impl Cluster {
             network,
             events,
             is_archived: false,
+            has_databases: false,
             dir: dir.to_owned(),
             slots: (0..nodes).map(slot).collect(),
             incarnations: Mutex::default(),
@@ -198,6 +191,8 @@ impl Cluster {
         options.database.checkpoint_interval = Duration::from_secs(2);
         options.database.transactions.idle_timeout = super::transactions::IDLE_TIMEOUT;
         options.database.transactions.age_max = Duration::from_secs(10);
+        options.databases.sleep_after = Duration::from_millis(300);
+        options.databases.open_max = Some(3);
         options
     }
 
@@ -274,6 +269,15 @@ impl Cluster {
         std::mem::forget(incarnation);
     }
 
+    /// Crashes a running node and destroys its data.
+    pub fn wipe(&self, node: usize) {
+        self.crash(node, Keep::Nothing, 0);
+        let mut slot = self.slot(node);
+        std::fs::remove_dir_all(&slot.dir).expect("failed to remove the data directory");
+        (slot.disk, slot.was_wiped) = (Disk::new(false), true);
+        lock(&self.counts).wipes += 1;
+    }
+
     /// Shuts a node down gracefully.
     pub async fn stop(&self, node: usize) {
         self.count(node);
@@ -334,6 +338,10 @@ impl Cluster {
         if from != to {
             return self.network.is_good(from, to);
         }
+        let was_wiped = self.slot(from).was_wiped;
+        if was_wiped && !self.is_voter(from) {
+            return false;
+        }
         self.incarnation(from).is_some_and(|it| {
             let speed = threads::disk_speed(it.group);
             !it.is_paused && matches!(speed, DiskSpeed::Fast | DiskSpeed::Slow)
@@ -343,8 +351,7 @@ impl Cluster {
     /// Whether a node responds, and finds no problem in the cluster.
     #[must_use]
     pub fn reports_ok(&self, node: usize) -> bool {
-        let incarnation = self.incarnation(node).filter(|it| !it.is_paused);
-        let health = incarnation.and_then(|it| it.node.get().map(|it| it.monitor().health()));
+        let health = self.host(node).map(|it| it.database().monitor().health());
         // The warning about an earlier reopening must not excuse a later outage.
         health.is_some_and(|health| health.findings.iter().all(|it| it.check == "reopened"))
     }
@@ -356,13 +363,17 @@ impl Cluster {
             .is_some_and(|incarnation| threads::has_aborted(incarnation.group))
     }
 
-    /// The status of a node, or `None` if the node is stopped, paused or still opening.
+    /// A node, unless it is stopped, paused or still opening.
+    #[must_use]
+    pub fn host(&self, node: usize) -> Option<Host> {
+        let incarnation = self.incarnation(node).filter(|it| !it.is_paused)?;
+        incarnation.node.get().cloned()
+    }
+
+    /// The status of the default database on a [`Self::host`].
     #[must_use]
     pub fn status(&self, node: usize) -> Option<NodeStatus> {
-        let incarnation = self
-            .incarnation(node)
-            .filter(|incarnation| !incarnation.is_paused)?;
-        incarnation.node.get().map(|it| it.monitor().status())
+        self.host(node).map(|it| it.database().monitor().status())
     }
 
     fn count(&self, node: usize) {
@@ -370,7 +381,7 @@ impl Cluster {
             && let Some(incarnation) = self.incarnation(node)
             && let Some(node) = incarnation.node.get()
         {
-            lock(&self.counts).add(&status, node);
+            lock(&self.counts).add(&status, node.database());
         }
     }
 
@@ -383,66 +394,149 @@ impl Cluster {
                 && let Some(incarnation) = self.incarnation(node)
                 && let Some(node) = incarnation.node.get()
             {
-                counts.add(&status, node);
+                counts.add(&status, node.database());
             }
         }
         counts
     }
 
-    /// Sends a write to a node. Returns `None` if the node stopped without responding.
-    pub async fn execute(
+    /// Sends a request for a named database, or the default one, to a node. Returns `None` if the
+    /// node stopped without responding.
+    pub async fn run(
         &self,
         node: usize,
-        write: SqlRequest,
+        database: Option<DatabaseUuid>,
+        request: SqlRequest,
     ) -> Option<Result<SqlResponse, RequestError>> {
-        self.ask(node, |reply| Command::Execute(write, reply)).await
-    }
-
-    /// Sends a query to a node. Returns `None` if the node stopped without responding.
-    pub async fn query(
-        &self,
-        node: usize,
-        read: SqlRequest,
-    ) -> Option<Result<SqlResponse, RequestError>> {
-        self.ask(node, |reply| Command::Query(read, reply)).await
-    }
-
-    /// Sends a session request to a node. Returns `None` if the node stopped without responding.
-    /// Dropping the future disconnects the client.
-    pub async fn run_session(
-        &self,
-        node: usize,
-        request: SessionRequest,
-    ) -> Option<Result<SessionResponse, StaleSession>> {
-        let request = Box::new(request);
-        self.ask(node, |reply| Command::Session(request, reply))
+        self.on_database(node, database, |it| async move { it.run(request).await })
             .await
     }
 
-    /// Takes a snapshot of a node's database.
+    /// Sends a session request, as [`Self::run`] does. Dropping the future disconnects the client.
+    pub async fn run_session(
+        &self,
+        node: usize,
+        database: Option<DatabaseUuid>,
+        request: SessionRequest,
+    ) -> Option<Result<Result<SessionResponse, StaleSession>, RequestError>> {
+        let (_connection, disconnected) = oneshot::channel::<()>();
+        let run = |database: Database| async move {
+            tokio::select! {
+                biased;
+                response = database.run_session(request) => Ok(response),
+                _ = disconnected => Err(RequestError::Unknown("disconnected".to_owned())),
+            }
+        };
+        self.on_database(node, database, run).await
+    }
+
+    /// Takes a snapshot of a node's default database.
     pub async fn snapshot(&self, node: usize) -> Option<Result<DatabaseSnapshot, RequestError>> {
-        self.ask(node, Command::Snapshot).await
+        self.on_database(node, None, |it| async move { read_snapshot(&it).await })
+            .await
     }
 
     /// Enables change data capture through a node.
     pub async fn enable_capture(&self, node: usize) -> Option<Result<(), RequestError>> {
-        self.ask(node, Command::EnableCapture).await
+        let enable =
+            |it: Database| async move { it.admin().set_capture(true, FEED_TIMEOUT, None).await };
+        self.on_database(node, None, enable).await
     }
 
     /// Reads a node's change feed to its end.
     pub async fn changes(&self, node: usize, from: FeedPosition) -> Option<Delivery> {
-        self.ask(node, |reply| Command::Changes(from, reply)).await
+        let read = move |host: Host| async move {
+            let mut events = Vec::new();
+            let end = read_feed(host.database(), from, &mut events).await;
+            (events, end)
+        };
+        self.on_host(node, read).await
     }
 
-    async fn ask<T>(
+    /// Runs `work` on a node's replica of a database. A node without one redirects the client.
+    pub async fn on_database<T: Send + 'static, F>(
+        &self,
+        mut node: usize,
+        database: Option<DatabaseUuid>,
+        mut work: impl FnOnce(Database) -> F + Send + 'static,
+    ) -> Option<Result<T, RequestError>>
+    where
+        F: Future<Output = Result<T, RequestError>> + Send + 'static,
+    {
+        let Some(uuid) = database else {
+            return self
+                .on_host(node, |host| work(host.database().clone()))
+                .await;
+        };
+        for _ in 0..2 {
+            let attempt = self.on_host(node, move |host| async move {
+                match host.databases().locate(uuid).await {
+                    Ok(Location::Here(guard)) => Ok(work(Database::clone(&guard)).await),
+                    Ok(Location::Elsewhere(holders)) => Err((holders, work)),
+                    Err(error) => Ok(Err(RequestError::NotReady(error.to_string()))),
+                }
+            });
+            let holders;
+            (holders, work) = match attempt.await? {
+                Ok(result) => return Some(result),
+                Err(redirect) => redirect,
+            };
+            let mut holders = holders.iter().filter_map(|name| Self::node_named(name));
+            node = holders.find(|it| self.host(*it).is_some()).unwrap_or(node);
+        }
+        Some(Err(RequestError::NotReady("no replica".to_owned())))
+    }
+
+    /// Runs `work` on a node's own runtime. Returns `None` if the node stopped without responding.
+    pub async fn on_host<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
         &self,
         node: usize,
-        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+        work: impl FnOnce(Host) -> F + Send + 'static,
     ) -> Option<T> {
-        let incarnation = self.incarnation(node)?;
         let (reply, received) = oneshot::channel();
-        incarnation.commands.send(command(reply)).ok()?;
+        let command = Command::Run(Box::new(|host| {
+            let work = Box::pin(work(host));
+            // The caller may have timed out.
+            tokio::spawn(async { drop(reply.send(work.await)) });
+        }));
+        self.incarnation(node)?.commands.send(command).ok()?;
         received.await.ok()
+    }
+
+    /// The index of the node with this name.
+    #[must_use]
+    pub fn node_named(name: &str) -> Option<usize> {
+        Some(name.strip_prefix("node")?.parse::<usize>().ok()? - 1)
+    }
+
+    /// The directory in which a node would keep a named database.
+    #[must_use]
+    pub fn replica_dir(&self, node: usize, record: &DatabaseRecord) -> PathBuf {
+        let group = record.group.expect("the database has no group").0;
+        self.slot(node).dir.join(format!("databases/{group:032x}"))
+    }
+
+    /// Checks what an operator would before wiping a node.
+    ///
+    /// # Errors
+    ///
+    /// A node is not a voter, or reports a database that has a problem or is moving.
+    pub fn check_settled(&self) -> Result<(), String> {
+        for node in 0..self.size() {
+            let host = self.host(node).filter(|_| self.is_voter(node));
+            let summary = serde_json::json!(host.and_then(|it| it.databases().summary()));
+            if !crate::databases::is_settled(&summary) {
+                return Err(format!("node {} reports {summary}", node + 1));
+            }
+        }
+        Ok(())
+    }
+
+    fn is_voter(&self, node: usize) -> bool {
+        self.status(node).is_some_and(|status| {
+            let mut members = status.members.iter();
+            members.any(|it| it.raft_id == status.raft_id && it.voter)
+        })
     }
 
     /// The number of a node's current incarnation, which changes with every restart.
@@ -458,7 +552,7 @@ fn run_node(
     options: HostConfig,
     archive_url: Option<String>,
     mut asked: mpsc::UnboundedReceiver<Command>,
-    shared: &OnceLock<Database>,
+    shared: &OnceLock<Host>,
     events: &Arc<Events>,
 ) {
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -466,7 +560,7 @@ fn run_node(
         .build();
     let runtime = runtime.expect("failed to start the runtime");
     runtime.block_on(async move {
-        let host = match host::Host::open(options).await {
+        let host = match Host::open(options).await {
             Ok(host) => host,
             Err(error) => {
                 let what = format!("node {} failed to open: {error}", number + 1);
@@ -475,7 +569,7 @@ fn run_node(
         };
         events.record(&format!("node {} is open", number + 1));
         let node = host.database().clone();
-        drop(shared.set(node.clone()));
+        drop(shared.set(host.clone()));
         let archiver = archive_url.map(|url| {
             let store = Store::create(&url).expect("failed to create the archive");
             ops::archive(&node, store, ARCHIVE_OPTIONS)
@@ -488,7 +582,6 @@ fn run_node(
             }
         });
         while let Some(command) = asked.recv().await {
-            let node = node.clone();
             match command {
                 Command::Close(done) => {
                     // The archiver's last upload needs this runtime, and dropping it blocks.
@@ -498,36 +591,10 @@ fn run_node(
                     let _ = done.send(());
                     return;
                 }
-                command => drop(tokio::spawn(serve(node, command))),
+                Command::Run(start) => start(host.clone()),
             }
         }
     });
-}
-
-/// Runs a command. Send errors are ignored, because the caller may have timed out.
-async fn serve(node: Database, command: Command) {
-    match command {
-        Command::Changes(from, reply) => {
-            let mut events = Vec::new();
-            let end = read_feed(&node, from, &mut events).await;
-            drop(reply.send((events, end)));
-        }
-        Command::Close(_) => {}
-        Command::EnableCapture(reply) => {
-            drop(reply.send(node.admin().set_capture(true, FEED_TIMEOUT, None).await));
-        }
-        Command::Execute(write, reply) => drop(reply.send(node.run(write).await)),
-        Command::Session(request, mut reply) => {
-            let response = tokio::select! {
-                biased;
-                response = node.run_session(*request) => response,
-                () = reply.closed() => return,
-            };
-            drop(reply.send(response));
-        }
-        Command::Snapshot(reply) => drop(reply.send(read_snapshot(&node).await)),
-        Command::Query(read, reply) => drop(reply.send(node.run(read).await)),
-    }
 }
 
 async fn read_feed(

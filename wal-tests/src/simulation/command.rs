@@ -1,8 +1,9 @@
 //! The `simulate` command, which runs one simulation per seed, each in its own process.
 //!
 //! ```text
-//! simulate --seeds 1..100 [--seconds 60] [--nodes 3] [--lying-disks] [--twice] [--jobs 2] [--within 60]
-//! simulate --seed 7 [--seconds 60] [--nodes 3] [--lying-disks] [--quiet]
+//! simulate --seeds 1..100 [--seconds 60] [--nodes 3] [--databases] [--lying-disks]
+//!          [--twice] [--jobs 2] [--within 60]
+//! simulate --seed 7 [--seconds 60] [--nodes 3] [--databases] [--lying-disks] [--quiet]
 //! ```
 //!
 //! The first form prints the result of each seed, the summed metrics, and a replay command for each
@@ -44,6 +45,8 @@ pub struct Options {
     /// Whether disks acknowledge syncs early while the power fails repeatedly. Such a run must
     /// fail, which tests the checks themselves.
     pub disks_lie: bool,
+    /// Whether most clients use named databases.
+    pub has_databases: bool,
 }
 
 impl Default for Options {
@@ -58,6 +61,7 @@ impl Default for Options {
             is_single: false,
             is_quiet: false,
             disks_lie: false,
+            has_databases: false,
         }
     }
 }
@@ -85,6 +89,7 @@ impl Options {
                 "--within" => options.within = Some(Duration::from_secs(number(&value()?)?)),
                 "--twice" => options.twice = true,
                 "--lying-disks" => options.disks_lie = true,
+                "--databases" => options.has_databases = true,
                 "--quiet" => options.is_quiet = true,
                 _ => return Err(format!("unknown flag {flag}; see simulation/command.rs")),
             }
@@ -100,6 +105,9 @@ impl Options {
         run_arguments.extend(["--seconds".to_owned(), self.seconds.to_string()]);
         if let Some(nodes) = self.nodes {
             run_arguments.extend(["--nodes".to_owned(), nodes.to_string()]);
+        }
+        if self.has_databases {
+            run_arguments.push("--databases".to_owned());
         }
         if self.disks_lie {
             run_arguments.push("--lying-disks".to_owned());
@@ -151,6 +159,7 @@ fn run_single(options: &Options) -> ExitCode {
         length: Duration::from_secs(options.seconds),
         prints: !options.is_quiet,
         disks_lie: options.disks_lie,
+        has_databases: options.has_databases,
     };
     // Choose the directory name outside the simulation. Inside, concurrent runs would choose the
     // same name, and the retries after a collision would make the runs nondeterministic.

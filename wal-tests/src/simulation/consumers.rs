@@ -20,7 +20,7 @@ pub struct Consumers {
 }
 
 impl Consumers {
-    /// Enables capture if the seed is odd. The cluster must be healthy.
+    /// Enables capture if the seed is odd and no node will be wiped. The cluster must be healthy.
     ///
     /// # Panics
     ///
@@ -28,7 +28,7 @@ impl Consumers {
     pub async fn start(cluster: Arc<Cluster>, seed: u64) -> Self {
         let mut subscriber = None;
         let begin = threads::elapsed();
-        while seed % 2 == 1 && subscriber.is_none() {
+        while seed % 2 == 1 && !cluster.has_databases && subscriber.is_none() {
             // A node that is still joining prevents this.
             let enabled = cluster.enable_capture(0).await;
             if let Some(Ok(())) = enabled

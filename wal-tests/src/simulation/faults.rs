@@ -17,6 +17,7 @@ pub struct Nemesis {
     pub faults: u64,
     /// Whether the only fault is a simultaneous power loss on all nodes.
     only_power: bool,
+    has_drained: bool,
 }
 
 /// A kind of fault.
@@ -37,6 +38,8 @@ enum Fault {
     FailSync,
     Idle,
     Stop,
+    Wipe,
+    Drain,
 }
 
 const FAULTS: [Fault; 22] = [
@@ -74,15 +77,29 @@ impl Nemesis {
             random,
             faults: 0,
             only_power,
+            has_drained: false,
         }
     }
 
     /// Injects faults until the simulated time reaches `until`, then heals the cluster.
     pub async fn run(&mut self, until: Duration) {
         while threads::elapsed() < until {
-            self.wait(300, 3000).await;
+            // A move or a repair takes about a second, and the next fault should interrupt it.
+            let gap_ms_max = if self.cluster.has_databases {
+                1200
+            } else {
+                3000
+            };
+            self.wait(300, gap_ms_max).await;
             let fault = match self.only_power {
                 true => Fault::CrashAll,
+                false if self.cluster.has_databases && self.random.chance(35) => {
+                    // A drain outlasts the run, and must leave three nodes.
+                    let drains =
+                        !self.has_drained && self.cluster.size() > 3 && self.random.chance(60);
+                    self.has_drained |= drains;
+                    if drains { Fault::Drain } else { Fault::Wipe }
+                }
                 false => self.random.pick(&FAULTS),
             };
             // Prefer the leader, whose failure has the largest effect.
@@ -173,11 +190,11 @@ impl Nemesis {
                 self.slow_disks(fault, node, until).await;
             }
             Fault::FailSync => self.fail_sync(node).await,
+            Fault::Wipe => self.wipe(node).await,
+            Fault::Drain => self.drain(node, other).await,
             Fault::Idle => self.wait(500, 4000).await,
             Fault::Stop => {
-                if self.cluster.running().contains(&node) {
-                    self.cluster.stop(node).await;
-                }
+                self.cluster.stop(node).await;
                 self.wait(1, 2000).await;
             }
         }
@@ -207,6 +224,26 @@ impl Nemesis {
         for node in nodes {
             self.cluster.set_disk_speed(node, Fast);
         }
+    }
+
+    /// Wipes a node as soon as every database can spare it, unless that takes long.
+    async fn wipe(&mut self, node: usize) {
+        self.heal();
+        for _ in 0..50 {
+            if self.cluster.check_settled().is_ok() {
+                self.cluster.wipe(node);
+                return self.wait(1, 1000).await;
+            }
+            self.wait(50, 150).await;
+        }
+    }
+
+    /// Starts to move the replicas away from a node, which continues during the next faults.
+    async fn drain(&self, node: usize, through: usize) {
+        let (name, timeout) = (format!("node{}", node + 1), Duration::from_millis(200));
+        let drain =
+            move |host: host::Host| async move { host.databases().drain(&name, timeout).await };
+        drop(tokio::time::timeout(timeout, self.cluster.on_host(through, drain)).await);
     }
 
     /// Fails one sync of a node's log. An error during recovery would end the node instead.

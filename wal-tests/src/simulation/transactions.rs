@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use host::DatabaseUuid;
 use replica::{ErrorCode, Session, Step, StepOutcome, StepResult, Value};
 
 use super::cluster::Cluster;
@@ -17,11 +18,12 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Runs transactions until the simulated time reaches `until`.
 pub async fn work(
     cluster: Arc<Cluster>,
+    database: Option<DatabaseUuid>,
     workload: Arc<Workload>,
     mut random: Random,
     until: Duration,
 ) {
-    let mut client = client(&cluster, workload, &mut random);
+    let mut client = client(&cluster, database, workload, &mut random);
     while threads::elapsed() < until {
         let transaction = client.transact().await;
         cluster.events.record(&format!("{transaction:?}"));
@@ -29,9 +31,18 @@ pub async fn work(
     }
 }
 
-/// Reads the final lists from a healthy cluster and reports the anomalies in the history.
-pub async fn check(cluster: &Arc<Cluster>, workload: &Arc<Workload>, mut random: Random) {
-    let mut client = client(cluster, Arc::clone(workload), &mut random);
+/// Reads the final lists and reports the anomalies in the history.
+///
+/// # Errors
+///
+/// The database is unavailable.
+pub async fn check(
+    cluster: &Arc<Cluster>,
+    database: Option<DatabaseUuid>,
+    workload: &Arc<Workload>,
+    mut random: Random,
+) -> Result<(), &'static str> {
+    let mut client = client(cluster, database, Arc::clone(workload), &mut random);
     cluster.events.record(&workload.summary().to_string());
     for _ in 0..10 {
         if let Some(last) = client.read_all().await {
@@ -40,15 +51,21 @@ pub async fn check(cluster: &Arc<Cluster>, workload: &Arc<Workload>, mut random:
                     .events
                     .violation(&format!("transactions: {anomaly:?}"));
             }
-            return;
+            return Ok(());
         }
     }
-    cluster.events.violation("the final lists cannot be read");
+    Err("the final lists cannot be read")
 }
 
-fn client(cluster: &Arc<Cluster>, workload: Arc<Workload>, random: &mut Random) -> Client<Direct> {
+fn client(
+    cluster: &Arc<Cluster>,
+    database: Option<DatabaseUuid>,
+    workload: Arc<Workload>,
+    random: &mut Random,
+) -> Client<Direct> {
     let transport = Direct {
         cluster: Arc::clone(cluster),
+        database,
         random: random.fork(),
     };
     Client::new(workload, transport, random.fork())
@@ -57,6 +74,7 @@ fn client(cluster: &Arc<Cluster>, workload: Arc<Workload>, random: &mut Random) 
 /// Sends requests to the node API.
 struct Direct {
     cluster: Arc<Cluster>,
+    database: Option<DatabaseUuid>,
     random: Random,
 }
 
@@ -80,13 +98,14 @@ impl Transport for Direct {
         let timeout = Duration::from_millis(500 + self.random.number_below(4500));
         let request = session_request(session, steps.to_vec(), timeout);
         let client_timeout = disconnect_after.unwrap_or(timeout + Duration::from_millis(500));
-        let pending = self.cluster.run_session(node, request);
+        let pending = self.cluster.run_session(node, self.database, request);
         match tokio::time::timeout(client_timeout, pending).await {
-            Ok(Some(Ok(response))) => {
+            Ok(Some(Ok(Ok(response)))) => {
                 let replies = response.results.into_iter().map(reply).collect();
                 Ok((response.session, replies))
             }
-            Ok(Some(Err(stale))) => Err(SendError::Rejected(stale.to_string())),
+            Ok(Some(Err(_))) => Err(SendError::NotSent),
+            Ok(Some(Ok(Err(stale)))) => Err(SendError::Rejected(stale.to_string())),
             Ok(None) | Err(_) => Err(SendError::Lost),
         }
     }

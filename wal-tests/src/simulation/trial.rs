@@ -14,7 +14,7 @@ use super::consumers::Consumers;
 use super::events::Events;
 use super::faults::Nemesis;
 use super::network::Network;
-use super::{threads, transactions};
+use super::{tenants, threads, transactions};
 use crate::checker::liveness::{Liveness, Observation};
 use crate::consumers::Checked;
 use crate::in_process::{DatabaseSnapshot, request};
@@ -36,6 +36,8 @@ pub struct Plan {
     pub prints: bool,
     /// Whether disks acknowledge syncs early while the power fails repeatedly.
     pub disks_lie: bool,
+    /// Whether most clients use named databases.
+    pub has_databases: bool,
 }
 
 /// The result of a run.
@@ -80,12 +82,14 @@ pub struct Metrics {
     pub resolved: u64,
     /// How much of the change feed and the archive was checked.
     pub checked: Checked,
+    /// What happened to named databases.
+    pub tenants: tenants::Totals,
 }
 
 impl Metrics {
     /// The name and value of each metric, in a fixed order.
     #[must_use]
-    pub fn all(&self) -> [(&'static str, u64); 21] {
+    pub fn all(&self) -> [(&'static str, u64); 27] {
         [
             ("faults", self.faults),
             ("outages", self.outages),
@@ -105,6 +109,12 @@ impl Metrics {
             ("feed events", self.checked.events),
             ("feed restarts", self.checked.resynchronizations),
             ("restores", self.checked.restores),
+            ("created", self.tenants.created),
+            ("deleted", self.tenants.deleted),
+            ("woken", self.tenants.woken),
+            ("moved", self.tenants.moved),
+            ("tenant writes", self.tenants.writes),
+            ("wipes", self.counts.wipes),
             ("datagrams", self.datagrams),
             ("lost", self.lost),
             ("waits", self.waits),
@@ -138,11 +148,16 @@ pub fn run(plan: Plan, dir: &Path) -> Verdict {
         std::process::exit(2);
     }));
     let mut random = Random::new(plan.seed);
-    let nodes = plan.nodes.unwrap_or_else(|| random.pick(&[3, 3, 3, 5]));
+    // Replicas can move only if there is a fourth node.
+    let usual = if plan.has_databases { 4 } else { 3 };
+    let nodes = plan
+        .nodes
+        .unwrap_or_else(|| random.pick(&[3, usual, usual, 5]));
     let network = Network::start(nodes, random.fork());
     let mut cluster = Cluster::new(nodes, dir, network, Arc::clone(&events), plan.disks_lie);
     // Any four consecutive seeds cover all combinations of the archive and change data capture.
-    cluster.is_archived = plan.seed % 4 < 2;
+    cluster.is_archived = plan.seed % 4 < 2 && !plan.has_databases;
+    cluster.has_databases = plan.has_databases;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
@@ -163,34 +178,27 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics
     let watch = tokio::spawn(watch(Arc::clone(&cluster)));
     let mut nemesis = Nemesis::new(Arc::clone(&cluster), random.fork(), plan.disks_lie);
     let workload = Arc::new(Workload::new(transactions::IDLE_TIMEOUT, 15));
-    let mut clients = Vec::new();
+    let mut tenants = tenants::Totals::default();
     let (mut checked, mut outages) = (Checked::default(), 0);
     if begin(&cluster).await {
         let consumers = Consumers::start(Arc::clone(&cluster), plan.seed).await;
-        let pause_max = Duration::from_millis(random.pick(&[100, 300, 800]));
         let until = threads::elapsed() + plan.length;
-        for number in 0..CLIENTS {
-            let client = Client {
-                number,
-                cluster: Arc::clone(&cluster),
-                ledger: Arc::clone(&ledger),
-                random: random.fork(),
-                pause_max,
-            };
-            clients.push(tokio::spawn(client.work(until)));
-        }
-        for _ in 0..TRANSACTION_CLIENTS {
-            let (cluster, workload) = (Arc::clone(&cluster), Arc::clone(&workload));
-            let work = transactions::work(cluster, workload, random.fork(), until);
-            clients.push(tokio::spawn(work));
-        }
+        let clients = start_clients(&cluster, &ledger, &workload, &mut random, until);
+        let start_tenants =
+            || tokio::spawn(tenants::work(Arc::clone(&cluster), random.fork(), until));
+        let running_tenants = plan.has_databases.then(start_tenants);
         let consumers = tokio::spawn(consumers.work(until));
         ((), outages) = tokio::join!(nemesis.run(until), check_liveness(&cluster, &ledger, until));
         for client in clients {
             client.await.expect("a client panicked");
         }
+        if let Some(running) = running_tenants {
+            tenants = running.await.expect("a tenant panicked");
+        }
         end(&cluster, &ledger).await;
-        transactions::check(&cluster, &workload, random.fork()).await;
+        if let Err(what) = transactions::check(&cluster, None, &workload, random.fork()).await {
+            cluster.events.violation(what);
+        }
         if cluster.events.violations().is_empty() {
             checked = consumers
                 .await
@@ -221,6 +229,7 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics
         rolled_back: summary.count(CommitStatus::Rejected),
         resolved: summary.resolved,
         checked,
+        tenants,
     };
     cluster
         .events
@@ -228,6 +237,38 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics
     // Dropping the cluster would close its nodes.
     std::mem::forget(cluster);
     metrics
+}
+
+/// Starts the clients of the default database. Beside named databases, they only show liveness.
+fn start_clients(
+    cluster: &Arc<Cluster>,
+    ledger: &Arc<Mutex<Ledger>>,
+    workload: &Arc<Workload>,
+    random: &mut Random,
+    until: Duration,
+) -> Vec<tokio::task::JoinHandle<()>> {
+    let (pause_ms_max, transaction_clients) = match cluster.has_databases {
+        true => (1500, 0),
+        false => (random.pick(&[100, 300, 800]), TRANSACTION_CLIENTS),
+    };
+    let mut clients = Vec::new();
+    for number in 0..CLIENTS {
+        let client = Client {
+            number,
+            cluster: Arc::clone(cluster),
+            database: None,
+            ledger: Arc::clone(ledger),
+            random: random.fork(),
+            pause_max: Duration::from_millis(pause_ms_max),
+        };
+        clients.push(tokio::spawn(client.work(until)));
+    }
+    for _ in 0..transaction_clients {
+        let (cluster, workload) = (Arc::clone(cluster), Arc::clone(workload));
+        let work = transactions::work(cluster, None, workload, random.fork(), until);
+        clients.push(tokio::spawn(work));
+    }
+    clients
 }
 
 /// Checks liveness until the clients stop. Returns the number of outages.
@@ -270,7 +311,7 @@ async fn begin(cluster: &Arc<Cluster>) -> bool {
             request(&tables, RequestKind::Execute),
             Duration::from_secs(5),
         );
-        if let Some(Ok(_)) = cluster.execute(0, write).await {
+        if let Some(Ok(_)) = cluster.run(0, None, write).await {
             return true;
         }
         if threads::elapsed() > begin + STARTUP_TIMEOUT {
@@ -351,12 +392,16 @@ async fn end(cluster: &Arc<Cluster>, ledger: &Arc<Mutex<Ledger>>) {
         }
     }
     let mut ledger = ledger.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Err(error) = compare(&snapshots[0], &mut ledger, &cluster.events) {
-        let what = format!("the database cannot be read: {error}");
-        cluster.events.violation(&what);
+    check_ledger(&snapshots[0], &mut ledger, &cluster.events);
+}
+
+/// Checks the final state of a database, and all reads, against the ledger of its clients.
+pub(super) fn check_ledger(snapshot: &DatabaseSnapshot, ledger: &mut Ledger, events: &Events) {
+    if let Err(error) = compare(snapshot, ledger, events) {
+        events.violation(&format!("the database cannot be read: {error}"));
     }
     for (client, mark) in ledger.dirty() {
-        cluster.events.violation(&format!(
+        events.violation(&format!(
             "dirty read of mark {mark} of client {client}, which was rejected"
         ));
     }
@@ -371,11 +416,11 @@ async fn converged(cluster: &Cluster) -> Result<Vec<DatabaseSnapshot>, String> {
         ),
         Duration::from_secs(5),
     );
-    received(cluster.execute(0, write).await)?;
+    received(cluster.run(0, None, write).await)?;
     for node in 0..cluster.size() {
         let read = request(&["SELECT 1"], RequestKind::Query);
         let read = SqlRequest::read(read, Level::Linearizable, Duration::from_secs(5));
-        received(cluster.query(node, read).await)?;
+        received(cluster.run(node, None, read).await)?;
     }
     let mut snapshots: Vec<DatabaseSnapshot> = Vec::new();
     for node in 0..cluster.size() {
@@ -417,7 +462,7 @@ fn compare(
         events.violation(&format!("{violation:?}"));
     }
     let mut marks = Vec::new();
-    for client in 0..CLIENTS {
+    for client in 0..ledger.most().len() {
         let mark = "SELECT coalesce(max(value), 0) FROM mark WHERE client = ?";
         let client = i64::try_from(client)?;
         let mark: i64 = database.query_row(mark, [client], |row| row.get(0))?;

@@ -26,6 +26,7 @@ pub(super) struct Clients {
 struct ClientState {
     since: Instant,
     stop: AtomicBool,
+    is_paused: AtomicBool,
     next_id: AtomicU64,
     acknowledged: AtomicUsize,
     /// The acknowledged writes, without queued ones.
@@ -55,12 +56,18 @@ pub struct Counters {
 }
 
 impl Clients {
-    pub(super) fn start(clients: usize, addresses: Vec<String>, random: &mut Random) -> Self {
+    pub(super) fn start(
+        clients: usize,
+        addresses: Vec<String>,
+        first_id: u64,
+        random: &mut Random,
+    ) -> Self {
         let starts = addresses.iter().map(|_| AtomicU32::new(0)).collect();
         let shared = Arc::new(ClientState {
             since: Instant::now(),
             stop: AtomicBool::new(false),
-            next_id: AtomicU64::new(1),
+            is_paused: AtomicBool::new(false),
+            next_id: AtomicU64::new(first_id),
             acknowledged: AtomicUsize::new(0),
             writes: AtomicU64::new(0),
             addresses,
@@ -82,6 +89,11 @@ impl Clients {
         };
         let threads = (0..clients).map(start).collect();
         Self { shared, threads }
+    }
+
+    /// Sets whether the clients wait after their current requests.
+    pub(super) fn set_paused(&self, is_paused: bool) {
+        self.shared.is_paused.store(is_paused, Ordering::Relaxed);
     }
 
     /// Requests acknowledged so far.
@@ -144,6 +156,10 @@ struct Worker {
 impl Worker {
     fn work(mut self) {
         while !self.shared.stop.load(Ordering::Relaxed) {
+            if self.shared.is_paused.load(Ordering::Relaxed) {
+                std::thread::sleep(Duration::from_millis(30));
+                continue;
+            }
             let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
             let request = self.mix.next(id, &mut self.random);
             let node = self.random.below(self.shared.addresses.len());

@@ -20,6 +20,7 @@ use super::mounts::Mounts;
 use crate::checker::liveness::{Liveness, Observation};
 use crate::client::Client;
 use crate::cluster::ProcessCluster;
+use crate::databases;
 use crate::links::Rule;
 use crate::network::{LinkConditions, Network};
 use crate::seed::Random;
@@ -144,6 +145,11 @@ impl<'a> Nemesis<'a> {
             if now >= next {
                 // Many faults are not applicable in the current state, so try several.
                 if let Some((fault, node)) = (0..20).find_map(|_| self.choose()) {
+                    if fault.loses_data() && self.plan.schedule.has_databases() {
+                        // Each database needs all its replicas before it loses one.
+                        self.heal();
+                        databases::wait_settled(&mut self.cluster);
+                    }
                     self.inject(fault, node);
                 }
                 next = Instant::now() + self.plan.schedule.gap(&mut self.random);
@@ -183,6 +189,11 @@ impl<'a> Nemesis<'a> {
     ///
     /// If the cluster does not recover in time.
     pub(super) fn finish(mut self) -> (Disks, Network, InjectedFaults, ProcessCluster) {
+        self.heal();
+        (self.disks, self.network, self.injected, self.cluster)
+    }
+
+    fn heal(&mut self) {
         let deadline = Instant::now() + TIMEOUT;
         let end = Instant::now() + Duration::from_secs(3600);
         self.end_faults(end);
@@ -196,7 +207,6 @@ impl<'a> Nemesis<'a> {
             self.end_faults(end);
             std::thread::sleep(TICK);
         }
-        (self.disks, self.network, self.injected, self.cluster)
     }
 
     /// Picks a random fault and target node. Returns `None` if the fault is not applicable now.
@@ -211,6 +221,10 @@ impl<'a> Nemesis<'a> {
             true => self.cluster.leader()?,
             false => self.random.below(nodes),
         };
+        if fault.loses_data() && self.plan.schedule.has_databases() {
+            // Replicas would rarely move if this waited for a moment without faults.
+            return self.random.chance(25).then_some((fault, node));
+        }
         let out = self.out();
         let is_up = self.states[node] == State::Up && !self.is_cut_off(node);
         let limit = self.plan.schedule.out_max(nodes);
@@ -400,8 +414,16 @@ impl<'a> Nemesis<'a> {
     /// Removes a node from the cluster and schedules its restart with an empty data directory.
     fn replace(&mut self, node: usize, until: Instant) -> bool {
         let other = (node + 1) % self.states.len();
-        let removed = self.client.remove(self.cluster.address(other), &name(node));
-        if !removed.is_ok_and(|response| response.status == 200) {
+        let address = self.cluster.address(other).to_owned();
+        let remove = |client: &Client| match client.remove(&address, &name(node)) {
+            Ok(response) if response.status == 200 => Ok(()),
+            other => Err(format!("{other:?}")),
+        };
+        if self.plan.schedule.has_databases() {
+            // The removal waits until the node's replicas have moved.
+            let client = databases::client();
+            self.cluster.wait("a removal", |_| remove(&client));
+        } else if remove(&self.client).is_err() {
             return false;
         }
         self.next_incarnation(node);

@@ -10,6 +10,7 @@ use super::fault::Fault;
 use super::mounts::MountVerdict;
 use super::nemesis::InjectedFaults;
 use super::sampler::NodeTotals;
+use super::tenants::TenantVerdict;
 use crate::checker::{self, append, register, set, transactions, witness};
 use crate::consumers::Checked;
 use crate::history::CommitStatus;
@@ -39,6 +40,8 @@ pub struct Report {
     pub consumers: Option<Checked>,
     /// What the writers on mounts did, if the schedule has mounts.
     pub mounts: Option<MountVerdict>,
+    /// What happened to named databases, if the schedule has them.
+    pub tenants: Option<TenantVerdict>,
     /// The size of the compared snapshots in bytes.
     pub snapshot_bytes: usize,
     /// The total duration of the run.
@@ -94,6 +97,8 @@ impl Report {
         wrong.extend(anomalies.map(|it| format!("transactions: {it:?}")));
         let of_mounts = self.mounts.iter().flat_map(|it| &it.violations);
         wrong.extend(of_mounts.map(|what| format!("mounts: {what}")));
+        let of_tenants = self.tenants.iter().flat_map(|it| &it.violations);
+        wrong.extend(of_tenants.map(|what| format!("database {what}")));
         let malformed = self.counters.malformed.iter();
         wrong.extend(malformed.map(|what| format!("response: {what}")));
         let stopped = self.faults.liveness_violations.iter();
@@ -124,6 +129,11 @@ impl Report {
         );
         if let Some(checked) = self.consumers {
             checked.count(test);
+        }
+        if let Some(tenants) = &self.tenants {
+            count("databases created", tenants.created);
+            count("databases deleted", tenants.deleted);
+            count("acknowledged requests to them", tenants.requests);
         }
         if let Some(mounts) = &self.mounts {
             count("commits on mounts", mounts.count(acknowledged));
@@ -195,7 +205,14 @@ impl Report {
             ("checkpoints", totals.checkpoints),
             ("processes", totals.processes as u64),
         ];
-        for (name, count) in rows {
+        let of_tenants = self.tenants.iter().flat_map(|it| {
+            [
+                ("databases created", it.created),
+                ("databases deleted", it.deleted),
+                ("acknowledged requests to them", it.requests),
+            ]
+        });
+        for (name, count) in rows.into_iter().chain(of_tenants) {
             writeln!(f, "  {name:36}{count:9}")?;
         }
         let percent = 100.0 * unknown as f64 / all.max(1) as f64;

@@ -32,7 +32,7 @@ impl Schedule {
         let millis = Duration::from_millis;
         let (gap, length) = match name {
             "short" | "failovers" => ((100, 700), (200, 1500)),
-            "mounts" => ((100, 1100), (100, 1200)),
+            "mounts" | "databases" => ((100, 1100), (100, 1200)),
             _ => ((200, 2600), (200, 4000)),
         };
         Some(Self {
@@ -72,6 +72,12 @@ impl Schedule {
     #[must_use]
     pub fn has_mounts(&self) -> bool {
         self.faults.contains(&KillMount)
+    }
+
+    /// Returns whether the run has named databases.
+    #[must_use]
+    pub fn has_databases(&self) -> bool {
+        self.name == "databases"
     }
 
     /// The maximum number of unavailable nodes in a cluster of `nodes` nodes.
@@ -117,7 +123,7 @@ fn between((least, most): (Duration, Duration), random: &mut Random) -> Duration
 
 /// The name and faults of each schedule. `short` and `failovers` have more frequent, shorter
 /// faults. `blackout` allows the loss of quorum.
-const TABLE: [(&str, &[Fault]); 12] = [
+const TABLE: [(&str, &[Fault]); 13] = [
     ("all", &Fault::ALL),
     ("short", &Fault::ALL),
     (
@@ -230,6 +236,13 @@ const TABLE: [(&str, &[Fault]); 12] = [
             IsolateLeader,
             Bridge,
             Transfer,
+        ],
+    ),
+    (
+        "databases",
+        &[
+            Kill, Kill, KillAll, Stop, Pause, Isolate, Bridge, Deaf, Mute, Slow, Lossy, Transfer,
+            Wipe, Wipe, Replace,
         ],
     ),
     ("none", &[]),

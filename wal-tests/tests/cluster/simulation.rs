@@ -33,13 +33,12 @@ fn metric(text: &str, name: &str) -> u64 {
     sum.split_whitespace().next().unwrap().parse().unwrap()
 }
 
-#[test]
-#[ignore = "long: cargo test-all"]
-fn clusters_preserve_invariants_under_faults() {
+/// Runs seeds that must pass. Returns the output, the number of seeds and the seconds of each.
+fn run_seeds(flags: &[&str], default_seconds: &str) -> (String, u64, u64) {
     let setting = |name: &str| std::env::var(name).ok();
-    let seconds = setting("WAL_SIMULATED_SECONDS").unwrap_or_else(|| "60".to_owned());
+    let seconds = setting("WAL_SIMULATED_SECONDS").unwrap_or_else(|| default_seconds.to_owned());
     let (seeds, jobs) = (setting("WAL_SIMULATIONS"), setting("WAL_SIMULATION_JOBS"));
-    let mut arguments = vec!["--seconds", &seconds];
+    let mut arguments = [flags, &["--seconds", &seconds]].concat();
     arguments.extend(jobs.iter().flat_map(|jobs| ["--jobs", jobs]));
     let range = match seeds {
         Some(seeds) => {
@@ -58,7 +57,34 @@ fn clusters_preserve_invariants_under_faults() {
         .lines()
         .filter(|line| line.contains(": passed"))
         .count() as u64;
-    let seconds_each: u64 = seconds.parse().unwrap();
+    (text, seeds, seconds.parse().unwrap())
+}
+
+#[test]
+#[ignore = "long: cargo test-all"]
+fn databases_preserve_invariants_under_faults() {
+    let (text, seeds, _) = run_seeds(&["--databases"], "15");
+    count("Simulation of many databases: seeds", seeds);
+    assert!(metric(&text, "tenant writes") > 0);
+    for name in [
+        "faults",
+        "wipes",
+        "created",
+        "deleted",
+        "woken",
+        "moved",
+        "tenant writes",
+    ] {
+        let sum = metric(&text, name);
+        count(&format!("Simulation of many databases: {name}"), sum);
+        assert!(sum > 0 || seeds < FULL_COVERAGE_SEEDS, "{name} is 0");
+    }
+}
+
+#[test]
+#[ignore = "long: cargo test-all"]
+fn clusters_preserve_invariants_under_faults() {
+    let (text, seeds, seconds_each) = run_seeds(&[], "60");
     let seconds = seeds * seconds_each;
     count("Simulation: seeds", seeds);
     count("Simulation: simulated seconds of faults", seconds);
@@ -112,6 +138,7 @@ fn same_seed_replays_same_events() {
         events(digests[1]),
         "different seeds must produce different events"
     );
+    assert!(simulate(&["--seeds", "103", "--seconds", "5", "--twice", "--databases"]).0);
 }
 
 /// Self-test: the simulation must be able to detect data loss.

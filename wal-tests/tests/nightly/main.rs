@@ -10,6 +10,7 @@ mod archive;
 mod archive_faults;
 mod changes;
 mod clouds;
+mod database_torture;
 mod hostile_load;
 mod large;
 mod load_large;

@@ -7,6 +7,7 @@ use std::process::Command;
 
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::orm_workload;
+use wal_tests::process::binary;
 use wal_tests::third_party::{NO_PROXIES, Setup, command, copy, go, sources};
 use wallaby_http::Page;
 
@@ -94,6 +95,53 @@ fn drizzle_guide_works() {
 #[test]
 fn prisma_guide_works() {
     follow_javascript_guide("prisma");
+}
+
+#[test]
+fn tenants_guide_works() {
+    let setup = Setup::new("tenants");
+    if let Some(project) = setup.javascript(&sources("drizzle")) {
+        let wallaby = format!("wallaby() {{ '{}' \"$@\"; }}\n", binary().display());
+        follow_guide(&setup, &project, wallaby);
+    }
+}
+
+/// The program checks the final data. With four nodes, some of its requests are forwarded.
+#[test]
+fn tenants_are_managed_while_nodes_are_killed() {
+    let setup = Setup::new("Turso's platform client");
+    let Some(project) = setup.javascript(&sources("drizzle")) else {
+        return;
+    };
+    fs::write(project.join("faults"), "").unwrap();
+    fs::write(setup.path("users"), orm_workload::USERS).unwrap();
+    let auth = format!("-auth={}", setup.path("users").display());
+    let flags = [&auth, "-database-sleep-after=2s"];
+    let mut cluster = ProcessCluster::start(4, &Formation::Expect, &flags);
+    let mut program = in_project(&project, &["node", "platform.js"]);
+    program.args(cluster.addresses());
+    let rounds = || fs::metadata(project.join("progress")).map_or(0, |it| it.len());
+    std::thread::scope(|scope| {
+        let running = scope.spawn(|| setup.run(program));
+        let wait_round = |cluster: &mut ProcessCluster| {
+            let before = rounds();
+            cluster.wait("the program to finish a round", |_| {
+                let has_advanced = rounds() > before || running.is_finished();
+                has_advanced.then_some(()).ok_or_else(String::new)
+            });
+        };
+        for node in 0..cluster.size() {
+            wait_round(&mut cluster);
+            cluster.kill(node);
+            // With two workers, at least one of three rounds has begun after the kill.
+            (0..3).for_each(|_| wait_round(&mut cluster));
+            cluster.start_node(node);
+            cluster.wait_all_ready();
+        }
+        fs::remove_file(project.join("faults")).unwrap();
+        println!("{}", running.join().unwrap());
+    });
+    wal_tests::databases::wait_settled(&mut cluster);
 }
 
 /// Installs the project in `folder`, runs the `build` commands, and then runs `program` as a workload.

@@ -318,3 +318,41 @@ fn changes_page_follows_filters_and_pauses() {
         assert!(!shown.contains("c=1800"));
     });
 }
+
+#[test]
+fn databases_page_creates_selects_forks_and_deletes() {
+    with_private_network(|| {
+        let setup = Setup::new("databases in the console");
+        let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+        let Some(mut page) = opened(&setup, &mut cluster, "databases") else {
+            return;
+        };
+        let click = |selector: &str| format!("document.querySelector('{selector}').click();");
+        let create = |name: &str| {
+            let fill = format!("document.querySelector('[name=name]').value = '{name}';");
+            fill + &click("#databases-form button")
+        };
+        let write =
+            "sql.value = 'CREATE TABLE t AS SELECT 6 * 7 AS v; SELECT -v FROM t'; run.click()";
+        for (script, text) in [
+            (create("acme"), "Created acme."),
+            (click("[name=inspect]"), "/d/acme/"),
+            (click("#token-form button"), "eyJ"),
+            (click("#databases-list a"), "Ctrl+Enter"),
+            (write.to_owned(), "-42"),
+            ("location.hash = 'databases'".to_owned(), "1 database"),
+            (click("[name=fork]") + &create("copy"), "Created copy."),
+            (click("[name=remove]"), "Delete the database acme?"),
+            (click("#confirm-yes"), "Deleted acme."),
+        ] {
+            page.evaluate(&script).unwrap();
+            cluster.wait(text, |_| {
+                let shown = page.evaluate("document.body.innerText")?.to_string();
+                shown.contains(text).then_some(()).ok_or(shown)
+            });
+        }
+        let rows = |name, sql| wal_tests::databases::query(cluster.address(0), name, sql);
+        assert_eq!(rows("copy", "SELECT v FROM t"), json!([[42]]));
+        assert_eq!(rows("default", "SELECT * FROM sqlite_schema"), json!([]));
+    });
+}

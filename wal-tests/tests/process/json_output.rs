@@ -12,7 +12,7 @@ use wal_tests::process::{binary, run};
 use wal_tests::scratch;
 
 /// A command line that succeeds, and a JSON pointer into its last result. They run in this order.
-const EXAMPLES: [(&str, &str); 34] = [
+const EXAMPLES: [(&str, &str); 42] = [
     ("version", "/formats/protocol"),
     ("serve -version", "/sqlite"),
     ("help cluster", "/title"),
@@ -52,6 +52,14 @@ const EXAMPLES: [(&str, &str); 34] = [
     ("members promote node2", "/promoted"),
     ("leader move", "/id"),
     ("members -yes remove node1", "/removed"),
+    ("database create acme", "/url"),
+    ("database list", "/0/Name"),
+    ("database show acme", "/DbId"),
+    ("database limit acme 1MB", "/size_limit"),
+    ("token create acme", "/jwt"),
+    ("token revoke acme", "/revoked"),
+    ("database delete acme -yes", "/deleted"),
+    ("database undelete acme", "/Name"),
     ("demo -once", "/message"),
 ];
 
@@ -109,9 +117,15 @@ fn every_command_and_action_has_an_example() {
             .map(|(line, _)| line.split(' ').collect::<Vec<_>>());
         let examples: Vec<_> = examples.filter(|words| words[0] == command).collect();
         assert!(!examples.is_empty(), "{command} has no example");
+        if command == "inspect" {
+            // A separate program, with its own tests.
+            continue;
+        }
         let help = help(&[&command]);
         let arguments = help.split("\nOptions:").next().unwrap();
-        for action in listed(arguments, "Possible values:") {
+        let listed = ["Possible values:", "Commands:"].map(|it| listed(arguments, it));
+        // `database recover` needs a lost quorum; `databases::commands` checks its JSON.
+        for action in listed.concat().into_iter().filter(|it| it != "recover") {
             let has_example = examples
                 .iter()
                 .any(|words| words.contains(&action.as_str()));

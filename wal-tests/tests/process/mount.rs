@@ -4,6 +4,7 @@ mod access;
 mod cache;
 mod cluster_features;
 mod commits;
+mod databases;
 mod files;
 mod fixture;
 mod random;

@@ -99,14 +99,14 @@ fn unusable_command_fails_without_a_cluster() {
 fn arguments_and_exit_status_pass_through() {
     let Some(cluster) = cluster(1) else { return };
     for (end, status) in [("exit 0", 0), ("exit 7", 7), ("kill -9 $$", 137)] {
-        let script = format!("echo \"[$* $WALLABY_USER$NOTIFY_SOCKET]\"; {end}");
+        let script = format!("echo \"[$* $WALLABY_USER$WALLABY_TOKEN$NOTIFY_SOCKET]\"; {end}");
         let words = ["sh", "-c", &script, "sh", "-json", "--", "-help"];
         let mut mount = Mount::prepare(&cluster.addresses(), &[], &words);
         let path = mount.dir().join("notify");
         let systemd = UnixDatagram::bind(&path).unwrap();
         systemd.set_nonblocking(true).unwrap();
         let socket = format!("NOTIFY_SOCKET={}", path.display());
-        let prefix = ["env", "WALLABY_USER=a:b", &socket].map(str::to_owned);
+        let prefix = ["env", "WALLABY_USER=a:b", "WALLABY_TOKEN=c", &socket].map(str::to_owned);
         mount.command_line.splice(..0, prefix);
         mount.spawn();
         assert_eq!(mount.wait_end().code(), Some(status));

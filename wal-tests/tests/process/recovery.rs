@@ -2,6 +2,8 @@
 
 mod changes;
 mod clock;
+#[cfg(target_os = "linux")]
+mod databases;
 mod defects;
 mod encryption;
 mod fixture;

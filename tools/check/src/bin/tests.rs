@@ -213,8 +213,9 @@ const CLOCKLESS: [&str; 6] = [
 /// The tests in the `cluster` program that use real time.
 const SMOKE: &str = "cluster smoke::";
 /// Tests that run for a fixed duration and would cover almost nothing at low priority.
-const TIMED: [&str; 2] = [
+const TIMED: [&str; 3] = [
     "cluster simulation::clusters",
+    "cluster simulation::databases",
     "replay every_target_survives",
 ];
 /// Title prefixes of tests that compile everywhere but need Linux to run, most of them because they
@@ -224,6 +225,7 @@ const LINUX_ONLY: &[&str] = &[
     "process back_pressure::stalled_follower",
     "process backup::backup_bounds_memory",
     "process checkpoints::wal_size::wal_is_truncated_after_blocking_reader",
+    "process databases::",
     "process greedy_clients::",
     "process hostile::",
     "process hrana::cursor::endless_result",

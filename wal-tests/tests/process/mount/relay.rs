@@ -24,6 +24,8 @@ pub(super) struct Relay {
 struct State {
     flows: Vec<Arc<Flow>>,
     is_down: bool,
+    /// The start of the requests that are not relayed.
+    cut_request: Option<String>,
     delay: Duration,
 }
 
@@ -45,6 +47,7 @@ impl Relay {
             for mount in listener.incoming().flatten() {
                 let mut state = shared.lock().unwrap();
                 if !state.is_down
+                    && !state.is_cut(&mount)
                     && let Ok(node) = TcpStream::connect(&node)
                 {
                     state.add(Direction::ToNode, &mount, &node);
@@ -85,12 +88,26 @@ impl Relay {
         self.disconnect();
     }
 
+    /// Closes all connections, and those for one database until [`Self::heal`].
+    pub(super) fn cut_database(&self, name: &str) {
+        self.state.lock().unwrap().cut_request = Some(format!("POST /d/{name}/"));
+        self.disconnect();
+    }
+
     pub(super) fn heal(&self) {
-        self.state.lock().unwrap().is_down = false;
+        let mut state = self.state.lock().unwrap();
+        (state.is_down, state.cut_request) = (false, None);
     }
 }
 
 impl State {
+    fn is_cut(&self, mount: &TcpStream) -> bool {
+        self.cut_request.as_ref().is_some_and(|request| {
+            let mut head = vec![0; request.len()];
+            mount.peek(&mut head).is_ok() && head == request.as_bytes()
+        })
+    }
+
     fn add(&mut self, direction: Direction, from: &TcpStream, to: &TcpStream) {
         drop(to.set_nodelay(true));
         let flow = Arc::new(Flow {

@@ -160,6 +160,27 @@ impl<'a> Drill<'a> {
     }
 }
 
+fn named_database_incidents(drill: &mut Drill<'_>) {
+    let acme = "localhost:4001 -database acme";
+    drill.sh("wallaby database create acme");
+    drill.sql(acme, "CREATE TABLE IF NOT EXISTS t AS SELECT 4711 AS v");
+    drill.sh("wallaby database delete acme -yes");
+    drill.follow("A named database was deleted");
+    assert_contains(&drill.sql(acme, "SELECT v FROM t"), "4711");
+
+    drill.destroy(&["data2", "data3"]);
+    drill.nodes.remove("data1");
+    drill.sh(r#"echo '[{"id": "1", "address": "localhost:4002"}]' > data1/raft/peers.json"#);
+    drill.sh("wallaby serve -node-id 1 -http-addr localhost:4001 -raft-addr localhost:4002 -archive \"$ARCHIVE\" data1 &");
+    drill.wait_problem("acme");
+    drill.follow("A named database has lost its quorum");
+    assert_contains(&drill.sql(acme, "SELECT v FROM t"), "4711");
+
+    drill.sh("until wallaby verify -database acme \"$ARCHIVE\"; do sleep 0.5; done");
+    drill.sh("wallaby database delete acme -purge -yes");
+    drill.sh("until wallaby verify -database acme \"$ARCHIVE\" 2>&1 | grep 'no database named'; do sleep 0.5; done");
+}
+
 #[test]
 fn runbook_works_against_s3() {
     if !are_installed(&["sqlite3"]) {
@@ -226,6 +247,7 @@ fn runbook_works_against_s3() {
     ));
     assert_contains(&drill.sh("! wallaby verify \"$ARCHIVE\""), key);
     drill.follow("The archive has a gap or a corrupt object");
+    named_database_incidents(&mut drill);
     assert_eq!(drill.sections, []);
 
     // The server starts to check credentials while the cluster is idle.

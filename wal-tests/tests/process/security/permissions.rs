@@ -15,7 +15,7 @@ const METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD"];
 const CHALLENGE: Option<&str> = Some("Basic realm=\"rqlite\"");
 
 /// The permissions required for each path: rqlite's, plus those of Wallaby's own endpoints.
-const REQUIRED: [(&str, &[&str]); 40] = [
+const REQUIRED: [(&str, &[&str]); 42] = [
     ("/", &[]),
     ("/boot", &["load"]),
     ("/console", &["ui"]),
@@ -47,6 +47,8 @@ const REQUIRED: [(&str, &[&str]); 40] = [
     ("/v1", &[]),
     ("/v1/batch", &["execute", "query"]),
     ("/v1/execute", &["execute", "query"]),
+    ("/v1/organizations", &["databases"]),
+    ("/v1/upload", &["load"]),
     ("/v2", &[]),
     ("/v2/pipeline", &["execute", "query"]),
     ("/v3", &[]),

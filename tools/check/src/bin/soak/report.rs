@@ -101,10 +101,12 @@ fn with_commas(number: u64) -> String {
 }
 
 /// What a complete run must reach.
-const MINIMUMS: [(&str, u64); 4] = [
+const MINIMUMS: [(&str, u64); 6] = [
     ("Torture: faults", 2000),
     ("Power cuts: cuts", 2000),
     ("Simulation: seeds", 2000),
+    ("Simulation of many databases: seeds", 2000),
+    ("Torture with many databases: faults", 1000),
     ("Fuzzing: targets that ran for 2 minutes or more", 19),
 ];
 

@@ -1,0 +1,12 @@
+//! Many databases on one cluster. `wal_tests::databases` is the fixture.
+
+mod access;
+mod commands;
+mod forwarding;
+mod lifecycle;
+mod placement;
+mod repair;
+mod resources;
+mod routing;
+mod sleep;
+mod tenants;

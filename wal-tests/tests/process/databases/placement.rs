@@ -1,0 +1,131 @@
+//! Replicas follow the membership of the cluster.
+
+use std::time::Duration;
+
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::databases::{at, client, execute, holders, query, record, replica_dir};
+use wal_tests::databases::{wait_asleep, wait_settled};
+use wal_tests::seed::{Random, seed};
+use wal_tests::{checker, workload};
+
+use super::tenants::{SLEEPY, add, assert_rows, insert, restart, start};
+use super::tenants::{wait_replicated, wait_rows, wait_stored, wait_voters};
+
+const NAMES: [&str; 4] = ["alpha", "beta", "gamma", "delta"];
+
+#[test]
+fn replicas_are_in_different_zones() {
+    let mut cluster = ProcessCluster::prepare(4, &Formation::Expect, &[SLEEPY]);
+    for (node, zone) in ["a", "a", "b", "c"].into_iter().enumerate() {
+        cluster.arguments(node).insert(0, format!("-zone={zone}"));
+    }
+    cluster.start_all(&Formation::Expect);
+    wait_voters(&mut cluster, 4);
+    let _ = NAMES.map(|name| add(&cluster, name));
+    let mut placement = wait_replicated(&mut cluster, &NAMES);
+    placement.sort();
+    placement.dedup();
+    assert_eq!(placement, [[0, 2, 3], [1, 2, 3]]);
+}
+
+#[test]
+fn replicas_move_to_added_nodes_and_leave_a_removed_one() {
+    let mut cluster = ProcessCluster::prepare(4, &Formation::Join, &[SLEEPY]);
+    restart(&mut cluster, &[0]);
+    let _ = NAMES.map(|name| add(&cluster, name));
+    let first = cluster.address(0).to_owned();
+    // One database moves under load, and the others in their sleep.
+    execute(&first, "alpha", workload::TABLE);
+    let (addresses, timeout) = ([at(&first, "alpha")], Duration::from_secs(10));
+    let writers = workload::Workload::start("w", &addresses, 1, timeout, &mut Random::new(seed()));
+    restart(&mut cluster, &[1, 2]);
+    wait_replicated(&mut cluster, &NAMES[1..]);
+
+    restart(&mut cluster, &[3]);
+    cluster.wait("a replica to move to the new node", |cluster| {
+        let records = NAMES.map(|name| record(&first, name));
+        let has_moved = records.iter().any(|it| {
+            let stored = (0..4).filter(|&node| replica_dir(cluster, node, it).exists());
+            holders(it).contains(&3) && stored.count() == 3
+        });
+        has_moved.then_some(()).ok_or(format!("{records:?}"))
+    });
+    cluster.wait("the removal", |_| match client().remove(&first, "node2") {
+        Ok(response) if response.status == 200 => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    cluster.kill(1);
+    let history = writers.stop();
+    assert_eq!(wait_replicated(&mut cluster, &NAMES), [[0, 2, 3]; 4]);
+
+    // The nodes that received copies suffice.
+    cluster.kill(0);
+    for name in NAMES {
+        wait_rows(&mut cluster, 3, name, &[name]);
+    }
+    let rows = query(cluster.address(2), "alpha", "SELECT key, payload FROM item");
+    let rows: Vec<(String, String)> = serde_json::from_value(rows).unwrap();
+    assert!(!rows.is_empty());
+    assert_eq!(checker::check(&history, &rows), []);
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn sleeping_databases_survive_wiping_every_node_in_turn() {
+    let mut cluster = start(3);
+    let names = ["alpha", "beta"];
+    let _ = names.map(|name| add(&cluster, name));
+    wait_replicated(&mut cluster, &names);
+    for node in 0..3 {
+        cluster.kill(node);
+        std::fs::remove_dir_all(cluster.data_dir(node)).unwrap();
+        restart(&mut cluster, &[node]);
+        wait_voters(&mut cluster, 3);
+        // An operator has only the summary to tell when the next node may go.
+        wait_settled(&mut cluster);
+    }
+    wait_replicated(&mut cluster, &names);
+    for name in names {
+        assert_rows(&cluster, 0, name, &[name]);
+    }
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn database_wakes_after_its_nodes_have_changed_address() {
+    let mut cluster = start(3);
+    let record = add(&cluster, "acme");
+    wait_replicated(&mut cluster, &["acme"]);
+    wait_asleep(&mut cluster, &record);
+    for node in [1, 2] {
+        assert!(cluster.stop(node).success());
+        cluster.move_node(node);
+        restart(&mut cluster, &[node]);
+    }
+    // No address that the database knew when it fell asleep is left.
+    cluster.kill(0);
+    wait_rows(&mut cluster, 1, "acme", &["acme"]);
+    insert(&cluster, 2, "acme", "moved");
+    restart(&mut cluster, &[0]);
+    wait_stored(&mut cluster, 0, &record, "moved");
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn lower_replica_count_on_most_nodes_is_reported_and_removes_nothing() {
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Join, &[SLEEPY]);
+    for node in [0, 1] {
+        cluster
+            .arguments(node)
+            .insert(0, "-database-replicas=1".to_owned());
+    }
+    cluster.start_all(&Formation::Join);
+    wait_voters(&mut cluster, 3);
+    let _ = add(&cluster, "alpha");
+    cluster.wait("a warning and three replicas", |cluster| {
+        let summary = wal_tests::databases::summary(cluster.address(0))?;
+        let is_safe = summary["problems"][0]["check"] == "flags"
+            && holders(&record(cluster.address(0), "alpha")) == [0, 1, 2];
+        is_safe.then_some(()).ok_or(summary.to_string())
+    });
+}

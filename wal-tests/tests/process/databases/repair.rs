@@ -1,0 +1,136 @@
+//! Replicas that are missing or corrupt, and databases that have lost their quorum.
+
+use std::fs;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use wal_tests::client::Client;
+use wal_tests::cluster::ProcessCluster;
+use wal_tests::databases::{api, at, record, replica_dir, summary, token};
+use wal_tests::databases::{wait_asleep, wait_settled};
+use wal_tests::hrana::Stream;
+
+use super::tenants::{add, assert_rows, insert, restart, start};
+use super::tenants::{wait_replicated, wait_rows, wait_stored};
+
+/// Three nodes with sleeping databases.
+fn asleep<const N: usize>(names: [&str; N]) -> (ProcessCluster, [Value; N]) {
+    let mut cluster = start(3);
+    let records = names.map(|name| add(&cluster, name));
+    wait_replicated(&mut cluster, &names);
+    for record in &records {
+        wait_asleep(&mut cluster, record);
+    }
+    (cluster, records)
+}
+
+#[track_caller]
+fn assert_unavailable(cluster: &ProcessCluster, node: usize, name: &str) {
+    let (client, address) = (Client::new(Duration::from_secs(3)), cluster.address(node));
+    let rows = client.query(&at(address, name), "linearizable", "SELECT * FROM t");
+    assert!(rows.is_err(), "{name} serves without a quorum: {rows:?}");
+}
+
+#[track_caller]
+fn recover(cluster: &mut ProcessCluster, name: &str) {
+    let (path, body) = (format!("/{name}/recover"), json!({ "from": "survivor" }));
+    cluster.wait("the recovery", |cluster| {
+        let response = api(cluster.address(0), "POST", &path, &body);
+        (response.status == 200).then_some(()).ok_or(response.body)
+    });
+}
+
+#[test]
+fn damaged_replicas_are_repaired_while_the_others_serve() {
+    let names = ["missing", "pages", "identity", "sound"];
+    let (mut cluster, records) = asleep(names);
+    let dirs = records.each_ref().map(|it| replica_dir(&cluster, 1, it));
+    fs::remove_dir_all(&dirs[0]).unwrap();
+    fs::write(dirs[1].join("db.sqlite"), [0xa5; 5000]).unwrap();
+    fs::write(dirs[2].join("identity"), "garbage").unwrap();
+    for name in names {
+        insert(&cluster, 0, name, "later");
+        wait_rows(&mut cluster, 1, name, &[name, "later"]);
+    }
+    for record in &records {
+        wait_stored(&mut cluster, 1, record, "later");
+    }
+    wait_settled(&mut cluster);
+    // The new replicas vote.
+    cluster.kill(0);
+    for name in names {
+        wait_rows(&mut cluster, 1, name, &[name, "later"]);
+    }
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn missing_replica_does_not_vote() {
+    let (mut cluster, [record]) = asleep(["acme"]);
+    cluster.kill(2);
+    insert(&cluster, 0, "acme", "acknowledged");
+    (0..2).for_each(|node| cluster.kill(node));
+    fs::remove_dir_all(replica_dir(&cluster, 1, &record)).unwrap();
+    // Only the first node has the write, so the other two must not form a quorum.
+    restart(&mut cluster, &[1, 2]);
+    for node in [2, 1] {
+        assert_unavailable(&cluster, node, "acme");
+    }
+    restart(&mut cluster, &[0]);
+    wait_rows(&mut cluster, 2, "acme", &["acme", "acknowledged"]);
+    wait_stored(&mut cluster, 1, &record, "acknowledged");
+}
+
+#[test]
+fn lost_quorum_is_reported_and_recovered_on_command() {
+    let (mut cluster, [lost, _]) = asleep(["lost", "sound"]);
+    let address = cluster.address(0).to_owned();
+    let token = token(&address, "lost");
+    let body = json!({ "from": "survivor" });
+    assert_eq!(api(&address, "POST", "/sound/recover", &body).status, 400);
+    for node in 0..2 {
+        fs::remove_dir_all(replica_dir(&cluster, node, &lost)).unwrap();
+    }
+    assert_unavailable(&cluster, 2, "lost");
+    insert(&cluster, 0, "sound", "unaffected");
+    cluster.wait("the problem to be reported", |_| {
+        let problems = summary(&address)?["problems"].take();
+        let mut listed = problems.as_array().unwrap().iter();
+        let is_named = listed.any(|it| it["database"] == "lost");
+        is_named.then_some(()).ok_or(problems.to_string())
+    });
+
+    recover(&mut cluster, "lost");
+    assert_eq!(record(&address, "lost")["DbId"], lost["DbId"]);
+    let (mut stream, sql) = (
+        Stream::new().with_token(&token),
+        "INSERT INTO t VALUES('x')",
+    );
+    stream.execute(&at(&address, "lost"), sql).unwrap();
+    wait_replicated(&mut cluster, &["lost"]);
+    (0..3).for_each(|node| assert_rows(&cluster, node, "lost", &["lost", "x"]));
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn peers_file_recovers_the_catalog() {
+    let (mut cluster, [old]) = asleep(["acme"]);
+    (0..3).for_each(|node| cluster.kill(node));
+    let peers = json!([{ "id": "node1", "address": cluster.flag(0, "-raft-addr") }]);
+    let file = cluster.data_dir(0).join("raft/peers.json");
+    fs::write(file, peers.to_string()).unwrap();
+    restart(&mut cluster, &[0]);
+    cluster.wait("the catalog", |cluster| {
+        let response = api(cluster.address(0), "GET", "", &Value::Null);
+        (response.status == 200).then_some(()).ok_or(response.body)
+    });
+    assert_eq!(record(cluster.address(0), "acme")["DbId"], old["DbId"]);
+    add(&cluster, "fresh");
+
+    // Its survivor may lack writes, so a named database waits for the operator.
+    assert_unavailable(&cluster, 0, "acme");
+    recover(&mut cluster, "acme");
+    insert(&cluster, 0, "acme", "recovered");
+    assert_rows(&cluster, 0, "acme", &["acme", "recovered"]);
+    cluster.assert_healthy_logs();
+}

@@ -1,0 +1,408 @@
+//! Archiving and restoring named databases.
+//!
+//! `WAL_RESTORED_DATABASES=200` sets the number of databases in the destroyed cluster (default 3).
+
+use std::fs;
+use std::mem::MaybeUninit;
+use std::path::PathBuf;
+use std::thread::sleep;
+use std::time::Duration;
+
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use serde_json::{Value, json};
+use wal_tests::client::Outcome;
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::databases::{self, api, at, create, delete, record, wait_asleep, wait_settled};
+use wal_tests::process::run;
+use wal_tests::third_party::copy;
+
+use super::fixture::{self, Archive, assert_contains, now, printed, start, wipe_all};
+
+const SLEEPY: [&str; 2] = ["-database-sleep-after", "1s"];
+
+/// Inserts a row. The request is idempotent, so it is retried across elections.
+#[track_caller]
+fn insert(cluster: &mut ProcessCluster, name: &str, row: i64) {
+    let statements = json!([
+        "CREATE TABLE IF NOT EXISTS t(v INTEGER PRIMARY KEY)",
+        ["INSERT OR IGNORE INTO t VALUES(?)", row]
+    ]);
+    let address = at(cluster.address(0), name);
+    cluster.wait("an insert", |it| {
+        match it.client().execute(&address, &statements) {
+            Outcome::Completed(response) if response.error().is_none() => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+}
+
+/// Creates a database with one row, and waits until the archive has it.
+#[track_caller]
+fn create_archived(archive: &Archive, cluster: &mut ProcessCluster, name: &str, row: i64) -> Value {
+    create(cluster.address(0), name);
+    insert(cluster, name, row);
+    archive.wait_rows(cluster, &["-database", name], &[row]);
+    record(cluster.address(0), name)
+}
+
+/// Asserts that the first response other than 503 has exactly these rows.
+#[track_caller]
+fn expect_rows_at(cluster: &mut ProcessCluster, address: &str, expected: &[i64]) {
+    let response = cluster.wait("a response other than 503", |_| {
+        let path = "/db/query?level=linearizable&q=SELECT+v+FROM+t";
+        match databases::client().get(address, path) {
+            Ok(response) if response.status != 503 => Ok(response.expect_json()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+    let rows = json!(Vec::from_iter(expected.chunks(1)));
+    assert_eq!(
+        response["results"][0]["values"], rows,
+        "{address}: {response}"
+    );
+}
+
+#[track_caller]
+fn expect_rows(cluster: &mut ProcessCluster, name: &str, expected: &[i64]) {
+    let address = at(cluster.address(0), name);
+    expect_rows_at(cluster, &address, expected);
+}
+
+#[track_caller]
+fn undelete(cluster: &ProcessCluster, name: &str) {
+    let path = format!("/{name}/undelete");
+    let _ = api(cluster.address(0), "POST", &path, &json!({})).expect_json();
+}
+
+fn folder(record: &Value) -> String {
+    format!("databases/{}", record["DbId"].as_str().unwrap())
+}
+
+fn directory(archive: &Archive, record: &Value) -> PathBuf {
+    archive.path("archive").join(folder(record))
+}
+
+/// Waits until the archive has the catalog's earlier changes, by creating the database `marker`.
+#[track_caller]
+fn wait_catalog(archive: &Archive, cluster: &mut ProcessCluster, flags: &[&str], marker: &str) {
+    create(cluster.address(0), marker);
+    let url = format!("{}/databases/{}", archive.url, host::DatabaseUuid::CATALOG);
+    let file = archive.path("catalog.db");
+    cluster.wait("the catalog to be archived", |_| {
+        drop(fs::remove_file(&file));
+        printed(&run(
+            &[&["restore", &url, file.to_str().unwrap()], flags].concat()
+        ))?;
+        let has_marker = String::from_utf8_lossy(&fs::read(&file).unwrap()).contains(marker);
+        has_marker.then_some(()).ok_or("no marker".to_owned())
+    });
+    archive.wait_rows(cluster, &[flags, &["-database", marker]].concat(), &[]);
+}
+
+/// The default database is never written.
+#[test]
+fn destroyed_cluster_returns_with_all_databases_and_tokens() {
+    let count = std::env::var("WAL_RESTORED_DATABASES").map_or(3, |it| it.parse().unwrap());
+    let archive = Archive::new();
+    let key = archive.path("key").display().to_string();
+    printed(&run(&["archive", "keygen", &key])).unwrap();
+    let flags = ["-archive-key", &key, "-cluster-name", "production"];
+    let mut cluster = archive.start(3, &[&flags[..], &SLEEPY].concat());
+    let address = cluster.address(0).to_owned();
+    let wait_rows = |cluster: &mut ProcessCluster, name: &str, rows: &[i64]| {
+        archive.wait_rows(cluster, &[&flags[..], &["-database", name]].concat(), rows);
+    };
+    create(&address, "gone");
+    insert(&mut cluster, "gone", -1);
+    let label = directory(&archive, &record(&address, "gone")).join("name");
+    delete(&address, "gone");
+    wait_rows(&mut cluster, "gone", &[-1]);
+    assert!(fs::read(label).unwrap().starts_with(b"age-encryption"));
+    let mut tenants = Vec::from_iter((0..count).map(|number| {
+        let name = format!("tenant-{number}");
+        create(&address, &name);
+        (databases::token(&address, &name), name, Vec::new())
+    }));
+    let mut next_row = 0;
+    for round in 0..2 {
+        for (_, name, rows) in &mut tenants {
+            next_row += 1;
+            insert(&mut cluster, name, next_row);
+            rows.push(next_row);
+        }
+        for (_, name, rows) in &tenants {
+            wait_rows(&mut cluster, name, rows);
+        }
+        wait_catalog(&archive, &mut cluster, &flags, &format!("marker-{round}"));
+        wipe_all(&mut cluster);
+        (0..3).for_each(|node| cluster.start_node(node));
+        for (number, (token, name, rows)) in tenants.iter().enumerate() {
+            let address = format!("token:{token}@{}", at(cluster.address(number % 3), name));
+            expect_rows_at(&mut cluster, &address, rows);
+        }
+        wait_settled(&mut cluster);
+        assert_eq!(api(&address, "GET", "/gone", &Value::Null).status, 404);
+    }
+    undelete(&cluster, "gone");
+    expect_rows(&mut cluster, "gone", &[-1]);
+    fixture::wait_healthy(&mut cluster);
+    let verify = [&["verify", "-database", "tenant-0"], &flags[..]].concat();
+    cluster.wait("verification", |_| archive.run(&verify));
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn database_that_the_archived_catalog_lacks_is_restored() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(1, &[]);
+    create_archived(&archive, &mut cluster, "early", 1);
+    wait_catalog(&archive, &mut cluster, &[], "marker");
+    let catalog = archive.path(&format!(
+        "archive/databases/{}",
+        host::DatabaseUuid::CATALOG
+    ));
+    cluster.stop(0);
+    copy(&catalog, &archive.path("stale"));
+    start(&mut cluster);
+    expect_rows(&mut cluster, "early", &[1]);
+    create_archived(&archive, &mut cluster, "late", 2);
+    for has_catalog in [true, false] {
+        wipe_all(&mut cluster);
+        fs::remove_dir_all(&catalog).unwrap();
+        if has_catalog {
+            copy(&archive.path("stale"), &catalog);
+        } else {
+            // The default database's pointer to the catalog is missing too.
+            for folder in ["ltx", "timelines", "wallaby"] {
+                fs::remove_dir_all(archive.path("archive").join(folder)).unwrap();
+            }
+        }
+        cluster.start_node(0);
+        expect_rows(&mut cluster, "late", &[2]);
+        expect_rows(&mut cluster, "early", &[1]);
+    }
+}
+
+#[test]
+fn copy_restores_from_another_archive_also_after_a_restart() {
+    let (original, own) = (Archive::new(), Archive::new());
+    let mut cluster = original.start(1, &[]);
+    create_archived(&original, &mut cluster, "kept", 1);
+    create_archived(&original, &mut cluster, "gone", 2);
+    delete(cluster.address(0), "gone");
+    wait_catalog(&original, &mut cluster, &[], "marker");
+    cluster.stop(0);
+    let objects = original.objects("");
+
+    let flags = ["-archive", &own.url, "-auto-restore", &original.url];
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &flags);
+    own.wait_rows(&mut cluster, &["-database", "kept"], &[1]);
+    cluster.kill(0);
+    start(&mut cluster);
+    expect_rows(&mut cluster, "kept", &[1]);
+    undelete(&cluster, "gone");
+    expect_rows(&mut cluster, "gone", &[2]);
+    assert_eq!(original.objects(""), objects);
+}
+
+#[test]
+fn fork_and_restore_return_to_a_time() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(1, &["-cluster-name", "production"]);
+    let address = cluster.address(0).to_owned();
+    let fork = |name: &str, source: &str, time: &str| {
+        let seed = json!({ "type": "database", "name": source, "timestamp": time });
+        api(&address, "POST", "", &json!({ "name": name, "seed": seed }))
+    };
+    let too_early = now();
+    create_archived(&archive, &mut cluster, "acme", 1);
+    let between = now();
+    insert(&mut cluster, "acme", 2);
+    let _ = fork("present", "acme", &now()).expect_json();
+    let _ = fork("past", "acme", &between).expect_json();
+    fixture::insert(&mut cluster, 7);
+    let _ = fork("main", "default", &now()).expect_json();
+    expect_rows(&mut cluster, "present", &[1, 2]);
+    expect_rows(&mut cluster, "past", &[1]);
+    expect_rows(&mut cluster, "main", &[7]);
+    let rejected = fork("never", "acme", &too_early);
+    assert_contains(&rejected.body, "before the recovery window");
+    assert_eq!(rejected.status, 400);
+
+    let restore = [
+        "restore",
+        "-yes",
+        "-host",
+        &address,
+        "-database",
+        "acme",
+        "-at",
+        &between,
+    ];
+    archive.run(&restore).unwrap();
+    expect_rows(&mut cluster, "acme", &[1]);
+    assert_eq!(fixture::rows(&mut cluster), [7]);
+}
+
+#[test]
+fn only_writes_use_the_store_and_they_continue_the_timeline() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(1, &[&SLEEPY[..], &["-archive-pages-int", "1s"]].concat());
+    let acme = create_archived(&archive, &mut cluster, "acme", 1);
+    for row in 2..=3 {
+        // More than the log that a sleeping database keeps.
+        let filler = format!("CREATE TABLE filler{row} AS SELECT randomblob(300000)");
+        databases::execute(cluster.address(0), "acme", &filler);
+        wait_asleep(&mut cluster, &acme);
+        insert(&mut cluster, "acme", row);
+    }
+    wait_asleep(&mut cluster, &acme);
+
+    // Attaching, probing and auditing all list the timelines.
+    let timelines = directory(&archive, &acme).join("timelines");
+    let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).unwrap();
+    inotify::add_watch(&events, &timelines, WatchFlags::ALL_EVENTS).unwrap();
+    let was_used = || {
+        inotify::Reader::new(&events, &mut [MaybeUninit::uninit(); 512])
+            .next()
+            .is_ok()
+    };
+    expect_rows(&mut cluster, "acme", &[1, 2, 3]);
+    wait_asleep(&mut cluster, &acme);
+    sleep(Duration::from_secs(2));
+    assert!(!was_used());
+
+    insert(&mut cluster, "acme", 4);
+    wait_asleep(&mut cluster, &acme);
+    assert!(was_used());
+    assert_eq!(
+        archive.restore(&["-database", "acme"]).unwrap().0,
+        [1, 2, 3, 4]
+    );
+    assert_eq!(
+        archive.objects(&format!("{}/ltx/9", folder(&acme))).len(),
+        1
+    );
+    assert!(!timelines.join("2.history").exists());
+}
+
+#[test]
+fn retention_expires_history_but_not_the_last_state() {
+    let archive = Archive::new();
+    let flags = [
+        "-archive-pages-int=1s",
+        "-archive-copy-int=1s",
+        "-archive-keep=1s",
+    ];
+    let mut cluster = archive.start(1, &[&flags[..], &["-database-sleep-after=2s"]].concat());
+    let acme = create_archived(&archive, &mut cluster, "acme", 1);
+    let first = archive
+        .objects(&format!("{}/ltx/9", folder(&acme)))
+        .remove(0);
+    let mut rows = vec![1];
+    for row in (2..120).take_while(|_| first.exists()) {
+        insert(&mut cluster, "acme", row);
+        rows.push(row);
+        sleep(Duration::from_millis(500));
+    }
+    assert!(!first.exists());
+    wait_asleep(&mut cluster, &acme);
+    wipe_all(&mut cluster);
+    cluster.start_node(0);
+    expect_rows(&mut cluster, "acme", &rows);
+}
+
+#[test]
+fn recovered_databases_continue_their_archives() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(3, &[]);
+    // Each database is named after the source that it is recovered from.
+    let names = ["archive", "survivor"];
+    for name in names {
+        create_archived(&archive, &mut cluster, name, 1);
+        let address = at(cluster.address(0), name);
+        cluster.wait("the survivor to have the row", |it| {
+            let mut rows = it.client().query(&address, "none", "SELECT v FROM t")?;
+            rows.pop().ok_or_else(String::new)
+        });
+    }
+    fixture::kill_all(&mut cluster);
+    fixture::write_peers_file(&cluster);
+    cluster.start_node(0);
+    cluster.wait_ready(0);
+    for name in names {
+        cluster.wait("the recovery", |it| {
+            let path = format!("/{name}/recover");
+            let response = api(it.address(0), "POST", &path, &json!({ "from": name }));
+            (response.status == 200).then_some(()).ok_or(response.body)
+        });
+        expect_rows(&mut cluster, name, &[1]);
+        insert(&mut cluster, name, 2);
+        archive.wait_rows(&mut cluster, &["-database", name], &[1, 2]);
+    }
+    wait_catalog(&archive, &mut cluster, &[], "marker");
+    fixture::wait_healthy(&mut cluster);
+}
+
+#[test]
+fn reused_name_is_ambiguous_until_one_database_is_purged() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(1, &[]);
+    let address = cluster.address(0).to_owned();
+    let old = create_archived(&archive, &mut cluster, "acme", 1);
+    delete(&address, "acme");
+    create(&address, "acme");
+    let new = directory(&archive, &record(&address, "acme"));
+    let restore = |name| archive.restore(&["-database", name]);
+    let error = cluster.wait("a second label", |_| {
+        restore("acme").err().ok_or_else(String::new)
+    });
+    assert_contains(&error, &format!("{}/{}", archive.url, folder(&old)));
+
+    let _ = api(&address, "DELETE", "/acme?purge", &Value::Null).expect_json();
+    cluster.wait("the purge", |_| {
+        (!new.exists()).then_some(()).ok_or_else(String::new)
+    });
+    assert_eq!(restore("acme").unwrap().0, [1]);
+    assert_contains(&restore("other").unwrap_err(), "no database named other");
+}
+
+#[test]
+fn auto_backup_warns_until_an_archive_covers_the_sleeping_databases() {
+    let archive = Archive::new();
+    let (file, sub) = (
+        archive.path("backup.json"),
+        json!({ "dir": archive.path(""), "name": "b" }),
+    );
+    let config = json!({ "version": 1, "type": "file", "interval": "1s", "sub": sub });
+    fs::write(&file, config.to_string()).unwrap();
+    let flags = [&["-auto-backup", file.to_str().unwrap()], &SLEEPY[..]].concat();
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &flags);
+    create(cluster.address(0), "acme");
+    let acme = record(cluster.address(0), "acme");
+    fixture::wait_problem(
+        &mut cluster,
+        "auto_backup",
+        "named databases have no backup",
+    );
+    for row in 1..=2 {
+        if row == 2 {
+            // This time the archive has the database, but will lack its last commit.
+            cluster.stop(0);
+            cluster.arguments(0).remove(0);
+            start(&mut cluster);
+        }
+        insert(&mut cluster, "acme", row);
+        wait_asleep(&mut cluster, &acme);
+        cluster.stop(0);
+        let flag = format!("-archive={}", archive.url);
+        cluster.arguments(0).insert(0, flag);
+        start(&mut cluster);
+        archive.wait_rows(
+            &mut cluster,
+            &["-database", "acme"],
+            &Vec::from_iter(1..=row),
+        );
+        fixture::wait_healthy(&mut cluster);
+    }
+}
