@@ -9,6 +9,7 @@
 //! cargo run --release -p tools --bin bench -- tpcb
 //! cargo run --release -p tools --bin bench -- changes
 //! cargo run --release -p tools --bin bench -- mount --binary target/release/wallaby
+//! cargo run --release -p tools --bin bench -- databases --binary target/release/wallaby
 //! cargo run --release -p tools --bin bench -- pair --a target/release/wallaby --b rqlited
 //! ```
 //!
@@ -18,6 +19,7 @@
 mod bytes;
 mod changes;
 mod cluster;
+mod databases;
 mod mount;
 mod pair;
 mod postgres;
@@ -70,6 +72,8 @@ enum Action {
     Changes(changes::Changes),
     /// Start a local cluster and compare a mount with a plain file and with the HTTP APIs.
     Mount(mount::MountComparison),
+    /// Start a local cluster and measure how its costs grow with the number of databases.
+    Databases(databases::Databases),
     /// Start local clusters of two server binaries and compare them.
     Pair(pair::Pair),
     /// Run a baseline server; used internally by the other commands.
@@ -193,6 +197,7 @@ fn main() -> ExitCode {
             Action::Tpcb(tpcb) => tpcb.run(&runtime),
             Action::Changes(changes) => changes.run(&runtime),
             Action::Mount(mount) => mount.run(&runtime),
+            Action::Databases(databases) => databases.run(),
             Action::Pair(pair) => pair.run(&runtime),
             Action::Serve(kind) => runtime.block_on(kind.serve()).map_err(BoxError::from),
         });

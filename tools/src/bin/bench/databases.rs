@@ -1,0 +1,217 @@
+//! `bench databases`: how the costs of a five-node cluster grow with its number of databases.
+//!
+//! One cluster grows through the steps, so each figure includes what earlier loads left behind.
+
+use std::path::PathBuf;
+use std::sync::OnceLock;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use clap::{Args, value_parser};
+use tools::BoxError;
+use tools::bench::measurement::median;
+use tools::bench::processes;
+use wal_tests::client::Outcome;
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::databases::{at, client, create, execute, holders, query, record, replica_dir};
+use wal_tests::databases::{overhead_bytes, wait_asleep, wait_settled};
+
+use super::seconds;
+
+#[derive(Args)]
+pub(crate) struct Databases {
+    /// The `wallaby` binary of the nodes.
+    #[arg(long, value_name = "FILE")]
+    binary: PathBuf,
+    /// Ascending numbers of databases, separated by commas.
+    #[arg(long, value_delimiter = ',', default_value = "10,100,1000,10000")]
+    steps: Vec<usize>,
+    /// Number of databases that are written at once, by one client each.
+    #[arg(long, default_value_t = 100, value_parser = value_parser!(u16).range(1..))]
+    writers: u16,
+    /// Duration of the idle period and of the writes, in seconds.
+    #[arg(long, default_value_t = 10.0)]
+    seconds: f64,
+    /// The nodes' -memory-limit.
+    #[arg(long, default_value = "512MiB")]
+    memory_limit: String,
+}
+
+impl Databases {
+    pub(crate) fn run(&self) -> Result<(), BoxError> {
+        if self.steps.contains(&0) || !self.steps.is_sorted_by(|a, b| a < b) {
+            return Err("--steps must be positive and ascending".into());
+        }
+        let flags = [
+            "-database-sleep-after=2s",
+            "-memory-limit",
+            &self.memory_limit,
+        ];
+        let mut cluster = ProcessCluster::prepare(NODES, &Formation::Expect, &flags);
+        cluster.use_binary(&self.binary);
+        cluster.start_all(&Formation::Expect);
+        let (time, mut existing) = (seconds(self.seconds)?, 0);
+        println!("Only the default database");
+        idle(&cluster, time);
+        for &count in &self.steps {
+            println!("\n{count} named databases");
+            let names: Vec<String> = (0..count).map(|number| format!("db{number}")).collect();
+            grow(&cluster, &names[existing..]);
+            let written = &names[..count.min(self.writers.into())];
+            fall_asleep(&mut cluster, &names[count.saturating_sub(SAMPLES)..]);
+            fall_asleep(&mut cluster, written);
+            idle(&cluster, time);
+            let sample = &names[..count.min(SAMPLES)];
+            let woken = median_ms(&cluster, sample, |to, name| execute(to, name, INSERT));
+            println!("  first write after sleep: median {woken:.0} ms");
+            write_and_kill(&mut cluster, written, time)?;
+            let started = Instant::now();
+            cluster.start_node(VICTIM);
+            cluster.wait_ready(VICTIM);
+            println!("  killed node ready in {:.2?}", started.elapsed());
+            fall_asleep(&mut cluster, written);
+            disk(&cluster, written);
+            existing = count;
+        }
+        cluster.assert_healthy_logs();
+        Ok(())
+    }
+}
+
+/// Creates databases with one table each. The last ones are created one at a time, and timed.
+fn grow(cluster: &ProcessCluster, names: &[String]) {
+    let (bulk, timed) = names.split_at(names.len().saturating_sub(SAMPLES));
+    let started = Instant::now();
+    thread::scope(|scope| {
+        for (node, address) in cluster.addresses().into_iter().enumerate() {
+            scope.spawn(move || {
+                for name in bulk.iter().skip(node).step_by(NODES) {
+                    create(&address, name);
+                    execute(&address, name, SCHEMA);
+                }
+            });
+        }
+    });
+    let (count, elapsed) = (bulk.len(), started.elapsed());
+    thread::sleep(SETTLE_TIME);
+    let created = median_ms(cluster, timed, create);
+    println!("  create: median {created:.0} ms, after {count} in {elapsed:.1?}");
+    for name in timed {
+        execute(cluster.address(0), name, SCHEMA);
+    }
+}
+
+/// Times one request for each database, at the nodes in turn.
+fn median_ms(cluster: &ProcessCluster, names: &[String], request: impl Fn(&str, &str)) -> f64 {
+    let times = names.iter().enumerate().map(|(turn, name)| {
+        let started = Instant::now();
+        request(cluster.address(turn % NODES), name);
+        started.elapsed().as_secs_f64() * 1e3
+    });
+    median(&times.collect::<Vec<_>>())
+}
+
+fn fall_asleep(cluster: &mut ProcessCluster, names: &[String]) {
+    wait_settled(cluster);
+    for name in names {
+        let record = record(cluster.address(0), name);
+        wait_asleep(cluster, &record);
+    }
+}
+
+fn process_ids(cluster: &ProcessCluster) -> [u32; NODES] {
+    std::array::from_fn(|node| cluster.process_id(node))
+}
+
+fn idle(cluster: &ProcessCluster, time: Duration) {
+    thread::sleep(SETTLE_TIME);
+    let ids = process_ids(cluster);
+    let used = || processes::times(&ids).into_iter().sum::<Duration>();
+    let before = used();
+    thread::sleep(time);
+    let percent = used().saturating_sub(before).div_duration_f64(time) * 100.0 / NODES as f64;
+    let mib = ids.map(|id| processes::resident_bytes(id) >> 20);
+    println!("  idle: {percent:.2}% of a core per node, resident {mib:?} MiB");
+}
+
+/// Writes to all databases for `time`, kills a node, and goes on until each has been written again.
+fn write_and_kill(
+    cluster: &mut ProcessCluster,
+    names: &[String],
+    time: Duration,
+) -> Result<(), BoxError> {
+    let (addresses, killed) = (cluster.addresses(), &OnceLock::new());
+    let results: Result<Vec<_>, _> = thread::scope(|scope| {
+        let targets = names.iter().zip(addresses[..VICTIM].iter().cycle());
+        let writers = targets.map(|(name, to)| scope.spawn(move || write(to, name, killed)));
+        let writers: Vec<_> = writers.collect();
+        thread::sleep(time);
+        let mib = process_ids(cluster).map(|id| processes::peak_resident_bytes(id) >> 20);
+        println!("  {} written at once: peak {mib:?} MiB", names.len());
+        cluster.kill(VICTIM);
+        killed.get_or_init(Instant::now);
+        writers
+            .into_iter()
+            .map(thread::ScopedJoinHandle::join)
+            .collect()
+    });
+    let results = results.map_err(|_| "a writer has failed")?;
+    let writes: u64 = results.iter().map(|it| it.acknowledged).sum();
+    let failed: u64 = results.iter().map(|it| it.failed).sum();
+    println!("  {writes} writes in {time:?}, with pauses of {PAUSE:?}; {failed} failed");
+    let longest = results.iter().map(|it| it.outage).max().unwrap_or_default();
+    println!("  all writable {longest:.2?} after killing a node");
+    Ok(())
+}
+
+/// What the client of one database has seen.
+#[derive(Default)]
+struct Written {
+    acknowledged: u64,
+    /// Counts only until the kill.
+    failed: u64,
+    /// From the kill until a write that began after it was acknowledged.
+    outage: Duration,
+}
+
+fn write(address: &str, name: &str, killed: &OnceLock<Instant>) -> Written {
+    let rows = || query(address, name, "SELECT count(*) FROM t")[0][0].as_u64();
+    let (client, before, mut written) = (client(), rows(), Written::default());
+    loop {
+        let since = killed.get();
+        let outcome = client.execute_sql(&at(address, name), INSERT);
+        let is_done = matches!(outcome, Outcome::Completed(it) if it.error().is_none());
+        written.acknowledged += u64::from(is_done);
+        written.failed += u64::from(!is_done && killed.get().is_none());
+        written.outage = since.map_or(Duration::ZERO, Instant::elapsed);
+        if is_done && since.is_some() {
+            let expected = before.map(|rows| rows + written.acknowledged);
+            assert!(rows() >= expected, "{name} has lost writes");
+            return written;
+        }
+        assert!(written.outage < OUTAGE_MAX, "{name} stays unwritable");
+        thread::sleep(PAUSE);
+    }
+}
+
+fn disk(cluster: &ProcessCluster, names: &[String]) {
+    let mut kib = Vec::new();
+    for record in names.iter().map(|name| record(cluster.address(0), name)) {
+        for node in holders(&record) {
+            kib.push(overhead_bytes(&replica_dir(cluster, node, &record)) as f64 / 1024.0);
+        }
+    }
+    let (median, most) = (median(&kib), kib.iter().copied().fold(0.0, f64::max));
+    println!("  sleeping replica beyond its data: median {median:.0} KiB, at most {most:.0} KiB");
+}
+
+const NODES: usize = 5;
+const VICTIM: usize = NODES - 1;
+const SAMPLES: usize = 21;
+const SCHEMA: &str = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
+const INSERT: &str = "INSERT INTO t(v) VALUES(randomblob(100))";
+/// Each request takes a new connection, and with it a port.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Long enough for databases to fall asleep.
+const SETTLE_TIME: Duration = Duration::from_secs(4);
+const OUTAGE_MAX: Duration = Duration::from_secs(120);
