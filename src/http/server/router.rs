@@ -110,6 +110,10 @@ fn shutdown_response(path: &str, is_read_only: bool) -> Response<Body> {
         return respond::plain_error(&RequestError::OutOfService(reason));
     }
     let error = RequestError::Unknown(reason);
+    // In the platform API, status 409 says that the database exists.
+    if let Some(route) = routes::find(path).filter(|it| it.endpoint == Endpoint::Databases) {
+        return failure::of_database(route, &DatabaseError::Pending(error.to_string()));
+    }
     if routes::find(path).is_some_and(Route::is_hrana) {
         let error = StepError::new(ErrorCode::OutcomeUnknown, error.to_string());
         return hrana::error::step_response(&error);
