@@ -137,7 +137,7 @@ impl Authorizer {
     }
 }
 
-/// Whoever may change the members of the cluster may change those of each database.
+/// A user who may change the members of the cluster may also change those of each database.
 const MEMBERSHIP: &[Permission] = &[
     Permission::Join,
     Permission::JoinReadOnly,
