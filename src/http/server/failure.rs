@@ -24,9 +24,23 @@ pub(crate) fn of_database(route: &Route, cause: &DatabaseError) -> Response<Body
     response(route, status, &cause.to_string())
 }
 
-/// The response if a forwarded request has failed.
+/// The response if a request has failed outside its handler.
 pub(crate) fn of_request(route: &Route, cause: &RequestError) -> Response<Body> {
-    response(route, respond::status(cause), &cause.to_string())
+    let status = match (route.endpoint, respond::status(cause)) {
+        // In the platform API, status 409 says that the database exists.
+        (Endpoint::Databases, StatusCode::CONFLICT) => StatusCode::SERVICE_UNAVAILABLE,
+        (_, status) => status,
+    };
+    response(route, status, &cause.to_string())
+}
+
+/// The response to a request that was interrupted, and may have taken effect.
+pub(crate) fn of_interruption(route: Option<&Route>, reason: String) -> Response<Body> {
+    let cause = RequestError::Unknown(reason);
+    match route {
+        Some(it) if it.is_hrana() || it.endpoint == Endpoint::Databases => of_request(it, &cause),
+        _ => respond::plain_error(&cause),
+    }
 }
 
 /// A response with this status and message.

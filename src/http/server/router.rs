@@ -21,7 +21,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 use http_body::Body as _;
 
 use host::{DatabaseError, DatabaseName, DatabaseRecord, DatabaseState, Identity};
-use replica::{Client, ErrorCode, LoginError, RequestError, StepError, UserDatabases};
+use replica::{Client, LoginError, RequestError, UserDatabases};
 
 use crate::auth::bearer;
 use crate::auth::error::AuthError;
@@ -109,16 +109,7 @@ fn shutdown_response(path: &str, is_read_only: bool) -> Response<Body> {
     if is_read_only {
         return respond::plain_error(&RequestError::OutOfService(reason));
     }
-    let error = RequestError::Unknown(reason);
-    // In the platform API, status 409 says that the database exists.
-    if let Some(route) = routes::find(path).filter(|it| it.endpoint == Endpoint::Databases) {
-        return failure::of_database(route, &DatabaseError::Pending(error.to_string()));
-    }
-    if routes::find(path).is_some_and(Route::is_hrana) {
-        let error = StepError::new(ErrorCode::OutcomeUnknown, error.to_string());
-        return hrana::error::step_response(&error);
-    }
-    respond::plain_error(&error)
+    failure::of_interruption(routes::find(path), reason)
 }
 
 fn add_common_headers(headers: &mut HeaderMap, server: &Server, path: &str) {
@@ -336,7 +327,7 @@ async fn serve_while_permitted(
         Err(revoked) if is_read_only => {
             respond::text(StatusCode::UNAUTHORIZED, &revoked.to_string())
         }
-        Err(revoked) => respond::plain_error(&RequestError::Unknown(revoked.to_string())),
+        Err(revoked) => failure::of_interruption(Some(route), revoked.to_string()),
     };
     if let Some(audited) = audited {
         audited.finish(&response);

@@ -1,12 +1,16 @@
 //! Creating, forking, deleting and undeleting databases.
 
+use std::io::{Read as _, Write as _};
+
 use serde_json::{Value, json};
-use wal_tests::cluster::ProcessCluster;
-use wal_tests::databases::{api, at, client, create, delete, execute, query, record};
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::databases::{API, api, at, client, create, delete, execute, query, record};
 use wal_tests::databases::{replica_dir, summary, token};
 use wal_tests::hrana::{Error, Stream};
 
 use super::tenants::{add, assert_rows, insert, restart, start, wait_replicated, wait_rows};
+use crate::security::raw::connect;
+use crate::security::users::{UsersFile, as_user, harness_user, user};
 
 fn names(address: &str) -> Vec<Value> {
     let list = api(address, "GET", "", &Value::Null).expect_json();
@@ -141,4 +145,33 @@ fn repeated_purge_spares_an_older_database_of_that_name() {
     );
     assert_eq!(status("POST", "/acme/undelete"), 200);
     assert_rows(&cluster, 0, "acme", &["acme", "older"]);
+}
+
+#[test]
+fn interrupted_create_does_not_claim_that_the_database_exists() {
+    let [ann, bob] = ["ann", "bob"].map(|name| user(name, &["databases"]));
+    let users = UsersFile::new(&json!([harness_user(), ann, bob]));
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &["-auth", users.text()]);
+    for name in ["ann", "bob"] {
+        let (mut socket, login) = (connect(cluster.address(0)), as_user(name));
+        let headers = "Host: localhost\r\nExpect: 100-continue\r\nContent-Length: 15";
+        write!(
+            socket,
+            "POST {API} HTTP/1.1\r\n{login}\r\n{headers}\r\n\r\n"
+        )
+        .unwrap();
+        // The handler is running once it asks for the body.
+        let mut interim = [0; 25];
+        socket.read_exact(&mut interim).unwrap();
+        assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
+        match name {
+            "ann" => users.replace(&json!([harness_user(), bob]).to_string()),
+            _ => assert!(cluster.stop(0).success()),
+        }
+        let mut response = String::new();
+        socket.read_to_string(&mut response).unwrap();
+        assert!(response.starts_with("HTTP/1.1 503"), "{name}: {response}");
+        assert!(response.contains(r#"{"error":"#), "{name}: {response}");
+    }
+    assert!(!cluster.data_dir(0).join("databases").exists());
 }
