@@ -62,6 +62,17 @@ pub struct DiskImage {
 }
 
 impl DiskImage {
+    /// The tree below `prefix`, which is empty or ends with a slash.
+    #[must_use]
+    pub fn below(self, prefix: &str) -> Self {
+        let strip = |path: String| path.strip_prefix(prefix).map(str::to_owned);
+        let strip_file = |(path, bytes)| Some((strip(path)?, bytes));
+        Self {
+            dirs: self.dirs.into_iter().filter_map(strip).collect(),
+            files: self.files.into_iter().filter_map(strip_file).collect(),
+        }
+    }
+
     /// Writes the tree to `directory`, which must not exist.
     ///
     /// # Errors

@@ -50,7 +50,7 @@ impl Directory {
     pub(crate) fn create_replica(&self, id: DatabaseId) -> io::Result<()> {
         if !fs::exists(self.0.join(UNSETTLED))? {
             fs::create_dir_all(&self.0)?;
-            sync(&self.0.join(".."))?;
+            self.0.parent().map_or(Ok(()), sync)?;
             fs::create_dir_all(self.0.join(UNSETTLED))?;
         }
         self.trash(id)?;

@@ -185,6 +185,7 @@ fn options(
             "-entry-bytes" => options.database.entry_bytes_max = value.parse()?,
             "-spool-bytes" => options.database.spool_bytes_max = value.parse()?,
             "-reopen-backoff-max" => options.database.reopen_backoff_max = parse_duration(&value)?,
+            "-database-sleep-after" => options.databases.sleep_after = parse_duration(&value)?,
             "-die-with-parent" => platform::die_with_parent()?,
             _ => return Err(format!("unsupported flag {flag}").into()),
         }

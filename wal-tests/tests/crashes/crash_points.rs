@@ -201,7 +201,7 @@ impl Checker {
             let tears = if disk.is_clean() { 1 } else { rounds };
             for round in 0..tears {
                 let tear = Tear::ALL[(index + round) % Tear::ALL.len()];
-                let image = disk.crash(tear, &mut random);
+                let image = disk.crash(tear, &mut random).below(&node_trace.prefix);
                 let with_context = |error: String| {
                     let (name, event) = (&node_trace.name, event.brief());
                     format!("{name}, tear mode {tear:?} after event {index}, {event}: {error}")
@@ -303,6 +303,36 @@ fn crash_at_any_call_keeps_acknowledged_writes() {
     );
     assert!(counters.during_recovery > 0 && counters.failed_recoveries > 0);
     assert!(counters.checks_of_acknowledged > counters.points / 2);
+}
+
+#[test]
+#[ignore = "long: cargo test-all"]
+fn crash_at_sleep_or_wake_keeps_acknowledged_writes() {
+    let (seed, node_trace) = (seed(), scenario::sleeping());
+    // While a replica has a WAL, a crash must leave the mark that makes its node wake it.
+    let (mut disk, mut wal_changes) = (TornDisk::default(), 0);
+    let group = node_trace.prefix.split('/').nth(1).unwrap();
+    let is_mark = |path: &String| path.starts_with("databases/unsettled/") && path.ends_with(group);
+    for (event, _) in &node_trace.events {
+        disk.apply(event);
+        if let Event::Create { path, .. } | Event::Remove { path } = event
+            && path.strip_prefix(&node_trace.prefix) == Some("db.sqlite-wal")
+        {
+            wal_changes += 1;
+            for tear in Tear::ALL {
+                let image = disk.crash(tear, &mut Random::new(seed));
+                assert!(image.files.keys().any(is_mark), "{tear:?}, {wal_changes}");
+            }
+        }
+    }
+    let counters = on_all(|worker, workers, counters| {
+        let rounds = Tear::ALL.len();
+        Checker::new().walk(&node_trace, (worker, workers), rounds, seed, counters)
+    });
+    println!("{counters:?}");
+    wal_tests::count("Crash points: crashes", counters.points);
+    assert!(wal_changes >= 10, "{wal_changes}");
+    assert!(counters.checks_of_acknowledged > counters.points / 3);
 }
 
 /// A node may reject writes after an I/O error, or carry on. Either way, acknowledged writes must

@@ -56,6 +56,7 @@ pub(crate) fn load(dir: &Path) -> (NodeTrace, DiskImage, Expectation) {
     let node_trace = NodeTrace {
         name: dir.display().to_string(),
         node,
+        prefix: String::new(),
         events: Vec::new(),
         expectations: Vec::new(),
         hashes: hashes.collect(),

@@ -10,6 +10,7 @@ use rusqlite::Connection;
 use wal::DatabaseHash;
 use wal_tests::client::{Client, Outcome, Response};
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::databases;
 use wal_tests::raw;
 use wal_tests::scratch;
 use wal_tests::trace::{self, Event};
@@ -43,6 +44,8 @@ pub(crate) struct NodeTrace {
     pub(crate) name: String,
     /// The node's name.
     pub(crate) node: String,
+    /// The path of a named database in the data directory, with a last slash, or else empty.
+    pub(crate) prefix: String,
     /// All events, each with the trace length in bytes after it.
     pub(crate) events: Vec<(Event, u64)>,
     /// Each expectation, with the trace length from which it applies.
@@ -68,6 +71,7 @@ impl NodeTrace {
         let nowhere = "127.0.0.1:1".to_owned();
         let mut options = HostConfig::new(data_dir, nowhere.clone(), nowhere);
         options.node.name = Some(self.node.clone());
+        options.database.is_named = !self.prefix.is_empty();
         options.database.log_segment_bytes = SEGMENT_BYTES;
         options.database.spool_bytes_max = 65_536;
         options.database.open_timeout = Duration::ZERO;
@@ -79,6 +83,8 @@ impl NodeTrace {
 pub(crate) struct Scenario {
     pub(crate) cluster: ProcessCluster,
     name: &'static str,
+    /// The database that the client writes to.
+    database: &'static str,
     client: Client,
     /// A plain SQLite database that runs the same statements, for comparison.
     shadow: Connection,
@@ -105,6 +111,7 @@ impl Scenario {
         Self {
             cluster,
             name,
+            database: "default",
             client: Client::new(Duration::from_secs(10)),
             shadow: Connection::open_in_memory().unwrap(),
             hashes: BTreeMap::from([(0, DatabaseHash::default())]),
@@ -175,6 +182,9 @@ impl Scenario {
         self.mark(&vec![0; self.cluster.size()], 0, 1_000);
         self.cluster.start_node(0);
         self.cluster.wait_ready(0);
+        if self.database != "default" {
+            databases::create(self.cluster.address(0), self.database);
+        }
         let _ = self.verify_snapshot();
         let lengths = self.lengths();
         self.mark(&lengths, self.last, self.last);
@@ -185,7 +195,7 @@ impl Scenario {
     fn write(&mut self, act: impl FnOnce(&Client, &str) -> Option<Option<u64>>) -> bool {
         let leader = self.leader();
         let before = self.lengths();
-        let address = self.cluster.address(leader).to_owned();
+        let address = databases::at(self.cluster.address(leader), self.database);
         let acknowledged = act(&self.client, &address);
         let after = self.lengths();
         let floor = self.last;
@@ -216,7 +226,8 @@ impl Scenario {
     /// `false` if the snapshot is unavailable, which is allowed only with an injected fault.
     fn verify_snapshot(&mut self) -> bool {
         let leader = self.leader();
-        let image = match self.client.snapshot(self.cluster.address(leader)) {
+        let address = databases::at(self.cluster.address(leader), self.database);
+        let image = match self.client.snapshot(&address) {
             Ok(image) => image,
             Err(error) => {
                 assert!(self.has_fault, "{}: {error}", self.name);
@@ -306,6 +317,7 @@ impl Scenario {
         let node_trace = |node: usize| NodeTrace {
             name: format!("{} node{}", self.name, node + 1),
             node: format!("node{}", node + 1),
+            prefix: String::new(),
             events: trace::decode(&std::fs::read(self.trace_file(node)).unwrap()).unwrap(),
             expectations: self.expectations[&node].clone(),
             hashes: self.hashes.clone(),
@@ -375,6 +387,32 @@ pub(crate) fn single_node() -> Vec<NodeTrace> {
     scenario.restart(0);
     scenario.sql(&rows("u", 500, 5, 400));
     scenario.end()
+}
+
+/// A named database is created, and sleeps after each write, with and without compacting its log.
+pub(crate) fn sleeping() -> NodeTrace {
+    let mut scenario = Scenario::prepare("sleeping", 1, None);
+    let flags = ["-database-sleep-after", "200ms"].map(str::to_owned);
+    scenario.cluster.arguments(0).splice(0..0, flags);
+    scenario.database = "acme";
+    scenario.begin();
+    let record = databases::record(scenario.cluster.address(0), "acme");
+    let dir = databases::replica_dir(&scenario.cluster, 0, &record);
+    for sql in [
+        "CREATE TABLE t(id INTEGER PRIMARY KEY, body TEXT)",
+        &rows("t", 100, 150, 2000),
+        &rows("t", 1, 1, 200),
+        "DELETE FROM t WHERE id > 110",
+        "VACUUM",
+    ] {
+        scenario.sql(sql);
+        databases::wait_asleep(&mut scenario.cluster, &record);
+        assert!(databases::overhead_bytes(&dir.join("log")) < 140 << 10);
+    }
+    NodeTrace {
+        prefix: format!("databases/{}/", record["group_id"].as_str().unwrap()),
+        ..scenario.end().remove(0)
+    }
 }
 
 /// A second voter joins from a snapshot, votes and is removed. A read replica installs two
