@@ -196,6 +196,20 @@ impl Databases {
         })
     }
 
+    /// Returns a guard for a write that is acknowledged before it is sent. A move waits for it.
+    pub fn guard_queued_write(&self, guard: &DatabaseGuard) -> Result<DatabaseGuard> {
+        let mut guard = guard.clone();
+        // A move refreshes the catalog before it counts these, so one side notices the other.
+        guard.queued_write = Some(guard.replica.queued_writes.subscribe());
+        let record = self.0.catalog.by_uuid(guard.replica.key.uuid);
+        if guard.is_leader() || record.is_some_and(|it| it.planned().contains(&self.0.nodes.own)) {
+            return Ok(guard);
+        }
+        Err(DatabaseError::unavailable(
+            "the database is moving off this node; send the request again",
+        ))
+    }
+
     /// A follower that is about to be removed takes no new requests, which it could not finish.
     fn should_serve(&self, record: &DatabaseRecord) -> bool {
         let own = &self.0.nodes.own;

@@ -37,6 +37,8 @@ pub(crate) enum Request {
     Discard(GroupKey),
     /// Completes the move in the database's record. A follower returns the name of its leader.
     Move(DatabaseUuid),
+    /// Has a follower that a move will remove send its queued writes, and accept no more.
+    Flush(GroupKey),
     /// Returns a [`Survivor`] if the node has an intact replica.
     Inspect(GroupKey),
     /// Has the node upload the group's last commits if it is the leader. Returns whether it has.

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 
 use super::context::Context;
 use super::messages::{Purpose, Request};
@@ -72,6 +72,24 @@ pub(crate) async fn prepare_all(
     try_join_all(members).await
 }
 
+/// Serves [`Request::Flush`].
+pub(crate) async fn flush(context: &Context, key: GroupKey) -> Result<()> {
+    let refreshed = context.store.refresh().await;
+    if let Some(replica) = context.replicas.get(key) {
+        replica.queued_writes.closed().await;
+    }
+    refreshed
+}
+
+/// Waits for the queued writes of the followers that leave. A leader that leaves hands over first,
+/// so its successor asks it. Failures are ignored, because a tenant must not prevent a move.
+async fn flush_leaving(context: &Context, key: GroupKey, record: &DatabaseRecord) {
+    let (nodes, request) = (context.nodes.list(), Request::Flush(key));
+    let leaving = record.holders().filter(|it| !record.target.contains(it));
+    let asked = leaving.filter(|it| **it != context.nodes.own && nodes.is_healthy(it));
+    join_all(asked.map(|it| context.nodes.call::<()>(it, &request, FLUSH_TIMEOUT))).await;
+}
+
 /// Serves [`Request::Move`].
 pub(crate) async fn complete(context: &Arc<Context>, uuid: DatabaseUuid) -> Result<Option<String>> {
     let current = || async {
@@ -101,6 +119,7 @@ pub(crate) async fn complete(context: &Arc<Context>, uuid: DatabaseUuid) -> Resu
     if record.target.is_empty() || record.key() != Some(key) {
         return Ok(None);
     }
+    flush_leaving(context, key, &record).await;
     let members = prepare_all(context, key, &record.target, &group.members()).await?;
     // Without a quorum, Raft would wait for ever.
     let lost_quorum = async {
@@ -141,4 +160,6 @@ pub(crate) async fn complete(context: &Arc<Context>, uuid: DatabaseUuid) -> Resu
 }
 
 const REQUEST_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// Exceeds the default time for which a transaction may keep writes waiting.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(20);

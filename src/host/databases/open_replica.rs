@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::{Instant, timeout};
 
 use super::messages::Purpose;
@@ -19,6 +19,8 @@ pub(crate) struct OpenReplica {
     pub(crate) database: Database,
     /// Held by the leader from reading the plan of a move until it has recorded the result.
     pub(crate) moving: tokio::sync::Mutex<()>,
+    /// Has a receiver for each write that this node has accepted, and must still send.
+    pub(crate) queued_writes: watch::Sender<()>,
     pub(crate) state: Mutex<ReplicaState>,
 }
 
@@ -61,6 +63,7 @@ impl OpenReplica {
             key,
             database,
             moving: tokio::sync::Mutex::default(),
+            queued_writes: watch::Sender::default(),
             state: Mutex::new(state),
         }
     }
@@ -92,6 +95,7 @@ impl OpenReplica {
 pub struct DatabaseGuard {
     pub(crate) replica: Arc<OpenReplica>,
     purpose: Purpose,
+    pub(crate) queued_write: Option<watch::Receiver<()>>,
 }
 
 impl DatabaseGuard {
@@ -103,6 +107,7 @@ impl DatabaseGuard {
         Self {
             replica: Arc::clone(replica),
             purpose,
+            queued_write: None,
         }
     }
 }

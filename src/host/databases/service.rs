@@ -91,6 +91,7 @@ async fn serve(context: &Arc<Context>, request: Request) -> Bytes {
             encode(&catalog_group::found(context, is_recovery).boxed().await)
         }
         Request::Move(uuid) => encode(&moves::complete(context, uuid).boxed().await),
+        Request::Flush(key) => encode(&moves::flush(context, key).await),
         Request::Inspect(key) => encode(&survivors::inspect(context, key).await),
         Request::Archive(key) => encode(&founding::archive_here(context, key).await),
     }

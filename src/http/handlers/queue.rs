@@ -13,7 +13,7 @@
 //!   an idempotency key, supplied by the client or generated here, so it is applied at most once. A
 //!   request with a VACUUM has no key and is not retried if its outcome is unknown.
 //! * Each database has its own queue, with a worker only while it has requests. They keep a named
-//!   database awake, and are dropped if it is deleted or its replica leaves this node.
+//!   database awake, and delay a move of its replica. They are dropped once the replica is gone.
 
 use std::collections::VecDeque;
 use std::net::Ipv4Addr;

@@ -76,7 +76,12 @@ pub(crate) async fn handle(
     let queue_timeout = parameters.timeout;
     // A client disconnect cannot cancel a queued write, so its statements need a timeout.
     request.statement_timeout.get_or_insert(queue_timeout);
-    let guard = server.named.as_ref().map(|named| named.guard.clone());
+    let (databases, named) = (server.host.databases(), server.named.as_ref());
+    let guard = named.map(|named| databases.guard_queued_write(&named.guard));
+    let guard = match guard.transpose() {
+        Ok(guard) => guard,
+        Err(moving) => return respond::text(StatusCode::SERVICE_UNAVAILABLE, &moving.to_string()),
+    };
     let pushed = server
         .queue()
         .push((request, key), (client, guard), done, queue_timeout)

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::databases::{at, client, execute, holders, query, record, replica_dir};
 use wal_tests::databases::{wait_asleep, wait_settled};
@@ -128,4 +129,44 @@ fn lower_replica_count_on_most_nodes_is_reported_and_removes_nothing() {
             && holders(&record(cluster.address(0), "alpha")) == [0, 1, 2];
         is_safe.then_some(()).ok_or(summary.to_string())
     });
+}
+
+#[test]
+fn move_waits_for_queued_writes() {
+    // The writes stay in their queues for longer than a move takes.
+    let mut cluster = ProcessCluster::start(4, &Formation::Expect, &["-write-queue-timeout=10s"]);
+    wait_voters(&mut cluster, 4);
+    let _ = NAMES.map(|name| add(&cluster, name));
+    wait_settled(&mut cluster);
+    let (first, leaving) = (cluster.address(0).to_owned(), cluster.address(1));
+    let mut held = NAMES.to_vec();
+    held.retain(|name| holders(&record(&first, name)).contains(&1));
+    assert!(held.len() >= 2, "{held:?}");
+    for (number, name) in held.iter().enumerate() {
+        let post = |path, body| {
+            let response = client().send("POST", &at(leaving, name), path, &[], &body);
+            let response = response.unwrap();
+            assert_eq!(response.status, 200, "{}", response.body);
+        };
+        // The node leads one of its databases, and follows in the others.
+        let mut nodes = holders(&record(&first, name)).into_iter();
+        let leader = nodes.find(|node| (*node == 1) == (number == 0)).unwrap();
+        let id = format!("node{}", leader + 1);
+        if client().json(&at(leaving, name), "/leader").unwrap()["id"] != id {
+            post("/leader?wait", json!({ "id": id }));
+        }
+        post(
+            "/db/execute?queue&noleader",
+            json!(["INSERT INTO t VALUES('queued')"]),
+        );
+    }
+    cluster.wait("the removal", |_| match client().remove(&first, "node2") {
+        Ok(response) if response.status == 200 => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    cluster.kill(1);
+    for name in held {
+        wait_rows(&mut cluster, 0, name, &[name, "queued"]);
+    }
+    cluster.assert_healthy_logs();
 }
