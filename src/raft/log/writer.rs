@@ -56,9 +56,10 @@ pub(super) fn start(
         is_stopped: false,
     };
     writer.count_bytes();
+    let span = tracing::Span::current();
     let thread = thread::Builder::new()
         .name("log writer".to_owned())
-        .spawn(move || writer.run());
+        .spawn(move || span.in_scope(|| writer.run()));
     match thread {
         Ok(thread) => {
             let thread = Mutex::new(Some(thread));

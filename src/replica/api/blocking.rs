@@ -13,10 +13,10 @@ use super::tasks::TaskGuard;
 /// `work` continues if this future is dropped, as when a client disconnects. A permit, lease or
 /// lock that covers it must therefore be moved into `work`.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    let guard = TaskGuard::current();
+    let (guard, span) = (TaskGuard::current(), tracing::Span::current());
     let work = move || {
         let _guard = guard;
-        work()
+        span.in_scope(work)
     };
     match tokio::task::spawn_blocking(work).await {
         Ok(done) => done,

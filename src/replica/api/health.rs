@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use tokio::sync::watch;
+use tracing::span::{EnteredSpan, Span};
 
 use super::disk_health::DiskHealth;
 use super::host_health::HostHealth;
@@ -28,6 +29,8 @@ pub(crate) struct Health {
     pub(crate) disk: Arc<DiskHealth>,
     pub(crate) outcomes: Arc<Outcomes>,
     pub(crate) incidents: Arc<Incidents>,
+    /// Has the name of a named database.
+    span: Option<Span>,
 }
 
 impl Health {
@@ -36,6 +39,7 @@ impl Health {
         Self {
             host: Arc::clone(host),
             disk: Arc::new(DiskHealth::new(host.disk_calls.for_database())),
+            span: Some(Span::current()),
             ..Self::default()
         }
     }
@@ -51,7 +55,13 @@ impl Health {
             disk: Arc::clone(&slot.disk),
             outcomes: Arc::clone(&slot.outcomes),
             incidents: Arc::clone(&slot.incidents),
+            span: slot.span.clone(),
         }
+    }
+
+    /// Adds the name of a named database to the log lines of this thread, while the result lives.
+    pub(crate) fn enter_span(&self) -> Option<EnteredSpan> {
+        self.span.clone().map(Span::entered)
     }
 
     /// Fails the replica if `what`, which is about to use it, panics.
@@ -68,6 +78,7 @@ impl Health {
 
     /// Takes the replica or the slot out of service. Only the first reason is kept.
     pub(crate) fn fail(&self, message: String) {
+        let _span = self.enter_span();
         match (set_once(&self.failure, message), &self.slot) {
             (Some(reason), Some(_)) => tracing::error!(reason, "the database has failed"),
             (Some(reason), None) => {

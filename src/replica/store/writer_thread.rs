@@ -160,6 +160,7 @@ impl WriterHandle {
             .stack_size(STACK_BYTES)
             .spawn(move || {
                 context.health.disk.calls.attach_thread();
+                let _span = context.health.enter_span();
                 match Storage::new(&context, lock, hashes, &corrupted) {
                     // If the caller is no longer waiting for the result, the thread is not needed.
                     Ok(storage) if opened.send(Ok(())).is_ok() => {

@@ -144,6 +144,7 @@ impl Worker {
     /// Works until the queue is empty.
     fn run(&self) {
         self.health.disk.calls.attach_thread();
+        let _span = self.health.enter_span();
         while let Some(work) = self.next() {
             // The replica must have failed before `Recorder::wait` returns, or the writer thread
             // would take the record as durable.
