@@ -221,12 +221,17 @@ impl Databases {
         from: RecoverFrom,
     ) -> BoxFuture<'a, Result<String>> {
         Box::pin(async move {
+            let invalid =
+                |why: &str| DatabaseError::Invalid(format!("cannot recover {name:?}: {why}"));
             if name == CATALOG_NAME {
+                if matches!(from, RecoverFrom::Archive) {
+                    return Err(invalid(
+                        "the source of the catalog cannot be chosen; omit it",
+                    ));
+                }
                 self.found_catalog(true).await?;
                 return Ok(CATALOG_RECOVERED.to_owned());
             }
-            let invalid =
-                |why: &str| DatabaseError::Invalid(format!("cannot recover {name:?}: {why}"));
             let record = self.current(name).await?;
             let (group, mut best) = (record.group, None);
             if let Some(id) = group {

@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use wal_tests::client::Client;
-use wal_tests::cluster::ProcessCluster;
-use wal_tests::databases::{api, at, record, replica_dir, summary, token};
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::databases::{api, at, client, delete, record, replica_dir, summary, token};
 use wal_tests::databases::{wait_asleep, wait_settled};
-use wal_tests::hrana::Stream;
+use wal_tests::faulty_cluster::control;
+use wal_tests::hrana::{Error, Stream};
+use wal_tests::process;
 
 use super::tenants::{add, assert_rows, insert, restart, start};
 use super::tenants::{wait_replicated, wait_rows, wait_stored};
@@ -133,4 +135,87 @@ fn peers_file_recovers_the_catalog() {
     insert(&cluster, 0, "acme", "recovered");
     assert_rows(&cluster, 0, "acme", &["acme", "recovered"]);
     cluster.assert_healthy_logs();
+}
+
+#[test]
+fn catalog_without_a_quorum_is_recovered_on_command() {
+    let (mut cluster, records) = asleep(["acme", "deleted"]);
+    let address = cluster.address(0).to_owned();
+    let revoked = token(&address, "acme");
+    let _ = api(&address, "POST", "/acme/auth/rotate", &json!({})).expect_json();
+    let valid = token(&address, "acme");
+    // The last change goes through the survivor, which therefore has all of them.
+    delete(cluster.address(2), "deleted");
+    let recover = || process::run(&["database", "recover", "_catalog", "-yes", "-host", &address]);
+    let needless = format!("{:?}", recover());
+    assert!(needless.contains("needs no recovery"), "{needless}");
+
+    (0..3).for_each(|node| cluster.kill(node));
+    for node in 0..2 {
+        let named = records.each_ref().map(|it| replica_dir(&cluster, node, it));
+        let entries = cluster.data_dir(node).join("databases").read_dir().unwrap();
+        let mut dirs = entries.map(|it| it.unwrap().path());
+        let catalog = dirs.find(|it| it.join("identity").exists() && !named.contains(it));
+        fs::remove_dir_all(catalog.unwrap()).unwrap();
+    }
+    restart(&mut cluster, &[0, 1, 2]);
+    assert_eq!(api(&address, "GET", "", &Value::Null).status, 503);
+    cluster.wait("the status to name the command", |_| {
+        let status = format!("{:?}", process::run(&["status", "-host", &address]));
+        let is_named = status.contains("_catalog") && status.contains("database recover");
+        is_named.then_some(()).ok_or(status)
+    });
+
+    let chosen = api(
+        &address,
+        "POST",
+        "/_catalog/recover",
+        &json!({ "from": "archive" }),
+    );
+    assert_eq!(chosen.status, 400);
+    let recovered = recover();
+    assert!(recovered.status.success(), "{recovered:?}");
+    wait_settled(&mut cluster);
+    for node in cluster.addresses() {
+        let write = |token| {
+            let mut stream = Stream::new().with_token(token);
+            stream.execute(&at(&node, "acme"), "INSERT INTO t VALUES('x')")
+        };
+        write(&valid).unwrap();
+        let error = write(&revoked).unwrap_err();
+        assert!(
+            matches!(error, Error::Status { status: 401, .. }),
+            "{error:?}"
+        );
+        assert_eq!(api(&node, "GET", "/deleted", &Value::Null).status, 404);
+    }
+    add(&cluster, "fresh");
+    // The new catalog does not depend on the survivor.
+    cluster.kill(2);
+    cluster.wait("the catalog", |_| {
+        let response = api(&address, "GET", "", &Value::Null);
+        (response.status == 200).then_some(()).ok_or(response.body)
+    });
+    let _ = api(&address, "POST", "/deleted/undelete", &json!({})).expect_json();
+    wait_rows(&mut cluster, 1, "acme", &["acme", "x", "x", "x"]);
+    for name in ["deleted", "fresh"] {
+        wait_rows(&mut cluster, 1, name, &[name]);
+    }
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn failure_on_a_thread_is_logged_with_the_name_of_its_database() {
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &[]);
+    cluster.use_binary(env!("CARGO_BIN_EXE_node_with_faults").as_ref());
+    restart(&mut cluster, &[0]);
+    add(&cluster, "acme");
+    control(&cluster, 0, "panic SQLite has published the transaction").unwrap();
+    let _ = client().execute_sql(&at(cluster.address(0), "acme"), "INSERT INTO t VALUES('x')");
+    let message = "the database has failed";
+    cluster.wait_log(0, message);
+    let log = cluster.log_text(0);
+    let line = log.lines().find(|it| it.contains(message)).unwrap();
+    assert!(line.contains("name=acme"), "{line}");
+    wait_rows(&mut cluster, 0, "acme", &["acme", "x"]);
 }
