@@ -219,8 +219,9 @@ impl Threads {
         let attaching = Arc::clone(health);
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .on_thread_start(move || attaching.attach_thread())
-            .worker_threads(RAFT_THREADS)
+            .worker_threads(config.raft_threads)
             .thread_name("raft")
+            .thread_keep_alive(SPARE_THREAD_LIFETIME)
             .thread_stack_size(STACK_BYTES)
             .enable_all()
             .build()
@@ -295,8 +296,9 @@ fn stopped(error: &tokio::task::JoinError) -> Error {
     Error::Raft(error.to_string())
 }
 
-/// Raft and QUIC. A third thread would mostly be woken to find no work, at each commit.
-const RAFT_THREADS: usize = 2;
+/// Blocking threads take turns, so periodic work keeps as many alive as it has calls in this time.
+/// Tokio's default would keep dozens, and their memory, after many databases have gone to sleep.
+const SPARE_THREAD_LIFETIME: Duration = Duration::from_millis(1500);
 /// Tasks stop at their next await. Only file I/O can take longer, and is not awaited beyond this.
 const TASK_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// A reachable quorum replies in milliseconds, and a leadership transfer takes one round of votes.
