@@ -9,10 +9,11 @@
 //! variable `WAL_MUTANT` then names the active bug. Without the feature, [`is`] is the constant
 //! `false` and the variable is never read.
 //!
-//! Three candidates are omitted because a second safeguard masks them: applying an entry before the
+//! Four candidates are omitted because a second safeguard masks them: applying an entry before the
 //! local log has it (checkpoints wait for the log), a leader that executes before it has applied
-//! earlier entries (the fence and the lease), and not comparing a received snapshot with its
-//! announced hash (each page is compared). No test shows that those safeguards suffice.
+//! earlier entries (the fence and the lease), a probe that ignores the votes (the lease), and not
+//! comparing a received snapshot with its announced hash (each page is compared). No test shows
+//! that those safeguards suffice.
 
 #[cfg(all(feature = "enabled", not(debug_assertions)))]
 compile_error!("injected bugs must not be compiled into a release build; remove the feature");
@@ -67,6 +68,8 @@ pub enum Bug {
     ReadIndexUnconfirmed,
     /// An acknowledgement confirms every append up to the same log index, even those sent later.
     AcknowledgedByIndex,
+    /// A probe asks one peer too few.
+    ProbeOfMinority,
     /// A linearizable read does not wait until the read index is applied.
     ReadIndexNotAwaited,
     /// The lease of a partitioned leader never expires.
@@ -109,7 +112,7 @@ pub enum Bug {
 
 impl Bug {
     /// Every bug, in declaration order.
-    pub const ALL: [Self; 42] = [
+    pub const ALL: [Self; 43] = [
         Self::AckBeforeSync,
         Self::AckBeforeWrite,
         Self::VoteNotSynced,
@@ -133,6 +136,7 @@ impl Bug {
         Self::LocalReadIndex,
         Self::ReadIndexUnconfirmed,
         Self::AcknowledgedByIndex,
+        Self::ProbeOfMinority,
         Self::ReadIndexNotAwaited,
         Self::LeaseNeverExpires,
         Self::RaftIdReused,
@@ -186,6 +190,7 @@ impl Bug {
                 ("cluster", "isolated_leader_stops_serving_reads")
             }
             Self::AcknowledgedByIndex => ("cluster", "earlier_ack_does_not_confirm_read"),
+            Self::ProbeOfMinority => ("cluster", "read_needs_any_majority"),
             Self::RaftIdReused => ("cluster", "formation::wiped_node_rejoins"),
             Self::HashOfChecksums => ("layers", "database_hash_detects_checksum_collisions"),
             Self::UnknownReportedAsRejected => ("cluster", "discarded_by_higher_term"),

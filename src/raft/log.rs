@@ -42,7 +42,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use tokio::sync::watch;
 use wal::{ClusterId, CommitTime, Position};
 
-use crate::{Entry, log_id_of, position_of};
+use crate::{Entry, Vote, log_id_of, position_of};
 use queue::LogQueue;
 use writer::WriterHandle;
 
@@ -210,6 +210,11 @@ impl Log {
             .last
             .as_ref()
             .map(position_of)
+    }
+
+    /// Returns the last vote, durable or not. Raft acts on no vote before it appears here.
+    pub fn vote(&self) -> Option<Vote> {
+        self.shared.lock().table.metadata.vote
     }
 
     /// Returns the last purged entry.

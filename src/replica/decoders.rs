@@ -18,8 +18,8 @@ use crate::peers::forward::{ForwardedReply, ForwardedRequest, LoadStream};
 use crate::peers::large_results::RowsRequest;
 use crate::peers::snapshot_frame::{self, Pages, ReceiverFrame, SenderFrame};
 use crate::peers::wire::{
-    self, AdoptRequest, AppendReply, AppendStream, Greeting, Heartbeat, JoinRequest, PreVote,
-    SnapshotReply, SnapshotStream, TransferMessage, VoteMessage,
+    self, AdoptRequest, AppendReply, AppendStream, CurrentVote, Greeting, Heartbeat, JoinRequest,
+    PreVote, SnapshotReply, SnapshotStream, TransferMessage, VoteMessage,
 };
 use crate::replica::active_requests::ActiveRequestsQuery;
 use crate::store::identity::Identity;
@@ -71,6 +71,7 @@ fn decoders(kind: Kind) -> [Decoder; 2] {
         Kind::Adopt => call::<AdoptRequest>(),
         Kind::Join => call::<JoinRequest>(),
         Kind::Progress => call::<ProgressRequest>(),
+        Kind::CurrentVote => call::<CurrentVote>(),
         Kind::AppliedIndex => call::<AppliedIndexRequest>(),
         Kind::MatchIndex => call::<MatchIndexRequest>(),
         Kind::MissingPages => call::<MissingPagesRequest>(),

@@ -3,6 +3,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `network`, `append_feed`, `append_frame` | Raft RPCs and log replication |
+//! | `probe` | confirming this leader for a read |
 //! | `quorum` | when a quorum last acknowledged this leader |
 //! | `snapshot_sender`, `snapshot_receiver` | differential snapshot transfer |
 //! | `snapshot_frame`, `snapshot_error`, `transfers` | its wire format, errors and progress |
@@ -19,6 +20,7 @@ mod heartbeats;
 pub(crate) mod invalid_message;
 pub(crate) mod large_results;
 pub(crate) mod network;
+pub(crate) mod probe;
 pub(crate) mod quorum;
 pub(crate) mod session;
 pub(crate) mod snapshot_error;

@@ -153,7 +153,11 @@ fn peer_message(name: &str) -> Vec<u8> {
         "heartbeat request" => [vec![75], append_frame].concat(),
         "heartbeat response" => vec![0, 2, 1, 5, 6, 7],
         "append response" => vec![2, 1, 5, 6, 7],
-        "append request" | "forwardstream request" | "appliedindex request" => Vec::new(),
+        "append request"
+        | "forwardstream request"
+        | "appliedindex request"
+        | "currentvote request" => Vec::new(),
+        "currentvote response" => vec![0, 1, 2, 9, 1],
         "vote request" | "prevote request" => vec![2, 9, 1, 1, 2, 9, 4, 0],
         "vote response" | "prevote response" => vec![0, 2, 9, 1, 1, 0],
         "transfer request" => vec![2, 9, 1, 3, 0],

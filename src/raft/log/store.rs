@@ -157,7 +157,7 @@ impl RaftLogReader<TypeConfig> for Log {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.shared.lock().table.metadata.vote)
+        Ok(self.vote())
     }
 
     async fn get_key_log_ids(

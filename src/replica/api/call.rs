@@ -41,6 +41,7 @@ pub(crate) enum Kind {
     Pages,
     LogPage,
     ActiveRequests,
+    CurrentVote,
 }
 
 impl Kind {

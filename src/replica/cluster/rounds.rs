@@ -13,12 +13,14 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use openraft::ReadPolicy;
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{LinearizableReadError, RaftError};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep_until;
 
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::tasks::Tasks;
+use crate::peers::probe::Prober;
 use crate::peers::quorum::{Quorum, QuorumError};
 use crate::store::Raft;
 use mutants::{self, Bug};
@@ -173,6 +175,8 @@ const SLOW_ROUND: Duration = Duration::from_millis(3);
 const ROUNDS_PER_ROUND_TRIP: u32 = 16;
 /// Limits the rounds while the quorum does not respond.
 const OVERLAP_MAX: usize = 32;
+/// How much longer than two round trips a busy peer may take to reply to a probe.
+const PROBE_MARGIN: Duration = Duration::from_millis(5);
 
 /// The ReadIndex rounds in which a quorum confirms that this node is the leader.
 pub(crate) type Confirmations = Rounds<(), Option<Position>>;
@@ -182,16 +186,18 @@ impl Confirmations {
     pub(crate) fn of(
         tasks: &Tasks,
         raft: Raft,
-        quorum: Quorum,
+        prober: Prober,
         timeout: Duration,
         counters: Arc<Counters<NodeCounter>>,
     ) -> Self {
         let (rounds, runner) = Self::new();
+        let prober = Arc::new(prober);
         let round = move |()| {
-            let (raft, quorum, counters) = (raft.clone(), quorum.clone(), Arc::clone(&counters));
+            let (raft, prober, counters) =
+                (raft.clone(), Arc::clone(&prober), Arc::clone(&counters));
             async move {
                 counters.count(NodeCounter::ReadIndexRounds);
-                let confirmed = confirmed(&raft, &quorum, timeout).await;
+                let confirmed = probed(&raft, &prober, timeout).await;
                 let unconfirmed =
                     |error: &ConfirmError| tracing::debug!(%error, "failed to confirm leadership");
                 confirmed.inspect_err(unconfirmed).ok()
@@ -205,6 +211,29 @@ impl Confirmations {
     /// or `None` if leadership could not be confirmed in time.
     pub(crate) async fn confirm(&self, timeout: Duration) -> Option<Position> {
         self.submit((), timeout).await?
+    }
+}
+
+/// Like [`confirmed`], but sends heartbeats to all members only if a probe fails or is late.
+async fn probed(raft: &Raft, prober: &Prober, timeout: Duration) -> Result<Position, ConfirmError> {
+    let probing = async {
+        // This only fetches the read index. The probe is the proof, and not the lease.
+        let linearizer = raft.get_read_linearizer(ReadPolicy::LeaseRead);
+        let linearizer = tokio::time::timeout(timeout, linearizer).await.ok()?.ok()?;
+        let index = *linearizer.read_log_id().log_id();
+        let config = {
+            let metrics = raft.server_metrics();
+            let metrics = metrics.borrow_watched();
+            (metrics.vote.leader_id == index.leader_id)
+                .then(|| Arc::clone(&metrics.membership_config))?
+        };
+        let probe = prober.prepare(index.leader_id, config.membership())?;
+        let is_confirmed = probe.confirms(probe.round_trip * 2 + PROBE_MARGIN).await;
+        is_confirmed.then(|| position_of(&index))
+    };
+    match probing.await {
+        Some(position) => Ok(position),
+        None => confirmed(raft, &prober.quorum, timeout).await,
     }
 }
 

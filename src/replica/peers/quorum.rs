@@ -55,6 +55,12 @@ impl Quorum {
         self.0.borrow().last_acknowledged(leader, config)
     }
 
+    /// Returns when `leader` sent the last request that `peer` has accepted.
+    pub(crate) fn last_acknowledged_by(&self, peer: u64, leader: LeaderId) -> Option<Instant> {
+        let (of, sent) = *self.0.borrow().0.get(&peer)?;
+        (of == leader).then_some(sent)
+    }
+
     /// Waits until a quorum has acknowledged a request that `leader` sent later than `after`.
     ///
     /// # Errors

@@ -15,6 +15,7 @@ request!(Vote, Control, VoteMessage => VoteResult);
 request!(PreVote, Control, PreVote => VoteResult);
 request!(Transfer, Control, TransferMessage => ());
 request!(Heartbeat, Control, Heartbeat => AppendReply);
+request!(CurrentVote, Control, CurrentVote => Option<WireVote>);
 request!(Append, Data, AppendStream);
 request!(Snapshot, Bulk, SnapshotStream);
 request!(Greeting, Control, Greeting => GreetingReply);
@@ -25,6 +26,10 @@ request!(Adopt, Control, AdoptRequest => ());
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]
 #[error("node name or address is longer than {TEXT_BYTES_MAX} bytes; use a shorter one")]
 pub(crate) struct MemberTooLong;
+
+/// Requests the last vote that the peer has cast or accepted, durable or not.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct CurrentVote;
 
 /// The wire form of a log id.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]

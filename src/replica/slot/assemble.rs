@@ -32,6 +32,7 @@ use crate::parts::settings_leader::SettingsLeader;
 use crate::peers::addresses::Addresses;
 use crate::peers::append_feed::{AwaitedIndex, NAMED_WINDOW_BYTES, WINDOW_BYTES};
 use crate::peers::network::{Network, ReplyValidator};
+use crate::peers::probe::Prober;
 use crate::peers::quorum::Quorum;
 use crate::peers::snapshot_sender::SnapshotSender;
 use crate::replica::Replica;
@@ -227,7 +228,12 @@ impl<'a> Assembly<'a> {
         let confirmations = Confirmations::of(
             &self.tasks,
             raft.clone(),
-            self.quorum.clone(),
+            Prober {
+                endpoint: endpoint.clone(),
+                addresses: Arc::clone(&self.addresses),
+                quorum: self.quorum.clone(),
+                heartbeat_interval: self.slot.options.heartbeat(),
+            },
             self.slot.options.election_timeout() * 2,
             Arc::clone(counters),
         );

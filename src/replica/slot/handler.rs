@@ -33,8 +33,9 @@ use crate::peers::snapshot_error::SnapshotReceiveError;
 use crate::peers::snapshot_frame::ReceiverFrame;
 use crate::peers::transfers::Transfer;
 use crate::peers::wire::{
-    AdoptRequest, AppendReply, AppendStream, Greeting, GreetingReply, Heartbeat, JoinReply,
-    JoinRequest, PreVote, SnapshotStream, TransferMessage, VoteMessage, VoteResult, WireVote,
+    AdoptRequest, AppendReply, AppendStream, CurrentVote, Greeting, GreetingReply, Heartbeat,
+    JoinReply, JoinRequest, PreVote, SnapshotStream, TransferMessage, VoteMessage, VoteResult,
+    WireVote,
 };
 use crate::peers::{append_frame, wire};
 use crate::replica::Replica;
@@ -193,6 +194,10 @@ impl PeerHandler {
             Kind::PreVote => call.serve(|PreVote(it)| self.vote(peer, it, true)).await,
             Kind::Transfer => call.serve(|it| self.transfer(peer, it)).await,
             Kind::Heartbeat => call.serve(|it| self.heartbeat(peer, it)).await,
+            Kind::CurrentVote => {
+                let vote = self.replica()?.cluster.log.vote().map(WireVote::from);
+                call.serve(|CurrentVote| ready(Ok(vote))).await
+            }
             Kind::Forward => self.serve_forwarded(call).await,
             Kind::Progress => call.serve(|it| progress(self.replica(), it)).await,
             Kind::LogPage => call.serve(|it| log_page(self.replica(), it)).await,

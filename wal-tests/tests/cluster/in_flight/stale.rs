@@ -7,7 +7,9 @@ use wal_tests::in_process::{InProcessCluster, Pending, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::subprocess::simulated;
 
-use crate::in_flight::fixture::{assert_unknown, long_lease, others, read, texts, three_nodes};
+use crate::in_flight::fixture::{
+    assert_unknown, long_lease, no_elections, others, read, texts, three_nodes,
+};
 
 /// Requests that change no pages when they run on the old leader's stale state.
 struct Probes {
@@ -204,6 +206,30 @@ fn isolated_leader_stops_serving_reads() {
             "the current leader serves weak reads again"
         );
         let _ = cluster.assert_identical();
+    });
+}
+
+/// The lease is valid throughout, and the leader takes every follower for reachable.
+#[test]
+fn read_needs_any_majority_and_no_less() {
+    simulated(|| {
+        let cluster = InProcessCluster::start(5, 0, no_elections);
+        let leader = cluster.wait_leader();
+        let _ = cluster.commit(leader, &["CREATE TABLE t AS SELECT 'old' AS v"]);
+        for cut in 0..16_u32 {
+            std::thread::sleep(Duration::from_millis(200));
+            for follower in (0..4).filter(|it| cut & 1 << it != 0) {
+                cluster
+                    .links()
+                    .set_pair(leader, (leader + 1 + follower) % 5, Rule::Hold);
+            }
+            let read =
+                cluster.begin_query(leader, Level::Linearizable, "SELECT v FROM t", WAIT_TIMEOUT);
+            std::thread::sleep(Duration::from_millis(200));
+            assert_eq!(read.is_finished(), cut.count_ones() <= 2, "{cut:04b}");
+            cluster.heal();
+            assert_eq!(texts(&cluster.outcome(read).unwrap(), 0), ["old"]);
+        }
     });
 }
 
