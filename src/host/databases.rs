@@ -13,11 +13,13 @@
 //! | `supervisor`, `sleepers` | each node's care for its open and its sleeping replicas |
 //! | `placement`, `catalog_group`, `reconciler` | the decisions of the catalog's leader |
 //! | `summary`, `service`, `admin` | status; requests of peers; requests of operators |
+//! | `decoders` | entry points for a fuzz target |
 
 pub(crate) mod admin;
 mod catalog_group;
 mod catalog_store;
 mod context;
+pub(crate) mod decoders;
 mod directory;
 mod founding;
 mod inventory;

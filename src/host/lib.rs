@@ -59,6 +59,8 @@ pub use access::{Access, Identity, TokenAccess, is_token};
 pub use catalog::Catalog;
 pub use config::{DatabasesConfig, HostConfig};
 pub use databases::admin::{RecoverFrom, Seed};
+#[doc(hidden)]
+pub use databases::decoders::DECODERS;
 pub use databases::messages::DatabaseProblem;
 pub use databases::open_replica::DatabaseGuard;
 pub use databases::summary::{DatabasesSummary, NodeSummary};

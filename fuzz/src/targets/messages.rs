@@ -50,7 +50,10 @@ const EXACT: [(&str, Decoder); 7] = [
     }),
 ];
 
-static MESSAGES: LazyLock<Vec<(String, decoders::Decoder)>> = LazyLock::new(decoders::messages);
+static MESSAGES: LazyLock<Vec<(String, decoders::Decoder)>> = LazyLock::new(|| {
+    let between_hosts = host::DECODERS.map(|(name, decode)| (name.to_owned(), decode));
+    [decoders::messages(), between_hosts.to_vec()].concat()
+});
 
 fn text(error: codec::CodecError) -> String {
     error.to_string()
@@ -200,6 +203,30 @@ fn peer_message(name: &str) -> Vec<u8> {
         "activerequests response" => {
             b"\0\x01\x02id\x01n\x09\x01c\x01\x01u\0\x01\x01q\x01s".to_vec()
         }
+        _ => host_message(name).into(),
+    }
+}
+
+fn host_message(name: &str) -> &'static str {
+    match name {
+        "host request" => {
+            r#"{"Found":{"key":{"uuid":"00000000-0000-0000-0000-000000000001","id":7},"nodes":["n"],
+            "source":{"Fork":{"at":{"secs_since_epoch":9,"nanos_since_epoch":5}}}}}"#
+        }
+        "host response" => r#"{"Err":{"Draining":{"node":"n","left":2}}}"#,
+        "host report" => {
+            r#"{"Ok":{"zone":"z","replicas":3,"has_users":true,"catalog_raft_id":9,"open":2,
+            "has_inventory":true,"has_disk_problem":false,"leaders":1,"broken":[7],
+            "draining":["n"],"problems":[{"database":"d","node":"n","check":"leader",
+            "problem":{"severity":"Warning","cause":"c","remedy":"r"}}]}}"#
+        }
+        "host survivor" => r#"{"Ok":{"last":[2,9,4],"has_quorum":false}}"#,
+        "sleep proposal" => {
+            r#"{"key":{"uuid":"00000000-0000-0000-0000-000000000001","id":7},
+            "idle_min":{"secs":30,"nanos":0},"applied_index":4}"#
+        }
+        "sleep answer" => r#"{"Used":{"secs":1,"nanos":5}}"#,
+        "sleep decision" => r#"{"is_settled":true,"archived":["s3://b",4]}"#,
         _ => panic!("add a sample for the {name}"),
     }
 }

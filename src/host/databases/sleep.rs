@@ -35,7 +35,7 @@ pub(crate) struct Proposal {
 }
 
 #[derive(Deserialize, Serialize)]
-enum Answer {
+pub(super) enum Answer {
     /// A client has used the database this long ago.
     Used(Duration),
     /// The node's own work uses the replica.
@@ -45,7 +45,7 @@ enum Answer {
 }
 
 #[derive(Deserialize, Serialize)]
-struct Decision {
+pub(super) struct Decision {
     /// Whether all members have all commits, the archive has them too, and no check fails.
     is_settled: bool,
     /// The URL of the leader's archive, and the index that it reaches.

@@ -163,7 +163,9 @@ fn spread_leaders(context: &Context, open: &[Arc<OpenReplica>], nodes: &NodeList
     let count = led.clone().count();
     let leads_fewer = |name: &str| {
         let report = nodes.0.get(name).map(|it| &it.report);
-        report.is_some_and(|it| !it.has_disk_problem && it.leaders * 3 / 2 + LEADERS_MARGIN < count)
+        report.is_some_and(|it| {
+            !it.has_disk_problem && it.leaders.saturating_mul(3) / 2 + LEADERS_MARGIN < count
+        })
     };
     for replica in led.filter(|it| it.moving.try_lock().is_ok() && context.is_published(it.key)) {
         let database = replica.database.clone();

@@ -1,0 +1,24 @@
+//! Entry points for fuzzing the messages between hosts. Only tests use this module.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::messages::{Report, Request, Survivor, decode, encode};
+use super::sleep::{Answer, Decision, Proposal};
+use crate::error::Result;
+use replica::decoders::{AnyError, Decoder};
+
+/// The decoders of the messages between hosts. The names are also file names in the fuzz corpus.
+pub const DECODERS: [(&str, Decoder); 7] = [
+    ("host request", round_trip::<Request>),
+    ("host response", round_trip::<Result<Option<String>>>),
+    ("host report", round_trip::<Result<Report>>),
+    ("host survivor", round_trip::<Result<Option<Survivor>>>),
+    ("sleep proposal", round_trip::<Proposal>),
+    ("sleep answer", round_trip::<Answer>),
+    ("sleep decision", round_trip::<Decision>),
+];
+
+fn round_trip<T: DeserializeOwned + Serialize>(bytes: &[u8]) -> Result<Vec<u8>, AnyError> {
+    Ok(encode(&decode::<T>(bytes)?).to_vec())
+}
