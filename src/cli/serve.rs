@@ -128,8 +128,9 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     let what = "cannot start the thread that releases free memory";
     allocator::release_periodically(config.host.memory)
         .map_err(|source| ServeError::System { what, source })?;
+    let http_threads = divide_cpus(&mut config.host);
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(worker_threads())
+        .worker_threads(http_threads)
         .enable_all()
         .thread_name("wallaby-http")
         .thread_stack_size(STACK_BYTES)
@@ -144,11 +145,20 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     served
 }
 
+/// Sets the number of Raft threads, and returns that of the HTTP workers.
+///
+/// Raft threads wake each other to share work, which takes the CPUs of a small machine from the
+/// threads that have some.
+///
 /// Short queries run on the workers, except on one that stays free in case the disk hangs. A small
 /// machine gets an additional worker, so that queries can still use every CPU.
-fn worker_threads() -> usize {
+fn divide_cpus(host: &mut host::HostConfig) -> usize {
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-    cpus + usize::from(cpus <= SMALL_MACHINE_CPUS)
+    if cpus > SMALL_MACHINE_CPUS {
+        return cpus;
+    }
+    host.raft_threads = 1;
+    cpus + 1
 }
 
 /// Opens the node, serves HTTP, and shuts both down in reverse order.

@@ -33,6 +33,8 @@ pub struct HostConfig {
     pub credential_store: Option<Arc<dyn CredentialStore>>,
     /// The maximum number of reader threads.
     pub readers: usize,
+    /// The number of threads for Raft and QUIC.
+    pub raft_threads: usize,
     /// Bytes that SQLite may allocate in this process.
     pub heap_bytes_max: u64,
     /// The disk space for large results, sorts and statement journals.
@@ -87,12 +89,15 @@ impl HostConfig {
             sockets: Arc::new(SystemSockets),
             credential_store: None,
             readers: memory.readers(),
+            raft_threads: RAFT_THREADS,
             heap_bytes_max: memory.heap_bytes(),
             spill_bytes_max: SPILL_BYTES_MAX,
         }
     }
 }
 
+/// A third thread would mostly be woken to find no work, at each commit.
+const RAFT_THREADS: usize = 2;
 /// A connection takes two or three round trips, and a lost packet adds about three.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Enough to sort the largest transaction of 4 GiB, and to keep its journal.

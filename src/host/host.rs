@@ -60,7 +60,7 @@ impl Host {
 
     async fn start(config: &Arc<HostConfig>) -> Result<Self, Error> {
         let (slots, health) = (Arc::<Slots>::default(), Arc::<HostHealth>::default());
-        let threads = Threads::start(&slots, &health)?;
+        let threads = Threads::start(config, &slots, &health)?;
         let runtime = threads.runtime.handle().clone();
         let opening = open_default(Arc::clone(config), Arc::clone(&slots), health);
         match runtime
@@ -215,7 +215,11 @@ impl Host {
 }
 
 impl Threads {
-    fn start(slots: &Arc<Slots>, health: &Arc<HostHealth>) -> Result<Self, Error> {
+    fn start(
+        config: &HostConfig,
+        slots: &Arc<Slots>,
+        health: &Arc<HostHealth>,
+    ) -> Result<Self, Error> {
         let attaching = Arc::clone(health);
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .on_thread_start(move || attaching.attach_thread())

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
-use tokio::runtime::Handle;
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::checks::Problem;
 use pages::DiskCalls;
@@ -44,8 +44,13 @@ impl HostHealth {
     /// Permits a query on the calling worker thread. Returns `None` if that could leave the runtime
     /// without a worker, because any query may meet a hung disk.
     pub(crate) fn inline_read(&self) -> Option<InlineRead<'_>> {
-        // A program that chooses a single thread has no worker to keep free.
-        let workers = Handle::current().metrics().num_workers().max(2);
+        let runtime = Handle::current();
+        let workers = match (runtime.runtime_flavor(), runtime.metrics().num_workers()) {
+            // Such a program has no worker to keep free.
+            (RuntimeFlavor::CurrentThread, _) => 2,
+            (_, 1) => return None,
+            (_, workers) => workers,
+        };
         let is_full = |others: &mut usize| *others + 1 >= workers;
         let mut others = self.inline_reads.lock();
         if is_full(&mut others) {
