@@ -12,6 +12,7 @@ pub(crate) mod forward;
 pub(crate) mod options;
 pub mod parameters;
 pub(crate) mod redirect;
+pub(crate) mod repoll;
 pub(crate) mod respond;
 pub(crate) mod router;
 pub mod routes;

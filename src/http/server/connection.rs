@@ -23,6 +23,7 @@ use host::{DatabaseError, Location};
 
 use crate::server::activity::{Activity, ConnectionTimeout, ShutdownSignal, TrackedStream};
 use crate::server::budget::{Budget, ClientId, EvictionDelay, Holder, Lease, Resource};
+use crate::server::repoll::Repolled;
 use crate::server::respond;
 use crate::server::router;
 use crate::server::state::{Named, Server};
@@ -229,7 +230,7 @@ impl Connections {
         let result = loop {
             tokio::select! {
                 biased;
-                result = connection.as_mut() => break result,
+                result = Repolled::new(connection.as_mut()) => break result,
                 Some(close) = close_signals.next() => match close {
                     Close::Now(reason) => {
                         tracing::debug!(%reason, "closing HTTP connection");
