@@ -145,7 +145,10 @@ impl Peer {
                 .await?;
             writer.finish();
             match reader.next().await? {
-                Some(reply) => Ok((reply, version)),
+                Some(reply) => {
+                    reader.finish();
+                    Ok((reply, version))
+                }
                 None => Err(TransportError::Closed {
                     addr: self.link.addr.to_string(),
                     reason: "the stream ended without a reply".to_owned(),

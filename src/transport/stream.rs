@@ -1,6 +1,8 @@
 //! Reads and writes frames on a QUIC stream.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::{Context, Waker};
 
 use bytes::{Bytes, BytesMut};
 use quinn::{RecvStream, SendStream};
@@ -220,6 +222,13 @@ impl FrameReader {
                 None => return Ok(None),
             }
         }
+    }
+
+    /// Drops the reader after the last frame. If the stream's end stayed unread, quinn would ask
+    /// the sender to stop, which doubles the packets of a short request.
+    pub(super) fn finish(mut self) {
+        let end = pin!(self.stream.read_chunk(1, true));
+        drop(end.poll(&mut Context::from_waker(Waker::noop())));
     }
 
     pub(super) fn stop(mut self, code: CloseCode) {
