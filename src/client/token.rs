@@ -32,6 +32,10 @@ enum Action {
         /// How long the token is valid, such as 12h, 30d or 2w.
         #[arg(long, value_name = "DURATION", default_value = "never")]
         expires: String,
+        /// Consistency of the reads of libSQL clients; see `wallaby help consistency`.
+        #[arg(long, value_name = "LEVEL", default_value = "linearizable",
+            value_parser = ["linearizable", "weak"])]
+        libsql_level: String,
     },
     /// Revoke all tokens of a database.
     Revoke {
@@ -51,6 +55,7 @@ pub fn run(flags: &TokenFlags) -> Result<(), ClientError> {
             name,
             read_only,
             expires,
+            libsql_level: level,
         } => {
             let access = if *read_only {
                 "read-only"
@@ -58,7 +63,9 @@ pub fn run(flags: &TokenFlags) -> Result<(), ClientError> {
                 "full-access"
             };
             let expires = percent_encode(expires);
-            let operation = format!("/auth/tokens?authorization={access}&expiration={expires}");
+            let operation = format!(
+                "/auth/tokens?authorization={access}&expiration={expires}&libsql_level={level}"
+            );
             let reply = cluster.post_idempotent(&path(name, &operation)?, &json!({}))?;
             report(text(&reply["jwt"]), &reply);
         }

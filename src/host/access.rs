@@ -13,7 +13,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use crate::{Catalog, DatabaseError, DatabaseRecord, DatabaseUuid, Databases, Host};
 use replica::{Authorizer, Client, Credentials, DatabaseScope, LoginError};
-use replica::{Permission, UserDatabases};
+use replica::{Permission, SessionLevel, UserDatabases};
 use token::Token;
 pub use token::{TokenAccess, is_token};
 
@@ -95,6 +95,7 @@ impl Access<'_> {
         self,
         name: &str,
         access: TokenAccess,
+        level: SessionLevel,
         lifetime: Option<Duration>,
     ) -> Result<String, DatabaseError> {
         static WARNING: Once = Once::new();
@@ -117,6 +118,7 @@ impl Access<'_> {
             uuid: record.uuid,
             generation: record.token_generation,
             access,
+            level,
             expires_at: lifetime.map(|it| now().saturating_add(it).as_secs().saturating_add(1)),
         };
         Ok(token.sign(&secret))
@@ -183,6 +185,10 @@ impl DatabaseScope for Scope {
             Ok(token) if token.uuid == self.uuid => token.access.permissions(),
             _ => &[],
         }
+    }
+
+    fn token_level(&self, token: &str) -> SessionLevel {
+        check(&self.catalog, token).map_or(SessionLevel::default(), |token| token.level)
     }
 }
 

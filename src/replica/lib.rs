@@ -31,7 +31,7 @@ mod store;
 
 pub use api::active_requests::{ActiveRequest, ActiveRequestReport, ActiveRequests, RequestInfo};
 pub use api::audit::{AUDIT_TARGET, AuditEvent, AuditKind};
-pub use api::auth::{DatabaseScope, PasswordCheck, UserDatabases, address_group};
+pub use api::auth::{DatabaseScope, PasswordCheck, SessionLevel, UserDatabases, address_group};
 pub use api::authorizer::Authorizer;
 pub use api::blocking::blocking;
 pub use api::bounded_queue::BoundedQueue;

@@ -7,6 +7,7 @@
 //! | `sub` | the UUID of the database, which another database of the same name does not have |
 //! | `gen` | the token generation of the database, which a revocation raises |
 //! | `exp` | the expiry, if there is one |
+//! | `libsql_level` | `weak`, or absent for linearizable reads |
 //! | `iss` | `wallaby` |
 
 use std::collections::BTreeMap;
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ed25519;
 use crate::DatabaseUuid;
-use replica::Permission;
+use replica::{Permission, SessionLevel};
 
 /// What a token allows on its database.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
@@ -49,6 +50,7 @@ pub(super) struct Token {
     pub(super) uuid: DatabaseUuid,
     pub(super) generation: u64,
     pub(super) access: TokenAccess,
+    pub(super) level: SessionLevel,
     /// In seconds since 1970.
     pub(super) expires_at: Option<u64>,
 }
@@ -64,6 +66,8 @@ struct Claims {
     generation: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     exp: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    libsql_level: Option<SessionLevel>,
     iss: String,
 }
 
@@ -99,6 +103,7 @@ impl Token {
             sub: self.uuid.to_string(),
             generation: self.generation,
             exp: self.expires_at,
+            libsql_level: Some(self.level).filter(|it| *it != SessionLevel::default()),
             iss: ISSUER.to_owned(),
         }
     }
@@ -139,6 +144,7 @@ impl Token {
             uuid: claims.sub.parse().ok()?,
             generation: claims.generation,
             access,
+            level: claims.libsql_level.unwrap_or_default(),
             expires_at: claims.exp,
         })
     }
@@ -171,6 +177,7 @@ mod tests {
             uuid: DatabaseUuid::CATALOG,
             generation: 3,
             access: TokenAccess::ReadOnly,
+            level: SessionLevel::Weak,
             expires_at: Some(1),
         }
     }

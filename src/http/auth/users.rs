@@ -15,6 +15,7 @@
 //! | `databases` | names, `default` or `*`; without it the default database, or with `all` any |
 //! | `time_limit` | how long the statements of a request may run; defaults to that of `*` |
 //! | `hold_limit` | replaces `-transaction-hold-timeout`; defaults to that of `*` |
+//! | `libsql_level` | `linearizable` or `weak`, for libSQL's reads; not inherited from `*` |
 //!
 //! Other fields are ignored with a warning. If two entries have the same name, the later one wins.
 //!
@@ -38,7 +39,8 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, error::Category};
 
 use replica::{
-    CredentialStore, Credentials, FileWatcher, PasswordCheck, Permission, UserDatabases,
+    CredentialStore, Credentials, FileWatcher, PasswordCheck, Permission, SessionLevel,
+    UserDatabases,
 };
 
 use crate::auth::password::{Hash, PasswordError};
@@ -111,6 +113,9 @@ pub enum EntryError {
     /// The limit with this name is not a duration.
     #[error("`{0}` must be a duration with a unit, such as \"5s\", or \"0s\" for no limit")]
     InvalidLimit(&'static str),
+    /// `libsql_level` is not a level that a session can have.
+    #[error("`libsql_level` must be \"linearizable\" or \"weak\"")]
+    InvalidLevel,
     /// `databases` is not a list of names.
     #[error(
         "`databases` must be an array of database names (lowercase letters, digits and dashes), \
@@ -168,11 +173,12 @@ struct User {
     limits: Limits,
 }
 
-/// What an entry permits, and where.
+/// What an entry permits, where, and at which level it reads.
 #[derive(Default)]
 struct Grant {
     permissions: Permissions,
     databases: UserDatabases,
+    level: SessionLevel,
 }
 
 /// The limits that an entry sets. Zero means no limit.
@@ -211,6 +217,8 @@ struct Entry {
     time_limit: Option<Box<Value>>,
     #[serde(default)]
     hold_limit: Option<Box<Value>>,
+    #[serde(default)]
+    libsql_level: Option<Box<Value>>,
     #[serde(flatten)]
     unknown: BTreeMap<String, IgnoredAny>,
 }
@@ -330,6 +338,15 @@ impl CredentialStore for Users {
         own.or(table.limits.time).filter(|limit| !limit.is_zero())
     }
 
+    fn session_level(&self, username: Option<&str>) -> SessionLevel {
+        let table = self.table.read();
+        let grant = match username {
+            Some(username) => table.users.get(username).map(|user| &user.grant),
+            None => Some(&table.anonymous),
+        };
+        grant.map(|grant| grant.level).unwrap_or_default()
+    }
+
     fn hold_limit(&self, username: Option<&str>) -> Option<Duration> {
         let table = self.table.read();
         let own = username.and_then(|username| table.users.get(username)?.limits.hold);
@@ -404,7 +421,7 @@ impl Table {
                     "ignoring an unknown field in the users file");
             }
             let permissions = permissions(file, position, entry);
-            let grant = Grant::new(permissions, entry.databases.as_deref()).map_err(failed)?;
+            let grant = Grant::new(permissions, entry).map_err(failed)?;
             let limits = Limits {
                 time: parse_limit("time_limit", entry.time_limit.as_deref()).map_err(failed)?,
                 hold: parse_limit("hold_limit", entry.hold_limit.as_deref()).map_err(failed)?,
@@ -461,7 +478,9 @@ impl Grant {
         Permission::Ui,
     ];
 
-    fn new(mut permissions: Permissions, names: Option<&Value>) -> Result<Self, EntryError> {
+    fn new(mut permissions: Permissions, entry: &Entry) -> Result<Self, EntryError> {
+        let (names, level) = (entry.databases.as_deref(), entry.libsql_level.as_deref());
+        let level = level.map_or(Ok(SessionLevel::default()), SessionLevel::deserialize);
         let names = names.map(BTreeSet::<String>::deserialize).transpose();
         let is_valid = |name: &String| {
             [ALL_DATABASES, UserDatabases::DEFAULT_NAME].contains(&name.as_str())
@@ -480,6 +499,7 @@ impl Grant {
         Ok(Self {
             permissions,
             databases,
+            level: level.map_err(|_| EntryError::InvalidLevel)?,
         })
     }
 

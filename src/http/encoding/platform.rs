@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use archive::timestamp;
 use host::{DatabaseError, RecoverFrom, Seed, TokenAccess};
+use replica::SessionLevel;
 
 use crate::encoding::duration;
 
@@ -106,6 +107,15 @@ pub(crate) fn token_access(text: Option<&str>, body: &[u8]) -> Result<TokenAcces
         None | Some("full-access") => Ok(TokenAccess::ReadWrite),
         Some("read-only") => Ok(TokenAccess::ReadOnly),
         Some(other) => Err(invalid("authorization", other, "full-access or read-only")),
+    }
+}
+
+/// Parses the parameter `libsql_level`.
+pub(crate) fn token_level(text: Option<&str>) -> Result<SessionLevel, DatabaseError> {
+    match text {
+        None | Some("linearizable") => Ok(SessionLevel::Linearizable),
+        Some("weak") => Ok(SessionLevel::Weak),
+        Some(other) => Err(invalid("libsql_level", other, "linearizable or weak")),
     }
 }
 

@@ -118,7 +118,10 @@ impl Operation {
             (_, "pretty" | "timeout")
                 | (Self::List, "deleted" | "group")
                 | (Self::Delete, "purge")
-                | (Self::IssueToken, "authorization" | "expiration")
+                | (
+                    Self::IssueToken,
+                    "authorization" | "expiration" | "libsql_level"
+                )
         )
     }
 }
@@ -150,8 +153,9 @@ impl Call<'_> {
             Operation::IssueToken => {
                 let access = platform::token_access(parameter("authorization"), body)?;
                 let lifetime = platform::token_lifetime(parameter("expiration"))?;
+                let level = platform::token_level(parameter("libsql_level"))?;
                 let issuer = self.server.host.access();
-                json!({ "jwt": issuer.issue_token(name, access, lifetime).await? })
+                json!({ "jwt": issuer.issue_token(name, access, level, lifetime).await? })
             }
             Operation::RevokeTokens => databases.revoke_tokens(name).await.map(|()| json!({}))?,
             Operation::Undelete => {

@@ -92,6 +92,9 @@ components:
       schema: {enum: [full-access, read-only], default: full-access}}
     expiration: {name: expiration, in: query,
       schema: {type: string, default: never, examples: [2w1d30m]}}
+    libsql_level: {name: libsql_level, in: query,
+      schema: {enum: [linearizable, weak], default: linearizable},
+      description: The consistency level of the token's reads over libSQL's protocol.}
   requestBodies:
     NewDatabase:
       required: true
@@ -326,6 +329,10 @@ components:
             additionalProperties: {type: [integer, 'null']}
     Nodes:
       description: The members, keyed by ID or, with ver=2, as an array.
+      headers:
+        Wallaby-Database:
+          description: The name of the database, unless it is the default one.
+          schema: {type: string}
       content:
         application/json:
           schema:

@@ -537,6 +537,7 @@ paths:
       parameters:
         - $ref: '#/components/parameters/authorization'
         - $ref: '#/components/parameters/expiration'
+        - $ref: '#/components/parameters/libsql_level'
       responses:
         '200': {$ref: '#/components/responses/Token'}
         '4XX': {$ref: '#/components/responses/Rejected'}

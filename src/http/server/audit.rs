@@ -141,7 +141,7 @@ fn is_administrative(endpoint: Endpoint, method: &Method) -> bool {
 }
 
 /// The parameters that determine what a request affects. Any other could be a client's secret.
-const LOGGED_PARAMETERS: [&str; 7] = [
+const LOGGED_PARAMETERS: [&str; 8] = [
     "replace",
     "fmt",
     "tables",
@@ -149,4 +149,5 @@ const LOGGED_PARAMETERS: [&str; 7] = [
     "purge",
     "authorization",
     "expiration",
+    "libsql_level",
 ];

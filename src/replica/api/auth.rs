@@ -148,6 +148,18 @@ impl UserDatabases {
     }
 }
 
+/// The consistency level of a session's reads. libSQL's clients cannot send one, so it belongs to
+/// their credentials.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum SessionLevel {
+    /// The leader confirms its leadership with a quorum.
+    #[default]
+    Linearizable,
+    /// The leader relies on its lease.
+    Weak,
+}
+
 /// What authorization needs to know about a named database.
 pub trait DatabaseScope: fmt::Debug + Send + Sync {
     /// The name of the database, or an empty one if this node does not know it.
@@ -155,6 +167,9 @@ pub trait DatabaseScope: fmt::Debug + Send + Sync {
 
     /// The permissions that `token` grants on the database now.
     fn token_permissions(&self, token: &str) -> &'static [Permission];
+
+    /// The level that `token` was issued with.
+    fn token_level(&self, token: &str) -> SessionLevel;
 }
 
 /// What a credential store knows about a password without computing a hash.
@@ -207,6 +222,11 @@ pub trait CredentialStore: fmt::Debug + Send + Sync {
     /// for anonymous clients.
     fn time_limit(&self, _username: Option<&str>) -> Option<Duration> {
         None
+    }
+
+    /// The level of this user, or with `None` that of anonymous clients.
+    fn session_level(&self, _username: Option<&str>) -> SessionLevel {
+        SessionLevel::default()
     }
 
     /// The user's own [`hold_timeout`](crate::TransactionLimits::hold_timeout), if it has one.

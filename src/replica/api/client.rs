@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::audit::AuditEvent;
-use super::auth::{Credentials, Permission, UserDatabases, address_group};
+use super::auth::{Credentials, Permission, SessionLevel, UserDatabases, address_group};
 use super::authorizer::Authorizer;
 use super::logins::LoginError;
 use sql::CancelToken;
@@ -151,6 +151,16 @@ impl Client {
     /// How long a transaction may keep other writers waiting, if the client has its own limit.
     pub(crate) fn hold_limit(&self) -> Option<Duration> {
         self.0.authorizer.store()?.hold_limit(self.user())
+    }
+
+    /// The level of the client's reads in a session.
+    pub(crate) fn session_level(&self) -> SessionLevel {
+        let authorizer = &self.0.authorizer;
+        let level = match self.caller().and_then(Credentials::token) {
+            Some((_, token)) => authorizer.scope.as_ref().map(|it| it.token_level(token)),
+            None => authorizer.store().map(|it| it.session_level(self.user())),
+        };
+        level.unwrap_or_default()
     }
 
     /// Also applies the time limit of the node that forwarded the request.

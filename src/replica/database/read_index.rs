@@ -57,7 +57,7 @@ pub(super) async fn read_index(
         key,
         |replica, route, left| async move {
             match route {
-                Route::Local => replica.reads.confirmed().await,
+                Route::Local => replica.reads.read_index(index_key.purpose).await,
                 Route::Remote { .. } if mutants::is(Bug::LocalReadIndex) => replica
                     .cluster
                     .applied_state

@@ -102,7 +102,8 @@ struct Runner {
 
 impl Database {
     /// Runs steps in a session. Queries outside a transaction are linearizable, and transactions
-    /// are strictly serializable.
+    /// are strictly serializable, except for the readers of a client with a weak
+    /// [`SessionLevel`](crate::SessionLevel).
     ///
     /// # Errors
     ///

@@ -11,10 +11,13 @@
 //! that index is applied *and visible to readers*, and only then begins the SQLite read
 //! transaction. A pause of any node can therefore delay the read, but never make it stale. If the
 //! leader changes before the index is applied, the node requests a new one, as does every retry.
-//! See `service/read_index.rs`.
+//! See `database/read_index.rs`.
 //!
 //! A weak read checks the leader's lease again *after* reading. Otherwise a leader that was paused
 //! between the check and the read, and deposed in the meantime, would return stale data.
+//!
+//! The weak read of a session may keep its connection, so it stays on the receiving node. It works
+//! like a linearizable one, except that the leader vouches for the read index with its lease.
 //!
 //! Any read can specify a minimum log index, taken from the response to an earlier write. The
 //! serving node waits, up to the client's timeout, until it has applied that index. This gives
@@ -26,8 +29,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
+use openraft::{Instant as _, ReadPolicy};
 use tokio::sync::oneshot;
 
 use super::restore::PENDING;
@@ -43,8 +46,9 @@ use crate::parts::restore::Restore;
 use crate::peers::forward::{ReadPurpose, Run};
 use crate::store::write::served;
 use mutants::Bug;
-use raft::{LeaderId, Payload, ProposalResponder};
+use raft::{LeaderId, Payload, ProposalResponder, position_of};
 use sql::{CancelToken, HeldReader, Program, Reply};
+use transport::BoxFuture;
 use wal::Position;
 
 /// Identifies the reads that can share one ReadIndex request.
@@ -349,6 +353,33 @@ impl Reads {
         }
         self.is_restore_ruled_out.store(true, Ordering::Release);
         Ok(())
+    }
+
+    /// On the leader, returns the position that a node must apply before it serves a read.
+    pub(crate) async fn read_index(&self, purpose: ReadPurpose) -> Result<Position, LeaderError> {
+        if purpose != ReadPurpose::WeakQuery {
+            return self.confirmed().await;
+        }
+        let committed = self.committed().await;
+        let leased = self.leader_id_if_leased().map(|it| (it.term, it.node_id));
+        committed
+            .filter(|it| Some((it.term, it.node)) == leased)
+            .ok_or(LeaderError::NotLeader)
+    }
+
+    /// The leader's commit position. The applied one is not enough: a follower may be ahead of it,
+    /// and a client that has seen a write there must see it everywhere.
+    async fn committed(&self) -> Option<Position> {
+        let applied = self.cluster.applied_state.positions().applied;
+        // Asking Raft's core takes two thread handoffs, which is more than most queries take.
+        if applied == self.cluster.log.last() {
+            return applied;
+        }
+        let asking: BoxFuture<'_, _> =
+            Box::pin(self.cluster.raft.get_read_linearizer(ReadPolicy::LeaseRead));
+        let timeout = self.cluster.options.election_timeout();
+        let linearizer = tokio::time::timeout(timeout, asking).await;
+        Some(position_of(linearizer.ok()?.ok()?.read_log_id().log_id()))
     }
 
     /// On the leader, confirms leadership with a quorum and returns the read index.

@@ -115,6 +115,8 @@ pub(crate) enum ReadPurpose {
     Readiness,
     /// A client's change feed.
     Changes,
+    /// A session's weak read, for which the leader's lease replaces the quorum round.
+    WeakQuery,
 }
 
 /// The result of a successful [`Operation`].
@@ -207,7 +209,7 @@ impl Operation {
             Self::Load { .. } => (&[Load], "load"),
             Self::ReadIndex(purpose) => match purpose {
                 ReadPurpose::Backup => (&[Backup], "backup"),
-                ReadPurpose::Query => (&[Query], "query"),
+                ReadPurpose::Query | ReadPurpose::WeakQuery => (&[Query], "query"),
                 ReadPurpose::Request => (&[Query, Execute], "Request"),
                 ReadPurpose::Readiness => (&[], "readyz"),
                 ReadPurpose::Changes => (&[Permission::Changes], "changes"),

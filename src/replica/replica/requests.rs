@@ -133,9 +133,9 @@ impl Replica {
         // Rare operations are boxed, to keep the future of every write small.
         match work {
             Operation::Run(run) => self.serve(*run, timeout).await.map(OperationResult::Sql),
-            Operation::ReadIndex(_) => {
+            Operation::ReadIndex(purpose) => {
                 self.restore.check_readable()?;
-                let position = self.reads.confirmed().await?;
+                let position = self.reads.read_index(purpose).await?;
                 self.awaited.record(position.index);
                 Ok(OperationResult::Index(log_id_of(position).into()))
             }

@@ -5,6 +5,7 @@ mod batons;
 mod cursor;
 mod malformed;
 mod requests;
+mod weak_reads;
 
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};

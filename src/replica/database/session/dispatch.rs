@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::Runner;
 use super::remote::{send, send_to_member};
-use crate::api::auth::Permission;
+use crate::api::auth::{Permission, SessionLevel};
 use crate::api::outcomes::{Attempt, RequestClass, first_fault};
 use crate::api::session::{TransactionHandle, TransactionId, TransactionState};
 use crate::api::{RequestError, SqlRequest};
@@ -103,7 +103,10 @@ impl Runner {
     /// Runs steps on a reader of this node, once it has caught up with the leader.
     async fn read(&self, deadline: Instant) -> Dispatched {
         let index_key = ReadIndexKey {
-            purpose: ReadPurpose::Query,
+            purpose: match self.client.session_level() {
+                SessionLevel::Linearizable => ReadPurpose::Query,
+                SessionLevel::Weak => ReadPurpose::WeakQuery,
+            },
             caller: self.owner.caller.clone(),
         };
         // libSQL's clients do not try another node, so the read waits until a leader is elected.

@@ -124,6 +124,7 @@ fn platform_api_rejects_what_it_cannot_honour() {
         ("PATCH", "/a/configuration", json!({}), 400),
         ("POST", "/a/auth/tokens", attach, 400),
         ("POST", "/a/auth/tokens?expires=1d", json!({}), 400),
+        ("POST", "/a/auth/tokens?libsql_level=none", json!({}), 400),
         ("POST", "/a/auth/tokens?expiration=7", json!({}), 400),
         ("POST", "/a/auth/tokens?authorization=ro", json!({}), 400),
         ("POST", "/a/auth/tokens?expiration=2w1d30m", json!({}), 200),

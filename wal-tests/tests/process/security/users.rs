@@ -166,6 +166,7 @@ fn invalid_users_file_prevents_startup() {
             r#"[{"username": "*", "time_limit": 5}]"#,
             "`time_limit` must be a duration with a unit",
         ),
+        (r#"[{"libsql_level": "none"}]"#, "`libsql_level` must be"),
         (
             r#"[{"username": "a:b", "password": "hunter2"}]"#,
             "the username must not be empty or contain a colon",
