@@ -299,13 +299,13 @@ fn pair_command_compares_two_binaries_and_draws_a_chart() {
     let chart = dir.path().join("chart.svg");
     let binary = wal_tests::process::binary();
     let (binary, chart_name) = (binary.to_str().unwrap(), chart.to_str().unwrap());
-    let workloads = "read-weak,update-all,scan-plain,rtt-read";
+    let workloads = "read-weak,insert-all,update-all,scan-plain,rtt-read";
     let sizes = ["--rounds", "1", "--seconds", "0.2", "--rows", "500"];
     let files = ["pair", "--a", binary, "--b", binary, "--chart", chart_name];
     let output = bench(&[&files[..], &sizes, &["--workloads", workloads]].concat());
     let text = text(&output);
     assert!(output.status.success(), "{text}");
-    assert_eq!(text.matches("x |").count(), 4, "{text}");
+    assert_eq!(text.matches("x |").count(), 5, "{text}");
     let chart = std::fs::read_to_string(chart).unwrap();
     for name in ["weak reads", "UPDATE of every row", "20 ms round trip"] {
         assert!(chart.contains(name), "{chart}");
@@ -327,4 +327,20 @@ fn mount_command_reports_every_workload() {
     let text = text(&output);
     assert!(output.status.success(), "{text}");
     assert_eq!(text.matches("/s |").count(), 12, "{text}");
+}
+
+#[test]
+#[ignore = "long: cargo test-all"]
+fn latency_command_reports_every_row() {
+    let binary = wal_tests::process::binary().to_str().unwrap();
+    let output = bench(&["latency", "--binary", binary, "--rounds=1", "--seconds=1"]);
+    let text = text(&output);
+    if text.contains("install PostgreSQL") {
+        return println!("skipped: PostgreSQL is not installed");
+    }
+    assert!(output.status.success(), "{text}");
+    let wake_ups = |line: &str| line.split('|').nth(5)?.trim().parse().ok();
+    let wake_ups: Vec<f64> = text.lines().filter_map(wake_ups).collect();
+    assert_eq!(wake_ups.len(), 4, "{text}");
+    assert!(wake_ups.iter().all(|count| *count > 0.0), "{text}");
 }

@@ -37,8 +37,10 @@ pub fn run(connection: &Connection, load: &Load) -> Result<Measurement, BoxError
 fn transaction(connection: &Connection, load: &Load, random: &mut Random) -> Result<(), BoxError> {
     let row = 1 + random.number_below(load.table_rows).cast_signed();
     match load.workload {
-        Workload::Insert => execute(connection, INSERT, (format!("customer number {row}"), row)),
-        Workload::Read(_) => execute(connection, SELECT, [row]),
+        Workload::Insert | Workload::HranaInsert => {
+            execute(connection, INSERT, (format!("customer number {row}"), row))
+        }
+        Workload::Read(_) | Workload::HranaRead => execute(connection, SELECT, [row]),
         Workload::Scan => execute(connection, SCAN, ()),
         Workload::TpcbInteractive => {
             execute(connection, "BEGIN IMMEDIATE", ())?;

@@ -86,6 +86,12 @@ impl Measurement {
         self.first_failure = self.first_failure.take().or(other.first_failure);
     }
 
+    /// The number of successful requests, including those of the warm-up.
+    #[must_use]
+    pub fn successes(&self) -> u64 {
+        self.latencies.len() + self.warm_up_successes
+    }
+
     /// Successful requests per second.
     #[must_use]
     pub fn rate(&self) -> f64 {

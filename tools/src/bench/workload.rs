@@ -33,7 +33,7 @@ pub enum Workload {
     Sql(Transaction),
     /// Like [`Self::Insert`], over Hrana.
     HranaInsert,
-    /// Like [`Self::Read`], over Hrana, where reads are linearizable.
+    /// Like [`Self::Read`], over Hrana, where the credentials determine the level.
     HranaRead,
     /// pgbench's TPC-B-like transaction over Hrana. Its seven requests are measured as one.
     TpcbInteractive,
@@ -215,24 +215,7 @@ fn selection(row: u64) -> String {
 }
 
 async fn prepare_rows(connection: &mut Connection, rows: u64) -> Result<(), BoxError> {
-    populate_rows(connection, rows, "'customer number ' || i").await?;
-    execute(connection, CREATE_INDEX).await
-}
-
-/// Creates and populates `bench_rows` without its index. `name` is the SQL expression for the text
-/// column of row `i`.
-///
-/// # Errors
-///
-/// Fails if a request fails.
-pub async fn populate_rows(
-    connection: &mut Connection,
-    rows: u64,
-    name: &str,
-) -> Result<(), BoxError> {
-    let table = "CREATE TABLE IF NOT EXISTS bench_rows(id INTEGER PRIMARY KEY, n INTEGER, \
-         k INTEGER, name TEXT)";
-    execute(connection, table).await?;
+    execute(connection, CREATE_ROWS).await?;
     let mut have = count(connection, "bench_rows").await?;
     if have < rows {
         // Build the index afterwards; an existing index would be filled in random order.
@@ -240,16 +223,22 @@ pub async fn populate_rows(
     }
     while have < rows {
         let upto = rows.min(have + CHUNK_ROWS);
-        let sql = format!(
-            "INSERT INTO bench_rows WITH RECURSIVE s(i) AS (SELECT {first} UNION ALL \
-             SELECT i + 1 FROM s WHERE i < {upto}) \
-             SELECT i, i, (i * 7919) % 1000003, {name} FROM s",
-            first = have + 1,
-        );
+        let sql = insert_rows(have + 1, upto, "'customer number ' || i");
         execute(connection, &sql).await?;
         have = upto;
     }
-    Ok(())
+    execute(connection, CREATE_INDEX).await
+}
+
+/// Returns a statement that inserts the rows `first` to `last` of `bench_rows`. `name` is the SQL
+/// expression for the text column of row `i`.
+#[must_use]
+pub fn insert_rows(first: u64, last: u64, name: &str) -> String {
+    format!(
+        "INSERT INTO bench_rows WITH RECURSIVE s(i) AS (SELECT {first} UNION ALL \
+         SELECT i + 1 FROM s WHERE i < {last}) \
+         SELECT i, i, (i * 7919) % 1000003, {name} FROM s"
+    )
 }
 
 async fn prepare_accounts(connection: &mut Connection, rows: u64) -> Result<(), BoxError> {
@@ -291,6 +280,9 @@ pub(super) async fn count(connection: &mut Connection, table: &str) -> Result<u6
     rows.ok_or_else(|| format!("expected a row count, got {parsed}").into())
 }
 
+/// Creates the table that the workloads read and update.
+pub const CREATE_ROWS: &str = "CREATE TABLE IF NOT EXISTS bench_rows(id INTEGER PRIMARY KEY, \
+     n INTEGER, k INTEGER, name TEXT)";
 /// Creates the index that [`Workload::UpdateIndexed`] maintains.
 pub const CREATE_INDEX: &str = "CREATE INDEX IF NOT EXISTS bench_rows_k ON bench_rows(k)";
 /// The query of [`Workload::Scan`].

@@ -7,6 +7,7 @@
 //! cargo run --release -p tools --bin bench -- cluster
 //! cargo run --release -p tools --bin bench -- bytes
 //! cargo run --release -p tools --bin bench -- tpcb
+//! cargo run --release -p tools --bin bench -- latency --binary target/release/wallaby
 //! cargo run --release -p tools --bin bench -- changes
 //! cargo run --release -p tools --bin bench -- mount --binary target/release/wallaby
 //! cargo run --release -p tools --bin bench -- databases --binary target/release/wallaby
@@ -20,9 +21,11 @@ mod bytes;
 mod changes;
 mod cluster;
 mod databases;
+mod latency;
 mod mount;
 mod pair;
 mod postgres;
+mod rounds;
 mod server_binary;
 mod servers;
 mod table;
@@ -68,6 +71,8 @@ enum Action {
     Bytes(bytes::Bytes),
     /// Start a local cluster and PostgreSQL, and compare them on a TPC-B-like transaction.
     Tpcb(tpcb::Tpcb),
+    /// Start a local cluster and PostgreSQL, and compare them with one client.
+    Latency(latency::Latency),
     /// Start local clusters and measure the cost of change data capture.
     Changes(changes::Changes),
     /// Start a local cluster and compare a mount with a plain file and with the HTTP APIs.
@@ -195,6 +200,7 @@ fn main() -> ExitCode {
             Action::Cluster(cluster) => cluster.run(&runtime),
             Action::Bytes(bytes) => bytes.run(&runtime),
             Action::Tpcb(tpcb) => tpcb.run(&runtime),
+            Action::Latency(latency) => latency.run(&runtime),
             Action::Changes(changes) => changes.run(&runtime),
             Action::Mount(mount) => mount.run(&runtime),
             Action::Databases(databases) => databases.run(),

@@ -5,15 +5,14 @@ use std::path::PathBuf;
 use clap::{Args, value_parser};
 use tokio::runtime::Runtime;
 use tools::BoxError;
-use tools::bench::connection::{Connection, Endpoint};
-use tools::bench::measurement::median;
+use tools::bench::connection::Connection;
 use tools::bench::workload::Level;
-use tools::bench::{Load, Workload, file, run};
-use wal_tests::cluster::ProcessCluster;
+use tools::bench::{Workload, file, run};
 use wal_tests::mount::Mount;
 
+use super::rounds::{Rounds, leader, one_client};
+use super::seconds;
 use super::server_binary::ServerBinary;
-use super::{check_failures, seconds};
 
 #[derive(Args)]
 pub(crate) struct MountComparison {
@@ -34,7 +33,7 @@ pub(crate) struct MountComparison {
 impl MountComparison {
     pub(crate) fn run(&self, runtime: &Runtime) -> Result<(), BoxError> {
         let (mut cluster, _) = ServerBinary::identify(&self.binary)?.start(None)?;
-        let mut connection = runtime.block_on(Connection::open(&leader(&mut cluster)?))?;
+        let mut connection = runtime.block_on(Connection::open(&leader(&mut cluster, None)?))?;
         for (_, workload) in WORKLOADS {
             runtime.block_on(workload.prepare(&mut connection, self.rows))?;
         }
@@ -50,60 +49,24 @@ impl MountComparison {
         println!("One client, three nodes, one mount; WAL mode with synchronous = FULL\n");
         println!("| Workload | Plain file | Mount | HTTP | Mount / file | Mount / HTTP |");
         println!("|---|---|---|---|---|---|");
+        let time = seconds(self.seconds)?;
         for (name, workload) in WORKLOADS {
-            let mut rates = SYSTEMS.map(|_| Vec::new());
-            for round in 0..self.rounds {
-                let load = self.load(leader(&mut cluster)?, workload, round)?;
-                for turn in 0..SYSTEMS.len() {
-                    let system = (usize::from(round) + turn) % SYSTEMS.len();
-                    let measured = match files.get(system) {
-                        Some(file) => file::run(file, &load)?,
-                        None => runtime.block_on(run(&load))?,
-                    };
-                    eprintln!("{name}, {:<5} {}", SYSTEMS[system], measured.line());
-                    check_failures(&measured)?;
-                    rates[system].push(measured.rate());
+            let [plain, mounted, http] = Rounds::alternate(name, SYSTEMS, self.rounds, |system| {
+                let mut load = one_client(leader(&mut cluster, None)?, workload, time, self.rows);
+                load.warm_up = time / 4;
+                match files.get(system) {
+                    Some(file) => file::run(file, &load),
+                    None => runtime.block_on(run(&load)),
                 }
-            }
-            println!("| {name} | {} |", cells(&rates));
+            })?;
+            let rates = [&plain, &mounted, &http].map(Rounds::rate).join(" | ");
+            let ratios = [&plain, &http].map(|it| mounted.ratio(it)).join(" | ");
+            println!("| {name} | {rates} | {ratios} |");
         }
         mount.assert_identical(&cluster.assert_identical());
         cluster.assert_healthy_logs();
         Ok(())
     }
-
-    fn load(&self, leader: Endpoint, workload: Workload, round: u16) -> Result<Load, BoxError> {
-        let time = seconds(self.seconds)?;
-        Ok(Load {
-            endpoints: vec![leader],
-            workload,
-            connections: 1,
-            warm_up: time / 4,
-            time,
-            rate: None,
-            table_rows: self.rows,
-            seed: round.into(),
-            process_ids: Vec::new(),
-        })
-    }
-}
-
-fn leader(cluster: &mut ProcessCluster) -> Result<Endpoint, BoxError> {
-    let leader = cluster.wait_leader();
-    Endpoint::parse(cluster.address(leader), false, None, None)
-}
-
-/// Formats each system's median rate, and the median and the range of the paired ratios.
-fn cells(rates: &[Vec<f64>; 3]) -> String {
-    let [file, mount, http] = rates;
-    let ratios = [file, http].map(|other| {
-        let mut ratios: Vec<f64> = mount.iter().zip(other).map(|(a, b)| a / b).collect();
-        ratios.sort_by(f64::total_cmp);
-        let (lowest, highest) = (ratios[0], ratios[ratios.len() - 1]);
-        format!("{:.2} ({lowest:.2} to {highest:.2})", median(&ratios))
-    });
-    let rates = rates.each_ref().map(|it| format!("{:.0}/s", median(it)));
-    format!("{} | {}", rates.join(" | "), ratios.join(" | "))
 }
 
 const SYSTEMS: [&str; 3] = ["file", "mount", "HTTP"];

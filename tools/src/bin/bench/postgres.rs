@@ -1,4 +1,4 @@
-//! A temporary PostgreSQL primary with a synchronous standby, measured with pgbench.
+//! A temporary PostgreSQL primary with standbys, of which one must flush, measured with pgbench.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, chown};
@@ -9,22 +9,24 @@ use std::time::Duration;
 
 use check::scratch::Scratch;
 use tools::BoxError;
+use tools::bench::tpcb::BRANCH_ACCOUNTS;
 use tools::bench::{Load, Measurement, Workload};
 use wal_tests::{ports, scratch};
 
-/// The two servers, which are stopped on drop.
+/// The servers, which are stopped on drop.
 pub(crate) struct Postgres {
     bin_dir: PathBuf,
     dir: scratch::Dir,
     port: u16,
+    standbys: Vec<String>,
     /// PostgreSQL does not run as root, so root runs it as the user `nobody`.
     is_root: bool,
 }
 
 impl Postgres {
-    /// Starts the servers with default settings, which are durable, and loads pgbench's tables.
-    pub(crate) fn start(bin_dir: &Path, scale: u64) -> Result<Self, BoxError> {
-        let (dir, ports) = (scratch::on_disk(), ports::reserve(2));
+    /// Starts the servers with default settings, which are durable, and loads the tables.
+    pub(crate) fn start(bin_dir: &Path, scale: u64, standbys: usize) -> Result<Self, BoxError> {
+        let (dir, ports) = (scratch::on_disk(), ports::reserve(1 + standbys));
         let is_root = dir.path().metadata()?.uid() == 0;
         if is_root {
             chown(dir.path(), Some(NOBODY), Some(NOBODY))?;
@@ -38,6 +40,7 @@ impl Postgres {
             })?,
             dir,
             port: ports[0],
+            standbys: (1..=standbys).map(|it| format!("standby{it}")).collect(),
             is_root,
         };
         this.run(
@@ -50,29 +53,44 @@ impl Postgres {
             ],
         )?;
         this.start_server("primary", ports[0])?;
-        this.run(
-            "pg_basebackup",
-            &[
-                "--pgdata=standby",
-                "--write-recovery-conf",
-                "--checkpoint=fast",
-            ],
-        )?;
-        this.start_server("standby", ports[1])?;
-        this.run("pgbench", &["--initialize", &format!("--scale={scale}")])?;
-        if this.query("SELECT sync_state FROM pg_stat_replication")? != "sync" {
-            return Err("PostgreSQL's standby is not synchronous".into());
+        for (name, port) in this.standbys.iter().zip(&ports[1..]) {
+            let arguments = ["-D", name, "--write-recovery-conf", "--checkpoint=fast"];
+            this.run("pg_basebackup", &arguments)?;
+            this.start_server(name, *port)?;
         }
-        let script = String::from_utf8(this.run("pgbench", &["--show-script=tpcb-like"])?.stderr)?;
-        let pipelined = script.replace("BEGIN;", "\\startpipeline\nBEGIN;") + "\\endpipeline\n";
-        // pgbench detects the scale factor only for its built-in scripts.
-        let pipelined = format!("\\set scale {scale}\n{pipelined}");
-        fs::write(this.dir.path().join("pipelined.sql"), pipelined)?;
+        this.prepare(scale)?;
+        let in_quorum = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'";
+        if this.query(in_quorum)? != standbys.to_string() {
+            return Err("a standby of PostgreSQL is not synchronous".into());
+        }
         Ok(this)
     }
 
+    /// Creates the tables and pgbench's scripts for the workloads of [`Self::measure`].
+    fn prepare(&self, scale: u64) -> Result<(), BoxError> {
+        let rows = scale * BRANCH_ACCOUNTS;
+        self.run("pgbench", &["--initialize", &format!("--scale={scale}")])?;
+        self.query(&format!(
+            "CREATE TABLE bench_log(id bigserial PRIMARY KEY, name text, n bigint); \
+             CREATE TABLE bench_rows(id bigint PRIMARY KEY, n bigint, k bigint, name text); \
+             INSERT INTO bench_rows SELECT i, i, i, 'customer number ' || i \
+             FROM generate_series(1, {rows}) AS i"
+        ))?;
+        self.query("VACUUM ANALYZE bench_rows")?;
+        for (file, sql) in [("insert.sql", INSERT), ("read.sql", SELECT)] {
+            let script = format!("\\set n random(1, {rows})\n{sql};\n");
+            fs::write(self.dir.path().join(file), script)?;
+        }
+        let script = String::from_utf8(self.run("pgbench", &["--show-script=tpcb-like"])?.stderr)?;
+        let pipelined = script.replace("BEGIN;", "\\startpipeline\nBEGIN;") + "\\endpipeline\n";
+        // pgbench detects the scale factor only for its built-in scripts.
+        let pipelined = format!("\\set scale {scale}\n{pipelined}");
+        Ok(fs::write(self.dir.path().join("pipelined.sql"), pipelined)?)
+    }
+
     fn start_server(&self, name: &str, port: u16) -> Result<Output, BoxError> {
-        let options = format!("-h 127.0.0.1 -p {port} -k '' -c synchronous_standby_names='*'");
+        let options =
+            format!("-h 127.0.0.1 -p {port} -k '' -c synchronous_standby_names='ANY 1 (*)'");
         self.run(
             "pg_ctl",
             &[
@@ -87,13 +105,16 @@ impl Postgres {
         )
     }
 
-    /// Runs the equivalent of a TPC-B-like load with pgbench, and evaluates its transaction log.
+    /// Runs the equivalent of a load with pgbench, and evaluates its transaction log.
     pub(crate) fn measure(&self, load: &Load) -> Result<Measurement, BoxError> {
         // By default pgbench does this itself, but then it also empties the history table.
         self.query("VACUUM pgbench_branches, pgbench_tellers")?;
         let script = match load.workload {
             Workload::TpcbBatch => "--file=pipelined.sql",
-            _ => "--builtin=tpcb-like",
+            Workload::TpcbInteractive => "--builtin=tpcb-like",
+            Workload::HranaInsert => "--file=insert.sql",
+            Workload::HranaRead => "--file=read.sql",
+            other => return Err(format!("pgbench has no script for {}", other.name()).into()),
         };
         let clients = format!("--client={}", load.connections);
         let time = format!("--time={}", (load.warm_up + load.time).as_secs());
@@ -168,7 +189,7 @@ impl Postgres {
 
 impl Drop for Postgres {
     fn drop(&mut self) {
-        for name in ["standby", "primary"] {
+        for name in self.standbys.iter().map(String::as_str).chain(["primary"]) {
             // The server may not have started.
             drop(self.run("pg_ctl", &["stop", "-D", name, "--mode=immediate"]));
         }
@@ -186,4 +207,7 @@ fn parse_log_line(line: &str) -> Result<(Duration, Duration), BoxError> {
     Ok((end - latency, latency))
 }
 
+pub(crate) const DEBIAN_BIN_DIR: &str = "/usr/lib/postgresql/15/bin";
+const INSERT: &str = "INSERT INTO bench_log(name, n) VALUES('customer number ' || :n, :n)";
+const SELECT: &str = "SELECT n, name FROM bench_rows WHERE id = :n";
 const NOBODY: u32 = 65534;

@@ -6,14 +6,12 @@ use std::time::Duration;
 use clap::{Args, value_parser};
 use tokio::runtime::Runtime;
 use tools::BoxError;
-use tools::bench::connection::Endpoint;
-use tools::bench::measurement::median;
 use tools::bench::tpcb::BRANCH_ACCOUNTS;
-use tools::bench::{Load, Measurement, Workload, run};
+use tools::bench::{Workload, run};
 use wal_tests::cluster::{Formation, ProcessCluster};
 
-use super::check_failures;
-use super::postgres::Postgres;
+use super::postgres::{self, Postgres};
+use super::rounds::{Rounds, leader, one_client};
 
 #[derive(Args)]
 pub(crate) struct Tpcb {
@@ -27,16 +25,16 @@ pub(crate) struct Tpcb {
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u64).range(1..))]
     seconds: u64,
     /// Number of measurements per system and table row.
-    #[arg(long, default_value_t = 3, value_parser = value_parser!(u64).range(1..))]
-    rounds: u64,
+    #[arg(long, default_value_t = 3, value_parser = value_parser!(u16).range(1..))]
+    rounds: u16,
     /// Directory with PostgreSQL's programs, version 14 or later.
-    #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
+    #[arg(long, value_name = "DIR", default_value = postgres::DEBIAN_BIN_DIR)]
     postgres: PathBuf,
 }
 
 impl Tpcb {
     pub(crate) fn run(&self, runtime: &Runtime) -> Result<(), BoxError> {
-        let postgres = Postgres::start(&self.postgres, self.scale)?;
+        let postgres = Postgres::start(&self.postgres, self.scale, 1)?;
         let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
         println!(
             "PostgreSQL {}, scale factor {}\n",
@@ -44,92 +42,72 @@ impl Tpcb {
             self.scale
         );
         println!(
-            "| Transaction | Clients | Wallaby | p50, p99 (ms) | PostgreSQL | p50, p99 (ms) | Ratio | Failed |"
+            "| Transaction | Clients | Wallaby | p50, p99 (ms) | PostgreSQL | p50, p99 (ms) | Ratio |"
         );
-        println!("|---|---|---|---|---|---|---|---|");
-        let mut totals = [(); 2].map(|()| Measurement::new(1, Duration::ZERO));
+        println!("|---|---|---|---|---|---|---|");
+        let (time, rows) = (
+            Duration::from_secs(self.seconds),
+            self.scale * BRANCH_ACCOUNTS,
+        );
+        let mut committed = [0; 2];
         for (name, workload) in [
             ("Interactive", Workload::TpcbInteractive),
             ("Batch", Workload::TpcbBatch),
         ] {
             for &clients in &self.clients {
-                let mut rounds = [Vec::new(), Vec::new()];
-                for round in 0..self.rounds {
-                    let load = self.load(&mut cluster, workload, clients)?;
-                    for system in if round.is_multiple_of(2) {
-                        [0, 1]
-                    } else {
-                        [1, 0]
-                    } {
-                        let measured = match system {
-                            0 => runtime.block_on(run(&load))?,
-                            _ => postgres.measure(&load)?,
-                        };
-                        eprintln!(
-                            "{name}, {clients}, {:<10} {}",
-                            SYSTEMS[system],
-                            measured.line()
-                        );
-                        totals[system].add(measured.clone());
-                        rounds[system].push(measured);
-                    }
-                }
-                println!("| {name} | {clients} | {} |", cells(&rounds));
+                let row = format!("{name}, {clients}");
+                let [ours, theirs] = Rounds::alternate(&row, SYSTEMS, self.rounds, |system| {
+                    let mut load = one_client(leader(&mut cluster, None)?, workload, time, rows);
+                    load.connections = clients;
+                    let measured = match system {
+                        0 => runtime.block_on(run(&load))?,
+                        _ => postgres.measure(&load)?,
+                    };
+                    committed[system] += measured.successes();
+                    Ok(measured)
+                })?;
+                let cells = [cells(&ours), cells(&theirs), ours.ratio(&theirs)];
+                println!("| {name} | {clients} | {} |", cells.join(" | "));
             }
         }
         println!();
-        let rows = cluster
-            .client()
-            .query(cluster.address(0), "linearizable", SUMS)?;
-        let sums: Vec<String> = rows.iter().flatten().map(ToString::to_string).collect();
         cluster.assert_healthy_logs();
-        verify(SYSTEMS[0], &sums.join("|"), &totals[0])?;
-        verify(SYSTEMS[1], &postgres.query(SUMS)?, &totals[1])?;
-        check_failures(&totals[0])
-    }
-
-    fn load(
-        &self,
-        cluster: &mut ProcessCluster,
-        workload: Workload,
-        clients: usize,
-    ) -> Result<Load, BoxError> {
-        let leader = cluster.wait_leader();
-        Ok(Load {
-            endpoints: vec![Endpoint::parse(cluster.address(leader), false, None, None)?],
-            workload,
-            connections: clients,
-            warm_up: Duration::from_secs(1),
-            time: Duration::from_secs(self.seconds),
-            rate: None,
-            table_rows: self.scale * BRANCH_ACCOUNTS,
-            // Like pgbench, choose different accounts in each run.
-            seed: std::time::UNIX_EPOCH.elapsed()?.subsec_nanos().into(),
-            process_ids: Vec::new(),
-        })
+        verify(&cluster, &postgres, committed)
     }
 }
 
-/// Formats each system's median rate and its latencies over all rounds, the median of the paired
-/// ratios, and the number of failures.
-fn cells(rounds: &[Vec<Measurement>; 2]) -> String {
-    let [wallaby, postgres] = rounds.each_ref().map(|rounds| {
-        let rates: Vec<f64> = rounds.iter().map(Measurement::rate).collect();
-        let mut all = Measurement::new(1, Duration::ZERO);
-        rounds.iter().for_each(|round| all.add(round.clone()));
-        let [p50, p99] = [0.5, 0.99].map(|quantile| all.latency(quantile) as f64 / 1e3);
-        format!("{:.0}/s | {p50:.2}, {p99:.2}", median(&rates))
-    });
-    let pairs = rounds[0].iter().zip(&rounds[1]);
-    let ratios: Vec<f64> = pairs.map(|(a, b)| a.rate() / b.rate()).collect();
-    let failed: u64 = rounds.iter().flatten().map(|round| round.failed).sum();
-    format!("{wallaby} | {postgres} | {:.2} | {failed}", median(&ratios))
+/// Formats a system's median rate, and its latencies over all rounds.
+fn cells(rounds: &Rounds) -> String {
+    let total = rounds.total();
+    let [p50, p99] = [0.5, 0.99].map(|quantile| total.latency(quantile) as f64 / 1e3);
+    format!("{} | {p50:.2}, {p99:.2}", rounds.rate())
 }
 
-/// Checks the result of [`SUMS`]: all four tables have the same balance, and the history has one
-/// row for each acknowledged transaction.
-fn verify(system: &str, sums: &str, total: &Measurement) -> Result<(), BoxError> {
-    let committed = total.latencies.len() + total.warm_up_successes;
+/// Returns the only row of a query in each of [`SYSTEMS`], with `|` between its numbers.
+pub(crate) fn query_both(
+    cluster: &ProcessCluster,
+    postgres: &Postgres,
+    sql: &str,
+) -> Result<[String; 2], BoxError> {
+    let rows = cluster
+        .client()
+        .query(cluster.address(0), "linearizable", sql)?;
+    let values: Vec<String> = rows.iter().flatten().map(ToString::to_string).collect();
+    Ok([values.join("|"), postgres.query(sql)?])
+}
+
+/// Checks in each of [`SYSTEMS`] that all four tables have the same balance, and that the history
+/// has one row for each acknowledged transaction.
+pub(crate) fn verify(
+    cluster: &ProcessCluster,
+    postgres: &Postgres,
+    committed: [u64; 2],
+) -> Result<(), BoxError> {
+    let sums = query_both(cluster, postgres, SUMS)?;
+    (0..2).try_for_each(|system| verify_sums(SYSTEMS[system], &sums[system], committed[system]))
+}
+
+fn verify_sums(system: &str, sums: &str, committed: u64) -> Result<(), BoxError> {
     let balance = sums.split('|').next().unwrap_or_default();
     let expected = format!("{balance}|{balance}|{balance}|{balance}|{committed}");
     if sums != expected {
@@ -142,7 +120,7 @@ fn verify(system: &str, sums: &str, total: &Measurement) -> Result<(), BoxError>
     Ok(())
 }
 
-const SYSTEMS: [&str; 2] = ["Wallaby", "PostgreSQL"];
+pub(crate) const SYSTEMS: [&str; 2] = ["Wallaby", "PostgreSQL"];
 const SUMS: &str = "SELECT (SELECT sum(abalance) FROM pgbench_accounts), \
     (SELECT sum(tbalance) FROM pgbench_tellers), (SELECT sum(bbalance) FROM pgbench_branches), \
     sum(delta), count(*) FROM pgbench_history";
