@@ -179,7 +179,9 @@ impl SnapshotSender {
     }
 
     /// Writes queued frames to the stream, at most one window ahead of the peer's acknowledgements.
-    /// Unacknowledged data must be sent again if the connection fails.
+    ///
+    /// Unacknowledged data must be sent again if the connection fails, so the window starts small.
+    /// It doubles with each round trip, because slower growth would leave a long link mostly idle.
     async fn write_frames(
         &self,
         mut prepared: mpsc::Receiver<Bytes>,
@@ -188,9 +190,9 @@ impl SnapshotSender {
     ) -> Result<(), SnapshotSendError> {
         let mut sent = 0_u64;
         while let Some(frame) = prepared.recv().await {
-            let window = (sent / WINDOW_DIVISOR).clamp(WINDOW_MIN, WINDOW_MAX);
-            let window_open =
-                acknowledged.wait_for(|acknowledged| sent.saturating_sub(*acknowledged) <= window);
+            let window_open = acknowledged.wait_for(|&acknowledged| {
+                sent.saturating_sub(acknowledged) <= acknowledged.clamp(WINDOW_MIN, WINDOW_MAX)
+            });
             let window_open = tokio::time::timeout(STALL_TIMEOUT, window_open).await;
             let window_open = window_open.map_err(|_| SnapshotSendError::Stalled(STALL_TIMEOUT))?;
             window_open.map_err(|_| SnapshotSendError::StreamClosed)?;
@@ -333,8 +335,6 @@ async fn send(writer: &mut FrameWriter, bytes: &[u8]) -> Result<(), SnapshotSend
     }
 }
 
-/// The window is 1/8 of the bytes sent so far, which bounds the share lost in a disconnect.
-const WINDOW_DIVISOR: u64 = 8;
 const WINDOW_MIN: u64 = 512 << 10;
 /// Matches the transport's stream window.
 const WINDOW_MAX: u64 = 8 << 20;

@@ -7,7 +7,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use host::HostConfig;
-use replica::Level;
+use replica::{Counted as _, Level, NodeCounter};
 use transport::{Resolver, Sockets, SystemSockets};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::{Path, Rule};
@@ -195,6 +195,8 @@ fn overlapping_linearizable_reads_take_one_round_trip() {
 
 /// The simulated link has no bandwidth limit and computing takes no time, so only the protocol's
 /// windows limit the rates. They also depend on `net.core.rmem_max`, which should be 4 MiB.
+///
+/// The first 48 MB on a connection open its congestion window, so they are timed separately.
 #[test]
 #[ignore = "a measurement; run manually after changing a window: cargo test --workspace --test cluster long_link -- --ignored --nocapture"]
 fn measure_bulk_transfers_on_a_long_link_by_hand() {
@@ -203,21 +205,37 @@ fn measure_bulk_transfers_on_a_long_link_by_hand() {
     simulated(|| {
         let (mut cluster, leader) = start(50, Rule::Open, purge_eagerly);
         let rate = |megabytes: f64, begun: Instant| megabytes / begun.elapsed().as_secs_f64();
-        // The first transaction opens the congestion window.
-        let _ = cluster.commit(leader, &[ROWS]);
-        let begun = Instant::now();
-        let _ = cluster.commit(leader, &[ROWS]);
-        let transaction = rate(48.0, begun);
+        let transactions = [(); 2].map(|()| {
+            let begun = Instant::now();
+            let _ = cluster.commit(leader, &[ROWS]);
+            rate(48.0, begun)
+        });
         cluster.wait("the log to be purged", |cluster| {
             let purged = cluster.status(leader).purged_index;
             (purged > 20).then_some(()).ok_or(purged.to_string())
         });
         let begun = Instant::now();
         cluster.start_node(3);
+        let wait_transfers = |count| {
+            cluster.wait("the transfer to start or end", |cluster| {
+                let found = cluster.status(leader).transfers.len();
+                (found == count).then(Instant::now).ok_or(found.to_string())
+            })
+        };
+        let started = wait_transfers(1);
+        cluster.wait("half of the snapshot", |cluster| {
+            let counters = cluster.node(3).counters().all();
+            let bytes = counters[NodeCounter::SnapshotBytesReceived.index()].value;
+            (bytes >= 48_000_000).then_some(()).ok_or(bytes.to_string())
+        });
+        let (first_half, halfway) = (rate(48.0, started), Instant::now());
+        wait_transfers(0);
+        let halves = [first_half, rate(48.0, halfway)];
         cluster.wait_ready();
         cluster.wait_converged();
-        let snapshot = rate(96.0, begun);
-        println!("transaction: {transaction:.0} MB/s, snapshot: {snapshot:.0} MB/s");
+        println!("two transactions: {transactions:.0?} MB/s");
+        println!("two halves of a snapshot: {halves:.0?} MB/s");
+        println!("from start to ready: {:.0} MB/s", rate(96.0, begun));
     });
 }
 

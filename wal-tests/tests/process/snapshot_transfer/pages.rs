@@ -11,9 +11,8 @@ use wal_tests::tap::{FrameAction, Tap};
 use crate::snapshot_transfer::fixture::{Fixture, PAGE_BYTES, Spooled, spooled};
 use crate::snapshot_transfer::transit::is_pages;
 
-/// The sender waits for an acknowledgement when this many bytes are in flight, or an eighth of the
-/// total if that is more.
-const UNCONFIRMED_BYTES: u64 = 512 << 10;
+/// The size of a frame of pages, rounded up.
+const FRAME_BYTES: u64 = 513 << 10;
 
 /// Background writes and reads on the leader.
 struct Traffic {
@@ -117,7 +116,6 @@ fn lagging_node_receives_only_changed_pages_under_load() {
 fn interrupted_transfer_does_not_resend_pages() {
     let mut fixture = Fixture::build(mebibytes(), &[]);
     let (lagging, before) = fixture.kill_follower();
-    // Change enough pages that the bytes in flight at an interruption are a small share.
     let every = if mebibytes() < 64 { 1 } else { 3 };
     fixture.execute(&format!(
         "UPDATE filler SET payload = randomblob(3900) WHERE id % {every} = 0"
@@ -141,17 +139,19 @@ fn interrupted_transfer_does_not_resend_pages() {
         // Change the database between attempts.
         fixture.execute("UPDATE filler SET payload = randomblob(3900) WHERE id % 100 = 1");
     }
+    let (kept, sent_before) = (received(&dir), fixture.sent("bytes_sent"));
     tap.set(|_| FrameAction::Pass);
     fixture.cluster.start_node(lagging);
     let changed = fixture.changed_since(&before) * PAGE_BYTES;
-    let sent = fixture.sent("bytes_sent");
+    let rest = fixture.snapshots(lagging, "bytes_received");
     println!(
-        "{} MiB, interrupted twice: {changed} bytes changed, {sent} sent",
+        "{} MiB, interrupted twice: {changed} bytes changed, {kept} kept, {rest} received later",
         mebibytes()
     );
-    // Bytes in flight at an interruption are lost, which is a large share of a small database.
-    let allowed = changed * 12 / 10 + 2 * UNCONFIRMED_BYTES;
-    assert!(sent <= allowed, "{sent} of {changed}");
+    assert!((kept + rest) * 10 <= changed * 12);
+    // Each attempt has had at most as much in flight as the tap let pass, and one more frame.
+    let allowed = 2 * (2 * third + FRAME_BYTES);
+    assert!(sent_before <= allowed, "{sent_before} of {changed}");
     assert!(fixture.sent("transfers_resumed") >= 2);
     fixture.assert_caught_up();
 }
