@@ -1,7 +1,8 @@
 //! `bench pair`: compares two server binaries in interleaved rounds.
 //!
 //! Each measurement starts a new cluster and only one cluster runs at a time. Background work and
-//! peak memory therefore belong to one workload, including the loading of its table.
+//! peak memory therefore belong to one workload, including the loading of its table. The nodes
+//! finish the work of that loading before the measurement starts.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -14,6 +15,7 @@ use tools::bench::measurement::median;
 use tools::bench::workload::{self, Level};
 use tools::bench::{Load, Rate, Workload, plot, processes, run};
 use wal_tests::client::Client;
+use wal_tests::cluster::ProcessCluster;
 use wal_tests::seed::Random;
 
 use super::server_binary::ServerBinary;
@@ -53,8 +55,10 @@ enum Case {
     Insert,
     ReadWeak,
     ReadLinearizable,
+    InsertAll,
     UpdateAll,
     CreateIndex,
+    CreateTextIndex,
     UpdateIndexed,
     Scan,
     ScanPlain,
@@ -86,8 +90,10 @@ impl Case {
             Self::Insert => ("inserts, 64 connections", Loopback, PerSecond),
             Self::ReadWeak => ("weak reads, 64 connections", Loopback, PerSecond),
             Self::ReadLinearizable => ("linearizable reads, 64 connections", Loopback, PerSecond),
+            Self::InsertAll => ("INSERT of every row", LargeTable, Milliseconds),
             Self::UpdateAll => ("UPDATE of every row", LargeTable, Milliseconds),
-            Self::CreateIndex => ("CREATE INDEX", LargeTable, Milliseconds),
+            Self::CreateIndex => ("CREATE INDEX, integer", LargeTable, Milliseconds),
+            Self::CreateTextIndex => ("CREATE INDEX, text", LargeTable, Milliseconds),
             Self::UpdateIndexed => ("indexed updates, 64 connections", LargeTable, PerSecond),
             Self::Scan => ("full scans, 2 connections", LargeTable, PerSecond),
             Self::ScanPlain => ("full scans, plain SQLite, 2 threads", LargeTable, PerSecond),
@@ -161,6 +167,10 @@ impl Pair {
         let (mut cluster, _links) = server.start(is_delayed.then_some(self.rtt))?;
         let leader = cluster.wait_leader();
         let endpoint = Endpoint::parse(cluster.address(leader), false, None, None)?;
+        if case.describe().1 == Setup::LargeTable {
+            runtime.block_on(self.prepare_table(case, &endpoint))?;
+            settle(&mut cluster);
+        }
         let value = runtime.block_on(self.measure(case, endpoint))?;
         if cluster.wait_leader() != leader {
             return Err("the leader changed during the measurement".into());
@@ -171,23 +181,42 @@ impl Pair {
         Ok(())
     }
 
+    /// Creates as much of the large table as the case does not measure.
+    async fn prepare_table(&self, case: Case, endpoint: &Endpoint) -> Result<(), BoxError> {
+        let mut connection = Connection::open(endpoint).await?;
+        workload::execute(&mut connection, workload::CREATE_ROWS).await?;
+        if case != Case::InsertAll {
+            workload::execute(&mut connection, &self.insert_all()).await?;
+        }
+        if matches!(case, Case::UpdateIndexed | Case::Scan) {
+            workload::execute(&mut connection, workload::CREATE_INDEX).await?;
+        }
+        // A node that has this table has applied all of the above.
+        workload::execute(&mut connection, "CREATE TABLE bench_prepared(unused)").await
+    }
+
+    fn insert_all(&self) -> String {
+        workload::insert_rows(1, self.rows, &long_name())
+    }
+
     /// Returns the result in the unit of the case.
     async fn measure(&self, case: Case, endpoint: Endpoint) -> Result<f64, BoxError> {
         let (_, setup, unit) = case.describe();
         let time = seconds(self.seconds)?;
         let mut connection = Connection::open(&endpoint).await?;
-        let mut table_rows = self.rows / 10;
-        if setup == Setup::LargeTable {
-            table_rows = self.rows;
-            workload::populate_rows(&mut connection, table_rows, &long_name()).await?;
-        }
+        let table_rows = match setup {
+            Setup::LargeTable => self.rows,
+            Setup::Loopback | Setup::Delayed => self.rows / 10,
+        };
         let poisson = Some(Rate::Poisson(200.0));
         let (workload, connections, rate) = match case {
             Case::Insert => (Workload::Insert, 64, None),
             Case::ReadWeak => (Workload::Read(Level::Weak), 64, None),
             Case::ReadLinearizable => (Workload::Read(Level::Linearizable), 64, None),
+            Case::InsertAll => return time_sql(&mut connection, &self.insert_all()).await,
             Case::UpdateAll => return time_sql(&mut connection, UPDATE_ALL).await,
             Case::CreateIndex => return time_sql(&mut connection, workload::CREATE_INDEX).await,
+            Case::CreateTextIndex => return time_sql(&mut connection, CREATE_TEXT_INDEX).await,
             Case::UpdateIndexed => (Workload::UpdateIndexed, 64, None),
             Case::Scan => (Workload::Scan, 2, None),
             Case::ScanPlain => return plain_scans(&endpoint.address, time),
@@ -216,12 +245,33 @@ impl Pair {
     }
 }
 
+/// Waits until every node has applied the large table and moved it out of its WAL. rqlite would
+/// otherwise run with the whole table in its WAL, or take a snapshot during the measurement.
+fn settle(cluster: &mut ProcessCluster) {
+    let client = Client::new(Duration::from_secs(120));
+    for node in 0..cluster.size() {
+        let address = cluster.address(node).to_owned();
+        cluster.wait("the node to apply the large table", |_| {
+            client.query(&address, "none", "SELECT * FROM bench_prepared")
+        });
+        cluster.wait("the node to take a snapshot", |_| {
+            match client.post(&address, "/snapshot", "text/plain", &[]) {
+                Ok(response) if matches!(response.status, 200 | 204) => Ok(()),
+                Ok(response) => Err(response.body),
+                Err(error) => Err(error.to_string()),
+            }
+        });
+    }
+}
+
 /// An SQL expression for 88 hexadecimal digits, which make a row of about 100 bytes. It avoids
-/// `randomblob`, which rqlite replaces with one constant per statement.
+/// `randomblob`, which rqlite replaces with one constant per statement. It is also cheap, because
+/// all nodes of rqlite evaluate it on the same CPUs.
 fn long_name() -> String {
     let mut random = Random::new(1);
-    let terms = [(); 11].map(|()| format!("i * {} % 4294967291", random.bits() >> 32));
-    format!("printf('{}', {})", "%08x".repeat(11), terms.join(", "))
+    let words = (0..8200).map(|_| format!("{:016x}", random.bits()));
+    let noise = words.collect::<Vec<_>>().concat();
+    format!("hex(substr(x'{noise}', 1 + i * 7919 % 65521, 40)) || (10000000 + i)")
 }
 
 async fn time_sql(connection: &mut Connection, sql: &str) -> Result<f64, BoxError> {
@@ -311,4 +361,5 @@ fn milliseconds(text: &str) -> Result<Duration, BoxError> {
     Ok(Duration::from_millis(number.parse()?))
 }
 
+const CREATE_TEXT_INDEX: &str = "CREATE INDEX bench_rows_name ON bench_rows(name)";
 const UPDATE_ALL: &str = "UPDATE bench_rows SET n = n + 1";
