@@ -28,7 +28,7 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     }
 }
 
-/// Runs rare disk I/O from code that cannot await, such as a destructor. If the calling thread is
+/// Runs slow work from code that cannot await, such as a destructor. If the calling thread is
 /// an async worker, another thread takes over its other tasks.
 pub(crate) fn blocking_in_place<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {

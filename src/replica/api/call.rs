@@ -226,6 +226,6 @@ impl<'de> Deserialize<'de> for Blob {
     }
 }
 
-/// Larger responses would stall the other tasks of a runtime worker for milliseconds. A piece of a
+/// Larger messages would stall the other tasks of a runtime worker for milliseconds. A piece of a
 /// large result is smaller.
-const INLINE_BYTES_MAX: usize = 260 << 10;
+pub(crate) const INLINE_BYTES_MAX: usize = 260 << 10;

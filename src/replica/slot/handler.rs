@@ -1,6 +1,7 @@
 //! Serves the requests and streams that this node receives from its peers.
 
-use std::future::ready;
+use std::future::{poll_fn, ready};
+use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -17,8 +18,8 @@ use super::install_snapshot::install;
 use super::state::{SlotState, UsedReplica};
 use crate::api::RequestError;
 use crate::api::auth::Permission;
-use crate::api::blocking::blocking;
-use crate::api::call::{Call as _, Incoming, Kind, Rejection};
+use crate::api::blocking::{blocking, blocking_in_place};
+use crate::api::call::{Call as _, INLINE_BYTES_MAX, Incoming, Kind, Rejection};
 use crate::api::counters::NodeCounter;
 use crate::api::health_report::HealthReport;
 use crate::cluster::progress::{ProgressReport, ProgressRequest};
@@ -245,8 +246,18 @@ impl PeerHandler {
         Ok(blocking(move || serve(&repairs, request)).await)
     }
 
-    /// Serves a forwarded request and encodes the reply, or an error if the reply exceeds a frame.
+    /// Serves a forwarded request. Decoding and scanning a large one must not delay heartbeats.
     async fn serve_forwarded(&self, call: Incoming) -> Result<Vec<u8>, Rejection> {
+        let is_large = call.body.len() > INLINE_BYTES_MAX;
+        let mut serving = pin!(self.run_forwarded(call));
+        if is_large {
+            return poll_fn(|context| blocking_in_place(|| serving.as_mut().poll(context))).await;
+        }
+        serving.await
+    }
+
+    /// Runs a forwarded request and encodes the reply, or an error if the reply exceeds a frame.
+    async fn run_forwarded(&self, call: Incoming) -> Result<Vec<u8>, Rejection> {
         let version = call.version;
         let forwarded: ForwardedRequest = call.decode()?;
         let is_idempotent = forwarded.work.is_idempotent();

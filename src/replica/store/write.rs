@@ -290,14 +290,16 @@ impl WriteQueue {
         }
         let (client, since) = (ClientKey::current(), Instant::now());
         let bytes = writes.iter().map(|(program, _)| program.weight()).sum();
+        let alone: Vec<bool> = writes.iter().map(|(it, _)| it.runs_alone()).collect();
         let mut state = self.state.lock();
         let mut reserved = self.reserve(&mut state, client, bytes)?;
-        let pending = |(program, key): (Program, _)| {
+        let pending = |((program, key), runs_alone): ((Program, _), _)| {
             let (waiter, receiver) = Waiter::new(key, cancel_token);
             let permit = reserved.split(program.weight().min(reserved.num_permits()));
             let permit = permit.expect("no more is taken than is left");
             let pending = Pending {
                 program,
+                runs_alone,
                 waiter,
                 client,
                 since,
@@ -305,7 +307,7 @@ impl WriteQueue {
             };
             (pending, receiver)
         };
-        let (pipeline, receivers) = writes.into_iter().map(pending).unzip();
+        let (pipeline, receivers) = writes.into_iter().zip(alone).map(pending).unzip();
         state.lanes.push_write(pipeline);
         self.schedule(state);
         Ok(receivers)
@@ -453,7 +455,7 @@ impl WriteQueue {
         let (count, now) = (executed.replies.len(), Instant::now());
         let (ran, rest) = batch.requests.split_at(count);
         self.stages.add(Stage::Grouped, count as u64);
-        let is_stepwise = matches!(ran, [only] if only.program.runs_alone());
+        let is_stepwise = matches!(ran, [only] if only.runs_alone);
         let is_pipelined = |a: &Pending, b: &Pending| a.waiter.is_pipelined_with(&b.waiter);
         batch.completed += ran.chunk_by(is_pipelined).count();
         // A pipeline commits in order. Each of its writes has a time limit of its own, so together

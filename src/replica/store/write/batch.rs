@@ -25,6 +25,8 @@ pub(crate) enum Turn {
 /// A write request, with all that is needed to run it and to respond to it.
 pub(crate) struct Pending {
     pub(crate) program: Program,
+    /// [`Program::runs_alone`], which is too slow to call while the queue is locked.
+    pub(crate) runs_alone: bool,
     pub(crate) waiter: Arc<Waiter>,
     pub(super) client: ClientKey,
     pub(super) since: Instant,
@@ -131,7 +133,7 @@ impl Batch {
         let (mut ready, mut is_repeated, mut seen_keys) = (0, false, HashSet::new());
         self.requests.retain(|it| {
             if let Some(key) = it.waiter.key.filter(|_| !is_repeated) {
-                match reply_cache.lookup_request(key, it.program.runs_alone()) {
+                match reply_cache.lookup_request(key, it.runs_alone) {
                     CacheLookup::Miss => is_repeated = !seen_keys.insert(key.id),
                     CacheLookup::Hit(reply, index) => it.waiter.respond(Ok((reply, Some(index)))),
                     CacheLookup::Rejected(error) => it.waiter.respond(Err(error.into())),

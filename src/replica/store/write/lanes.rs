@@ -140,7 +140,7 @@ impl Lanes {
                     continue;
                 }
                 total_bytes += bytes(&write);
-                let is_alone = write.iter().any(|it| it.program.runs_alone());
+                let is_alone = write.iter().any(|it| it.runs_alone);
                 let is_full = requests.len() >= BATCH_REQUESTS_MAX || total_bytes > BATCH_BYTES_MAX;
                 if !requests.is_empty() && (is_alone || is_full) {
                     lane.writes.push_front(write);

@@ -68,7 +68,7 @@ fn attempt(
     ticket: Ticket,
     requests: &[Pending],
 ) -> Attempt {
-    let is_stepwise = matches!(requests, [request] if request.program.runs_alone());
+    let is_stepwise = matches!(requests, [request] if request.runs_alone);
     // Clear any corruption that earlier work found on this connection.
     let _ = open.database.take_corruption();
     gate_state.open(ticket);
