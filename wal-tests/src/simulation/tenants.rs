@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use host::{DatabaseError, DatabaseRecord, DatabaseState, DatabaseUuid, Host, Seed};
-use replica::{Database, Level, RequestError, RequestKind, SqlRequest};
+use replica::{Database, RequestError, RequestKind, SqlRequest};
 
 use super::clients::{Client, Ledger, MARKS};
 use super::cluster::Cluster;
@@ -244,9 +244,8 @@ async fn identical_replicas(
 
 /// A snapshot that has every acknowledged write.
 async fn current_snapshot(database: Database) -> Result<DatabaseSnapshot, RequestError> {
-    let read = request(&["SELECT 1"], RequestKind::Query);
-    let read = SqlRequest::read(read, Level::Linearizable, ATTEMPT_TIMEOUT);
-    database.run(read).await?;
+    // A linearizable read is not enough, because a node whose disk has hung forwards it.
+    database.catch_up(ATTEMPT_TIMEOUT).await?;
     read_snapshot(&database).await
 }
 
