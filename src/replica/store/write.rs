@@ -49,7 +49,7 @@ pub(crate) trait Leadership: Consensus {
     /// Whether this node still leads as `leader`, even if it starts no new writes.
     fn is_leader(&self, leader: LeaderId) -> bool;
 
-    /// Starts a new heartbeat round, and returns whether a quorum confirms the leadership within
+    /// Starts a new ReadIndex round, and returns whether a quorum confirms the leadership within
     /// `timeout`.
     fn confirm(&self, timeout: Duration) -> BoxFuture<'_, bool>;
 }
@@ -508,7 +508,7 @@ impl WriteQueue {
     /// Tells the waiters of a transaction its outcome.
     ///
     /// Without a log entry, nothing proves that this node is still the leader, and the replies may
-    /// be stale. They wait until a new heartbeat round confirms the leadership. The same applies to
+    /// be stale. They wait until a new ReadIndex round confirms the leadership. The same applies to
     /// a request that `is_stepwise`, which may end with reads after a committed write.
     pub(super) fn respond(
         &self,
