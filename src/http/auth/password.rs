@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use argon2::password_hash::{self, PasswordHash, PasswordHasher, PasswordVerifier, SaltString};
-use argon2::{Algorithm, Argon2, Params};
+use argon2::password_hash::{self, PasswordHasher, PasswordVerifier};
+use argon2::{Algorithm, Argon2, Params, PasswordHash};
 
 /// The prefix of all Argon2 hashes in PHC format.
 const ARGON2_PREFIX: &str = "$argon2";
@@ -48,8 +48,7 @@ pub fn hash(password: &str) -> Result<String, PasswordError> {
     }
     let mut salt = [0; SALT_BYTES];
     getrandom::fill(&mut salt).map_err(PasswordError::Random)?;
-    let salt = SaltString::encode_b64(&salt).expect("16 bytes is a valid salt length");
-    let hash = Argon2::default().hash_password(password.as_bytes(), &salt);
+    let hash = Argon2::default().hash_password_with_salt(password.as_bytes(), &salt);
     let hash = hash.map_err(PasswordError::Hashing)?;
     Ok(hash.to_string())
 }
@@ -70,7 +69,8 @@ impl Hash {
         if !password.starts_with(ARGON2_PREFIX) {
             return Ok(None);
         }
-        let parsed = PasswordHash::new(password).map_err(PasswordError::Malformed)?;
+        let parsed = PasswordHash::new(password);
+        let parsed = parsed.map_err(|error| PasswordError::Malformed(error.into()))?;
         if parsed.algorithm.as_str() != Algorithm::Argon2id.as_str() {
             return Err(PasswordError::UnsupportedAlgorithm);
         }
@@ -94,8 +94,7 @@ impl Hash {
 
     /// Whether `password` matches this hash. Takes milliseconds and tens of MiB of memory.
     pub(crate) fn verifies(&self, password: &str) -> bool {
-        let parsed = PasswordHash::new(&self.text).expect("the hash was validated by `parse`");
-        let verified = Argon2::default().verify_password(password.as_bytes(), &parsed);
+        let verified = Argon2::default().verify_password(password.as_bytes(), self.text.as_str());
         verified.is_ok()
     }
 }

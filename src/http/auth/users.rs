@@ -634,12 +634,11 @@ mod tests {
 
     /// A hash of "secret" with minimal cost parameters.
     fn cheap_hash() -> String {
-        use argon2::password_hash::{PasswordHasher, SaltString};
+        use argon2::PasswordHasher;
         let params = argon2::Params::new(8, 1, 1, None).unwrap();
         let hasher = argon2::Argon2::new(Default::default(), Default::default(), params);
-        let salt = SaltString::encode_b64(b"saltsalt").unwrap();
-        let hash = hasher.hash_password(b"secret", &salt).unwrap();
-        hash.to_string()
+        let hash = hasher.hash_password_with_salt(b"secret", b"saltsalt");
+        hash.unwrap().to_string()
     }
 
     /// Opens a temporary users file with this content.
