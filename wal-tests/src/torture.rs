@@ -150,7 +150,10 @@ pub fn run(plan: &Plan) -> Report {
 
 fn prepare(plan: &Plan, random: &mut Random) -> (ProcessCluster, Network) {
     let mounts = usize::from(plan.schedule.has_mounts()) * mounts::COUNT;
-    let flags = [&FLAGS[..], &transactions::FLAGS, &tenants::FLAGS].concat();
+    let mut flags = [&FLAGS[..], &transactions::FLAGS, &tenants::FLAGS].concat();
+    if plan.schedule.limits_memory() {
+        flags.push("-memory-limit=256MiB");
+    }
     let (cluster, network) = partition::prepare(plan.nodes, mounts, &flags, random.bits());
     let (nodes, schedule, seed) = (plan.nodes, plan.schedule.name(), plan.seed);
     println!(

@@ -57,6 +57,8 @@ pub enum Fault {
     DiskHungAll,
     /// Delays each sync of a node by up to three seconds.
     DiskSlow,
+    /// Exhausts the memory that a node's limit leaves for SQLite, with concurrent queries.
+    MemoryPressure,
     /// Restarts a node with an empty data directory.
     Wipe,
     /// Flips a bit in the database file of a running node.
@@ -92,7 +94,7 @@ impl Fault {
     ];
 
     /// All faults of the cluster.
-    pub const ALL: [Self; 33] = [
+    pub const ALL: [Self; 34] = [
         Self::Kill,
         Self::KillAll,
         Self::KillLeader,
@@ -120,6 +122,7 @@ impl Fault {
         Self::DiskHungLeader,
         Self::DiskHungAll,
         Self::DiskSlow,
+        Self::MemoryPressure,
         Self::Wipe,
         Self::FlipDatabase,
         Self::FlipLog,
@@ -142,6 +145,7 @@ impl Fault {
                 | Self::Narrow
                 | Self::ClientsCut
                 | Self::ClientsLossy
+                | Self::MemoryPressure
                 | Self::FlipDatabase
                 | Self::Transfer
                 | Self::Snapshot

@@ -305,6 +305,7 @@ impl<'a> Nemesis<'a> {
                 let dir = self.cluster.data_dir(node);
                 stopped && matches!(disks::flip_log(dir, &mut self.random), Ok(Some(_)))
             }
+            Fault::MemoryPressure => self.exhaust_memory(node),
             Fault::Transfer => self.transfer(node),
             Fault::Replace => self.replace(node, until),
             Fault::Snapshot => {
@@ -345,6 +346,19 @@ impl<'a> Nemesis<'a> {
             self.states[node] = State::Stalled(until);
         }
         true
+    }
+
+    /// Returns whether the node ran out of memory. Each query alone fits its limit.
+    fn exhaust_memory(&self, node: usize) -> bool {
+        let sql = "WITH RECURSIVE s(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM s WHERE n < 500000) \
+                   SELECT length(max(iif(n = 1, randomblob(10000000), NULL))) FROM s";
+        let (client, address) = (&self.client, self.cluster.address(node));
+        std::thread::scope(|scope| {
+            let queries = [(); 8].map(|()| scope.spawn(|| client.query(address, "none", sql)));
+            let results = queries.map(|it| it.join().expect("a query panicked"));
+            let mut errors = results.into_iter().filter_map(Result::err);
+            errors.any(|error| error.contains("out of memory"))
+        })
     }
 
     fn check_liveness(&mut self) {

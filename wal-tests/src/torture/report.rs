@@ -121,6 +121,14 @@ impl Report {
         let count = |what: &str, value: u64| crate::count(&format!("{test}: {what}"), value);
         let acknowledged = CommitStatus::Acknowledged;
         count("faults", self.faults.total() as u64);
+        crate::count("Cluster faults: all", self.faults.total());
+        for (fault, times) in &self.faults.events {
+            if fault.stalls_disk() && *fault != Fault::DiskSlow {
+                crate::count("Cluster faults: hung disks", times);
+            } else if *fault == Fault::MemoryPressure {
+                crate::count("Cluster faults: memory pressure", times);
+            }
+        }
         count("outages with health checked", self.faults.outages);
         count("acknowledged requests", self.requests(acknowledged) as u64);
         count(

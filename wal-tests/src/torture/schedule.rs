@@ -5,9 +5,9 @@ use std::time::Duration;
 use super::fault::Fault::{
     self, Bridge, ClientsCut, ClientsLossy, Corrupt, Deaf, DiskFull, DiskHung, DiskHungAll,
     DiskHungLeader, DiskSlow, Duplicate, Flap, FlipDatabase, FlipLog, Halves, Isolate,
-    IsolateLeader, IsolateMount, Kill, KillAll, KillLeader, KillMount, KillProgram, Lossy, Mute,
-    Narrow, Pause, PauseLeader, PauseMount, PauseProgram, Reorder, Replace, Slow, Snapshot, Stop,
-    StopAll, Transfer, Wipe,
+    IsolateLeader, IsolateMount, Kill, KillAll, KillLeader, KillMount, KillProgram, Lossy,
+    MemoryPressure, Mute, Narrow, Pause, PauseLeader, PauseMount, PauseProgram, Reorder, Replace,
+    Slow, Snapshot, Stop, StopAll, Transfer, Wipe,
 };
 use crate::seed::Random;
 
@@ -66,6 +66,12 @@ impl Schedule {
     #[must_use]
     pub fn stalls_disks(&self) -> bool {
         self.faults.iter().any(|fault| fault.stalls_disk())
+    }
+
+    /// Returns whether the nodes need a memory limit that queries can reach.
+    #[must_use]
+    pub fn limits_memory(&self) -> bool {
+        self.faults.contains(&MemoryPressure)
     }
 
     /// Returns whether the run has mounts.
@@ -184,6 +190,7 @@ const TABLE: [(&str, &[Fault]); 13] = [
             DiskHungLeader,
             DiskHungAll,
             DiskSlow,
+            MemoryPressure,
             Snapshot,
             Transfer,
         ],
