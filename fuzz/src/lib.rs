@@ -1,26 +1,20 @@
 //! Fuzz targets for the data that a node reads from peers, clients and disk.
 //!
 //! Each target is a plain function of its input. It must not panic or exceed its memory bound, and
-//! it checks its result against an oracle: SQLite, a model, or the encoder. `cargo test` replays
-//! the inputs in `corpus/` and then mutates them for `FUZZ_SECONDS` per target. `WAL_SEED`
-//! reproduces a run.
+//! it checks its result against an oracle: SQLite, a model, or the encoder.
 //!
 //! | Command | Effect |
 //! |---|---|
-//! | `cargo test -p fuzz` | runs each corpus, plus one second of mutations per target |
-//! | `cargo run --release -p fuzz --bin campaign -- all --seconds 10` | the same, with statistics |
-//! | `cargo run -p tools --bin fuzz -- wal_reader --seconds 60` | coverage-guided libFuzzer run |
-//! | `cargo run -p tools --bin fuzz -- all --seconds 60` | the same for every target |
+//! | `cargo test -p fuzz` | replays the inputs in `corpus/` |
+//! | `cargo nightly fuzz` | fuzzes every target with libFuzzer, and updates its corpus |
+//! | `FUZZ_SECONDS=60 cargo nightly fuzz-delta` | the same for one target and one CPU minute |
 //! | `cargo run -p fuzz --bin samples` | regenerates the samples in the corpus |
 //!
-//! Only `tools --bin fuzz` needs a C++ compiler, because it enables the `libfuzzer` feature, which
-//! builds `libfuzzer-sys`.
+//! Only libFuzzer needs a C++ compiler.
 
-pub mod campaign;
 pub mod corpus;
 pub mod dirs;
 pub mod memory;
-pub mod mutation;
 pub mod script;
 mod targets;
 
@@ -83,7 +77,7 @@ impl Sample {
 
 /// A fuzz target and its settings.
 pub struct Target {
-    /// The name of the function, the libFuzzer binary and the corpus directory.
+    /// The name of the function and the corpus directory.
     pub name: &'static str,
     /// Runs one input, and panics on a bug.
     pub body: fn(&[u8]) -> Verdict,

@@ -20,8 +20,6 @@ thread_local! {
     static LIVE: Cell<isize> = const { Cell::new(0) };
     /// The maximum of `LIVE` since the current `bounded` call began.
     static PEAK: Cell<isize> = const { Cell::new(0) };
-    /// The largest peak of any `bounded` call since the last `take_highest`.
-    static HIGHEST: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Does nothing once the thread's locals have been destroyed.
@@ -106,7 +104,6 @@ pub fn bounded<T>(bound: Bound, input_bytes: usize, work: impl FnOnce() -> T) ->
     PEAK.set(before);
     let result = work();
     let taken = usize::try_from(PEAK.get().wrapping_sub(before)).unwrap_or(0);
-    HIGHEST.set(HIGHEST.get().max(taken));
     let allowed = bound.per_byte * input_bytes + bound.constant;
     assert!(
         taken <= allowed,
@@ -115,21 +112,14 @@ pub fn bounded<T>(bound: Bound, input_bytes: usize, work: impl FnOnce() -> T) ->
     result
 }
 
-/// Returns and resets the largest peak, in bytes, of any [`bounded`] call on this thread.
-pub fn take_highest() -> usize {
-    HIGHEST.replace(0)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn allocation_within_bound_is_measured() {
+    fn allocation_within_bound_passes() {
         let length = bounded(Bound::PLAIN, 1000, || vec![0_u8; 50_000].len());
         assert_eq!(length, 50_000);
-        assert!((50_000..51_000).contains(&take_highest()));
-        assert_eq!(take_highest(), 0);
     }
 
     #[test]

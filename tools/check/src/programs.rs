@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use crate::BoxError;
+use crate::{BoxError, progress};
 
 /// A test program that cargo has built.
 #[derive(Clone, Debug)]
@@ -50,15 +50,39 @@ pub fn build_all(with_mutants: bool) -> Result<(PathBuf, Vec<Program>), BoxError
         let mut arguments = targets.to_vec();
         arguments.push("--workspace");
         arguments.extend(with_mutants.then_some("--features=wallaby-mutants/enabled"));
-        messages(&arguments)
+        messages(&mut cargo(&arguments))
     };
     let mut messages = build(&["build", "--bin", "wallaby", "--tests"])?;
     // `--tests` skips the programs with `test = false`, even if `--test *` is given as well.
     messages.retain(|it| it["target"]["kind"][0] != "test");
     messages.extend(build(&["build", "--test", "*"])?);
-    let is_server =
-        |it: &&Value| it["target"]["name"] == "wallaby" && it["profile"]["test"] == false;
-    let server = messages.iter().find(is_server);
+    server_and_programs(&messages)
+}
+
+/// Builds the server and the named test programs with the profile `soak`.
+///
+/// # Errors
+///
+/// If the build fails, or a setting of cargo has turned off its optimization.
+pub fn build_optimized(names: &[&str]) -> Result<(PathBuf, Vec<Program>), BoxError> {
+    let mut command = cargo(&["build", "--profile=soak", "--workspace", "--bin=wallaby"]);
+    let messages = messages(command.args(names.iter().flat_map(|it| ["--test", it])))?;
+    let is_optimized = |it: &Value| it["opt_level"] == "3" && it["debug_assertions"] == false;
+    if !messages
+        .iter()
+        .any(|it| is_server(it) && is_optimized(&it["profile"]))
+    {
+        return Err("the server is not optimized; remove the overrides of cargo's profiles".into());
+    }
+    server_and_programs(&messages)
+}
+
+fn is_server(message: &Value) -> bool {
+    message["target"]["name"] == "wallaby" && message["profile"]["test"] == false
+}
+
+fn server_and_programs(messages: &[Value]) -> Result<(PathBuf, Vec<Program>), BoxError> {
+    let server = messages.iter().find(|it| is_server(it));
     let server = server.and_then(|it| it["executable"].as_str());
     let server = server.ok_or("cargo did not report the path of the server")?;
     let programs = messages.iter().filter_map(|it| program(it).transpose());
@@ -66,11 +90,15 @@ pub fn build_all(with_mutants: bool) -> Result<(PathBuf, Vec<Program>), BoxError
 }
 
 /// Runs a cargo build and returns its JSON messages.
-fn messages(arguments: &[&str]) -> Result<Vec<Value>, BoxError> {
-    let output = cargo(arguments)
+///
+/// # Errors
+///
+/// If the build fails; the compiler's messages are on stderr.
+pub fn messages(build: &mut Command) -> Result<Vec<Value>, BoxError> {
+    build
         .args(["--locked", "--message-format=json-render-diagnostics"])
-        .stderr(Stdio::inherit())
-        .output()
+        .stderr(Stdio::inherit());
+    let output = progress::during(|| "still building".to_owned(), || build.output())
         .map_err(|error| format!("cannot start cargo: {error}"))?;
     if !output.status.success() {
         return Err("failed to build the tests".into());

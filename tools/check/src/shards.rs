@@ -6,8 +6,19 @@
 
 use std::collections::BTreeSet;
 
-use crate::BoxError;
 use crate::test::Test;
+use crate::{BoxError, corpus};
+
+/// The build that a shard needs.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub enum Build {
+    /// The fuzz targets, optimized, with assertions and coverage counters.
+    Instrumented,
+    /// The server and the tests, with the profile `soak`.
+    Optimized,
+    /// The development build, the only one that can contain the injected bugs.
+    Development,
+}
 
 /// A part of the nightly tier that runs by itself.
 #[derive(Clone, Debug)]
@@ -16,13 +27,39 @@ pub struct Shard {
     pub name: String,
     /// The estimated duration on two slow cores, beside another shard.
     pub minutes: u32,
-    /// Prefixes of [test titles](Test::title). The shard [`MUTANTS`] has none.
+    /// Prefixes of [test titles](Test::title). Fuzzing and mutation testing have none.
     pub tests: &'static [&'static str],
     /// Environment variables, as `NAME=VALUE` words.
     pub sizes: String,
 }
 
 impl Shard {
+    /// The target that the shard fuzzes, if any.
+    #[must_use]
+    pub fn fuzz_target(&self) -> Option<&str> {
+        self.name.strip_prefix("fuzz-")
+    }
+
+    /// The build that the shard runs.
+    #[must_use]
+    pub fn build(&self) -> Build {
+        match self.fuzz_target() {
+            Some(_) => Build::Instrumented,
+            None if self.name == MUTANTS => Build::Development,
+            None => Build::Optimized,
+        }
+    }
+
+    /// Whether this is the name of the shard or of its group.
+    #[must_use]
+    pub fn is_named(&self, name: &str) -> bool {
+        let group = match self.fuzz_target() {
+            Some(_) => "fuzz-",
+            None => self.name.trim_end_matches(char::is_numeric),
+        };
+        self.name == name || group.strip_suffix('-') == Some(name)
+    }
+
     /// Whether the shard runs this test.
     #[must_use]
     pub fn contains(&self, test: &Test) -> bool {
@@ -33,9 +70,21 @@ impl Shard {
 
 /// All shards, in the order in which they start. The parts of a group are spread out, so that an
 /// interrupted run has covered every kind of test.
-#[must_use]
-pub fn all() -> Vec<Shard> {
+///
+/// # Errors
+///
+/// If the fuzz targets cannot be listed.
+pub fn all() -> Result<Vec<Shard>, BoxError> {
     let mut shards = Vec::new();
+    for target in corpus::targets()? {
+        let shard = Shard {
+            name: format!("fuzz-{target}"),
+            minutes: 6,
+            tests: &[],
+            sizes: "FUZZ_SECONDS=300".to_owned(),
+        };
+        shards.push((1, shard));
+    }
     for group in GROUPS {
         for part in 1..=group.parts {
             let shard = Shard {
@@ -45,13 +94,13 @@ pub fn all() -> Vec<Shard> {
                 },
                 minutes: group.minutes,
                 tests: group.tests,
-                sizes: group.sizes.replace("{part}", &part.to_string()),
+                sizes: group.sizes.to_owned(),
             };
             shards.push((part, shard));
         }
     }
-    shards.sort_by_key(|(part, _)| *part);
-    shards.into_iter().map(|(_, shard)| shard).collect()
+    shards.sort_by_key(|(part, shard)| (shard.build(), *part));
+    Ok(shards.into_iter().map(|(_, shard)| shard).collect())
 }
 
 /// Checks the shards against all tests of the workspace.
@@ -60,7 +109,7 @@ pub fn all() -> Vec<Shard> {
 ///
 /// Fails if a nightly test is in no shard, or if a shard names a test that does not exist.
 pub fn check(tests: &[Test]) -> Result<(), BoxError> {
-    let (shards, mut problems) = (all(), BTreeSet::new());
+    let (shards, mut problems) = (all()?, BTreeSet::new());
     let titles: Vec<String> = tests.iter().map(Test::title).collect();
     for prefix in shards.iter().flat_map(|shard| shard.tests) {
         if !titles.iter().any(|title| title.starts_with(prefix)) {
@@ -97,7 +146,7 @@ pub fn is_nightly_only(test: &Test) -> bool {
 /// The test program that contains the nightly tests.
 pub const NIGHTLY_PROGRAM: &str = "nightly";
 /// The shard that runs `cargo test-mutants`.
-pub const MUTANTS: &str = "mutants";
+const MUTANTS: &str = "mutants";
 
 /// Tests that run only nightly or when selected by name. They install clients, applications or an
 /// S3 server, which takes longer than any test. The clients for three other languages are tested in
@@ -127,24 +176,23 @@ struct Group {
     parts: u32,
     minutes: u32,
     tests: &'static [&'static str],
-    /// `{part}` stands for the number of the shard in its group.
     sizes: &'static str,
 }
 
 const GROUPS: &[Group] = &[
     Group {
         name: "torture",
-        parts: 3,
+        parts: 4,
         minutes: 9,
         tests: &["nightly torture::"],
-        sizes: "WAL_EVENTS=670 WAL_SECONDS=240",
+        sizes: "WAL_EVENTS=450 WAL_SECONDS=240",
     },
     Group {
         name: "mount-torture",
         parts: 2,
-        minutes: 10,
+        minutes: 8,
         tests: &["nightly mount_torture::"],
-        sizes: "WAL_EVENTS=500",
+        sizes: "WAL_EVENTS=300",
     },
     Group {
         name: "mount-data",
@@ -155,24 +203,38 @@ const GROUPS: &[Group] = &[
     },
     Group {
         name: "simulation",
-        parts: 10,
-        minutes: 10,
+        parts: 2,
+        minutes: 8,
         tests: &["cluster simulation::clusters"],
-        sizes: "WAL_SIMULATIONS=198 WAL_SIMULATED_SECONDS=5 WAL_SIMULATION_JOBS=1",
+        sizes: "WAL_SIMULATIONS=375 WAL_SIMULATED_SECONDS=5 WAL_SIMULATION_JOBS=1",
+    },
+    Group {
+        name: "long-simulation",
+        parts: 6,
+        minutes: 11,
+        tests: &["cluster simulation::clusters"],
+        sizes: "WAL_SIMULATIONS=75 WAL_SIMULATED_SECONDS=60 WAL_SIMULATION_JOBS=1",
     },
     Group {
         name: "database-simulation",
-        parts: 16,
-        minutes: 12,
+        parts: 3,
+        minutes: 9,
         tests: &["cluster simulation::databases"],
-        sizes: "WAL_SIMULATIONS=125 WAL_SIMULATED_SECONDS=5 WAL_SIMULATION_JOBS=1",
+        sizes: "WAL_SIMULATIONS=250 WAL_SIMULATED_SECONDS=5 WAL_SIMULATION_JOBS=1",
+    },
+    Group {
+        name: "long-database-simulation",
+        parts: 2,
+        minutes: 9,
+        tests: &["cluster simulation::databases"],
+        sizes: "WAL_SIMULATIONS=25 WAL_SIMULATED_SECONDS=60 WAL_SIMULATION_JOBS=1",
     },
     Group {
         name: "database-torture",
-        parts: 3,
-        minutes: 10,
+        parts: 2,
+        minutes: 8,
         tests: &["nightly database_torture::"],
-        sizes: "WAL_EVENTS=335",
+        sizes: "WAL_EVENTS=300",
     },
     Group {
         name: "power",
@@ -182,25 +244,11 @@ const GROUPS: &[Group] = &[
         sizes: "WAL_POWER_CUTS=950 WAL_POWER_CUTS_OF_ALL=50",
     },
     Group {
-        name: "fuzz",
-        parts: 3,
-        minutes: 14,
-        tests: &["replay every_target_survives"],
-        sizes: "FUZZ_SECONDS=120 FUZZ_PART={part}/3",
-    },
-    Group {
         name: "hostile-load",
         parts: 1,
         minutes: 12,
         tests: &["nightly hostile_load::"],
         sizes: "WAL_HOSTILE_SECONDS=600 WAL_HOSTILE_ROWS=300000",
-    },
-    Group {
-        name: "long-simulation",
-        parts: 1,
-        minutes: 6,
-        tests: &["cluster simulation::clusters"],
-        sizes: "WAL_SIMULATIONS=20 WAL_SIMULATED_SECONDS=60 WAL_SIMULATION_JOBS=1",
     },
     Group {
         name: "transactions",

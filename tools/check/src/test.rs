@@ -92,7 +92,11 @@ impl Test {
     ) -> TestResult {
         let started = Instant::now();
         let mut cpu_seconds = 0.0;
-        let run = self.try_run(scratch, settings, timeout, &mut cpu_seconds);
+        let mut command = self.program.command();
+        command
+            .args(["--show-output", "--include-ignored", "--exact", &self.name])
+            .envs(settings.iter().copied());
+        let run = supervise(&mut command, scratch, timeout, &mut cpu_seconds);
         let (failure, output) = match run {
             Ok(output) => (None, output),
             Err(error) => (Some(error.to_string()), String::new()),
@@ -119,55 +123,56 @@ impl Test {
             output,
         }
     }
+}
 
-    fn try_run(
-        &self,
-        scratch: &Scratch,
-        settings: &[(&str, &str)],
-        timeout: Duration,
-        cpu_seconds: &mut f64,
-    ) -> Result<String, BoxError> {
-        // Use a file, because a process that outlives the test would keep a pipe open.
-        let output_path = scratch.disk.join("output");
-        let out = File::create(&output_path)?;
-        let mut command = self.program.command();
-        scratch.give(&mut command);
-        let mut child = command
-            .args(["--show-output", "--include-ignored", "--exact", &self.name])
-            .envs(settings.iter().copied())
-            .stdin(Stdio::null())
-            .stdout(out.try_clone()?)
-            .stderr(out)
-            .spawn()?;
-        let started = Instant::now();
-        let ended = loop {
-            // Read this before `try_wait` reaps the process and removes its `/proc` entry.
-            if let Some(seconds) = cpu_time(child.id()) {
-                *cpu_seconds = seconds;
-            }
-            if let Some(status) = child.try_wait()? {
-                break if status.success() {
-                    Ok(())
-                } else {
-                    Err(status.to_string().into())
-                };
-            }
-            if started.elapsed() > timeout {
-                // The process may have just exited.
-                drop(child.kill());
-                drop(child.wait());
-                break Err(format!("timed out after {timeout:?}").into());
-            }
-            // Back off: most tests finish quickly, and slow tests tolerate coarser polling.
-            thread::sleep((started.elapsed() / 20).clamp(POLL / 4, POLL * 10));
-        };
-        let ended = ended.and(kill_survivors(&scratch.mark()));
-        let output = fs::read(&output_path)?;
-        fs::remove_file(&output_path)?;
-        let output = String::from_utf8_lossy(&output);
-        ended.map_err(|error| format!("{output}\n{error}"))?;
-        Ok(output.into_owned())
-    }
+/// Runs a command in `scratch`, sets `cpu_seconds` to its CPU time, and returns its output.
+///
+/// # Errors
+///
+/// If the command fails, exceeds `timeout` or leaves processes running. The error has the output.
+pub fn supervise(
+    command: &mut Command,
+    scratch: &Scratch,
+    timeout: Duration,
+    cpu_seconds: &mut f64,
+) -> Result<String, BoxError> {
+    // Use a file, because a process that outlives the test would keep a pipe open.
+    let output_path = scratch.disk.join("output");
+    let out = File::create(&output_path)?;
+    scratch.give(command);
+    let mut child = command
+        .stdin(Stdio::null())
+        .stdout(out.try_clone()?)
+        .stderr(out)
+        .spawn()?;
+    let started = Instant::now();
+    let ended = loop {
+        // Read this before `try_wait` reaps the process and removes its `/proc` entry.
+        if let Some(seconds) = cpu_time(child.id()) {
+            *cpu_seconds = seconds;
+        }
+        if let Some(status) = child.try_wait()? {
+            break if status.success() {
+                Ok(())
+            } else {
+                Err(status.to_string().into())
+            };
+        }
+        if started.elapsed() > timeout {
+            // The process may have just exited.
+            drop(child.kill());
+            drop(child.wait());
+            break Err(format!("timed out after {timeout:?}").into());
+        }
+        // Back off: most tests finish quickly, and slow tests tolerate coarser polling.
+        thread::sleep((started.elapsed() / 20).clamp(POLL / 4, POLL * 10));
+    };
+    let ended = ended.and(kill_survivors(&scratch.mark()));
+    let output = fs::read(&output_path)?;
+    fs::remove_file(&output_path)?;
+    let output = String::from_utf8_lossy(&output);
+    ended.map_err(|error| format!("{output}\n{error}"))?;
+    Ok(output.into_owned())
 }
 
 /// The CPU time of a process and its reaped children, in seconds.

@@ -57,7 +57,12 @@ fn run_seeds(flags: &[&str], default_seconds: &str) -> (String, u64, u64) {
         .lines()
         .filter(|line| line.contains(": passed"))
         .count() as u64;
-    (text, seeds, seconds.parse().unwrap())
+    let seconds = seconds.parse().unwrap();
+    count("Simulation seeds: all", seeds);
+    if seconds >= 60 {
+        count("Simulation seeds: with a minute of faults", seeds);
+    }
+    (text, seeds, seconds)
 }
 
 #[test]

@@ -21,6 +21,7 @@ use std::{env, fs, thread};
 
 use check::BoxError;
 use check::programs;
+use check::progress;
 use check::scratch::Scratch;
 use check::shards;
 use check::test::{Test, TestResult};
@@ -130,15 +131,24 @@ fn all(tests: Vec<Test>, run: impl Fn(&Test, usize) -> TestResult + Sync) -> Vec
     let cpus = thread::available_parallelism().map_or(1, usize::from);
     let concurrency = env::var("WAL_TESTS_AT_ONCE").ok();
     let concurrency = concurrency.and_then(|number| number.parse().ok());
-    thread::scope(|scope| {
-        for _ in 0..concurrency.unwrap_or(2 * cpus).max(1) {
-            scope.spawn(|| work(&queues[0], false));
-        }
-        // Oversubscribe: a simulation stays on its initial CPU even when another CPU is idle.
-        for _ in 0..2 * cpus {
-            scope.spawn(|| work(&queues[1], true));
-        }
-    });
+    let run_queues = || {
+        thread::scope(|scope| {
+            for _ in 0..concurrency.unwrap_or(2 * cpus).max(1) {
+                scope.spawn(|| work(&queues[0], false));
+            }
+            // Oversubscribe: a simulation stays on its initial CPU even when another CPU is idle.
+            for _ in 0..2 * cpus {
+                scope.spawn(|| work(&queues[1], true));
+            }
+        });
+    };
+    let state = || {
+        let ended = locked(&ended);
+        let failed = ended.iter().filter(|end| end.failure.is_some()).count();
+        format!("{} of {count} tests finished, {failed} failed", ended.len())
+    };
+    println!("== running {count} tests");
+    progress::during(state, run_queues);
     ended.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -213,10 +223,9 @@ const CLOCKLESS: [&str; 6] = [
 /// The tests in the `cluster` program that use real time.
 const SMOKE: &str = "cluster smoke::";
 /// Tests that run for a fixed duration and would cover almost nothing at low priority.
-const TIMED: [&str; 3] = [
+const TIMED: [&str; 2] = [
     "cluster simulation::clusters",
     "cluster simulation::databases",
-    "replay every_target_survives",
 ];
 /// Title prefixes of tests that compile everywhere but need Linux to run, most of them because they
 /// read `/proc`. Tests that compile only on Linux are excluded with `cfg` instead.
@@ -234,6 +243,7 @@ const LINUX_ONLY: &[&str] = &[
     "process memory::",
     "process mount_command::",
     "process security::logins::",
+    "process shell::screen::",
     "process shell::transactions::prompt_shows",
     "process systemd::",
     "process test_cleanup::",

@@ -1,11 +1,12 @@
 //! Runs the [shards] of the nightly tier (`cargo nightly`), and reports on them.
 
+mod fuzz;
 mod record;
 mod report;
 
-use std::collections::VecDeque;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::process::{ExitCode, Stdio};
+use std::process::ExitCode;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
@@ -13,21 +14,23 @@ use std::{env, fs, thread};
 use check::BoxError;
 use check::programs;
 use check::scratch::Scratch;
-use check::shards::{self, Shard};
+use check::shards::{self, Build, Shard};
 use check::test::Test;
 
-use record::{Outcome, Record, Tree};
+use record::{CarryOver, Entry, Outcome, Record};
 
 const USAGE: &str = "\
-usage: cargo nightly [--any-commit] [--jobs N]   run the shards that have not passed on this tree
-       cargo nightly [--jobs N] SHARD...         run these shards; `fuzz` means fuzz-1, fuzz-2, ...
-       cargo nightly --list                      list the shards
-       cargo nightly --report                    print the results as tables for the manual
---any-commit also skips the shards that passed on another commit. --jobs is the number of shards
-that run at once, by default the number of CPUs.";
+usage: cargo nightly [--jobs N] [SHARD...]   run the shards that have no result for this code
+       cargo nightly --list                  list the shards
+       cargo nightly --report                print the results as tables for the manual
+       cargo nightly --carry-over CODE REASON [SHARD...]
+           after a fix, let the results of CODE count for this code, except those of SHARD...
+SHARD may be a group: `torture` means torture-1, torture-2, ... --jobs is the number of shards that
+run at once, by default the number of CPUs. wal-tests/README.md has the details.";
 
 fn main() -> ExitCode {
-    match run(env::args().skip(1)) {
+    let arguments: Vec<String> = env::args().skip(1).collect();
+    match run(&Vec::from_iter(arguments.iter().map(String::as_str))) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -37,101 +40,145 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(mut arguments: impl Iterator<Item = String>) -> Result<bool, BoxError> {
-    let (all, tree) = (shards::all(), Tree::current()?);
-    let records = record::read(&results_dir())?;
-    let mut jobs = thread::available_parallelism().map_or(1, usize::from);
-    let (mut chosen, mut accepts_any_commit) = (Vec::new(), false);
-    while let Some(argument) = arguments.next() {
-        match argument.as_str() {
-            "--any-commit" => accepts_any_commit = true,
-            "--jobs" => {
-                let number = arguments.next().and_then(|it| it.parse().ok());
-                jobs = number.filter(|it| *it > 0).ok_or(USAGE)?;
+fn run(arguments: &[&str]) -> Result<bool, BoxError> {
+    let (all, entries) = (shards::all()?, record::read()?);
+    match *arguments {
+        ["--list"] => {
+            // Uncommitted code has no results.
+            let code = record::code().unwrap_or_default();
+            print!("{}", report::list(&all, &entries, &code));
+            Ok(true)
+        }
+        ["--report"] => {
+            let (tables, problems) = report::tables(&all, &entries, &record::code()?);
+            print!("{tables}");
+            problems.iter().for_each(|it| eprintln!("nightly: {it}"));
+            Ok(problems.is_empty())
+        }
+        ["--carry-over", from, reason, ref repeat @ ..] => {
+            check_names(&all, repeat)?;
+            let is_target = |it: &Entry| matches!(it, Entry::CarryOver(it) if it.to == from);
+            if !record::runs(&entries).any(|it| it.code == from) && !entries.iter().any(is_target) {
+                return Err(format!("the code {from} has no results; see --list").into());
             }
-            "--list" => {
-                print!("{}", report::list(&all, &records, &tree));
-                return Ok(true);
+            if !reason.contains(' ') {
+                return Err(format!("give the reason as a sentence in quotes\n{USAGE}").into());
             }
-            "--report" => {
-                let (tables, problems) = report::tables(&all, &records, &tree);
-                print!("{tables}");
-                problems.iter().for_each(|it| eprintln!("nightly: {it}"));
-                return Ok(problems.is_empty());
+            let carry_over = CarryOver {
+                from: from.to_owned(),
+                to: record::code()?,
+                reason: reason.to_owned(),
+                repeat: repeat.iter().map(|it| (*it).to_owned()).collect(),
+            };
+            Entry::CarryOver(carry_over).append().map(|()| true)
+        }
+        ["--jobs", jobs, ref names @ ..] => {
+            let jobs = jobs.parse().ok().filter(|it| *it > 0).ok_or(USAGE)?;
+            soak(&all, &entries, names, jobs)
+        }
+        _ => soak(
+            &all,
+            &entries,
+            arguments,
+            thread::available_parallelism()?.get(),
+        ),
+    }
+}
+
+fn check_names(all: &[Shard], names: &[&str]) -> Result<(), BoxError> {
+    match names
+        .iter()
+        .find(|name| !all.iter().any(|it| it.is_named(name)))
+    {
+        Some(name) => Err(format!("{name} is neither an option nor a shard\n{USAGE}").into()),
+        None => Ok(()),
+    }
+}
+
+/// Runs the named shards, or all, except those with a result. Returns whether none has failed.
+fn soak(all: &[Shard], entries: &[Entry], names: &[&str], jobs: usize) -> Result<bool, BoxError> {
+    check_names(all, names)?;
+    let code = match trial_variable() {
+        Some(name) => {
+            println!("== a trial, whose results are not recorded, because {name} is set");
+            None
+        }
+        None => Some(record::code()?),
+    };
+    let (mut chosen, mut has_passed) = (Vec::new(), true);
+    let is_named = |shard: &&Shard| names.is_empty() || names.iter().any(|it| shard.is_named(it));
+    for shard in all.iter().filter(is_named) {
+        let run = code
+            .as_ref()
+            .and_then(|it| record::standing(entries, shard, it));
+        match run.map(|run| run.outcome) {
+            Some(Outcome::Failed) => {
+                println!(
+                    "== {}: failed earlier; fix the cause, then see --carry-over",
+                    shard.name
+                );
+                has_passed = false;
             }
-            name => chosen.extend(named(&all, name)?),
+            Some(Outcome::Passed) => {}
+            Some(Outcome::Partial) if names.is_empty() => {}
+            _ => chosen.push(shard),
         }
     }
-    if chosen.is_empty() {
-        let has_passed = |shard: &Shard| {
-            record::latest(&records, shard, &tree).is_some_and(|record| {
-                record.outcome != Outcome::Failed
-                    && record.sizes == shard.sizes
-                    && (accepts_any_commit || record.tree == tree)
-            })
-        };
-        chosen.extend(all.iter().filter(|shard| !has_passed(shard)));
+    println!("== {} of {} shards to run", chosen.len(), all.len());
+    // No build runs beside a shard, and an interrupted run has not paid for the later builds.
+    for shards in chosen.chunk_by(|one, next| one.build() == next.build()) {
+        has_passed &= Runner::build(shards[0].build(), all, code.clone())?.run_all(shards, jobs)?;
     }
-    println!(
-        "== {} of {} shards to run on {tree}",
-        chosen.len(),
-        all.len()
-    );
-    if chosen.is_empty() {
-        return Ok(true);
-    }
-    Runner::build(tree)?.run_all(chosen, jobs)
+    Ok(has_passed)
 }
 
-/// The shard with this name, or all shards of the group with this name.
-fn named<'a>(all: &'a [Shard], name: &str) -> Result<Vec<&'a Shard>, BoxError> {
-    let is_named = |shard: &&Shard| {
-        let group = shard.name.trim_end_matches(char::is_numeric);
-        shard.name == name || group.strip_suffix('-') == Some(name)
-    };
-    let found: Vec<&Shard> = all.iter().filter(is_named).collect();
-    if found.is_empty() {
-        return Err(format!("{name} is neither an option nor a shard\n{USAGE}").into());
-    }
-    Ok(found)
+/// An environment variable that changes the sizes, the seeds or the build.
+fn trial_variable() -> Option<String> {
+    let prefixes = ["WAL_", "FUZZ_", "CARGO_PROFILE_"];
+    let mut names = env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    names.find(|it| it.ends_with("RUSTFLAGS") || prefixes.iter().any(|start| it.starts_with(start)))
 }
 
-/// The built tests, and the tree that they were built from.
+/// One build, and the code that it was made from. A trial has no such ID.
 struct Runner {
-    tree: Tree,
+    code: Option<String>,
+    /// The server or the fuzzer.
+    binary: PathBuf,
     tests: Vec<Test>,
-    server: String,
     scratch: Scratch,
 }
 
 impl Runner {
-    fn build(tree: Tree) -> Result<Self, BoxError> {
-        // The injected bugs are compiled in but inactive, so that their shard needs no other build.
-        let (server, programs) = programs::build_all(true)?;
+    fn build(build: Build, all: &[Shard], code: Option<String>) -> Result<Self, BoxError> {
         let mut tests = Vec::new();
-        for program in programs {
-            tests.extend(Test::list(&program)?);
-        }
-        shards::check(&tests)?;
-        fs::create_dir_all(results_dir())?;
+        let binary = match build {
+            Build::Instrumented => fuzz::build()?,
+            Build::Development => programs::build_all(true)?.0,
+            Build::Optimized => {
+                let titles = all.iter().flat_map(|shard| shard.tests);
+                let names: BTreeSet<_> = titles.filter_map(|it| it.split(' ').next()).collect();
+                let (server, programs) = programs::build_optimized(&Vec::from_iter(names))?;
+                for program in programs {
+                    tests.extend(Test::list(&program)?);
+                }
+                shards::check(&tests)?;
+                server
+            }
+        };
+        fs::create_dir_all(logs_dir())?;
         Ok(Self {
-            tree,
+            code,
+            binary,
             tests,
-            server: server.display().to_string(),
             scratch: Scratch::open()
                 .map_err(|error| format!("cannot create the scratch directory: {error}"))?,
         })
     }
 
     /// Returns whether no shard failed.
-    fn run_all(&self, shards: Vec<&Shard>, jobs: usize) -> Result<bool, BoxError> {
-        let queue = Mutex::new(VecDeque::from(shards));
-        let next = || {
-            queue
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .pop_front()
-        };
+    fn run_all(&self, shards: &[&Shard], jobs: usize) -> Result<bool, BoxError> {
+        let queue = Mutex::new(shards.iter());
+        let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
         let work = || -> Result<bool, BoxError> {
             let mut has_passed = true;
             while let Some(shard) = next() {
@@ -151,27 +198,30 @@ impl Runner {
     /// Runs a shard, and stores its output and its record.
     fn run_shard(&self, shard: &Shard) -> Result<Outcome, BoxError> {
         let (name, started) = (&shard.name, Instant::now());
+        let code = self.code.as_deref().unwrap_or_default();
+        // The code may have changed during the build, and tests also read files of the checkout.
+        if self.code.is_some() && record::code()? != code {
+            return Err("the code has changed during the run; edit in another checkout".into());
+        }
         println!("== {name}: started, takes about {} minutes", shard.minutes);
-        let mut record = Record::new(name, self.tree.clone(), effective_sizes(shard));
+        let mut record = Record::new(name, code, record::commit()?, effective_sizes(shard));
         let mut log = String::new();
         let mut add = |record: &mut Record, title: &str, output: &str, has_failed: bool| {
             record.add(title, output, has_failed);
             let seconds = started.elapsed().as_secs();
             log += &format!("== {title}\n{output}\n== ended {seconds} s after the shard's start\n");
         };
-        if name == shards::MUTANTS {
-            let output = programs::cargo(&["test-mutants"])
-                .stdin(Stdio::null())
-                .output()?;
+        if let Some(target) = shard.fuzz_target() {
+            let scratch = self.scratch.subdirectory(name)?;
+            match fuzz::run(&self.binary, target, &scratch, &mut record) {
+                Ok(output) => add(&mut record, name, &output, false),
+                Err(error) => add(&mut record, name, &error.to_string(), true),
+            }
+        } else if shard.build() == Build::Development {
+            let output = programs::cargo(&["test-mutants"]).output()?;
             let text = [output.stdout, output.stderr].concat();
-            add(
-                &mut record,
-                name,
-                &String::from_utf8_lossy(&text),
-                !output.status.success(),
-            );
-            // That command builds again, from the tree as it is now.
-            record.tree = Tree::current()?;
+            let text = String::from_utf8_lossy(&text);
+            add(&mut record, name, &text, !output.status.success());
         }
         let sizes = record.sizes.clone();
         let mut settings: Vec<_> = sizes
@@ -181,7 +231,8 @@ impl Runner {
         // Captured output, and with it the seed, would be lost when a test is killed. With a single
         // thread, libtest prints the test's name on the first line of that output.
         settings.extend([("RUST_TEST_NOCAPTURE", "1"), ("RUST_TEST_THREADS", "2")]);
-        settings.push(("WAL_BINARY", &self.server));
+        let server = self.binary.to_string_lossy();
+        settings.push(("WAL_BINARY", &server));
         let tests = self.tests.iter().filter(|test| shard.contains(test));
         for (number, test) in tests.enumerate() {
             let scratch = self.scratch.subdirectory(&format!("{name}.{number}"))?;
@@ -192,15 +243,18 @@ impl Runner {
             record.cpu_seconds += result.cpu_seconds;
         }
         record.seconds = started.elapsed().as_secs_f64();
-        let log_path = results_dir().join(format!("{name}.{}.log", record.started_at));
+        let log_path = logs_dir().join(format!("{name}.{}.log", record.started_at));
         fs::write(&log_path, log).map_err(|error| format!("{}: {error}", log_path.display()))?;
-        record.append(&results_dir())?;
         let (outcome, seconds) = (record.outcome, record.seconds);
         let notes: String = record.notes.iter().map(|it| format!("\n   {it}")).collect();
         println!(
             "== {name}: {outcome} after {seconds:.0} s; see {}{notes}",
             log_path.display()
         );
+        match self.code {
+            Some(_) => Entry::Run(record).append()?,
+            None => println!("   {:?}", record.counts),
+        }
         Ok(outcome)
     }
 }
@@ -213,10 +267,9 @@ fn effective_sizes(shard: &Shard) -> String {
     sizes.collect::<Vec<_>>().join(" ")
 }
 
-/// The directory of the results file and the logs.
-fn results_dir() -> PathBuf {
+fn logs_dir() -> PathBuf {
     programs::root().join("target/nightly")
 }
 
 /// A shard that takes longer has failed.
-const SHARD_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+const SHARD_TIMEOUT: Duration = Duration::from_secs(30 * 60);

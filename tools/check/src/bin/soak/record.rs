@@ -1,12 +1,10 @@
-//! The results file, which has one JSON object per run of a shard. Lines are only appended, so a
-//! failure stays on record after the shard has passed with another seed.
+//! The results file, which has one JSON object per line and is tracked by Git. Lines are only
+//! appended, so a failure stays on record after the shard has passed with another seed.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::{self, File};
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io::{ErrorKind, Write as _};
-use std::path::Path;
 use std::process::Command;
 use std::time::SystemTime;
 
@@ -16,39 +14,25 @@ use check::shards::Shard;
 use check::test::COUNT_PREFIX;
 use serde_json::{Value, json};
 
-/// The state of the source tree.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) struct Tree {
-    pub(crate) commit: String,
-    /// A hash of the uncommitted changes, if there are any.
-    pub(crate) dirty: Option<String>,
+/// The ID of the code under test: a hash of all tracked files except prose, the corpus and the
+/// results. Fails if the code has uncommitted changes, because no other clone could reproduce it.
+pub(crate) fn code() -> Result<String, BoxError> {
+    let results = format!(":!{FILE}");
+    let paths = [":!*.md", ":!src/manual", ":!fuzz/corpus", &results];
+    let of_code = |arguments: &[&str]| git(&[arguments, &["--"], &paths].concat());
+    let changed = of_code(&["status", "--porcelain", "--untracked-files=no"])?;
+    if !changed.is_empty() {
+        return Err(format!("results need committed code; commit or revert:\n{changed}").into());
+    }
+    // FNV-1a, because the standard library's hash may differ between compilers.
+    let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+    let files = of_code(&["ls-files", "--stage", "-z"])?;
+    let hash = files.bytes().fold(0xcbf2_9ce4_8422_2325, step);
+    Ok(format!("{:010x}", hash >> 24))
 }
 
-impl Tree {
-    pub(crate) fn current() -> Result<Self, BoxError> {
-        let mut changes = git(&["diff", "HEAD", "--binary"])?.into_bytes();
-        let untracked = git(&["ls-files", "--others", "--exclude-standard", "-z"])?;
-        for path in untracked.split_terminator('\0') {
-            changes.extend(path.bytes());
-            changes.extend(fs::read(programs::root().join(path)).unwrap_or_default());
-        }
-        let mut hasher = DefaultHasher::new();
-        changes.hash(&mut hasher);
-        Ok(Self {
-            commit: git(&["rev-parse", "HEAD"])?.trim().to_owned(),
-            dirty: (!changes.is_empty()).then(|| format!("{:016x}", hasher.finish())),
-        })
-    }
-}
-
-impl fmt::Display for Tree {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:.7}", self.commit)?;
-        match &self.dirty {
-            Some(hash) => write!(f, " (dirty {hash:.4})"),
-            None => Ok(()),
-        }
-    }
+pub(crate) fn commit() -> Result<String, BoxError> {
+    Ok(git(&["rev-parse", "--short", "HEAD"])?.trim().to_owned())
 }
 
 fn git(arguments: &[&str]) -> Result<String, BoxError> {
@@ -85,7 +69,9 @@ impl fmt::Display for Outcome {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Record {
     pub(crate) shard: String,
-    pub(crate) tree: Tree,
+    pub(crate) code: String,
+    /// A commit that has this code.
+    pub(crate) commit: String,
     pub(crate) sizes: String,
     /// In seconds since the Unix epoch.
     pub(crate) started_at: u64,
@@ -101,10 +87,11 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    pub(crate) fn new(shard: &str, tree: Tree, sizes: String) -> Self {
+    pub(crate) fn new(shard: &str, code: &str, commit: String, sizes: String) -> Self {
         Self {
             shard: shard.to_owned(),
-            tree,
+            code: code.to_owned(),
+            commit,
             sizes,
             started_at: SystemTime::UNIX_EPOCH
                 .elapsed()
@@ -137,25 +124,24 @@ impl Record {
             let seed = self.seeds.get(title).map(|it| format!(" with seed {it}"));
             self.notes
                 .push(format!("{title}: failed{}", seed.unwrap_or_default()));
+            // The log stays on this machine, so keep what another one needs to find the cause.
+            let signs = ["panicked at", "--bin simulate", "Test unit written"];
+            let clues = output
+                .lines()
+                .filter(|it| signs.iter().any(|sign| it.contains(sign)));
+            let root = format!("{}/", programs::root().display());
+            self.notes
+                .extend(clues.take(3).map(|it| it.trim().replace(&root, "")));
             self.outcome = Outcome::Failed;
         }
-    }
-
-    pub(crate) fn append(&self, dir: &Path) -> Result<(), BoxError> {
-        let path = dir.join(FILE);
-        let file = File::options().create(true).append(true).open(&path);
-        // A single write, because other shards append to the file too.
-        let line = format!("{}\n", self.encode());
-        let written = file.and_then(|mut file| file.write_all(line.as_bytes()));
-        Ok(written.map_err(|error| format!("{}: {error}", path.display()))?)
     }
 
     fn encode(&self) -> Value {
         json!({
             "shard": self.shard,
             "result": self.outcome.to_string(),
-            "commit": self.tree.commit,
-            "dirty": self.tree.dirty,
+            "code": self.code,
+            "commit": self.commit,
             "sizes": self.sizes,
             "started_at": self.started_at,
             "seconds": self.seconds.round(),
@@ -166,16 +152,13 @@ impl Record {
         })
     }
 
-    fn decode(line: &str) -> Option<Self> {
-        let mut value: Value = serde_json::from_str(line).ok()?;
+    fn decode(mut value: Value) -> Option<Self> {
         let text = |key: &str| value[key].as_str().map(str::to_owned);
         let mut outcomes = [Outcome::Passed, Outcome::Partial, Outcome::Failed].into_iter();
         Some(Self {
             shard: text("shard")?,
-            tree: Tree {
-                commit: text("commit")?,
-                dirty: text("dirty"),
-            },
+            code: text("code")?,
+            commit: text("commit")?,
             sizes: text("sizes")?,
             started_at: value["started_at"].as_u64()?,
             seconds: value["seconds"].as_f64()?,
@@ -188,9 +171,60 @@ impl Record {
     }
 }
 
-/// All records, oldest first.
-pub(crate) fn read(dir: &Path) -> Result<Vec<Record>, BoxError> {
-    let path = dir.join(FILE);
+/// A maintainer's statement that the earlier runs on the code `from` count for the code `to`,
+/// except those of the shards and groups in `repeat`.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct CarryOver {
+    pub(crate) from: String,
+    pub(crate) to: String,
+    pub(crate) reason: String,
+    pub(crate) repeat: Vec<String>,
+}
+
+/// A line of the results file.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Entry {
+    Run(Record),
+    CarryOver(CarryOver),
+}
+
+impl Entry {
+    pub(crate) fn append(&self) -> Result<(), BoxError> {
+        let path = programs::root().join(FILE);
+        let file = File::options().create(true).append(true).open(&path);
+        // A single write, because other shards append to the file too.
+        let line = format!("{}\n", self.encode());
+        let written = file.and_then(|mut file| file.write_all(line.as_bytes()));
+        Ok(written.map_err(|error| format!("{}: {error}", path.display()))?)
+    }
+
+    fn encode(&self) -> Value {
+        match self {
+            Self::Run(record) => record.encode(),
+            Self::CarryOver(it) => {
+                json!({"from": it.from, "to": it.to, "reason": it.reason, "repeat": it.repeat})
+            }
+        }
+    }
+
+    fn decode(line: &str) -> Option<Self> {
+        let value: Value = serde_json::from_str(line).ok()?;
+        let text = |key: &str| value[key].as_str().map(str::to_owned);
+        let Some(from) = text("from") else {
+            return Record::decode(value).map(Self::Run);
+        };
+        Some(Self::CarryOver(CarryOver {
+            from,
+            to: text("to")?,
+            reason: text("reason")?,
+            repeat: serde_json::from_value(value["repeat"].clone()).ok()?,
+        }))
+    }
+}
+
+/// All entries, oldest first.
+pub(crate) fn read() -> Result<Vec<Entry>, BoxError> {
+    let path = programs::root().join(FILE);
     let text = match fs::read_to_string(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
         text => text.map_err(|error| format!("{}: {error}", path.display()))?,
@@ -202,19 +236,43 @@ pub(crate) fn read(dir: &Path) -> Result<Vec<Record>, BoxError> {
                 path.display()
             )
         };
-        Record::decode(line).ok_or_else(|| error().into())
+        Entry::decode(line).ok_or_else(|| error().into())
     };
     (1_u32..).zip(text.lines()).map(decode).collect()
 }
 
-/// The run that stands for a shard: the last one on `tree`, or else the last one on any tree. A
-/// resized trial run counts only if there is no other.
-pub(crate) fn latest<'a>(records: &'a [Record], shard: &Shard, tree: &Tree) -> Option<&'a Record> {
-    let runs = records.iter().filter(|it| it.shard == shard.name);
-    runs.max_by_key(|it| (it.sizes == shard.sizes, it.tree == *tree))
+/// All runs, oldest first.
+pub(crate) fn runs(entries: &[Entry]) -> impl DoubleEndedIterator<Item = &Record> {
+    entries.iter().filter_map(|entry| match entry {
+        Entry::Run(record) => Some(record),
+        Entry::CarryOver(_) => None,
+    })
 }
 
-const FILE: &str = "results.jsonl";
+/// The run that stands for a shard, among those on `code` or carried over to it. That is the last
+/// one unless one has failed, because passing with a new seed does not explain a failure.
+pub(crate) fn standing<'a>(entries: &'a [Entry], shard: &Shard, code: &str) -> Option<&'a Record> {
+    let (mut accepted, mut last) = (BTreeMap::from([(code, true)]), None);
+    for entry in entries.iter().rev() {
+        let is_accepted = |code: &str| accepted.get(code) == Some(&true);
+        match entry {
+            Entry::CarryOver(it) if is_accepted(&it.to) => {
+                let is_repeated = it.repeat.iter().any(|name| shard.is_named(name));
+                *accepted.entry(&it.from).or_insert(true) &= !is_repeated;
+            }
+            Entry::Run(run) if run.shard == shard.name && is_accepted(&run.code) => {
+                if run.outcome == Outcome::Failed {
+                    return Some(run);
+                }
+                last = last.or((run.sizes == shard.sizes).then_some(run));
+            }
+            _ => {}
+        }
+    }
+    last
+}
+
+const FILE: &str = "wal-tests/nightly.jsonl";
 
 #[cfg(test)]
 mod tests {
@@ -222,11 +280,7 @@ mod tests {
 
     #[test]
     fn record_keeps_seed_counts_and_worst_outcome() {
-        let tree = Tree {
-            commit: "abc".to_owned(),
-            dirty: Some("def".to_owned()),
-        };
-        let mut record = Record::new("power-1", tree, "WAL_POWER_CUTS=9".to_owned());
+        let mut record = Record::new("power-1", "abc", "def".to_owned(), "N=9".to_owned());
         record.add("a", "count: power cuts=9\nskipped: no root", false);
         assert_eq!(record.outcome, Outcome::Partial);
         let output = "seed 7; to replay: WAL_SEED=7 cargo test\ncount: power cuts=2";
@@ -234,6 +288,7 @@ mod tests {
         record.add("c", "skipped: no root", false);
         assert_eq!(record.outcome, Outcome::Failed);
         assert_eq!((record.counts["power cuts"], record.seeds["b"]), (11, 7));
-        assert_eq!(Record::decode(&record.encode().to_string()), Some(record));
+        let entry = Entry::Run(record);
+        assert_eq!(Entry::decode(&entry.encode().to_string()), Some(entry));
     }
 }

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use check::shards::Shard;
 
-use crate::record::{Outcome, Record, Tree, latest};
+use crate::fuzz;
+use crate::record::{self, Entry, Outcome, Record, standing};
 
 /// Each shard with its estimated duration, its state and its tests.
-pub(crate) fn list(shards: &[Shard], records: &[Record], tree: &Tree) -> String {
+pub(crate) fn list(shards: &[Shard], entries: &[Entry], code: &str) -> String {
     let mut text = String::new();
     for shard in shards {
-        let problem = problem(shard, latest(records, shard, tree), tree);
-        let state = problem.unwrap_or_else(|| Outcome::Passed.to_string());
-        text += &format!("{:16} {:2} min  {state}\n", shard.name, shard.minutes);
+        let state = problem(entries, shard, code).unwrap_or_else(|| Outcome::Passed.to_string());
+        text += &format!("{:26} {:2} min  {state}\n", shard.name, shard.minutes);
         for line in shard.tests.iter().chain([&shard.sizes.as_str()]) {
             if !line.is_empty() {
                 text += &format!("    {line}\n");
@@ -26,41 +26,45 @@ pub(crate) fn list(shards: &[Shard], records: &[Record], tree: &Tree) -> String 
     )
 }
 
-/// Returns the tables, and the reasons why they do not describe a complete run on `tree`.
-pub(crate) fn tables(shards: &[Shard], records: &[Record], tree: &Tree) -> (String, Vec<String>) {
-    let mut problems = Vec::new();
-    if tree.dirty.is_some() {
-        problems.push("the tree has uncommitted changes".to_owned());
-    }
-    let mut counts = BTreeMap::<&str, u64>::new();
-    let mut runs =
-        "| Shard | Commit | Seed | Minutes | Result |\n|---|---|---|---:|---|\n".to_owned();
+/// Returns the tables, and the reasons why they do not describe a complete run on `code`.
+pub(crate) fn tables(shards: &[Shard], entries: &[Entry], code: &str) -> (String, Vec<String>) {
+    let (mut problems, mut counts) = (Vec::new(), BTreeMap::<&str, u64>::new());
+    let mut runs = header("Shard | Build | Code | Commit | Minutes | Result");
+    let mut fuzzing = header(&format!("Fuzz target | {}", fuzz::COUNTS.join(" | ")));
     for shard in shards {
-        let (name, record) = (&shard.name, latest(records, shard, tree));
-        problems.extend(problem(shard, record, tree).map(|it| format!("{name}: {it}")));
-        let Some(record) = record else {
-            runs += &format!("| {name} | | | | not run |\n");
+        let (name, build) = (&shard.name, shard.build());
+        problems.extend(problem(entries, shard, code).map(|it| format!("{name}: {it}")));
+        let Some(run) = standing(entries, shard, code) else {
+            runs += &format!("| {name} | | | | | not run |\n");
             continue;
         };
-        let seed = record.seeds.values().next().map(u64::to_string);
-        let more = if record.seeds.len() > 1 { ", ..." } else { "" };
-        let (seed, minutes) = (seed.unwrap_or_default(), record.seconds / 60.0);
-        let Record { tree, outcome, .. } = record;
-        runs += &format!("| {name} | {tree} | {seed}{more} | {minutes:.1} | {outcome} |\n");
-        for (name, count) in record.counts.iter().filter(|_| *outcome != Outcome::Failed) {
+        let Record {
+            commit, outcome, ..
+        } = run;
+        let carried = if run.code == code {
+            ""
+        } else {
+            ", carried over"
+        };
+        let (code, minutes) = (&run.code, run.seconds / 60.0);
+        runs += &format!(
+            "| {name} | {build:?} | {code} | {commit} | {minutes:.1} | {outcome}{carried} |\n"
+        );
+        if *outcome == Outcome::Failed {
+            continue;
+        }
+        if let Some(target) = shard.fuzz_target() {
+            let count = |name| run.counts.get(name).copied().unwrap_or(0);
+            let cells = fuzz::COUNTS.map(count).map(with_commas).join(" | ");
+            fuzzing += &format!("| {target} | {cells} |\n");
+            if count(fuzz::CPU_SECONDS) < FUZZ_SECONDS_MIN {
+                problems.push(format!("{name}: less than {FUZZ_SECONDS_MIN} CPU seconds"));
+            }
+            continue;
+        }
+        for (name, count) in &run.counts {
             *counts.entry(name).or_default() += count;
         }
-    }
-    // Passing with a new seed does not explain an earlier failure of the same code.
-    for record in records
-        .iter()
-        .filter(|it| it.tree == *tree && it.outcome == Outcome::Failed)
-    {
-        problems.push(format!(
-            "{} had a failure: {}",
-            record.shard,
-            record.notes.join("; ")
-        ));
     }
     for (name, minimum) in MINIMUMS {
         let count = *counts.entry(name).or_default();
@@ -68,29 +72,53 @@ pub(crate) fn tables(shards: &[Shard], records: &[Record], tree: &Tree) -> (Stri
             problems.push(format!("{name}: {count} of at least {minimum}"));
         }
     }
-    let mut totals = "| Test: what was counted | Total |\n|---|---:|\n".to_owned();
+    let mut totals = header("Test: what was counted | Total");
     for (name, count) in counts {
         totals += &format!("| {name} | {} |\n", with_commas(count));
     }
-    (format!("{totals}\n{runs}"), problems)
+    let history: String = entries.iter().filter_map(history_line).collect();
+    let text = format!("Results for the code {code}:\n\n{totals}\n{fuzzing}\n{runs}\n{history}");
+    (text, problems)
 }
 
-/// Why a shard's run does not count for `tree`.
-fn problem(shard: &Shard, record: Option<&Record>, tree: &Tree) -> Option<String> {
-    let Some(record) = record else {
-        return Some("not run".to_owned());
-    };
-    let mut problems = Vec::new();
-    if record.outcome != Outcome::Passed {
-        problems.push(format!("{} ({})", record.outcome, record.notes.join("; ")));
+fn header(titles: &str) -> String {
+    format!(
+        "| {titles} |\n|{}\n",
+        "---|".repeat(titles.split('|').count())
+    )
+}
+
+/// Describes a failure or a carry-over, whichever code it concerns.
+fn history_line(entry: &Entry) -> Option<String> {
+    match entry {
+        Entry::Run(run) => (run.outcome == Outcome::Failed).then(|| {
+            format!(
+                "* {} failed on {}: {}\n",
+                run.shard,
+                run.code,
+                run.notes.join("; ")
+            )
+        }),
+        Entry::CarryOver(it) => {
+            let repeat = it.repeat.join(", ");
+            let repeat = if repeat.is_empty() { "none" } else { &repeat };
+            Some(format!(
+                "* Carried over from {} to {}: {} (shards to repeat: {repeat})\n",
+                it.from, it.to, it.reason
+            ))
+        }
     }
-    if record.tree != *tree {
-        problems.push(format!("ran on {}, not on {tree}", record.tree));
+}
+
+/// Why a shard has not passed for `code`.
+fn problem(entries: &[Entry], shard: &Shard, code: &str) -> Option<String> {
+    let last = record::runs(entries).rfind(|run| run.shard == shard.name);
+    match (standing(entries, shard, code), last) {
+        (Some(run), _) if run.outcome == Outcome::Passed => None,
+        (Some(run), _) => Some(format!("{} ({})", run.outcome, run.notes.join("; "))),
+        (None, Some(run)) => Some(format!("must run again; last ran on the code {}", run.code)),
+        (None, None) => Some("not run".to_owned()),
     }
-    if record.sizes != shard.sizes {
-        problems.push(format!("ran with other sizes ({})", record.sizes));
-    }
-    (!problems.is_empty()).then(|| problems.join("; "))
 }
 
 fn with_commas(number: u64) -> String {
@@ -101,56 +129,81 @@ fn with_commas(number: u64) -> String {
 }
 
 /// What a complete run must reach.
-const MINIMUMS: [(&str, u64); 6] = [
-    ("Torture: faults", 2000),
+const MINIMUMS: [(&str, u64); 10] = [
+    ("Cluster faults: all", 3000),
+    ("Cluster faults: hung disks", 25),
+    ("Cluster faults: memory pressure", 25),
+    ("Torture with mounts: faults", 500),
+    ("Torture with many databases: faults", 500),
     ("Power cuts: cuts", 2000),
-    ("Simulation: seeds", 2000),
-    ("Simulation of many databases: seeds", 2000),
-    ("Torture with many databases: faults", 1000),
-    ("Fuzzing: targets that ran for 2 minutes or more", 19),
+    ("Simulation seeds: all", 2000),
+    ("Simulation seeds: with a minute of faults", 500),
+    ("Simulation: seeds", 500),
+    ("Simulation of many databases: seeds", 500),
 ];
+const FUZZ_SECONDS_MIN: u64 = 300;
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::record::CarryOver;
 
     #[test]
-    fn report_names_every_shard_that_does_not_count() {
-        let tree = |commit: &str| Tree {
-            commit: commit.to_owned(),
-            dirty: None,
-        };
+    fn other_code_counts_only_where_it_is_carried_over() {
         let shard = |name: &str| Shard {
             name: name.to_owned(),
             minutes: 1,
             tests: &[],
             sizes: "N=9".to_owned(),
         };
-        let run = |name: &str, commit: &str, sizes: &str, has_failed: bool| {
-            let mut record = Record::new(name, tree(commit), sizes.to_owned());
-            record.add("test", "count: Torture: faults=600", has_failed);
-            record
+        let run = |name: &str, code: &str, sizes: &str, has_failed: bool| {
+            let mut record = Record::new(name, code, "commit".to_owned(), sizes.to_owned());
+            record.add("test", "count: Cluster faults: all=600", has_failed);
+            Entry::Run(record)
         };
-        let shards = ["good", "old", "small", "flaky", "bad", "missing"].map(shard);
-        let records = [
-            run("good", "new", "N=9", false),
-            run("good", "old", "N=9", true),
-            run("old", "old", "N=9", false),
-            run("small", "new", "N=1", false),
-            run("flaky", "new", "N=9", true),
-            run("flaky", "new", "N=9", false),
-            run("bad", "old", "N=9", true),
+        let carry_over = |from: &str, to: &str, repeat: &str| {
+            Entry::CarryOver(CarryOver {
+                from: from.to_owned(),
+                to: to.to_owned(),
+                reason: "why".to_owned(),
+                repeat: vec![repeat.to_owned()],
+            })
+        };
+        let names = "kept fixed explained affected-1 other small flaky missing fuzz-short";
+        let shards: Vec<Shard> = names.split(' ').map(shard).collect();
+        let entries = [
+            run("other", "x", "N=9", false),
+            run("kept", "a", "N=9", false),
+            run("affected-1", "a", "N=9", false),
+            run("fixed", "a", "N=9", true),
+            run("flaky", "a", "N=9", true),
+            run("small", "a", "N=1", false),
+            carry_over("a", "b", "fixed"),
+            run("fixed", "b", "N=9", false),
+            carry_over("b", "c", "affected"),
+            run("explained", "c", "N=9", true),
+            carry_over("c", "c", "explained"),
+            run("explained", "c", "N=9", false),
+            run("flaky", "c", "N=9", false),
+            run("fuzz-short", "c", "N=9", false),
         ];
-        let (text, problems) = tables(&shards, &records, &tree("new"));
-        assert!(text.contains("| Torture: faults | 2,400 |"), "{text}");
+        let (text, problems) = tables(&shards, &entries, "c");
+        for line in [
+            "| kept | Optimized | a | commit | 0.0 | passed, carried over |",
+            "* explained failed on c: test: failed",
+            "* Carried over from a to b: why (shards to repeat: fixed)",
+        ] {
+            assert!(text.contains(line), "{text}");
+        }
         let expected = [
-            "old: ran on old, not on new",
-            "small: ran with other sizes (N=1)",
-            "bad: failed (test: failed); ran on old, not on new",
+            "affected-1: must run again; last ran on the code a",
+            "other: must run again; last ran on the code x",
+            "small: must run again; last ran on the code a",
+            "flaky: failed (test: failed)",
             "missing: not run",
-            "flaky had a failure: test: failed",
-            "Power cuts: cuts: 0 of at least 2000",
+            "fuzz-short: less than 300 CPU seconds",
+            "Cluster faults: all: 1800 of at least 3000",
         ];
-        assert_eq!(problems[..6], expected);
+        assert_eq!(problems[..7], expected);
     }
 }
