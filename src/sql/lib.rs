@@ -24,6 +24,7 @@
 //! | `statement`, `raw`, `values`, `result_rows` | statement execution and results |
 //! | `result_space`, `packed_rows`, `detached_rows` | the storage of results |
 //! | `tokens`, `syntax` | the SQL lexer and syntax checks |
+//! | `normalize`, `statistics` | SQL without its values, and what each statement costs |
 //! | `load`, `validate`, `integrity`, `dump`, `rebuild`, `private` | whole databases |
 //! | `script`, `splitter`, `tables`, `violations`, `schema` | loading SQL scripts and tables |
 //!
@@ -49,6 +50,7 @@ mod functions;
 mod integrity;
 mod limits;
 mod load;
+mod normalize;
 mod orphans;
 mod packed_rows;
 mod parameters;
@@ -98,6 +100,7 @@ pub use dump::{DumpError, dump, missing_table};
 pub use extensions::{ExtensionError, Extensions};
 pub use integrity::{IntegrityError, check_integrity};
 pub use limits::Limits;
+pub use normalize::{normalize, normalize_invalid};
 pub use packed_rows::{PackedRows, ValueRef, decode_row};
 pub use private::{JournalMode, compact, set_journal_mode};
 pub use program::{Access, Paging, Plan, Program};

@@ -100,12 +100,43 @@ impl<'s> Tokens<'s> {
         Some(name)
     }
 
-    fn rest(&self) -> &'s [u8] {
+    /// Skips past the parenthesis that closes an open one. This is much faster than tokenizing.
+    pub(crate) fn skip_group(&mut self) {
+        let (mut bytes, mut depth) = (self.rest().iter(), 1_usize);
+        while depth > 0 {
+            let rest = bytes.as_slice();
+            match bytes.next() {
+                None => break,
+                Some(b'(') => depth += 1,
+                Some(b')') => depth -= 1,
+                Some(b'\'' | b'"' | b'`' | b'[' | b'-' | b'/') => {
+                    if let Some(region) = Delimited::opened_by(rest) {
+                        let end = region.end(rest, region.opener_bytes());
+                        bytes = rest[end.unwrap_or(rest.len())..].iter();
+                    }
+                }
+                Some(_) => {}
+            }
+        }
+        self.position = self.sql.len() - bytes.len();
+    }
+
+    /// Skips the next token if it is this symbol, and returns whether it was.
+    pub(crate) fn skip_symbol(&mut self, symbol: u8) -> bool {
+        if self.rest().first() != Some(&symbol) {
+            self.skip_blank();
+        }
+        let is_next = self.rest().first() == Some(&symbol);
+        self.position += usize::from(is_next);
+        is_next
+    }
+
+    pub(crate) fn rest(&self) -> &'s [u8] {
         self.sql.as_bytes().get(self.position..).unwrap_or_default()
     }
 
     /// Skips whitespace, comments and byte order marks.
-    fn skip_blank(&mut self) {
+    pub(crate) fn skip_blank(&mut self) {
         loop {
             let rest = self.rest();
             let length = match (rest, Delimited::opened_by(rest)) {
@@ -122,7 +153,7 @@ impl<'s> Tokens<'s> {
         }
     }
 
-    fn consume(&mut self, length: usize) -> &'s str {
+    pub(crate) fn consume(&mut self, length: usize) -> &'s str {
         let start = self.position;
         self.position = (start + length).min(self.sql.len());
         self.sql.get(start..self.position).unwrap_or_default()

@@ -28,6 +28,7 @@ mod log_model;
 mod log_suite;
 #[cfg(target_os = "linux")]
 mod network;
+mod normalize;
 mod page_check;
 mod readers;
 mod recovery;
