@@ -77,4 +77,4 @@ pub use target::Target;
 pub use timeline::{Branch, Reason, Record, Timeline};
 pub use upload::Upload;
 pub use verify::{Verified, verify};
-pub use window::{Defect, Depth, Span, Window};
+pub use window::{Defect, Depth, Span, Window, windows_json};

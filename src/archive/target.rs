@@ -131,7 +131,7 @@ fn resolve_time<'a>(
 }
 
 /// Whether commits are missing between a timeline's parent and its first snapshot.
-fn follows_gap(timeline: &Timeline) -> bool {
+pub(crate) fn follows_gap(timeline: &Timeline) -> bool {
     let record = timeline.record.as_ref();
     record.is_some_and(|it| it.reason == Reason::Gap || timeline.window_start() > it.start_index)
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::thread;
 
+use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
 use crate::catalog::Catalog;
@@ -14,7 +15,9 @@ use crate::page_file::PageFile;
 use crate::state::State;
 use crate::store::Store;
 use crate::tag::TagKind;
+use crate::target::follows_gap;
 use crate::timeline::{Reason, Timeline};
+use crate::timestamp;
 
 /// How thoroughly a window is checked.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -117,6 +120,38 @@ impl Window {
     pub fn needs_snapshot(&self) -> bool {
         self.defects.last().map(|defect| defect.index) > self.snapshot
     }
+}
+
+/// The recovery windows as JSON.
+#[must_use]
+pub fn windows_json(catalog: &Catalog, windows: &[Window]) -> Value {
+    let default = catalog.choose(None).ok().map(Timeline::id);
+    let describe = |window: &Window| {
+        let spans = window.spans.iter().map(|span| {
+            let [first, last] = [span.first, span.last]
+                .map(|it| json!({ "index": it.index, "time": timestamp::text(it.time) }));
+            json!({ "first": first, "last": last })
+        });
+        let defects = window.defects.iter().map(|defect| {
+            json!({
+                "index": defect.index,
+                "description": defect.description,
+                "acknowledged": defect.is_acknowledged,
+            })
+        });
+        let timeline = catalog.choose(Some(window.timeline)).ok();
+        json!({
+            "timeline": window.timeline.0,
+            "default": default == Some(window.timeline),
+            "parent": timeline.and_then(Timeline::parent).map(|it| it.timeline.0),
+            "reason": timeline.and_then(Timeline::reason),
+            "follows_gap": timeline.is_some_and(|it| it.parent().is_some() && follows_gap(it)),
+            "snapshot_index": window.snapshot,
+            "restorable": spans.collect::<Value>(),
+            "defects": defects.collect::<Value>(),
+        })
+    };
+    windows.iter().map(describe).collect()
 }
 
 struct Survey<'a> {

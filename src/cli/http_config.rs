@@ -92,6 +92,7 @@ impl HttpConfig {
                 libsql_redirect: flags.libsql_redirect,
                 libsql_timeout: flags.libsql_timeout,
                 otlp,
+                logs_slow_literals: flags.log_slow_literals,
                 slow_request_threshold: Some(flags.log_slow).filter(|slow| !slow.is_zero()),
                 timeout_max: flags.http_max_timeout,
                 ..HttpOptions::default()

@@ -77,10 +77,14 @@ pub(crate) struct HttpFlags {
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub(crate) libsql_extended_codes: bool,
-    /// Log SQL requests slower than this, with the start of their SQL but no parameters; 0s
+    /// Log SQL requests slower than this, with the start of their SQL but no values; 0s
     /// disables the slow query log.
     #[arg(long, value_name = "DURATION", default_value = "500ms", value_parser = parse_duration)]
     pub(crate) log_slow: Duration,
+    /// Keep literals and comments in the slow query log. Bound parameters are never logged.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    pub(crate) log_slow_literals: bool,
     /// OpenTelemetry export.
     #[command(flatten)]
     pub(crate) otlp: OtlpFlags,

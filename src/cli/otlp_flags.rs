@@ -41,7 +41,7 @@ pub(crate) struct OtlpFlags {
 }
 
 impl OtlpFlags {
-    /// Validates the flags without reading any file. Returns `None` if no collector is set.
+    /// Validates the flags without reading any file. Returns `None` if export is off.
     ///
     /// # Errors
     ///
@@ -72,6 +72,9 @@ impl OtlpFlags {
         }
         if self.otlp_insecure && asks_of_tls {
             return reject("-otlp-insecure cannot be used with other OTLP TLS options");
+        }
+        if std::env::var("OTEL_SDK_DISABLED").is_ok_and(|it| it.eq_ignore_ascii_case("true")) {
+            return Ok(None);
         }
         Ok(Some(OtlpOptions {
             endpoint,

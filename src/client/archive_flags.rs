@@ -135,33 +135,6 @@ pub(crate) fn print_windows(catalog: &Catalog, windows: &[Window]) -> Result<(),
     }
 }
 
-/// The recovery windows as JSON.
-pub(crate) fn windows_json(catalog: &Catalog, windows: &[Window]) -> Value {
-    let default = catalog.choose(None).ok().map(archive::Timeline::id);
-    let describe = |window: &Window| {
-        let spans = window.spans.iter().map(|span| {
-            let [first, last] = [span.first, span.last]
-                .map(|it| json!({ "index": it.index, "time": timestamp::text(it.time) }));
-            json!({ "first": first, "last": last })
-        });
-        let defects = window.defects.iter().map(|defect| {
-            json!({
-                "index": defect.index,
-                "description": defect.description,
-                "acknowledged": defect.is_acknowledged,
-            })
-        });
-        json!({
-            "timeline": window.timeline.0,
-            "default": default == Some(window.timeline),
-            "snapshot_index": window.snapshot,
-            "restorable": spans.collect::<Value>(),
-            "defects": defects.collect::<Value>(),
-        })
-    };
-    windows.iter().map(describe).collect()
-}
-
 /// A restored state as JSON.
 pub(crate) fn restored_json(restored: &Restored) -> Value {
     json!({

@@ -5,12 +5,11 @@ use std::path::{Path, PathBuf};
 
 use archive::{
     Catalog, ClusterName, Depth, Restored, Store, Target, TimelineId, Window, timestamp,
+    windows_json,
 };
 use serde_json::{Value, json};
 
-use crate::archive_flags::{
-    RestorePointFlags, print_windows, restored_json, windows_json, with_spinner,
-};
+use crate::archive_flags::{RestorePointFlags, print_windows, restored_json, with_spinner};
 use crate::import;
 use crate::output::{print_json, print_line, warn};
 use crate::prompt::confirm;

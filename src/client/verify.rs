@@ -1,12 +1,10 @@
 //! `wallaby verify`: checks an archive's whole recovery window, and runs a trial restore.
 
-use archive::{Depth, Verified, Window, timestamp};
+use archive::{Depth, Verified, Window, timestamp, windows_json};
 use serde_json::json;
 
 use crate::ClientError;
-use crate::archive_flags::{
-    RestorePointFlags, print_windows, restored_json, windows_json, with_spinner,
-};
+use crate::archive_flags::{RestorePointFlags, print_windows, restored_json, with_spinner};
 use crate::output::{print_json, print_line, warn};
 use crate::switch::switch;
 

@@ -65,7 +65,9 @@ impl Access<'_> {
         self.identity(self.users.log_in(credentials, Some(address)).await)
     }
 
-    fn identity(self, client: Client) -> Identity {
+    /// The identity of a client that has logged in.
+    #[must_use]
+    pub fn identity(self, client: Client) -> Identity {
         Identity {
             client,
             users: Arc::clone(self.users),
@@ -178,6 +180,10 @@ impl DatabaseScope for Scope {
     fn name(&self) -> String {
         let record = self.catalog.by_uuid(self.uuid);
         record.map(|it| it.name.to_string()).unwrap_or_default()
+    }
+
+    fn uuid(&self) -> u128 {
+        self.uuid.into()
     }
 
     fn token_permissions(&self, token: &str) -> &'static [Permission] {

@@ -5,6 +5,7 @@
 //! | Modules | Responsibility |
 //! |---|---|
 //! | `tables`, `catalog_store` | the catalog as a database, and its copy in memory |
+//! | `statistics` | this node's statement statistics |
 //! | `messages`, `nodes` | requests between hosts; the members and their reports |
 //! | `directory`, `inventory`, `open_replica`, `replicas` | this node's replicas |
 //! | `context` | all of the above |
@@ -12,6 +13,7 @@
 //! | `moves`, `founding`, `survivors` | changing a group's members; starting a group |
 //! | `supervisor`, `sleepers` | each node's care for its open and its sleeping replicas |
 //! | `placement`, `catalog_group`, `reconciler` | the decisions of the catalog's leader |
+//! | `top` | the statement statistics of all nodes |
 //! | `summary`, `service`, `admin` | status; requests of peers; requests of operators |
 //! | `decoders` | entry points for a fuzz target |
 
@@ -33,10 +35,12 @@ mod replicas;
 mod service;
 mod sleep;
 mod sleepers;
+pub(crate) mod statistics;
 pub(crate) mod summary;
 mod supervisor;
 mod survivors;
 mod tables;
+pub(crate) mod top;
 mod waking;
 
 use std::sync::Arc;
@@ -57,7 +61,9 @@ use nodes::Nodes;
 use open_replica::DatabaseGuard;
 use replica::{Database, DatabaseId, Resources, blocking};
 use replicas::Replicas;
+use statistics::{StatisticsAction, StatisticsScope};
 use summary::DatabasesSummary;
+use top::ClusterStatistics;
 use transport::{BoxFuture, Endpoint, Peer};
 
 /// The named databases, through any node. No method checks a permission, and each fails with a
@@ -93,6 +99,7 @@ impl Databases {
             default: default.clone(),
             store: CatalogStore::new(catalog.clone()),
             wakes: Semaphore::new((replicas.open_max / 4).clamp(1, WAKES_MAX)),
+            gatherings: top::Gatherings::new(),
             catalog_founding: tokio::sync::Mutex::default(),
             draining: Mutex::default(),
             catalog,
@@ -294,6 +301,16 @@ impl Databases {
             .group()
             .catalog()
             .map(|_| summary::summarize(&self.0))
+    }
+
+    /// Lists or resets the statement statistics of every node that responds within `timeout`.
+    pub fn statistics(
+        &self,
+        scope: StatisticsScope,
+        action: StatisticsAction,
+        timeout: Duration,
+    ) -> BoxFuture<'_, ClusterStatistics> {
+        Box::pin(top::gather(&self.0, scope, action, timeout))
     }
 
     /// A service on the host of the named member, which has a reserved database ID.

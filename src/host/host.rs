@@ -121,7 +121,8 @@ impl Host {
         id: DatabaseId,
         config: DatabaseConfig,
     ) -> BoxFuture<'static, Result<Database, Error>> {
-        let (slots, resources) = (Arc::clone(&self.slots), self.resources.clone());
+        let (slots, mut resources) = (Arc::clone(&self.slots), self.resources.clone());
+        resources.statistics = Arc::default();
         let node = self.config.node.clone();
         let opening = self
             .runtime
@@ -289,6 +290,7 @@ async fn open_default(
         backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
         budgets: Arc::new(replica::Budgets::new(config.memory)),
         counters: Arc::default(),
+        statistics: Arc::default(),
         health,
     };
     let default = slots.fill(id, claimed, &resources).await?;

@@ -22,6 +22,13 @@ pub trait Operations: Debug + Send + Sync {
         request: Download,
     ) -> BoxFuture<'_, Result<Option<Downloaded>, DatabaseError>>;
 
+    /// Describes the timelines of a database, or with `None` those of the default one. Returns
+    /// `None` if this node has no archive.
+    fn timelines(
+        &self,
+        source: Option<DatabaseUuid>,
+    ) -> BoxFuture<'_, Result<Option<serde_json::Value>, DatabaseError>>;
+
     /// The databases in the archive that the cluster is restored from.
     fn list(&self) -> BoxFuture<'_, Result<Vec<DatabaseUuid>, DatabaseError>>;
 

@@ -88,6 +88,18 @@ impl DatabaseUuid {
     }
 }
 
+impl From<u128> for DatabaseUuid {
+    fn from(number: u128) -> Self {
+        Self(Uuid::from_u128(number))
+    }
+}
+
+impl From<DatabaseUuid> for u128 {
+    fn from(uuid: DatabaseUuid) -> Self {
+        uuid.0.as_u128()
+    }
+}
+
 impl FromStr for DatabaseUuid {
     type Err = uuid::Error;
 

@@ -1,4 +1,5 @@
 //! The web console and the embedded manual.
 
 pub(crate) mod manual;
+pub(crate) mod user;
 pub(crate) mod web;

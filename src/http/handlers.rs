@@ -18,4 +18,5 @@ pub(crate) mod queues;
 pub(crate) mod readiness;
 pub(crate) mod removal;
 pub(crate) mod statements;
+pub(crate) mod statistics;
 pub(crate) mod syntax;

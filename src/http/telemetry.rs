@@ -3,6 +3,7 @@
 pub(crate) mod changes;
 pub(crate) mod counters;
 pub(crate) mod databases;
+pub(crate) mod events;
 pub(crate) mod health;
 pub(crate) mod history;
 pub(crate) mod latency;

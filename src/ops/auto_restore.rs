@@ -142,6 +142,8 @@ impl Task {
                 self.load(file, Some(&restored), watchdog)?;
             }
         }
+        let restoring = self.database.restoring();
+        restoring.record_event("restored by -auto-restore");
         let foreign_keys = self.database.monitor().status().foreign_keys;
         let change_capture = self
             .database

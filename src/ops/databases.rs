@@ -124,6 +124,13 @@ impl Operations for DatabaseOperations {
         })
     }
 
+    fn timelines(
+        &self,
+        source: Option<DatabaseUuid>,
+    ) -> BoxFuture<'_, Result<Option<serde_json::Value>, DatabaseError>> {
+        Box::pin(self.run(&self.limits.listings, move |it| it.windows(source)))
+    }
+
     fn list(&self) -> BoxFuture<'_, Result<Vec<DatabaseUuid>, DatabaseError>> {
         Box::pin(self.run(&self.limits.small, Archives::list))
     }

@@ -20,6 +20,7 @@ pub(crate) mod consumers;
 pub(crate) mod counters;
 pub(crate) mod disk_health;
 pub(crate) mod error;
+pub(crate) mod events;
 pub(crate) mod health;
 pub(crate) mod health_report;
 pub(crate) mod host_health;

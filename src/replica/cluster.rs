@@ -15,6 +15,7 @@
 //! | `validation` | validation of incoming Raft messages |
 //! | `leader_contact`, `monitor`, `rounds` | leader contact, leader changes, ReadIndex |
 //! | `member_status`, `progress` | the reachability and progress of each member |
+//! | `recent` | the recent events and metrics of each member |
 //! | `disk_monitor`, `quorum_space` | disk space on this node and on a quorum |
 //! | `scrub` | background detection of corrupt pages |
 
@@ -35,6 +36,7 @@ pub(crate) mod quorum_space;
 pub(crate) mod raft_config;
 pub(crate) mod reaping;
 pub(crate) mod rebuild_tasks;
+pub(crate) mod recent;
 pub(crate) mod recover_cluster;
 pub(crate) mod relocation;
 pub(crate) mod remove_member;

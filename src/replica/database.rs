@@ -8,6 +8,7 @@
 //! | `admin` | [`Admin`]: the operations of operators |
 //! | `group` | [`Group`]: the operations of the host |
 //! | `status`, `health`, `sqlite_info` | [`Monitor`]: reports |
+//! | `recent` | [`Recent`]: the events and metrics of all nodes |
 //! | `archiving`, `restoring` | [`Archiving`], [`Restoring`]: what background jobs need |
 //!
 //! Long-running methods return boxed futures. An `async fn` would be compiled again,
@@ -29,6 +30,7 @@ pub(crate) mod group;
 mod health;
 mod load;
 mod read_index;
+pub(crate) mod recent;
 pub(crate) mod restoring;
 mod routing;
 mod run;
@@ -64,6 +66,7 @@ use backup::{Backup, BackupRequest};
 use feed::ChangeFeed;
 use group::Group;
 use read_index::{READINESS, catch_up_with_leader};
+use recent::Recent;
 use restoring::Restoring;
 use status::Monitor;
 use transport::BoxFuture;
@@ -99,6 +102,12 @@ impl Database {
     #[must_use]
     pub fn monitor(&self) -> Monitor<'_> {
         Monitor { slot: &self.slot }
+    }
+
+    /// The recent events and metrics of all nodes.
+    #[must_use]
+    pub fn recent(&self) -> Recent<'_> {
+        Recent { slot: &self.slot }
     }
 
     /// What the archiver and automatic backups need.

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 
 use crate::api::call::{Call, CallError, Kind, Request};
 use crate::cluster::progress::ProgressRequest;
+use crate::cluster::recent::{EventsRequest, SamplesRequest};
 use crate::parts::changes::log_page::PageRequest;
 use crate::parts::forward_stream::{self, ForwardStream};
 use crate::peers::append_frame;
@@ -76,6 +77,8 @@ fn decoders(kind: Kind) -> [Decoder; 2] {
         Kind::MatchIndex => call::<MatchIndexRequest>(),
         Kind::MissingPages => call::<MissingPagesRequest>(),
         Kind::Pages => call::<PagesRequest>(),
+        Kind::Events => call::<EventsRequest>(),
+        Kind::Samples => call::<SamplesRequest>(),
         Kind::LogPage => call::<PageRequest>(),
         Kind::ActiveRequests => call::<ActiveRequestsQuery>(),
     }

@@ -44,6 +44,7 @@ pub use api::checks::{Check, Problem, Severity};
 pub use api::client::{Client, Revoked};
 pub use api::config::NodeConfig;
 pub use api::counters::{Count, Counted, Counters, NodeCounter};
+pub use api::events::{Event, EventKind};
 pub use api::health_report::{
     ArchiveSummary, BackupSetting, BackupSettings, ClusterHealth, Finding, PendingCheck,
 };
@@ -71,6 +72,7 @@ pub use database::archiving::{AppliedState, Archiving, Deltas};
 pub use database::backup::{Backup, BackupFormat, BackupRequest};
 pub use database::feed::ChangeFeed;
 pub use database::group::Group;
+pub use database::recent::Recent;
 pub use database::restoring::Restoring;
 pub use database::session::{Cursor, SessionResponse};
 pub use database::status::{LeaderProbeError, Monitor};
@@ -102,9 +104,9 @@ pub use pages::SpooledBytes;
 pub use sql::{
     Change, Column, Condition, Description, ErrorCode, Execution, ExtensionError, Extensions,
     ObjectKind, Outcome, PackedRows, Parameter, Program, Reply, RequestKind, ResetReason, RowImage,
-    Rows, STACK_BYTES, Statement, StatementResult, Step, StepAction, StepError, StepOutcome,
-    StepResult, StepStatus, SyntaxChecker, TableLayout, Term, Value, ValueRef, decode_row,
-    split_statements,
+    Rows, STACK_BYTES, Statement, StatementResult, StatementTotals, Step, StepAction, StepError,
+    StepOutcome, StepResult, StepStatus, SyntaxChecker, TableLayout, Term, Value, ValueRef,
+    decode_row, normalize, normalize_invalid, split_statements,
 };
 pub use transport::{
     CertificateOptions, ClientTls, ClientTlsError, ClusterKey, CommonNameClientVerifier,

@@ -60,6 +60,8 @@ pub struct Resources {
     pub readers: ReaderThreads,
     /// One permit for each of the [`BACKUPS_MAX`] backups. A download outlives its replica.
     pub backups: Arc<Semaphore>,
+    /// The statement statistics of this database, which the host keeps while it sleeps.
+    pub statistics: Arc<sql::Statistics>,
     /// What the named databases share.
     pub budgets: Arc<Budgets>,
     /// The counters, which add up the events of all databases.
@@ -93,6 +95,8 @@ pub struct Slot {
     pub(crate) awaits_restore: Arc<AtomicBool>,
     /// The archiver's status, or `None` if archiving is not configured.
     archive: Option<Arc<Mutex<ArchiveStatus>>>,
+    /// The node's recent metrics, oldest first. Only the default database has any.
+    pub(crate) samples: Mutex<Vec<String>>,
     /// The tasks that outlive a replica, or precede it.
     tasks: Tasks,
 }
@@ -132,6 +136,7 @@ impl Slot {
             log_files: Mutex::default(),
             awaits_restore: Arc::new(options.awaits_restore.into()),
             archive: options.is_archived.then(Arc::default),
+            samples: Mutex::default(),
             tasks: Tasks::new(&health),
             id,
             node,

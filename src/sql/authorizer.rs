@@ -27,6 +27,7 @@ use super::pragmas::{self, Flags, ForeignKeysPragma, Treatment};
 use super::run_time::RunTime;
 use super::schema_timer::SchemaTimer;
 use super::shadow_protection::Protection;
+use super::statistics::meter::ColumnNames;
 
 /// The privileges with which the connection currently runs statements.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -100,6 +101,7 @@ pub(crate) struct Guard {
     /// Is charged for the allocations between [`Self::start`] and [`Self::stop`].
     pub(crate) heap: HeapAccount,
     denial: Mutex<Option<Denial>>,
+    pub(crate) columns: Mutex<ColumnNames>,
     pub(crate) protection: Mutex<Protection>,
     savepoint: Mutex<Option<SavepointAction>>,
     foreign_keys_pragma: Mutex<Option<ForeignKeysPragma>>,
@@ -159,6 +161,7 @@ impl Guard {
             cancel_token: Mutex::new(None),
             run_time: Mutex::default(),
             deprioritize_after: Mutex::new(None),
+            columns: Mutex::default(),
             preempt_at: Mutex::new(None),
             was_preempted: AtomicBool::new(false),
             written_tables: Mutex::new(None),
@@ -385,6 +388,9 @@ impl Guard {
     /// The authorizer callback. Records the reason for a denial.
     pub(crate) fn authorize(&self, action: &Action<'_>) -> Decision {
         self.record_write(action);
+        if let (ffi::SQLITE_READ | ffi::SQLITE_UPDATE, Some(name)) = (action.code, action.second) {
+            self.columns.lock().insert(name);
+        }
         if action.code == ffi::SQLITE_SAVEPOINT {
             *self.savepoint.lock() = savepoint_action(action);
         }

@@ -20,6 +20,7 @@ struct CancelState {
     /// Used only for status reporting.
     has_started: AtomicBool,
     time_limit: Option<Duration>,
+    is_of_client: bool,
 }
 
 /// A guard that cancels a request when dropped.
@@ -38,12 +39,13 @@ pub(crate) enum Transition {
 }
 
 impl CancelToken {
-    /// Creates a token for requests that are each interrupted, and fail as a whole, once their
-    /// statements have run for `time_limit`.
+    /// Creates a token for a client's requests, which count in the statement statistics. Each is
+    /// interrupted, and fails as a whole, once its statements have run for `time_limit`.
     #[must_use]
-    pub fn with_time_limit(time_limit: Option<Duration>) -> Self {
+    pub fn for_client(time_limit: Option<Duration>) -> Self {
         let shared = Arc::new(CancelState {
             time_limit,
+            is_of_client: true,
             ..CancelState::default()
         });
         Self { shared }
@@ -55,6 +57,10 @@ impl CancelToken {
         let token = Self::default();
         token.make_uncancellable();
         token
+    }
+
+    pub(crate) fn is_of_client(&self) -> bool {
+        self.shared.is_of_client
     }
 
     pub(crate) fn time_limit(&self) -> Option<Duration> {

@@ -79,6 +79,7 @@ mod shadow_tables;
 mod splitter;
 mod statement;
 mod statement_cache;
+mod statistics;
 mod syntax;
 mod tables;
 mod temporary;
@@ -119,6 +120,7 @@ pub use session::step::{
     StepResult, StepStatus, Term,
 };
 pub use splitter::split_statements;
+pub use statistics::{StatementTotals, Statistics, StatisticsBudget};
 pub use syntax::{SyntaxChecker, SyntaxError};
 pub use tables::Tables;
 pub use temporary::set_temp_directory;

@@ -113,6 +113,13 @@ impl Prepared {
         })
     }
 
+    /// Returns the steps of full scans since the previous call.
+    pub(crate) fn take_scan_steps(&mut self) -> u32 {
+        let counter = ffi::SQLITE_STMTSTATUS_FULLSCAN_STEP;
+        // SAFETY: the statement is live.
+        unsafe { ffi::sqlite3_stmt_status(self.statement.as_ptr(), counter, 1) }.cast_unsigned()
+    }
+
     /// Returns the highest parameter index.
     pub(crate) fn parameter_count(&self) -> usize {
         // SAFETY: the statement is live.

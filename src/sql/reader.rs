@@ -55,8 +55,11 @@ impl Reader {
             Ok::<(), SetupError>(guard.reading_schema(|| Ok(connection.execute_batch(&pragmas)?))?)
         })?;
         guard.deprioritize_after(DEPRIORITIZE_AFTER);
+        let mut executor =
+            Executor::new(&connection, guard, &options.foreign_keys, options.limits)?;
+        executor.meter.statistics = Arc::clone(&options.statistics);
         Ok(Self {
-            executor: Executor::new(&connection, guard, &options.foreign_keys, options.limits)?,
+            executor,
             connection,
             measured_at_bytes: None,
         })
@@ -104,6 +107,14 @@ impl Reader {
             None => was_preempted && !program.is_session,
         };
         Ok((!must_rerun).then_some(reply))
+    }
+
+    /// Adds the last program to the statement statistics, unless it will run again.
+    pub(crate) fn end_program(&mut self, will_rerun: bool) {
+        match will_rerun {
+            true => self.executor.meter.rewind(0),
+            false => self.executor.meter.publish(),
+        }
     }
 
     /// Takes over a transaction from the writer, on the latest committed state.

@@ -23,6 +23,7 @@ use super::fast_path::FastPath;
 use super::limits::Limits;
 use super::program::Program;
 use super::reader::Reader;
+use super::statistics::Statistics;
 use super::writer::SetupError;
 pub(crate) use connections::Connections;
 use pages::PageCheck;
@@ -45,6 +46,8 @@ pub struct ReadersOptions {
     pub limits: Limits,
     /// The extensions that each connection loads.
     pub extensions: Extensions,
+    /// Receives the cost of each statement of a client.
+    pub statistics: Arc<Statistics>,
 }
 
 /// A request was rejected because the queue is full or the pool is closed. Its callback was

@@ -39,6 +39,7 @@ use super::result_space::ResultSpace;
 use super::session::control::BeginMode;
 use super::settings::Settings;
 use super::statement_cache::StatementCache;
+use super::statistics::meter::{Meter, Running};
 use super::tokens::{self, Keyword};
 use super::values::{Outcome, RequestKind, Statement, StatementResult};
 
@@ -71,6 +72,7 @@ pub(crate) struct Executor {
     /// The counters of the last statement that was undone, from before they were restored.
     pub(crate) undone: Option<ChangeCounters>,
     pub(crate) cache: StatementCache,
+    pub(crate) meter: Meter,
     /// Captures changes. Only the writer ever enables it.
     pub(crate) tracker: Tracker,
     /// Verifies the pages that the writer reads through a second connection.
@@ -133,6 +135,7 @@ impl Executor {
             counters: CounterTracker::new(),
             undone: None,
             cache: StatementCache::new(limits.cache_bytes_max),
+            meter: Meter::default(),
             tracker: Tracker::default(),
             page_check: None,
             protection: ProtectionUpdater::default(),
@@ -158,6 +161,8 @@ impl Executor {
     /// Sets the token that cancels the following texts.
     pub(crate) fn set_cancel_token(&self, cancel_token: Option<&CancelToken>) {
         self.guard.set_cancel_token(cancel_token);
+        let is_of_client = cancel_token.is_some_and(CancelToken::is_of_client);
+        self.meter.is_enabled.set(is_of_client);
     }
 
     /// See [`Guard::preempt_at`].
@@ -222,6 +227,7 @@ impl Executor {
         }
         self.statements_kept = (!is_open).then_some(0);
         self.transaction.begin_text();
+        self.meter.running = Running::default();
         let result = self.run_text(connection, statement, scope, space);
         self.transaction.end_text(self.statements_kept.is_some());
         if self.is_aborted(connection) {
@@ -241,6 +247,11 @@ impl Executor {
             }
         };
         let elapsed = start.elapsed();
+        // A text that is skipped was counted when it aborted the batch.
+        if scope.statements_max == usize::MAX {
+            self.meter
+                .finish(&statement.sql, elapsed, failure.is_some());
+        }
         (Outcome { result, elapsed }, failure)
     }
 
@@ -298,7 +309,8 @@ impl Executor {
             self.update_protection(connection)?;
         }
         let cached = (scope.statements_max > 0).then(|| self.cache.take(&statement.sql));
-        let result = if let Some((sql, (keyword, mut prepared))) = cached.flatten() {
+        let result = if let Some((sql, (keyword, mut prepared, shape))) = cached.flatten() {
+            let shape = self.meter.reuse(&sql, shape);
             let single = SubStatement {
                 keyword,
                 is_last: true,
@@ -309,13 +321,14 @@ impl Executor {
                 compares_polygons: false,
             };
             let result =
-                self.run_tracked(connection, &mut prepared, single, (statement, scope), space);
+                self.run_metered(connection, &mut prepared, single, (statement, scope), space);
             match prepared.is_suspended() {
                 true => self.suspended = Some(prepared),
-                false => self.cache.put(sql, (keyword, prepared)),
+                false => self.cache.put(sql, (keyword, prepared, shape)),
             }
             result
         } else {
+            self.guard.columns.lock().clear();
             self.run_each(connection, statement, scope, space)
         };
         if let Err(failure) = &result {
@@ -360,6 +373,9 @@ impl Executor {
             let begin = offset;
             offset = end.max(begin + 1);
             let is_last = tokens::is_blank(sql.get(end..).unwrap_or_default());
+            if is_last {
+                self.meter.compiled(sql, &self.guard.columns.lock());
+            }
             self.begin_sub_statement(scope, is_last || prepared.is_none(), count)?;
             let is_open = scope.is_transaction || self.has_open_transaction();
             if let Some(pragma) = self.guard.take_foreign_keys_pragma() {
@@ -385,7 +401,7 @@ impl Executor {
             };
             first_parameter += prepared.parameter_count();
             let text = (statement, scope);
-            output = self.run_tracked(connection, &mut prepared, single, text, space)?;
+            output = self.run_metered(connection, &mut prepared, single, text, space)?;
             if self.is_aborted(connection) {
                 return Err(rolled_back());
             }
@@ -393,10 +409,27 @@ impl Executor {
             if prepared.is_suspended() {
                 self.suspended = Some(prepared);
             } else if single.is_alone && keyword.is_cacheable() && has_default_limits {
-                self.cache.put(sql.to_owned(), (keyword, prepared));
+                let shape = self.meter.running.shape.clone();
+                self.cache.put(sql.to_owned(), (keyword, prepared, shape));
             }
         }
         Ok(output)
+    }
+
+    fn run_metered(
+        &mut self,
+        connection: &Connection,
+        prepared: &mut Prepared,
+        single: SubStatement,
+        text: (&Statement, Scope),
+        space: &mut ResultSpace,
+    ) -> Result<StatementResult, Failure> {
+        let result = self.run_tracked(connection, prepared, single, text, space);
+        let is_change = matches!(single.keyword, Keyword::Change | Keyword::With) && !self.was_read;
+        let changed = is_change.then(|| self.counters.current().rows_affected);
+        self.meter
+            .count(prepared.take_scan_steps(), result.as_ref().ok(), changed);
+        result
     }
 
     /// Admits the statement that follows `count` others of its text.

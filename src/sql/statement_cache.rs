@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use super::raw::Prepared;
+use super::statistics::meter::Shape;
 use super::tokens::Keyword;
 
 /// The capacity of one generation. A connection caches at most twice this many statements.
@@ -24,8 +25,8 @@ pub(crate) struct StatementCache {
     generation_bytes_max: usize,
 }
 
-/// A prepared statement and its kind.
-pub(crate) type Entry = (Keyword, Prepared);
+/// A prepared statement, with its kind and its normalized text.
+pub(crate) type Entry = (Keyword, Prepared, Option<Shape>);
 
 impl StatementCache {
     /// Creates a cache whose statements take at most `bytes_max` of memory.
@@ -51,7 +52,7 @@ impl StatementCache {
     /// Removes a statement from the cache for execution.
     pub(crate) fn take(&mut self, sql: &str) -> Option<(String, Entry)> {
         let mut found = self.younger.remove_entry(sql);
-        self.younger_bytes -= found.as_mut().map_or(0, |(_, (_, it))| it.memory_bytes());
+        self.younger_bytes -= found.as_mut().map_or(0, |(_, it)| it.1.memory_bytes());
         found.or_else(|| self.older.remove_entry(sql))
     }
 

@@ -42,6 +42,7 @@ use super::result_rows::RowFormat;
 use super::schema_log::SchemaChanges;
 use super::session::step::Step;
 use super::statement::{Executor, Scope};
+use super::statistics::Statistics;
 use super::temporary::{self, Loss};
 use super::values::{Reply, RequestKind};
 pub use import::Import;
@@ -61,6 +62,8 @@ pub struct WriterOptions {
     pub batch_time_max: Duration,
     /// Receives the changes of each transaction while it is enabled.
     pub capture: Arc<Capture>,
+    /// Receives the cost of each statement of a client.
+    pub statistics: Arc<Statistics>,
 }
 
 impl Default for WriterOptions {
@@ -71,6 +74,7 @@ impl Default for WriterOptions {
             extensions: Extensions::default(),
             batch_time_max: Duration::from_millis(50),
             capture: Arc::default(),
+            statistics: Arc::default(),
         }
     }
 }
@@ -241,6 +245,8 @@ impl Writer {
             executor.map(|executor| (executor, pages::pragmas(connection)))
         })?;
         executor.tracker = Tracker::new(&options.capture);
+        executor.meter.statistics = Arc::clone(&options.statistics);
+        executor.meter.is_writer = true;
         Ok(Self {
             executor,
             pragmas,
@@ -361,12 +367,14 @@ impl Writer {
             }
             match attempt {
                 Attempt::Committed(replies) => {
+                    self.executor.meter.publish();
                     return BatchResult {
                         replies,
                         sql_commit: SqlCommit::Done,
                     };
                 }
                 Attempt::Rejected => {
+                    self.executor.meter.publish_failed();
                     let sql_commit = SqlCommit::Rejected { partial: false };
                     return BatchResult {
                         replies: vec![Reply::default(); batch.requests.len()],
@@ -378,13 +386,20 @@ impl Writer {
                     if aborts >= 2 {
                         batch = batch.head(request.max(1));
                     }
+                    if request < batch.requests.len() {
+                        self.executor.meter.publish();
+                    }
                     skips.add(request, skip);
                 }
                 Attempt::Overrun(request) => batch = batch.head(request),
                 // One request may have made the transaction too large for all of them.
                 Attempt::Failed(_) if batch.requests.len() > 1 => batch = batch.head(1),
-                Attempt::Failed(failure) => return BatchResult::failed(failure),
+                Attempt::Failed(failure) => {
+                    self.executor.meter.publish_failed();
+                    return BatchResult::failed(failure);
+                }
             }
+            self.executor.meter.rewind(0);
         }
     }
 
@@ -404,7 +419,10 @@ impl Writer {
         let attempt = match self.run_requests(connection, batch, skips, &mut uncancellable) {
             Ok(replies) => {
                 (batch.before_commit)(&replies, self.executor.settings.foreign_keys_pending);
-                self.commit(connection, replies)
+                let started = Instant::now();
+                let attempt = self.commit(connection, replies);
+                self.executor.meter.share_commit(started.elapsed());
+                attempt
             }
             Err(attempt) => attempt,
         };
@@ -446,6 +464,7 @@ impl Writer {
             self.executor.control.schema_log.request = number;
             let overrun = started + self.batch_time_max * OVERRUN_FACTOR;
             self.executor.preempt_at(has_run.then_some(overrun));
+            let mark = self.executor.meter.mark();
             let result = match skips.requests.get(&number) {
                 Some(reply) => Ok(Ok(reply.clone())),
                 None if request.is_session => steps::run(
@@ -481,6 +500,7 @@ impl Writer {
                 }
                 (Err(skip), None) => skip,
             };
+            self.executor.meter.keep_last(skip.texts(), mark);
             let abort = Abort {
                 request: number,
                 skip,

@@ -158,6 +158,7 @@ fn peer_message(name: &str) -> Vec<u8> {
         "append response" => vec![2, 1, 5, 6, 7],
         "append request"
         | "forwardstream request"
+        | "samples request"
         | "appliedindex request"
         | "currentvote request" => Vec::new(),
         "currentvote response" => vec![0, 1, 2, 9, 1],
@@ -197,6 +198,9 @@ fn peer_message(name: &str) -> Vec<u8> {
         "missingpages request" | "pages request" => vec![2, 5, 6, 7, 8],
         "missingpages response" => vec![0, 2, 5, 7],
         "pages response" => [vec![0, 1, 5], string("image")].concat(),
+        "events request" => [vec![1, 1, 9, 3, 1, 7], string("DROP")].concat(),
+        "events response" => [vec![0, 1, 9, 0, 0], string("leader")].concat(),
+        "samples response" => [vec![0, 1], string("{}")].concat(),
         "logpage request" => vec![4, 9],
         "logpage response" => [vec![0, 4, 5, 1, 5], string("delta")].concat(),
         "activerequests request" => b"\x01\x01u\x01p\x01\x02id".to_vec(),
@@ -227,6 +231,11 @@ fn host_message(name: &str) -> &'static str {
         }
         "sleep answer" => r#"{"Used":{"secs":1,"nanos":5}}"#,
         "sleep decision" => r#"{"is_settled":true,"archived":["s3://b",4]}"#,
+        "statistics request" => r#"{"Statistics":[{"One":null},{"List":"p99"}]}"#,
+        "statistics listing" => {
+            r#"{"Ok":[[[null,7],{"sql":"SELECT ?","calls":2,"errors":1,"rows":1,"scan_steps":0,
+            "total_ns":9000,"lock_ns":0,"max_ns":5000,"histogram":{"39":1,"40":1}}]]}"#
+        }
         _ => panic!("add a sample for the {name}"),
     }
 }

@@ -183,6 +183,7 @@ fn read(node: &TestDatabase) -> Reply {
         foreign_keys: Arc::default(),
         limits: Limits::default(),
         extensions: Extensions::default(),
+        statistics: Arc::default(),
     };
     let page_check = Arc::clone(node.database.page_check());
     let readers = Readers::open_verified(options, Some(page_check)).expect("readers");

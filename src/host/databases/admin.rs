@@ -89,6 +89,19 @@ impl Databases {
         })
     }
 
+    /// Describes the archived timelines of a database, which may be `default`, without waking it.
+    /// Returns `None` if this node has no archive.
+    pub async fn timelines(&self, name: &str) -> Result<Option<serde_json::Value>> {
+        let source = match name {
+            "default" => None,
+            name => Some(self.find(name).await?.uuid),
+        };
+        match self.0.operations() {
+            Ok(operations) => operations.timelines(source).await,
+            Err(_) => Ok(None),
+        }
+    }
+
     /// The source of a fork, or `None` for the default database.
     async fn parent(
         &self,
@@ -253,7 +266,7 @@ impl Databases {
             let (origin, source) = match (best.zip(group), from) {
                 (_, RecoverFrom::Archive) => ("the archive".to_owned(), Source::Archive),
                 (Some(((node, _), group)), _) => (
-                    format!("the replica on {node}"),
+                    format!("the replica on node {node}"),
                     Source::Survivor { group, node },
                 ),
                 (None, _) => {
@@ -309,8 +322,8 @@ impl Databases {
                 };
                 if let Some(record) = held.iter().find(needs_node) {
                     return Err(DatabaseError::Invalid(format!(
-                        "database \"{}\" has no quorum, and a replica on {node}; start its nodes \
-                         or recover it first, or force the removal",
+                        "database \"{}\" has no quorum, and a replica on node {node}; start its \
+                         nodes or recover it first, or force the removal",
                         record.name
                     )));
                 }
@@ -396,8 +409,9 @@ impl Databases {
             }
             if !stale.is_empty() {
                 return Err(DatabaseError::Pending(format!(
-                    "the change is stored, but not in effect on {}; repair or stop those nodes",
-                    stale.join(", ")
+                    "the change is stored, but not in effect on node {}; repair or stop those \
+                     nodes",
+                    stale.join(", node ")
                 )));
             }
             if let Some(key) = context

@@ -12,6 +12,7 @@ use super::messages::Report;
 use super::nodes::{NodeList, Nodes};
 use super::open_replica::OpenReplica;
 use super::replicas::Replicas;
+use super::top::Gatherings;
 use crate::catalog::Catalog;
 use crate::config::DatabasesConfig;
 use crate::error::{DatabaseError, Result};
@@ -32,6 +33,8 @@ pub(crate) struct Context {
     /// One permit for each group that this node is waking. Without a limit, two nodes could fill
     /// their places with groups that each wait for a place on the other.
     pub(crate) wakes: Semaphore,
+    /// One permit for each request that is collecting statement statistics.
+    pub(crate) gatherings: Gatherings,
     /// Held while this node founds the catalog. Has the error of the last attempt.
     pub(crate) catalog_founding: tokio::sync::Mutex<Option<DatabaseError>>,
     /// The nodes that clients of this node are removing, and when each request lapses.

@@ -6,8 +6,9 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
+use chrono::{DateTime, Utc};
 use futures_util::future::join_all;
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
@@ -87,10 +88,27 @@ pub(crate) async fn found(context: &Arc<Context>, plan: Founding) -> Result<u64>
     }
     if is_catalog {
         initialize_catalog(context, Tables(&guard), &plan.source).await?;
+    } else if let Some(text) = describe(&plan.source) {
+        guard.restoring().record_event(&text);
     }
     // The group should still be awake when it is published, and when its first client comes.
     guard.replica.state.lock().next_attempt = Some(tokio::time::Instant::now() + PUBLICATION_TIME);
     Ok(guard.group().applied_index())
+}
+
+/// Describes a founding for the recent events. A fork's users may not know the name of its source.
+fn describe(source: &Source) -> Option<String> {
+    Some(match source {
+        Source::Empty | Source::Undecided => return None,
+        Source::Archive => "restored from the archive".to_owned(),
+        Source::Survivor { node, .. } => format!("recovered from the replica on node {node}"),
+        Source::Fork { at: None, .. } => "created as a fork".to_owned(),
+        Source::Fork { at: Some(at), .. } => {
+            let micros = at.duration_since(UNIX_EPOCH).ok()?.as_micros();
+            let at = DateTime::<Utc>::from_timestamp_micros(micros.try_into().ok()?)?;
+            format!("restored from the archive as of {at}")
+        }
+    })
 }
 
 async fn fetch(context: &Arc<Context>, plan: &Founding, dir: &Path) -> Result<Option<Data>> {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::statistics::{StatisticsAction, StatisticsScope};
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseUuid, GroupKey, Source};
 use replica::{DatabaseId, Problem};
@@ -43,6 +44,8 @@ pub(crate) enum Request {
     Inspect(GroupKey),
     /// Has the node upload the group's last commits if it is the leader. Returns whether it has.
     Archive(GroupKey),
+    /// Returns the node's [`Listing`](super::statistics::Listing), which is empty after a reset.
+    Statistics(StatisticsScope, StatisticsAction),
 }
 
 /// For whom a replica is kept open.

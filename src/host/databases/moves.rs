@@ -147,7 +147,7 @@ pub(crate) async fn complete(context: &Arc<Context>, uuid: DatabaseUuid) -> Resu
     // longer reports it as broken. The move is therefore repeated when that node returns.
     if let Some(silent) = group.members().iter().find(|it| !it.reachable) {
         if !has_moved {
-            let cause = format!("the replica on {} does not respond", silent.name);
+            let cause = format!("the replica on node {} does not respond", silent.name);
             return Err(DatabaseError::Unavailable(cause));
         }
         record.target.clone_from(&record.nodes);

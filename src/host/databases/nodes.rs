@@ -190,9 +190,12 @@ impl Nodes {
         timeout: Duration,
     ) -> Result<T> {
         let peer = self.peer(name, HOSTS)?;
-        let reply = peer
-            .request(0, Priority::Control, encode(request), timeout)
-            .await;
+        let priority = match request {
+            // A large response must not delay heartbeats.
+            Request::Statistics(..) => Priority::Data,
+            _ => Priority::Control,
+        };
+        let reply = peer.request(0, priority, encode(request), timeout).await;
         decode(
             &reply.map_err(|error| DatabaseError::Unavailable(format!("node {name}: {error}")))?,
         )?

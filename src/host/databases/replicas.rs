@@ -14,6 +14,7 @@ use super::directory::Directory;
 use super::inventory::Inventory;
 use super::messages::{DatabaseProblem, Purpose};
 use super::open_replica::{DatabaseGuard, OpenReplica};
+use super::statistics::NodeStatistics;
 use crate::catalog::Catalog;
 use crate::config::HostConfig;
 use crate::error::{DatabaseError, Result};
@@ -48,6 +49,7 @@ pub(crate) struct Replicas {
     /// Opening and closing run here, so that a caller who gives up leaves nothing half done.
     tasks: Tasks,
     pub(crate) directory: Directory,
+    pub(crate) statistics: NodeStatistics,
     pub(crate) inventory: Mutex<Inventory>,
     open: Mutex<BTreeMap<GroupKey, Arc<OpenReplica>>>,
     locks: Mutex<BTreeMap<GroupKey, Weak<tokio::sync::Mutex<()>>>>,
@@ -79,6 +81,7 @@ impl Replicas {
             catalog: catalog.clone(),
             tasks: tasks.clone(),
             directory: Directory::within(&config.database.data_dir),
+            statistics: NodeStatistics::new(&resources.statistics, config.memory),
             inventory: Mutex::default(),
             open: Mutex::default(),
             locks: Mutex::default(),
@@ -240,6 +243,7 @@ impl Replicas {
         };
         let resources = Resources {
             authorizer,
+            statistics: self.statistics.of(key.uuid),
             ..self.resources.clone()
         };
         self.slots

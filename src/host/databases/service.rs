@@ -9,7 +9,8 @@ use super::context::Context;
 use super::messages::{HOSTS, Request, decode, encode};
 use super::sleep::{self, Reason};
 use super::{
-    catalog_group, founding, moves, reconciler, sleepers, summary, supervisor, survivors, waking,
+    catalog_group, founding, moves, reconciler, sleepers, summary, supervisor, survivors, top,
+    waking,
 };
 use crate::error::Result;
 use transport::{BoxFuture, FrameReader, FrameWriter, Handler, PeerReplica};
@@ -93,6 +94,7 @@ async fn serve(context: &Arc<Context>, request: Request) -> Bytes {
         Request::Move(uuid) => encode(&moves::complete(context, uuid).boxed().await),
         Request::Flush(key) => encode(&moves::flush(context, key).await),
         Request::Inspect(key) => encode(&survivors::inspect(context, key).await),
+        Request::Statistics(scope, action) => encode(&top::local(context, scope, action).await),
         Request::Archive(key) => encode(&founding::archive_here(context, key).await),
     }
 }

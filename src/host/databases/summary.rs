@@ -134,7 +134,7 @@ fn problem_of(record: &DatabaseRecord, nodes: &NodeList, own: &String) -> Option
             Problem::warning(format!("Its replicas cannot be moved: {failure}."), remedy),
         )
     } else {
-        let cause = format!("Its replica on {} is lost.", lost?);
+        let cause = format!("Its replica on node {} is lost.", lost?);
         ("replicas", Problem::warning(cause, REPAIR_REMEDY))
     };
     let down = || record.nodes.iter().find(|it| !nodes.is_reachable(it));

@@ -32,6 +32,7 @@ pub(crate) async fn run(context: Arc<Context>) {
                 record_health(&context, replica);
             }
             spread_leaders(&context, &open, &nodes);
+            context.replicas.statistics.maintain(&context.catalog).await;
         }
         let is_quiet =
             open.len() <= 1 && context.replicas.free_places() == context.replicas.open_max;

@@ -99,8 +99,8 @@ pub(crate) fn check_group(group: Option<&str>) -> Result<(), DatabaseError> {
 pub(crate) fn token_access(text: Option<&str>, body: &[u8]) -> Result<TokenAccess, DatabaseError> {
     let no_attach = json!({ "permissions": { "read_attach": { "databases": [] } } });
     if !body.is_empty() && ![Value::Null, json!({}), no_attach].contains(&parse(body)?) {
-        let message = "a token has no permissions for ATTACH or single tables; omit the body, and \
-                       use the parameters `authorization` and `expiration`";
+        let message = "omit the body, and use the query parameters `authorization`, `expiration` \
+                       and `libsql_level`; a token has no permissions for ATTACH or single tables";
         return Err(DatabaseError::Invalid(message.to_owned()));
     }
     match text {

@@ -1,5 +1,7 @@
 //! The platform API under `/v1/organizations/ANY/databases`, which manages named databases and
-//! their tokens. It follows Turso's, and adds `undelete` and `recover`.
+//! their tokens. It follows Turso's, and adds `undelete`, `recover` and `timelines`.
+
+use std::time::SystemTime;
 
 use http::uri::Authority;
 use http::{Request, Response, StatusCode};
@@ -29,6 +31,7 @@ enum Operation {
     Configure,
     Usage,
     Instances,
+    Timelines,
     IssueToken,
     RevokeTokens,
     Undelete,
@@ -102,6 +105,7 @@ impl Operation {
             ("PATCH", [_, "configuration"]) => Self::Configure,
             ("GET", [_, "usage"]) => Self::Usage,
             ("GET", [_, "instances"]) => Self::Instances,
+            ("GET", [_, "timelines"]) => Self::Timelines,
             ("POST", [_, "auth", "tokens"]) => Self::IssueToken,
             ("POST", [_, "auth", "rotate"]) => Self::RevokeTokens,
             ("POST", [_, "undelete"]) => Self::Undelete,
@@ -140,6 +144,7 @@ impl Call<'_> {
             Operation::Create => return self.create(platform::parse(body)?).await,
             Operation::Usage | Operation::Instances => return self.inspect(request).await,
             Operation::Get => json!({ "database": self.describe(&*databases.find(name).await?) }),
+            Operation::Timelines => self.timelines().await?,
             Operation::Delete => {
                 let purge = platform::switch("purge", parameter("purge"))?;
                 databases.delete(name, purge).await?;
@@ -190,6 +195,14 @@ impl Call<'_> {
             Err(error) => failure::of_database(self.route, &error),
         };
         Ok(audit::with_member(response, Some(creation.name)))
+    }
+
+    async fn timelines(&self) -> Result<Value, DatabaseError> {
+        let listing = self.server.host.databases().timelines(self.name);
+        let listed = tokio::time::timeout(self.parameters.timeout, listing).await;
+        let late = "the archive was not listed within `timeout`; check the object store";
+        let timelines = listed.map_err(|_| DatabaseError::Unavailable(late.to_owned()))??;
+        Ok(json!({ "now": timestamp(SystemTime::now()), "timelines": timelines }))
     }
 
     /// Reports what only an open replica knows: the size or the leader.

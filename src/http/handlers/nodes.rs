@@ -166,6 +166,9 @@ pub(crate) fn report(member: &MemberStatus) -> Value {
     report["lag_bytes"] = json!(progress.lag_bytes);
     report["data_index"] = json!(progress.data_index);
     report["database_hash"] = json!(progress.database_hash);
+    if let Some(bytes) = progress.free_bytes {
+        report["free_bytes"] = json!(bytes);
+    }
     if progress.is_low_on_disk {
         report["low_disk_space"] = json!(true);
     }

@@ -99,12 +99,16 @@ pub(crate) async fn handle(
                 let reason = "the node is shutting down".to_owned();
                 return respond::error(&RequestError::Unknown(reason), &envelope);
             }
-            Err(_) => return respond::text(StatusCode::REQUEST_TIMEOUT, "queue wait timeout"),
+            Err(_) => {
+                server.history.record_error();
+                return respond::text(StatusCode::REQUEST_TIMEOUT, "queue wait timeout");
+            }
         }
     }
     envelope.elapsed += started.elapsed();
     let mut body = b"{\"results\":[]".to_vec();
     if let Some(error) = error {
+        server.history.record_error();
         body.extend_from_slice(format!(",\"error\":{}", json!(error)).as_bytes());
     }
     if envelope.format.timings {

@@ -14,8 +14,8 @@ use http::{
 
 use replica::blocking;
 use replica::{
-    Client, Credentials, IdempotencyKey, Level, Program, RequestError, RequestInfo, RequestKind,
-    SqlRequest, SqlResponse, Statement,
+    Client, Credentials, ErrorCode, IdempotencyKey, Level, Program, RequestError, RequestInfo,
+    RequestKind, SqlRequest, SqlResponse, Statement,
 };
 
 use crate::encoding::request::{self, ParseError};
@@ -23,6 +23,7 @@ use crate::encoding::response::{self, Envelope, Format};
 use crate::handlers::active_requests;
 use crate::handlers::idempotency_key;
 use crate::handlers::queued;
+use crate::hrana::error::code_name;
 use crate::server::activity::RequestContext;
 use crate::server::body;
 use crate::server::body::Body;
@@ -34,7 +35,8 @@ use crate::server::respond;
 use crate::server::state::Server;
 use crate::telemetry::counters::HttpCounter;
 use crate::telemetry::health::CountedByNode;
-use crate::telemetry::slow_request;
+use crate::telemetry::otlp::TracedRequest;
+use crate::telemetry::slow_request::{self, Excerpts};
 
 const SERVED_BY: HeaderName = HeaderName::from_static("x-rqlite-served-by");
 pub(crate) const RAFT_INDEX: HeaderName = HeaderName::from_static("x-wallaby-raft-index");
@@ -77,7 +79,11 @@ pub(crate) async fn handle(
     if is_queued(kind, &parameters) {
         envelope.elapsed = started.elapsed();
         let queued = queued::handle(server, &parameters, (request, key), client, envelope);
-        return Box::pin(queued).await;
+        let response = Box::pin(queued).await;
+        if response.status().is_success() {
+            server.history.record_write(started.elapsed());
+        }
+        return response;
     }
     let first = request.statements().next().map_or("", |first| &first.sql);
     let summary = (first, request.steps.len());
@@ -91,21 +97,22 @@ pub(crate) async fn handle(
     {
         return redirect;
     }
+    // An empty statement has no result.
+    let texts = request.statements().map(|it| it.sql.as_str());
+    let info = (info, Excerpts::new(texts.filter(|it| !it.is_empty())));
     let serving = serve(server, &context, level, &parameters, (request, key), caller);
     // Each layer that receives the future by value would otherwise store and copy it.
     let served = run_cancellable(server, info, (kind, started), Box::pin(serving)).await;
     envelope.elapsed = started.elapsed();
+    if let Some(trace) = &context.traced {
+        // A client-supplied idempotency key cannot mark its batch for tracing.
+        let marks_batch = kind != RequestKind::Query && key.is_none() && server.traces_batches();
+        record_trace(trace, served.as_ref(), marks_batch);
+    }
     let served = match served {
         Ok(served) => served,
         Err(error) => return failure(server, &error, &envelope),
     };
-    if let Some(index) = served.raft_index.filter(|_| kind != RequestKind::Query) {
-        server.history.record_write(envelope.elapsed);
-        // A client-supplied idempotency key cannot mark its batch for tracing.
-        if let (Some(trace), None) = (&context.traced, key) {
-            trace.wrote(index);
-        }
-    }
     envelope.raft_index = served.raft_index.filter(|_| parameters.flag("raft_index"));
     let served_by = HeaderValue::from_str(&served.served_by);
     let failed = served.reply.error.is_some();
@@ -117,6 +124,23 @@ pub(crate) async fn handle(
         response.headers_mut().insert(SERVED_BY, served_by);
     }
     response
+}
+
+fn record_trace(
+    trace: &TracedRequest,
+    served: Result<&SqlResponse, &RequestError>,
+    marks_batch: bool,
+) {
+    match served {
+        Ok(served) => {
+            trace.wrote(served.raft_index.filter(|_| marks_batch).as_slice());
+            if let Some(error) = served.reply.errors().next() {
+                trace.failed(code_name(error.code));
+            }
+        }
+        Err(RequestError::Unknown(_)) => trace.failed(code_name(ErrorCode::OutcomeUnknown)),
+        Err(_) => trace.failed("REQUEST_FAILED"),
+    }
 }
 
 /// The response to a request that the node has failed.
@@ -132,14 +156,18 @@ fn failure(server: &Server, error: &RequestError, envelope: &Envelope) -> Respon
 /// Runs a request while it is listed in `/statements`, where a user can cancel it.
 async fn run_cancellable(
     server: &Server,
-    info: RequestInfo,
+    (info, excerpts): (RequestInfo, Excerpts),
     (kind, started): (RequestKind, Instant),
     serving: impl Future<Output = Result<SqlResponse, RequestError>>,
 ) -> Result<SqlResponse, RequestError> {
     let (active, served) = server.database.active_requests().serve(info, serving).await;
     let served =
         served.unwrap_or_else(|| active_requests::cancelled(kind, active.may_have_committed()));
-    slow_request::log(server, &active.info, started.elapsed(), served.as_ref());
+    server
+        .history
+        .record(kind, started.elapsed(), served.as_ref().ok());
+    let request = (&active.info, &excerpts);
+    slow_request::log(server, request, started.elapsed(), served.as_ref());
     served
 }
 

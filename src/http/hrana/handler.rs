@@ -7,8 +7,8 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response, StatusCode};
 
 use replica::{
-    Client, ErrorCode, Execution, Permission, RequestError, Session, SessionRequest,
-    SessionResponse, StepError, StepOutcome, StepResult,
+    Client, ErrorCode, Execution, Level, Permission, RequestError, Session, SessionLevel,
+    SessionRequest, SessionResponse, StepError, StepOutcome, StepResult,
 };
 
 use crate::handlers::active_requests;
@@ -24,11 +24,11 @@ use crate::hrana::response::{self, Continuation};
 use crate::server::activity::RequestContext;
 use crate::server::body::{self, Body, BodyError};
 use crate::server::budget::Lease;
-use crate::server::parameters::Parameters;
+use crate::server::parameters::{Parameters, RequestedLevel};
 use crate::server::respond;
 use crate::server::state::Server;
 use crate::telemetry::counters::HttpCounter;
-use crate::telemetry::slow_request;
+use crate::telemetry::slow_request::{self, Excerpts};
 
 /// A request that has been validated.
 struct Prepared {
@@ -74,7 +74,16 @@ async fn serve(
             .libsql_timeout
             .min(server.options.timeout_max),
     };
-    let prepared = prepare(server, api, client, timeout, request).await?;
+    let prepared = prepare(server, api, client, &context, timeout, request).await?;
+    if is_level_unmet(parameters, client) {
+        let message = "these credentials choose weak reads, which `level` cannot override; use a \
+                       user or a token whose `libsql_level` is linearizable";
+        return Err(error::response(
+            StatusCode::BAD_REQUEST,
+            "PROTOCOL_ERROR",
+            message,
+        ));
+    }
     let statements = prepared.plan.statements();
     let (steps, mut stream) = (prepared.plan.steps, prepared.stream);
     let was_autocommit = stream.session.is_autocommit();
@@ -107,11 +116,21 @@ async fn serve(
     Ok(delivery::response(server, &prepared.lease, completed).await)
 }
 
+/// Whether the request asks for a stronger level than its reads would have.
+fn is_level_unmet(parameters: &Parameters, client: &Client) -> bool {
+    let level = parameters.level();
+    matches!(
+        level,
+        RequestedLevel::Fixed(Level::Linearizable | Level::Strong)
+    ) && client.session_level() == SessionLevel::Weak
+}
+
 /// Reads and validates a request without running any of it.
 async fn prepare(
     server: &Server,
     api: Api,
     client: &Client,
+    context: &RequestContext,
     timeout: Duration,
     request: Request<Body>,
 ) -> Result<Prepared, Response<Body>> {
@@ -135,7 +154,14 @@ async fn prepare(
                     None => own,
                 });
             }
-            Err(cause) => return Err(unavailable(api, pipeline, &cause)),
+            Err(cause) => {
+                let response = unavailable(api, pipeline, context, &cause);
+                // The router counts the other statuses.
+                if response.status().is_success() {
+                    server.history.record_error();
+                }
+                return Err(response);
+            }
         }
     }
     // Every stored text is part of the body, either in a request or in the baton.
@@ -175,6 +201,7 @@ async fn run(
         .counters
         .add(HttpCounter::LibsqlStatements, statements);
     let held_write_lock = request.session.holds_write_lock();
+    let excerpts = Excerpts::new(request.steps.iter().map(|it| it.statement.sql.as_str()));
     let running = server.database.run_session(request);
     let served = if may_write {
         running.await
@@ -185,6 +212,14 @@ async fn run(
     let mut served = served.map_err(|stale| {
         error::response(StatusCode::BAD_REQUEST, "BATON_REUSED", &stale.to_string())
     })?;
+    if let Some(trace) = &context.traced {
+        if server.traces_batches() {
+            trace.wrote(&served.traced_batches);
+        }
+        if let Some(code) = first_failure(&served.results) {
+            trace.failed(error::code_name(code));
+        }
+    }
     // The later results of a cursor belong to queries, which violate no constraint.
     if !server.options.libsql_extended_codes {
         error::reduce_constraint_codes(&mut served.results);
@@ -194,16 +229,28 @@ async fn run(
     // Only the request that ends a transaction waits for the quorum.
     if has_written && served.session.is_autocommit() {
         server.history.record_write(elapsed);
+    } else if !has_written && executions(results).next().is_some() {
+        server.history.record_read(elapsed);
     }
-    slow_request::log_with(server, &served.request.info, elapsed, || {
-        let failure = results.iter().find_map(|result| match &result.outcome {
-            StepOutcome::Failed(error) => Some(error::code_name(error.code)),
-            _ => None,
-        });
-        let rows = executions(results).map(|it| it.rows.len()).sum();
-        (rows, failure.unwrap_or("ok").to_owned())
+    let failure = first_failure(results);
+    if failure.is_some() {
+        server.history.record_error();
+    }
+    let costs = results.iter().map(|result| match &result.outcome {
+        StepOutcome::Executed(it) => Ok((it.elapsed, it.rows.len())),
+        StepOutcome::Failed(error) => Err(error.code),
+        _ => Ok((Duration::ZERO, 0)),
     });
+    let request = (&served.request.info, &excerpts);
+    slow_request::log_with(server, request, elapsed, costs, Ok(failure));
     Ok(served)
+}
+
+fn first_failure(results: &[StepResult]) -> Option<ErrorCode> {
+    results.iter().find_map(|result| match &result.outcome {
+        StepOutcome::Failed(error) => Some(error.code),
+        _ => None,
+    })
 }
 
 fn executions(results: &[StepResult]) -> impl Iterator<Item = &Execution> {
@@ -227,7 +274,12 @@ fn base_url(server: &Server, session: &Session) -> Option<String> {
 
 /// The response of a node that cannot get the key for batons. Every request fails and the client
 /// gets its baton back, so that its stream survives.
-fn unavailable(api: Api, pipeline: Pipeline, cause: &RequestError) -> Response<Body> {
+fn unavailable(
+    api: Api,
+    pipeline: Pipeline,
+    context: &RequestContext,
+    cause: &RequestError,
+) -> Response<Body> {
     // The request may repeat a COMMIT that has succeeded.
     let code = match pipeline
         .baton
@@ -237,6 +289,9 @@ fn unavailable(api: Api, pipeline: Pipeline, cause: &RequestError) -> Response<B
         true => ErrorCode::OutcomeUnknown,
         false => ErrorCode::BUSY,
     };
+    if let Some(trace) = &context.traced {
+        trace.failed(error::code_name(code));
+    }
     let cause = StepError::new(
         code,
         format!("this node could not run the request: {cause}"),

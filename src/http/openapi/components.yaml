@@ -367,15 +367,57 @@ components:
                   required: [id, node, age_ms, client, statements, sql, state]
                   properties: {age_ms: {type: integer}, statements: {type: integer}}
                   additionalProperties: {type: string}
+    RecentEvents:
+      description: The events, newest first.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [events]
+            properties:
+              events:
+                type: array
+                items:
+                  type: object
+                  required: [at, database, kind, text]
+                  properties:
+                    at: {type: string, format: date-time}
+                    database: {type: [string, 'null']}
+                    kind: {enum: [election, membership, node, schema, load, restore]}
+                    text: {type: string}
+    Statistics:
+      description: The statements in descending order, and the nodes that did not respond.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [statements, missing_nodes]
+            properties:
+              missing_nodes: {type: array, items: {type: string}}
+              statements:
+                type: array
+                items:
+                  type: object
+                  required: [database, sql, calls, total_ms, mean_ms, p99_ms, max_ms, rows, errors,
+                    scan_steps, lock_ms]
+                  properties: {database: {type: string}, sql: {type: string}}
+                  additionalProperties: {type: number}
     History:
       description: One point for each `every_s` seconds.
       content:
         application/json:
           schema:
             type: object
-            required: [every_s, points]
+            required: [every_s, id, others, points]
             properties:
               every_s: {type: integer}
+              id: {type: string}
+              others:
+                type: array
+                items:
+                  type: object
+                  required: [id, points]
+                  properties: {id: {type: string}, points: {type: [array, 'null']}}
               points:
                 type: array
                 items:
@@ -535,6 +577,7 @@ components:
             lag_bytes: {type: integer}
             round_trip_seconds: {type: number}
             catch_up: {type: object}
+            free_bytes: {type: integer}
             low_disk_space: {const: true}
             last_contact: {type: string, format: date-time}
             unreachable_since: {type: string, format: date-time}

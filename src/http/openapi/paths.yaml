@@ -526,6 +526,18 @@ paths:
         '200': {$ref: '#/components/responses/Object'}
         '4XX': {$ref: '#/components/responses/Rejected'}
         '503': {$ref: '#/components/responses/Unfinished'}
+  /v1/organizations/{organization}/databases/{database}/timelines:
+    parameters:
+      - $ref: '#/components/parameters/organization'
+      - $ref: '#/components/parameters/database'
+    get:
+      operationId: databaseTimelines
+      summary: List what can be restored in `timelines`, which is null without an archive
+      security: [bearer: [databases], basic: [databases], {}]
+      responses:
+        '200': {$ref: '#/components/responses/Object'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '503': {$ref: '#/components/responses/Unfinished'}
   /v1/organizations/{organization}/databases/{database}/auth/tokens:
     parameters:
       - $ref: '#/components/parameters/organization'
@@ -634,6 +646,30 @@ paths:
       responses:
         '200': {description: The request was cancelled.}
         '4XX': {$ref: '#/components/responses/Rejected'}
+  /statistics:
+    parameters:
+      - {name: all, in: query, schema: {type: string, enum: ['', 'true', 'false']},
+        description: "Cover all databases; also needs the permission `databases`."}
+      - $ref: '#/components/parameters/timeout'
+    get:
+      operationId: statistics
+      summary: List what each normalized statement has cost on all nodes
+      security: [basic: [statements], {}]
+      parameters:
+        - {name: sort, in: query,
+          schema: {type: string, enum: [total, calls, mean, p99, rows, errors, scans, lock]}}
+        - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 1000, default: 50}}
+        - $ref: '#/components/parameters/pretty'
+      responses:
+        '200': {$ref: '#/components/responses/Statistics'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+    delete:
+      operationId: resetStatistics
+      summary: Reset the statement statistics on all nodes
+      security: [basic: [statements], {}]
+      responses:
+        '200': {$ref: '#/components/responses/Statistics'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
   /readyz:
     get:
       operationId: ready
@@ -684,10 +720,18 @@ paths:
       responses:
         '4XX': {$ref: '#/components/responses/Rejected'}
         '501': {$ref: '#/components/responses/Text'}
+  /wallaby/events:
+    get:
+      operationId: events
+      summary: List the recent events of the cluster, and of the databases that the user may query
+      security: [basic: [status], {}]
+      responses:
+        '200': {$ref: '#/components/responses/RecentEvents'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
   /wallaby/history:
     get:
       operationId: history
-      summary: Get the metrics of the last 15 minutes
+      summary: Get each node's metrics of the last 15 minutes
       security: [basic: [status], {}]
       responses:
         '200': {$ref: '#/components/responses/History'}
@@ -751,6 +795,19 @@ paths:
       responses:
         '200': {description: The console is available.}
         '4XX': {description: The request was rejected.}
+  /console/user:
+    get:
+      operationId: consoleUser
+      summary: Get the client's name and permissions, by which the console hides actions
+      security: [basic: [ui], {}]
+      parameters:
+        - {name: database, in: query, schema: {type: string},
+           description: The database to which the permissions apply.}
+        - {name: login, in: query, allowEmptyValue: true, schema: {type: string},
+           description: Reject an anonymous client with 401 if the node has users.}
+      responses:
+        '200': {$ref: '#/components/responses/Object'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
   /:
     get:
       operationId: root

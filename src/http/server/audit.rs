@@ -120,8 +120,9 @@ fn is_administrative(endpoint: Endpoint, method: &Method) -> bool {
         | At::Remove
         | At::SetCapture(_)
         | At::Snapshot => true,
-        At::ActiveRequests | At::Databases | At::Leader => method != Method::GET,
+        At::ActiveRequests | At::Databases | At::Leader | At::Statistics => method != Method::GET,
         At::Console
+        | At::Events
         | At::History
         | At::Hrana(_)
         | At::Licenses

@@ -40,6 +40,7 @@ pub(crate) fn validate(
         Endpoint::Reap => "no parameters",
         Endpoint::Leader if method != Method::GET => "wait, timeout",
         Endpoint::ActiveRequests if method != Method::GET => "timeout",
+        Endpoint::Statistics if method != Method::GET => "all, timeout",
         _ => return Ok(()),
     };
     // Routes match by prefix, which would accept `/db/load&tables=p`.

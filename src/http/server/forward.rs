@@ -70,6 +70,7 @@ pub(crate) async fn unless_here(
             Ok(Destination::Here(guard)) => return Ok((guard, request)),
             Ok(Destination::Node(tunnel)) => *tunnel,
             Err(error) => {
+                server.history.record_error();
                 body::ignore(request).await;
                 return Err(failure::of_database(route, &error));
             }

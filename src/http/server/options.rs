@@ -46,6 +46,8 @@ pub struct HttpOptions {
     pub reports: Vec<Report>,
     /// Requests whose statements take at least this long are logged. `None` disables the log.
     pub slow_request_threshold: Option<Duration>,
+    /// Whether that log has the SQL as it was sent, with its literals and comments.
+    pub logs_slow_literals: bool,
     /// How long active requests and queued writes may take to finish at shutdown.
     pub shutdown_timeout: Duration,
     /// The maximum `timeout` that a client can request. Longer values are clamped.
@@ -77,6 +79,7 @@ impl Default for HttpOptions {
             queue: QueueOptions::default(),
             reports: Vec::new(),
             slow_request_threshold: None,
+            logs_slow_literals: false,
             shutdown_timeout: Duration::from_secs(2),
             timeout_max: Duration::from_secs(60 * 60),
             tls: None,

@@ -20,13 +20,13 @@ use http::header::{
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use http_body::Body as _;
 
-use host::{DatabaseError, DatabaseName, DatabaseRecord, DatabaseState, Identity};
+use host::{DatabaseError, DatabaseName, DatabaseRecord, DatabaseState, DatabaseUuid, Identity};
 use replica::{Client, LoginError, RequestError, UserDatabases};
 
 use crate::auth::bearer;
 use crate::auth::error::AuthError;
 use crate::auth::origin::OriginError;
-use crate::console::web;
+use crate::console::{user, web};
 use crate::handlers::active_requests;
 use crate::handlers::backup;
 use crate::handlers::changes;
@@ -41,6 +41,7 @@ use crate::handlers::promotion;
 use crate::handlers::readiness;
 use crate::handlers::removal;
 use crate::handlers::statements;
+use crate::handlers::statistics;
 use crate::handlers::syntax;
 use crate::hrana;
 use crate::openapi;
@@ -56,7 +57,9 @@ use crate::server::selection::{self, Contradiction};
 use crate::server::state::{Named, Server};
 use crate::server::{failure, forward};
 use crate::telemetry::counters::HttpCounter;
+use crate::telemetry::events;
 use crate::telemetry::health;
+use crate::telemetry::history;
 use crate::telemetry::metrics;
 use crate::telemetry::status;
 use crate::telemetry::variables;
@@ -216,7 +219,7 @@ fn select_database(
 
 /// Serves a request for a named database. The error is a response that no handler here produced.
 async fn dispatch_named(
-    server: &Server,
+    server: &Arc<Server>,
     name: &str,
     identity: &Identity,
     mut routed: Routed,
@@ -241,12 +244,14 @@ async fn dispatch_named(
         }
     };
     routed.client = identity.client_for(&record);
+    routed.database = Some(record.uuid);
     if !route.permits(&routed.client) {
         return Err(deny(routed, request).await);
     }
     context.charge_connection_to_database(record.uuid);
     let Some(_share) = server.requests.take(record.uuid) else {
         body::ignore(request).await;
+        server.history.record_error();
         let busy = "too many requests for the database are active; send the request again later";
         return Err(failure::response(
             route,
@@ -254,6 +259,10 @@ async fn dispatch_named(
             busy,
         ));
     };
+    // The hosts keep the statistics, so the database can stay asleep.
+    if route.endpoint == Endpoint::Statistics {
+        return Ok(serve_while_permitted(server, routed, &context, request).await);
+    }
     let target = (route, &routed.parameters);
     let (guard, request) = forward::unless_here(server, record.uuid, target, request).await?;
     let server = Arc::new(server.for_database(Named { record, guard }));
@@ -392,6 +401,8 @@ struct Routed {
     route: &'static Route,
     parameters: Parameters,
     client: Client,
+    /// The named database that it acts on.
+    database: Option<DatabaseUuid>,
 }
 
 impl Routed {
@@ -488,6 +499,7 @@ fn route_request(
         route,
         parameters,
         client: client.clone(),
+        database: None,
     })
 }
 
@@ -504,12 +516,19 @@ async fn dispatch_other(
         }
         Endpoint::Boot => load::boot(server, parameters, caller, request).await,
         Endpoint::Changes => changes::feed(server, parameters, caller, request).await,
+        Endpoint::Console if routed.path == user::PATH => {
+            user::handle(server, parameters, &routed.client, &request)
+        }
         Endpoint::Console => web::console(&routed.path, request.method()),
         Endpoint::Databases => {
             databases::handle(server, (routed.route, &routed.path), parameters, request).await
         }
         Endpoint::Dump => backup::dump(server, parameters, request.version(), caller).await,
-        Endpoint::History => respond::json(StatusCode::OK, server.history.to_json()),
+        Endpoint::Events => events::handle(server, &routed.client).await,
+        Endpoint::History => {
+            let body = history::to_json(server.database.recent()).await;
+            respond::json(StatusCode::OK, body)
+        }
         Endpoint::Hrana(api) => {
             hrana::handler::handle(server, api, parameters, &routed.client, request).await
         }
@@ -535,6 +554,10 @@ async fn dispatch_other(
         Endpoint::Sql => syntax::handle(server, parameters, request).await,
         Endpoint::Statements(kind) => {
             statements::handle(server, kind, routed.parameters, routed.client, request).await
+        }
+        Endpoint::Statistics => {
+            let target = (request.method(), routed.database);
+            statistics::handle(server, parameters, target, &routed.client).await
         }
         Endpoint::Status => status::handle(server, parameters, &routed.client).await,
         Endpoint::ActiveRequests => {

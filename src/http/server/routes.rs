@@ -35,6 +35,7 @@ pub(crate) enum Endpoint {
     Console,
     Databases,
     Dump,
+    Events,
     History,
     Hrana(Api),
     /// Responds with 200 and no body.
@@ -57,6 +58,7 @@ pub(crate) enum Endpoint {
     Snapshot,
     Sql,
     Statements(RequestKind),
+    Statistics,
     Status,
     ActiveRequests,
     Variables,
@@ -163,11 +165,13 @@ impl Route {
             | At::Snapshot
             | At::Sql
             | At::Statements(_)
+            | At::Statistics
             | At::Status => Scope::Database,
             At::Probe | At::Version => Scope::Constant,
             At::Promote | At::Remove => Scope::Membership,
             At::Console
             | At::Databases
+            | At::Events
             | At::History
             | At::Licenses
             | At::Metrics
@@ -247,7 +251,7 @@ const UNIFIED: Endpoint = Endpoint::Statements(RequestKind::Unified);
 
 /// All routes, in the order in which they are tried.
 #[rustfmt::skip]
-pub const ROUTES: [Route; 42] = [
+pub const ROUTES: [Route; 44] = [
     exact("/", &[], &[], Endpoint::Root),
     prefix("/console", &["GET", "HEAD"], &[Permission::Ui], Endpoint::Console),
     prefix("/db/execute", &["POST"], &[Permission::Execute], EXECUTE).json(),
@@ -279,6 +283,8 @@ pub const ROUTES: [Route; 42] = [
     prefix("/remove", &["DELETE"], &[Permission::Remove], Endpoint::Remove),
     exact("/promote", &["POST"], &[Permission::Join], Endpoint::Promote),
     prefix("/statements", &["GET", "DELETE"], &[], Endpoint::ActiveRequests).json(),
+    exact("/statistics", &["GET", "DELETE"], &[Permission::Statements], Endpoint::Statistics)
+        .json(),
     prefix("/status", &["GET"], &[Permission::Status], Endpoint::Status).json(),
     prefix("/nodes", &["GET"], &[Permission::Status], Endpoint::Nodes).json(),
     exact("/leader", &["GET", "POST"], &[Permission::LeaderOps], Endpoint::Leader).json(),
@@ -288,6 +294,7 @@ pub const ROUTES: [Route; 42] = [
     exact("/metrics", &["GET"], &[Permission::Status], Endpoint::Metrics),
     exact("/debug/vars", &["GET"], &[Permission::Status], Endpoint::Variables).json(),
     prefix("/debug/pprof", &[], &[Permission::Status], Endpoint::Profile),
+    exact("/wallaby/events", &["GET"], &[Permission::Status], Endpoint::Events).json(),
     exact("/wallaby/history", &["GET"], &[Permission::Status], Endpoint::History).json(),
     exact("/wallaby/image", &["GET"], &[Permission::Backup], Endpoint::DownloadSnapshot),
     exact(mount_protocol::PATH, &["POST"], &[Permission::Backup], Endpoint::Mount),

@@ -192,7 +192,7 @@ async fn sample_history(server: Arc<Server>) {
         let applied = status.applied_index;
         if let Some(before) = before.replace(applied) {
             let writes = applied.saturating_sub(before);
-            server.history.add(&status, writes);
+            history::sample(&server.history, server.database.recent(), &status, writes);
         }
     }
 }

@@ -33,6 +33,7 @@ pub(crate) fn count_rejection(server: &Server, path: &str, response: &Response<B
         response.status()
     );
     server.database.outcomes().record_failure(class, &error);
+    server.history.record_error();
 }
 
 #[derive(Clone, Debug, EncodeLabelSet, Eq, Hash, PartialEq)]

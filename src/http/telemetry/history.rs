@@ -1,23 +1,13 @@
-//! `GET /wallaby/history`: this node's metrics for the last 15 minutes, for the console's charts.
-//!
-//! | Field | Meaning |
-//! |---|---|
-//! | `every_s` | the sampling interval in seconds |
-//! | `points` | the samples, oldest first |
-//! | `at` | the end of the interval, as Unix time |
-//! | `writes` | transactions in the whole cluster; a batch of writes counts as one |
-//! | `write_ms_p50`, `write_ms_p99` | write latency for this node's clients; null without writes |
-//! | `lag_entries` | the largest replication lag among the reachable members |
+//! `GET /wallaby/history`: each node's metrics for the last 15 minutes, for the console's charts.
+//! `wallaby help endpoints` describes the fields.
 
 use std::array;
-use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
-use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use replica::NodeStatus;
+use replica::{MemoryUsage, NodeStatus, Recent, RequestKind, SqlResponse};
 
 /// The sampling interval.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(10);
@@ -27,60 +17,96 @@ const BUCKETS: usize = 72;
 /// The first bucket starts at 2 to this power, in microseconds.
 const FIRST_OCTAVE: u32 = 6;
 
-/// The recorded points, and the write latency histogram of the current interval.
+/// The latency histograms and the errors of the current interval, for all databases.
 pub(crate) struct History {
+    reads: [AtomicU32; BUCKETS],
     writes: [AtomicU32; BUCKETS],
-    points: Mutex<VecDeque<Value>>,
+    errors: AtomicU32,
 }
 
 impl Default for History {
     fn default() -> Self {
         Self {
+            reads: array::from_fn(|_| AtomicU32::new(0)),
             writes: array::from_fn(|_| AtomicU32::new(0)),
-            points: Mutex::default(),
+            errors: AtomicU32::new(0),
         }
     }
 }
 
 impl History {
-    /// Records the latency of a write.
+    /// Records a request of rqlite's API. `served` is `None` if it failed as a whole.
+    pub(crate) fn record(
+        &self,
+        kind: RequestKind,
+        latency: Duration,
+        served: Option<&SqlResponse>,
+    ) {
+        let Some(served) = served else {
+            return self.record_error();
+        };
+        match (kind, served.raft_index) {
+            (RequestKind::Query, _) | (RequestKind::Unified, None) => self.record_read(latency),
+            _ => self.record_write(latency),
+        }
+        if served.reply.errors().next().is_some() {
+            self.record_error();
+        }
+    }
+
+    pub(crate) fn record_read(&self, latency: Duration) {
+        self.reads[bucket(latency)].fetch_add(1, Ordering::Relaxed);
+    }
+
     pub(crate) fn record_write(&self, latency: Duration) {
         self.writes[bucket(latency)].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Renders the body of `/wallaby/history`.
-    pub(crate) fn to_json(&self) -> Vec<u8> {
-        let points = self.points.lock().clone();
-        let history = json!({ "every_s": INTERVAL.as_secs(), "points": points });
-        history.to_string().into_bytes()
+    pub(crate) fn record_error(&self) {
+        self.errors.fetch_add(1, Ordering::Relaxed);
     }
+}
 
-    /// Adds a point. `writes` is the number of transactions since the previous point.
-    pub(crate) fn add(&self, status: &NodeStatus, writes: u64) {
-        let latency = array::from_fn(|at| self.writes[at].swap(0, Ordering::Relaxed));
-        let lags = status.members.iter().filter_map(|member| {
-            let progress = member.progress.as_ref()?;
-            progress
-                .unreachable_since
-                .is_none()
-                .then_some(progress.lag_entries)
-        });
-        let at = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
-        let point = json!({
-            "at": at.as_secs(),
-            "writes": writes,
-            "write_ms_p50": quantile(&latency, 50),
-            "write_ms_p99": quantile(&latency, 99),
-            "lag_entries": lags.max().unwrap_or(0),
-        });
-        let mut points = self.points.lock();
-        if points.len() == POINTS_MAX {
-            points.pop_front();
-        }
-        points.push_back(point);
-    }
+/// Renders the body of `/wallaby/history`.
+pub(crate) async fn to_json(recent: Recent<'_>) -> String {
+    let parse = |samples: Vec<String>| -> Value {
+        let samples = samples.iter().take(POINTS_MAX);
+        samples.filter_map(|it| it.parse::<Value>().ok()).collect()
+    };
+    let nodes = recent.samples().await.into_iter();
+    let mut nodes = nodes.map(|(id, samples)| json!({ "id": id, "points": samples.map(parse) }));
+    let mut history = nodes.next().unwrap_or_default();
+    history["every_s"] = json!(INTERVAL.as_secs());
+    history["others"] = nodes.collect();
+    history.to_string()
+}
+
+/// Ends the current interval, in which the node has applied this many log `entries`.
+pub(crate) fn sample(history: &History, recent: Recent<'_>, status: &NodeStatus, entries: u64) {
+    let [reads, writes] = [&history.reads, &history.writes]
+        .map(|counts| counts.each_ref().map(|it| it.swap(0, Ordering::Relaxed)));
+    let progress = status.members.iter().filter_map(|it| it.progress.as_ref());
+    let reachable = progress.filter(|it| it.unreachable_since.is_none());
+    let point = json!({
+        "at": UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
+        "read_requests": total(&reads),
+        "read_ms_p50": quantile(&reads, 50),
+        "read_ms_p99": quantile(&reads, 99),
+        "write_requests": total(&writes),
+        "write_ms_p50": quantile(&writes, 50),
+        "write_ms_p99": quantile(&writes, 99),
+        "errors": history.errors.swap(0, Ordering::Relaxed),
+        "writes": entries,
+        "lag_entries": reachable.map(|it| it.lag_entries).max().unwrap_or(0),
+        "memory_bytes": MemoryUsage::now().resident_bytes,
+        "data_bytes": status.disk_usage.dir_bytes,
+        "free_bytes": status.disk_usage.free_and_total_bytes.map(|(free, _)| free),
+    });
+    recent.add_sample(point.to_string(), POINTS_MAX);
+}
+
+fn total(latency: &[u32; BUCKETS]) -> u64 {
+    latency.iter().map(|count| u64::from(*count)).sum()
 }
 
 fn bucket(latency: Duration) -> usize {
@@ -92,9 +118,9 @@ fn bucket(latency: Duration) -> usize {
     usize::try_from(bucket).map_or(BUCKETS - 1, |bucket| bucket.min(BUCKETS - 1))
 }
 
-/// Returns the latency in milliseconds at a percentile, or `None` if there were no writes.
+/// Returns the latency in milliseconds at a percentile, or `None` if there were no requests.
 fn quantile(latency: &[u32; BUCKETS], percent: u64) -> Option<f64> {
-    let all: u64 = latency.iter().map(|count| u64::from(*count)).sum();
+    let all = total(latency);
     let rank = (all * percent).div_ceil(100);
     let mut seen = 0;
     let bucket = latency.iter().position(|count| {

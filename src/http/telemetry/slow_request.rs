@@ -1,65 +1,118 @@
-//! The slow request log. An entry has the duration, the client and the SQL, but never the bound
-//! parameters.
+//! The slow request log. An entry has the duration, the client and one statement without its
+//! literals. It never has the bound parameters, nor the error message of a statement, which can
+//! quote them.
 
 use std::time::Duration;
 
-use replica::{RequestError, RequestInfo, SqlResponse, StatementResult};
+use replica::{
+    ErrorCode, RequestError, RequestInfo, SqlResponse, StatementResult, normalize,
+    normalize_invalid,
+};
 
+use crate::hrana::error::code_name;
 use crate::server::state::Server;
 
-/// Logs a request if it reached the configured threshold.
+/// The beginnings of a request's statements. They are copied before it runs, which consumes it.
+#[derive(Default)]
+pub(crate) struct Excerpts {
+    text: String,
+    /// Where each excerpt ends in `text`, and whether it is the whole statement.
+    ends: Vec<(usize, bool)>,
+}
+
+impl Excerpts {
+    pub(crate) fn new<'a>(statements: impl Iterator<Item = &'a str>) -> Self {
+        let mut excerpts = Self::default();
+        for sql in statements.take(EXCERPTS_MAX) {
+            // Leaves room for the later statements.
+            let bytes_max = (TEXT_BYTES_MAX - excerpts.text.len()) / 4;
+            let start = (0..=bytes_max.min(sql.len()))
+                .rev()
+                .find_map(|end| sql.get(..end));
+            excerpts.text.push_str(start.unwrap_or_default());
+            excerpts
+                .ends
+                .push((excerpts.text.len(), sql.len() <= bytes_max));
+        }
+        excerpts
+    }
+
+    fn get(&self, index: usize) -> (&str, bool) {
+        let Some(&(end, is_whole)) = self.ends.get(index) else {
+            return ("", false);
+        };
+        let start = self.ends[..index].last().map_or(0, |it| it.0);
+        (&self.text[start..end], is_whole)
+    }
+}
+
+/// The time and the returned rows of one statement, or the code of its error.
+pub(crate) type Cost = Result<(Duration, usize), ErrorCode>;
+
+/// Logs a request of rqlite's API if it reached the configured threshold.
 pub(crate) fn log(
     server: &Server,
-    info: &RequestInfo,
+    request: (&RequestInfo, &Excerpts),
     elapsed: Duration,
     served: Result<&SqlResponse, &RequestError>,
 ) {
-    log_with(server, info, elapsed, || match served {
-        Ok(served) => {
-            let error = served.reply.error.as_ref();
-            (
-                rows(served),
-                error.map_or("ok", |it| &it.message).to_owned(),
-            )
-        }
-        Err(error) => (0, error.to_string()),
+    let outcomes = served.into_iter().flat_map(|it| &it.reply.outcomes);
+    let costs = outcomes.map(|outcome| match &outcome.result {
+        StatementResult::Failed(error) => Err(error.code),
+        StatementResult::Rows(rows) => Ok((outcome.elapsed, rows.values.len())),
+        _ => Ok((outcome.elapsed, 0)),
     });
+    let outcome = served.map(|it| it.reply.errors().next().map(|it| it.code));
+    log_with(server, request, elapsed, costs, outcome);
 }
 
-/// Like [`log`], with a function that returns the number of rows and the outcome.
+/// Like [`log`], for any API. `outcome` is the first error, or why the request was not served.
+/// The entry shows the first statement that failed, or else the slowest.
 pub(crate) fn log_with(
     server: &Server,
-    info: &RequestInfo,
+    (info, excerpts): (&RequestInfo, &Excerpts),
     elapsed: Duration,
-    summarize: impl FnOnce() -> (usize, String),
+    costs: impl Iterator<Item = Cost>,
+    outcome: Result<Option<ErrorCode>, &RequestError>,
 ) {
-    if server
-        .options
-        .slow_request_threshold
-        .is_none_or(|slow| elapsed < slow)
-    {
+    let threshold = server.options.slow_request_threshold;
+    if threshold.is_none_or(|slow| elapsed < slow) {
         return;
     }
-    let (rows, outcome) = summarize();
-    let RequestInfo {
-        client, statements, ..
-    } = info;
+    let (mut rows, mut shown, mut longest) = (0, 0, Duration::ZERO);
+    for (index, cost) in costs.enumerate() {
+        let (time, count) = cost.unwrap_or((Duration::MAX, 0));
+        rows += count;
+        if time > longest {
+            (shown, longest) = (index, time);
+        }
+    }
+    let (text, is_whole) = excerpts.get(shown);
+    let mut sql = match outcome {
+        _ if server.options.logs_slow_literals => text.replace(char::is_control, " "),
+        Ok(Some(ErrorCode::OTHER)) | Err(RequestError::LeaderNotFound) if !text.is_empty() => {
+            normalize_invalid(text)
+        }
+        _ => normalize(text),
+    };
+    if !is_whole && !sql.ends_with("...") {
+        sql.push_str("...");
+    }
+    let outcome = match outcome {
+        Ok(failure) => failure.map_or("ok", code_name).to_owned(),
+        Err(error) => error.to_string(),
+    };
+    let (client, statements, statement) = (info.client, info.statements, shown + 1);
     let user = info.caller.as_ref().map_or("", |caller| &caller.username);
-    let sql = info.sql.replace(['\n', '\r', '\t'], " ");
     // The JSON log format would write a `u128` as a string.
     let milliseconds = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
     let database = server.named.as_ref().map(|it| it.record.name.as_str());
+    // Strings without `%` are quoted, so a client cannot forge other fields.
     tracing::info!(
-        milliseconds, rows, database, %client, %user, statements, %sql, %outcome, "slow request"
+        milliseconds, rows, database, %client, user, statements, statement, sql, %outcome,
+        "slow request"
     );
 }
 
-/// Counts the returned rows.
-fn rows(served: &SqlResponse) -> usize {
-    let results = served.reply.outcomes.iter().map(|outcome| &outcome.result);
-    let counts = results.map(|result| match result {
-        StatementResult::Rows(rows) => rows.values.len(),
-        _ => 0,
-    });
-    counts.sum()
-}
+const EXCERPTS_MAX: usize = 128;
+const TEXT_BYTES_MAX: usize = 8 << 10;

@@ -16,6 +16,8 @@ pub(crate) struct Limits {
     pub(crate) downloads: Limit,
     /// Audits and purges, for which no client waits.
     pub(crate) audits: Limit,
+    /// Listings of a recovery window for a client.
+    pub(crate) listings: Limit,
 }
 
 /// A number of operations that can run at once. Others wait in the order of their arrival.
@@ -29,6 +31,7 @@ impl Limits {
             large: limit(2),
             downloads: limit(4),
             audits: limit(2),
+            listings: limit(2),
         }
     }
 }

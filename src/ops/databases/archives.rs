@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use archive::{
-    ArchiveKey, Catalog, ClusterName, Error, Store, Tag, TagKind, Target, TimelineId, timestamp,
+    ArchiveKey, Catalog, ClusterName, Depth, Error, Store, Tag, TagKind, Target, TimelineId,
+    Window, timestamp, windows_json,
 };
 use host::{DatabaseName, DatabaseUuid, Download, Downloaded};
+use serde_json::{Value, json};
 use wal::{ClusterId, CommitTime};
 
 use crate::ArchiveOptions;
@@ -41,6 +43,25 @@ impl Archives {
             record_successor(Ok(own), group);
         }
         Ok(downloaded)
+    }
+
+    /// Describes the timelines in the cluster's own archive. An ancestor of the default timeline
+    /// ends at its branch point, as it does for a restore.
+    pub(super) fn windows(&self, uuid: Option<DatabaseUuid>) -> Result<Option<Value>, Error> {
+        let Some(catalog) = timelines(self.own()?, uuid)? else {
+            return Ok(self.own.as_ref().map(|_| json!([])));
+        };
+        let mut windows = match catalog.choose(None) {
+            Ok(default) => Window::of_lineage(&catalog, default, Depth::Listing)?,
+            Err(_) => Vec::new(),
+        };
+        for timeline in catalog.timelines().filter(|it| !it.is_expired()) {
+            if windows.iter().all(|it| it.timeline != timeline.id()) {
+                windows.push(Window::of(timeline, u64::MAX, Depth::Listing)?);
+            }
+        }
+        windows.sort_by_key(|it| it.timeline);
+        Ok(Some(windows_json(&catalog, &windows)))
     }
 
     pub(super) fn record_recovery(&self, uuid: DatabaseUuid, group: DatabaseId) {

@@ -78,7 +78,7 @@ pub enum Permission {
     Status,
     /// `ui`: use the console.
     Ui,
-    /// `statements`: list and cancel the statements of other users.
+    /// `statements`: list and cancel the statements of other users, and use their statistics.
     Statements,
     /// `changes`: read the change feed.
     Changes,
@@ -164,6 +164,9 @@ pub enum SessionLevel {
 pub trait DatabaseScope: fmt::Debug + Send + Sync {
     /// The name of the database, or an empty one if this node does not know it.
     fn name(&self) -> String;
+
+    /// The UUID of the database.
+    fn uuid(&self) -> u128;
 
     /// The permissions that `token` grants on the database now.
     fn token_permissions(&self, token: &str) -> &'static [Permission];

@@ -6,16 +6,18 @@ use std::sync::Arc;
 use super::audit::{AuditEvent, AuditKind, AuditLog};
 use super::auth::{CredentialStore, Credentials, DatabaseScope, Permission, UserDatabases};
 use super::client::{Client, Login};
+use super::events::{EventKind, Events};
 use super::logins::{LoginError, Logins};
 use super::memory::MemoryLimit;
 use sql::Access;
 
-/// The credential store of a node, with its logins and its audit log, applied to one database.
+/// The credential store of a node, with its logins, audit log and events, applied to one database.
 #[derive(Debug)]
 pub struct Authorizer {
     /// `None` without a credential store.
     pub(super) logins: Option<Arc<Logins>>,
     pub(crate) audit: Arc<AuditLog>,
+    pub(crate) events: Arc<Events>,
     /// `None` for the cluster and its default database, where a token grants nothing.
     pub(super) scope: Option<Box<dyn DatabaseScope>>,
 }
@@ -33,6 +35,7 @@ impl Authorizer {
         Self {
             logins: store.map(logins),
             audit,
+            events: Arc::default(),
             scope: None,
         }
     }
@@ -43,6 +46,7 @@ impl Authorizer {
         Self {
             logins: self.logins.clone(),
             audit: Arc::clone(&self.audit),
+            events: Arc::clone(&self.events),
             scope: Some(scope),
         }
     }
@@ -58,6 +62,15 @@ impl Authorizer {
     /// few seconds, and before the process exits.
     pub fn flush_audit_log(&self) {
         self.audit.flush();
+    }
+
+    /// Adds to the recent events. The elections and members of a named database are left out,
+    /// because they change whenever it wakes or moves.
+    pub fn record_event(&self, kind: EventKind, text: &str) {
+        let database = self.scope.as_ref().map(|scope| scope.uuid());
+        if database.is_none() || kind.is_of_database() {
+            self.events.record(database, kind, text);
+        }
     }
 
     /// Whether authentication is enabled.

@@ -42,6 +42,8 @@ pub(crate) enum Kind {
     LogPage,
     ActiveRequests,
     CurrentVote,
+    Events,
+    Samples,
 }
 
 impl Kind {

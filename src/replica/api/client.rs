@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::audit::AuditEvent;
 use super::auth::{Credentials, Permission, SessionLevel, UserDatabases, address_group};
 use super::authorizer::Authorizer;
+use super::events::EventKind;
 use super::logins::LoginError;
 use sql::CancelToken;
 
@@ -141,6 +142,14 @@ impl Client {
         }
     }
 
+    /// Whether the users file grants the client all of `permissions` on the database with this
+    /// name, which need not exist.
+    #[must_use]
+    pub fn permits_on(&self, name: &str, permissions: &[Permission]) -> bool {
+        let store = self.0.authorizer.store();
+        !self.has_token() && store.is_none_or(|it| it.permits_on(name, self.caller(), permissions))
+    }
+
     /// How long the statements of one request may run.
     pub(crate) fn time_limit(&self) -> Option<Duration> {
         let store = self.0.authorizer.store();
@@ -154,7 +163,8 @@ impl Client {
     }
 
     /// The level of the client's reads in a session.
-    pub(crate) fn session_level(&self) -> SessionLevel {
+    #[must_use]
+    pub fn session_level(&self) -> SessionLevel {
         let authorizer = &self.0.authorizer;
         let level = match self.caller().and_then(Credentials::token) {
             Some((_, token)) => authorizer.scope.as_ref().map(|it| it.token_level(token)),
@@ -172,6 +182,11 @@ impl Client {
     pub fn audit(&self, event: AuditEvent<'_>) {
         let audit = &self.0.authorizer.audit;
         audit.record(self.database(), self.user(), self.address(), event);
+    }
+
+    /// Adds to the recent events of the client's database.
+    pub(crate) fn record_event(&self, kind: EventKind, text: &str) {
+        self.0.authorizer.record_event(kind, text);
     }
 
     /// Waits until a failed login may be reported to the client. Tokens cannot be guessed.
@@ -223,7 +238,8 @@ pub struct Revoked;
 
 /// Creates the token for statements of the current client, with that client's time limit.
 pub(crate) fn cancel_token() -> CancelToken {
-    CancelToken::with_time_limit(CURRENT.try_with(Client::time_limit).ok().flatten())
+    let time_limit = CURRENT.try_with(Client::time_limit);
+    time_limit.map(CancelToken::for_client).unwrap_or_default()
 }
 
 const PERMISSION_CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -49,6 +49,12 @@ impl IdempotencyKey {
         self.content == 0
     }
 
+    /// The counterpart of a generated key that marks its batch as traced.
+    pub(crate) const fn traced(self) -> Self {
+        let id = (TRACED << TRACED_SHIFT) | (self.id & ((1 << TRACED_SHIFT) - 1));
+        Self { id, content: 0 }
+    }
+
     /// Whether the key was generated for a traced write. Every node can check this, because a
     /// batch's log entry contains the keys of its writes.
     pub(crate) fn is_traced(self) -> bool {
@@ -75,11 +81,8 @@ impl KeyGenerator {
     pub(crate) fn generate(&self, is_traced: bool) -> IdempotencyKey {
         let next = self.next.fetch_add(1, Ordering::Relaxed);
         let id = (u128::from(self.start) << 64) | u128::from(next);
-        let marked = (TRACED << TRACED_SHIFT) | (id & ((1 << TRACED_SHIFT) - 1));
-        IdempotencyKey {
-            id: if is_traced { marked } else { id },
-            content: 0,
-        }
+        let key = IdempotencyKey { id, content: 0 };
+        if is_traced { key.traced() } else { key }
     }
 }
 

@@ -14,7 +14,8 @@
 //! | 1/12 | cached replies |
 //! | 3/48 | queued writes, recent log entries, and a large transaction |
 //!
-//! The index of the log that is retained for change data capture takes up to 1/8 in addition.
+//! The index of the log that is retained for change data capture takes up to 1/8 in addition, and
+//! the statement statistics of named databases up to 1/48.
 //!
 //! Named databases use the same heap, requests and responses; see `budgets.rs` for the rest.
 //!
@@ -124,6 +125,12 @@ impl MemoryLimit {
     /// The writes that clients have sent with `queue`.
     #[must_use]
     pub fn queued_writes_bytes(self) -> usize {
+        self.part(48, 128 << 20)
+    }
+
+    /// The statement statistics of all named databases.
+    #[must_use]
+    pub fn statistics_bytes(self) -> usize {
         self.part(48, 128 << 20)
     }
 

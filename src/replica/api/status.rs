@@ -247,6 +247,8 @@ pub struct Progress {
     pub database_hash: String,
     /// Whether the member's disk is almost full.
     pub is_low_on_disk: bool,
+    /// The free space on the member's fullest disk, once it has been measured.
+    pub free_bytes: Option<u64>,
     /// When the member last replied; `None` for this node itself.
     pub last_contact: Option<SystemTime>,
     /// When the member stopped replying.

@@ -7,7 +7,9 @@ use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::Cluster;
+use crate::api::authorizer::Authorizer;
 use crate::api::counters::NodeCounter;
+use crate::api::events::EventKind;
 use crate::api::timers::Timer;
 use crate::store::Raft;
 
@@ -32,7 +34,7 @@ impl LeaderView {
 }
 
 /// Logs each leader change and publishes it to the requests that are waiting for a leader.
-pub(crate) async fn watch_leader(cluster: Arc<Cluster>) {
+pub(crate) async fn watch_leader(cluster: Arc<Cluster>, authorizer: Arc<Authorizer>) {
     // Unlike the full metrics, the server metrics do not change with every entry.
     let mut metrics = cluster.raft.server_metrics();
     let mut known = None;
@@ -60,6 +62,9 @@ pub(crate) async fn watch_leader(cluster: Arc<Cluster>) {
             match leader {
                 Some(leader) if leader == cluster.membership.raft_id() => {
                     tracing::info!(term, "this node is now the leader");
+                    let name = &cluster.membership.member.name;
+                    let text = format!("node {name} became the leader in term {term}");
+                    authorizer.record_event(EventKind::Election, &text);
                 }
                 Some(leader) => {
                     tracing::info!(leader = cluster.name_of(leader), term, "leader changed");
@@ -75,9 +80,13 @@ pub(crate) async fn watch_leader(cluster: Arc<Cluster>) {
 }
 
 /// While this node is the leader, logs the peers that do not acknowledge heartbeats.
-pub(crate) async fn watch_peers(cluster: Arc<Cluster>) {
+pub(crate) async fn watch_peers(cluster: Arc<Cluster>, authorizer: Arc<Authorizer>) {
     let limit = cluster.options.election_timeout() * 4;
     let mut missed_checks: BTreeMap<u64, u32> = BTreeMap::new();
+    let record = |peer, what: &str| {
+        let text = format!("node {} {what}", cluster.name_of(peer));
+        authorizer.record_event(EventKind::Node, &text);
+    };
     loop {
         Timer::Health.wait().await;
         if cluster.health.failure().is_some() {
@@ -98,6 +107,7 @@ pub(crate) async fn watch_peers(cluster: Arc<Cluster>) {
                 *missed = missed.saturating_add(1);
                 if *missed == MISSES_BEFORE_INFO {
                     tracing::info!(peer = cluster.name_of(peer), "peer is not responding");
+                    record(peer, "is not responding to the leader");
                 } else if *missed == MISSES_BEFORE_WARNING {
                     let peer = cluster.name_of(peer);
                     tracing::warn!(peer, "peer has not responded for 30 seconds");
@@ -105,6 +115,7 @@ pub(crate) async fn watch_peers(cluster: Arc<Cluster>) {
             } else {
                 if *missed >= MISSES_BEFORE_INFO {
                     tracing::info!(peer = cluster.name_of(peer), "peer is responding again");
+                    record(peer, "is responding again");
                 }
                 *missed = 0;
             }

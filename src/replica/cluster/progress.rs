@@ -292,6 +292,7 @@ impl Cluster {
             data_index: progress.data,
             database_hash: format!("{:032x}", progress.hash),
             is_low_on_disk: progress.is_low_on_disk,
+            free_bytes: Some(progress.offered.free_bytes).filter(|it| *it < u64::MAX),
             last_contact,
             unreachable_since,
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::backup::pin_snapshot;
 use crate::api::blocking::blocking;
+use crate::api::events::EventKind;
 use crate::api::{LeaderError, LoadOptions, RequestError, SqlResponse};
 use crate::slot::Slot;
 use crate::store::upload::Upload;
@@ -52,6 +53,12 @@ impl Restoring<'_> {
             tracing::warn!(%notice, "the restored backup needs attention");
         }
         Ok(served)
+    }
+
+    /// Adds a restore of this database to the recent events.
+    pub fn record_event(self, text: &str) {
+        let authorizer = &self.slot.resources.authorizer;
+        authorizer.record_event(EventKind::Restore, text);
     }
 
     /// Turns a file on the file system of the data directory into an upload, which deletes it.

@@ -37,6 +37,8 @@ pub struct SessionResponse {
     pub results: Vec<StepResult>,
     /// The remaining results of a streamed request.
     pub cursor: Option<Cursor>,
+    /// The log indexes of the batches that a traced request has committed.
+    pub traced_batches: Vec<u64>,
     /// The request as it was listed while it ran.
     pub request: Arc<ActiveRequest>,
 }
@@ -98,6 +100,7 @@ struct Runner {
     /// without saying so, as an INSERT does on the BEGIN before it.
     failure: Option<StepError>,
     results: Vec<StepResult>,
+    traced_batches: Vec<u64>,
 }
 
 impl Database {
@@ -155,6 +158,7 @@ impl Database {
                 may_commit: false,
                 failure: None,
                 results: Vec::new(),
+                traced_batches: Vec::new(),
             };
             let (request, ran) = self.active_requests().serve(info, runner.run()).await;
             match ran {
@@ -224,7 +228,10 @@ impl Runner {
             }
             self.may_commit = false;
             match self.dispatch().await {
-                Ok((SessionReply::Ran(progress), handle)) => self.record_progress(progress, handle),
+                Ok((SessionReply::Ran(progress, batch), handle)) => {
+                    self.traced_batches.extend(batch);
+                    self.record_progress(progress, handle);
+                }
                 Ok((SessionReply::Replayed(progress), _)) => {
                     self.record_progress(progress, None);
                     self.fail_unrepeatable_steps();
@@ -252,6 +259,7 @@ impl Runner {
                 transaction: self.transaction,
             },
             results: std::mem::take(&mut self.results),
+            traced_batches: std::mem::take(&mut self.traced_batches),
             cursor: (!self.segment.steps.is_empty()).then(|| Cursor(Box::new(self))),
             request,
         }

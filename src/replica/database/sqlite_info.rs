@@ -37,7 +37,10 @@ impl Monitor<'_> {
         }
         let names = PRAGMAS_SHOWN.iter().copied().chain(["compile_options"]);
         let request = Program::of_sql(RequestKind::Query, names.map(|it| format!("PRAGMA {it}")));
-        let result = replica.reads.read(request, Instant::now() + TIMEOUT).await;
+        let result = replica
+            .reads
+            .read_internal(request, Instant::now() + TIMEOUT)
+            .await;
         let (Ok(reply), Some(writer)) = (result, replica.cluster.watches.pragmas.get()) else {
             return info;
         };

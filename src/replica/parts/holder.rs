@@ -114,13 +114,18 @@ impl Holder {
                 owner,
                 segment,
                 wait,
-            } => Box::pin(self.begin(id, owner, segment, wait.min(timeout))).await,
+                is_traced,
+            } => Box::pin(self.begin(id, owner, segment, wait.min(timeout), is_traced)).await,
             SessionOperation::Continue {
                 handle,
                 segment,
                 continuation,
                 wait,
-            } => Box::pin(self.resume(handle, segment, continuation, wait.min(timeout))).await,
+                is_traced,
+            } => {
+                let wait = wait.min(timeout);
+                Box::pin(self.resume(handle, segment, continuation, wait, is_traced)).await
+            }
             SessionOperation::Abort(id) => {
                 if let Ok(transaction) = self.cluster.transactions.find(id) {
                     transaction.abort(cancelled());
@@ -142,6 +147,7 @@ impl Holder {
         owner: TransactionOwner,
         segment: Program,
         wait: Duration,
+        is_traced: bool,
     ) -> Result<SessionReply, LeaderError> {
         if !segment.access.may_write {
             return Err(RequestError::NotPermitted("Execute".to_owned()).into());
@@ -153,7 +159,10 @@ impl Holder {
             .transactions
             .insert(id, owner, Location::Queued);
         let handle = TransactionHandle::new(id, None, 0);
-        match self.resume(handle, segment, Continuation::Run, wait).await {
+        match self
+            .resume(handle, segment, Continuation::Run, wait, is_traced)
+            .await
+        {
             // Nothing has committed and the client has seen no result, so the next leader can run
             // the same request.
             Ok(SessionReply::Failed(error))
@@ -172,6 +181,7 @@ impl Holder {
         segment: Program,
         continuation: Continuation,
         wait: Duration,
+        is_traced: bool,
     ) -> Result<SessionReply, LeaderError> {
         let transaction = match self.cluster.transactions.find(handle.id) {
             Ok(transaction) => transaction,
@@ -200,16 +210,14 @@ impl Holder {
         let mut abort_on_drop = AbortOnDrop((!is_fetch).then_some(&transaction));
         active_requests::set_running_locally(&cancel_token);
         let (done, mut result) = oneshot::channel();
-        let sequence = handle.sequence;
-        self.submit(
-            TransactionJob {
-                guard,
-                segment,
-                sequence,
-                done,
-            },
-            continuation,
-        );
+        let job = TransactionJob {
+            guard,
+            segment,
+            sequence: handle.sequence,
+            is_traced,
+            done,
+        };
+        self.submit(job, continuation);
         let result = loop {
             let finished = async {
                 tokio::select! {
@@ -235,12 +243,21 @@ impl Holder {
             (_, Some(Ending::Aborted(error))) => Ok(SessionReply::Failed(error)),
             (Some(Ok(progress)), _) => {
                 abort_on_drop.0 = None;
-                Ok(SessionReply::Ran(progress))
+                let batch = is_traced.then(|| self.traced_batch(handle.id));
+                Ok(SessionReply::Ran(progress, batch.flatten()))
             }
             (None, Some(_)) => {
                 Err(RequestError::Unknown("the leader changed during COMMIT".to_owned()).into())
             }
             (None, None) => Err(in_doubt().into()),
+        }
+    }
+
+    /// The log index of a transaction whose commit was traced.
+    fn traced_batch(&self, id: TransactionId) -> Option<u64> {
+        match self.reply_cache.lookup(id.commit_key().traced()) {
+            CacheLookup::Hit(_, index) => Some(index),
+            _ => None,
         }
     }
 
@@ -352,7 +369,7 @@ fn finish_read(job: TransactionJob, read: ReadResult) {
         return transaction.abort(lost("it read a corrupt page"));
     };
     let progress = match reply.into() {
-        SessionReply::Ran(progress) => progress,
+        SessionReply::Ran(progress, _) => progress,
         SessionReply::Failed(error) => return transaction.abort(error),
         _ => return,
     };

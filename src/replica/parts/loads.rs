@@ -211,7 +211,7 @@ impl Loads {
         let count = "SELECT count(*) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*'";
         let counted = self
             .reads
-            .read(Program::of_sql(RequestKind::Query, [count]), deadline)
+            .read_internal(Program::of_sql(RequestKind::Query, [count]), deadline)
             .await;
         let result = counted.ok().and_then(|mut reply| reply.outcomes.pop());
         matches!(result.map(|outcome| outcome.result), Some(StatementResult::Rows(rows))

@@ -121,7 +121,18 @@ impl Reads {
         program: Program,
         deadline: Instant,
     ) -> Result<Reply, RequestError> {
-        Ok(self.read_on_pool(Cow::Owned(program), deadline).await?.0)
+        let read = self.read_on_pool(Cow::Owned(program), client::cancel_token(), deadline);
+        Ok(read.await?.0)
+    }
+
+    /// Like [`Self::read`], for the node's own queries, which the statement statistics omit.
+    pub(crate) async fn read_internal(
+        &self,
+        program: Program,
+        deadline: Instant,
+    ) -> Result<Reply, RequestError> {
+        let read = self.read_on_pool(Cow::Owned(program), CancelToken::default(), deadline);
+        Ok(read.await?.0)
     }
 
     /// Runs a program on a read connection, and returns that too if its session still needs it. The
@@ -130,9 +141,9 @@ impl Reads {
     pub(crate) async fn read_on_pool(
         &self,
         program: Cow<'_, Program>,
+        cancel_token: CancelToken,
         deadline: Instant,
     ) -> Result<(Reply, Option<HeldReader>), RequestError> {
-        let cancel_token = client::cancel_token();
         let _cancel_on_drop = cancel_token.drop_guard();
         active_requests::set_running_locally(&cancel_token);
         let (readers, disk) = (self.cluster.watches.readers()?, &self.cluster.health.disk);

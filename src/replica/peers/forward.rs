@@ -138,7 +138,7 @@ pub(crate) enum OperationResult {
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) enum Results {
     Sql(SqlResponse),
-    Steps(Reply),
+    Steps(Reply, Option<u64>),
 }
 
 /// Encodes a reply, on another thread if it may be large.
@@ -243,10 +243,12 @@ impl OperationResult {
     pub(crate) fn detach(self, large_results: &LargeResults, ticket: impl Fn() -> Ticket) -> Self {
         let mut results = match self {
             Self::Sql(served) => Results::Sql(served),
-            Self::Session(SessionReply::Ran(progress)) => Results::Steps(progress.into()),
+            Self::Session(SessionReply::Ran(progress, batch)) => {
+                Results::Steps(progress.into(), batch)
+            }
             other => return other,
         };
-        let (Results::Sql(SqlResponse { reply, .. }) | Results::Steps(reply)) = &mut results;
+        let (Results::Sql(SqlResponse { reply, .. }) | Results::Steps(reply, _)) = &mut results;
         let Some((rows, layout)) = DetachedRows::take(reply.rows_mut()) else {
             return results.into();
         };
@@ -271,7 +273,7 @@ impl OperationResult {
         let fetched = Box::pin(large_results.fetch(peer, ticket, &layout)).await;
         let (reply, index) = match &mut results {
             Results::Sql(served) => (&mut served.reply, served.raft_index),
-            Results::Steps(reply) => (reply, None),
+            Results::Steps(reply, _) => (reply, None),
         };
         let attached = fetched.and_then(|file| {
             let is_attached = layout.attach(&file, reply.rows_mut());
@@ -312,7 +314,7 @@ impl From<Results> for OperationResult {
     fn from(results: Results) -> Self {
         match results {
             Results::Sql(served) => Self::Sql(served),
-            Results::Steps(reply) => Self::Session(reply.into()),
+            Results::Steps(reply, batch) => Self::Session(SessionReply::new(reply, batch)),
         }
     }
 }

@@ -18,6 +18,8 @@ pub(crate) enum SessionOperation {
         segment: Program,
         /// Limits each wait, but not the running time.
         wait: Duration,
+        /// Whether a commit among the steps is traced.
+        is_traced: bool,
     },
     /// Run steps in an open transaction.
     Continue {
@@ -26,6 +28,8 @@ pub(crate) enum SessionOperation {
         continuation: Continuation,
         /// Limits each wait, but not the running time.
         wait: Duration,
+        /// Whether a commit among the steps is traced.
+        is_traced: bool,
     },
     /// Roll a transaction back, unless it is being committed.
     Abort(TransactionId),
@@ -48,8 +52,8 @@ pub(crate) enum Continuation {
 /// The reply to a [`SessionOperation`].
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) enum SessionReply {
-    /// The steps ran.
-    Ran(Progress),
+    /// The steps ran. If they committed a traced batch, the number is its log index.
+    Ran(Progress, Option<u64>),
     /// An earlier request ran the same steps and committed the transaction.
     Replayed(Progress),
     /// The transaction is over, and the steps have no results.
@@ -72,11 +76,19 @@ impl SessionOperation {
 }
 
 impl From<Reply> for SessionReply {
-    fn from(mut reply: Reply) -> Self {
+    fn from(reply: Reply) -> Self {
+        Self::new(reply, None)
+    }
+}
+
+impl SessionReply {
+    /// Converts the reply to steps that may have committed a traced batch.
+    pub(crate) fn new(mut reply: Reply, traced_batch: Option<u64>) -> Self {
+        let ran = |progress| Self::Ran(progress, traced_batch);
         let missing = || Self::Failed("the reply has no results".to_owned().into());
         match reply.error.take() {
             Some(error) => Self::Failed(error),
-            None => reply.into_progress().map_or_else(missing, Self::Ran),
+            None => reply.into_progress().map_or_else(missing, ran),
         }
     }
 }

@@ -318,6 +318,7 @@ impl<'a> Assembly<'a> {
             chunks: None,
             counters: Arc::clone(&self.slot.resources.counters),
             admitted_flag: self.slot.membership.admitted_flag(),
+            authorizer: Arc::clone(&self.slot.resources.authorizer),
             last_at_startup: log.last(),
         }
     }
@@ -356,6 +357,7 @@ impl<'a> Assembly<'a> {
                 limits,
                 extensions: options.extensions.clone(),
                 capture: Arc::clone(&from.settings.capture),
+                statistics: Arc::clone(&self.slot.resources.statistics),
                 ..WriterOptions::default()
             },
             readers: ReadersOptions {
@@ -363,6 +365,7 @@ impl<'a> Assembly<'a> {
                 threads: self.slot.resources.readers.clone(),
                 path: options.data_dir.join(StartLock::FILE_NAME),
                 queue_max: READS_WAITING_MAX,
+                statistics: Arc::clone(&self.slot.resources.statistics),
                 limits,
                 extensions: options.extensions.clone(),
             },

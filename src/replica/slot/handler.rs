@@ -23,6 +23,7 @@ use crate::api::call::{Call as _, INLINE_BYTES_MAX, Incoming, Kind, Rejection};
 use crate::api::counters::NodeCounter;
 use crate::api::health_report::HealthReport;
 use crate::cluster::progress::{ProgressReport, ProgressRequest};
+use crate::cluster::recent::{SamplesRequest, serve_events};
 use crate::parts::changes::log_page::{LogPage, PageRequest};
 use crate::parts::forward_stream;
 use crate::parts::forward_stream::ForwardStream;
@@ -228,6 +229,14 @@ impl PeerHandler {
                 let node = self.replica()?;
                 call.serve(|it| report_active_requests(&node, it).map(Ok))
                     .await
+            }
+            Kind::Events => {
+                let events = &self.0.resources.authorizer.events;
+                call.serve(|it| ready(Ok(serve_events(events, it)))).await
+            }
+            Kind::Samples => {
+                let samples = self.0.samples.lock().clone();
+                call.serve(|SamplesRequest| ready(Ok(samples))).await
             }
             Kind::Append | Kind::Snapshot | Kind::Load | Kind::ForwardStream => {
                 Err(Rejection::UnknownKind)

@@ -8,7 +8,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use crate::api::timers::Timer;
 use crate::cluster::reaping::reap;
 use crate::cluster::{
-    disk_monitor, election, monitor, progress, rebuild_tasks, resignation, scrub,
+    disk_monitor, election, monitor, progress, rebuild_tasks, recent, resignation, scrub,
 };
 use crate::parts::maintenance::purge;
 use crate::parts::{health, holder, restore};
@@ -27,6 +27,7 @@ use wal::{
 pub(crate) fn start(replica: &Arc<Replica>, origin: Origin, was_closed: bool) {
     let tasks = &replica.cluster.tasks;
     let (whole, cluster) = (|| Arc::clone(replica), || Arc::clone(&replica.cluster));
+    let users = || Arc::clone(&replica.authorizer);
     let repair = repair_task::run(
         Arc::clone(&replica.cluster.repairs),
         Arc::clone(&replica.writer_thread),
@@ -54,7 +55,7 @@ pub(crate) fn start(replica: &Arc<Replica>, origin: Origin, was_closed: bool) {
     tasks.spawn("watch log", watch_log(whole()));
     tasks.spawn("watch Raft", watch_raft(whole()));
     tasks.spawn("watch lease", election::watch_lease(cluster()));
-    tasks.spawn("watch leader", monitor::watch_leader(cluster()));
+    tasks.spawn("watch leader", monitor::watch_leader(cluster(), users()));
     tasks.spawn("finish member changes", member_changes.finish_changes());
     tasks.spawn("poll members", progress::poll_members(cluster()));
     tasks.spawn(
@@ -66,9 +67,18 @@ pub(crate) fn start(replica: &Arc<Replica>, origin: Origin, was_closed: bool) {
     tasks.spawn("stop Raft", stop_raft_on_failure(whole()));
     if !replica.cluster.options.is_named {
         tasks.spawn("save members", rebuild_tasks::persist_members(cluster()));
-        tasks.spawn("watch peers", monitor::watch_peers(cluster()));
+        tasks.spawn("watch peers", monitor::watch_peers(cluster(), users()));
         tasks.spawn("reap", reap(cluster()));
         tasks.spawn("connect", keep_connections(whole()));
+        let events = || Arc::clone(&replica.authorizer.events);
+        tasks.spawn(
+            "publish events",
+            recent::publish_events(cluster(), events()),
+        );
+        tasks.spawn(
+            "inherit events",
+            recent::inherit_events(cluster(), events()),
+        );
     }
 }
 

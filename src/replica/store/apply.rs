@@ -25,7 +25,7 @@ use super::chunks::StagedChunks;
 use super::gate::Origin;
 use super::hash_chain::{HashChain, RESTART_ADVICE};
 use super::in_flight::{Discard, InFlight};
-use super::members::is_fully_joined;
+use super::members::{describe_changes, is_fully_joined};
 use super::received_snapshot::ReceivedSnapshot;
 use super::repair::Repairs;
 use super::reply_cache::{self, ReplyCache};
@@ -33,8 +33,10 @@ use super::reservation::Reservation;
 use super::settings::SettingsStore;
 use super::stages::{Stage, Stages};
 use super::writer_thread::{Job, WriterHandle};
+use crate::api::authorizer::Authorizer;
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::error::Error;
+use crate::api::events::EventKind;
 use crate::api::health::Health;
 use crate::store::disk_space::DiskSpace;
 use crate::store::rebuild;
@@ -76,6 +78,7 @@ pub(crate) struct StateMachine {
     pub(crate) counters: Arc<Counters<NodeCounter>>,
     /// Set when this node has been admitted as a member since the process started.
     pub(crate) admitted_flag: Arc<AtomicBool>,
+    pub(crate) authorizer: Arc<Authorizer>,
     /// The last log entry at startup. Entries up to this position are replays, not new events.
     pub(crate) last_at_startup: Option<Position>,
 }
@@ -127,6 +130,14 @@ impl StateMachine {
             && config.is_some_and(|config| is_fully_joined(config, self.origin.node))
         {
             self.admitted_flag.store(true, Ordering::Release);
+        }
+        // Only the node that proposed a change records it, so that it is listed once.
+        let is_own = position.node == self.origin.node && Some(position) > self.last_at_startup;
+        if let Some(new) = config.filter(|_| is_own) {
+            let old = self.applied_state.state().membership;
+            for text in describe_changes(old.membership(), new) {
+                self.authorizer.record_event(EventKind::Membership, &text);
+            }
         }
         self.applied_state.advance(|state| {
             state.fence.advance(position);

@@ -67,6 +67,28 @@ pub(crate) fn active_member(config: &Membership, id: u64) -> Option<&Member> {
     known.filter(|known| known.role != Role::Leaving)
 }
 
+/// Describes a change of the membership for operators, without its intermediate steps.
+pub(crate) fn describe_changes(old: &Membership, new: &Membership) -> Vec<String> {
+    let role = |config: &Membership, id: u64| match config.get_node(&id)?.role {
+        _ if config.voter_ids().any(|it| it == id) => Some("voter"),
+        Role::Replica => Some("read replica"),
+        Role::Leaving | Role::Voter => None,
+    };
+    let changed = new.nodes().filter_map(|(id, Member { name, .. })| {
+        let role = role(new, *id).filter(|it| Some(*it) != role(old, *id))?;
+        Some(format!("node {name} became a {role}"))
+    });
+    let gone = old.nodes().filter(|(id, _)| new.get_node(id).is_none());
+    let gone =
+        gone.map(
+            |(_, Member { name, .. })| match new.nodes().any(|(_, it)| it.name == *name) {
+                true => format!("node {name} was replaced by a new node of that name"),
+                false => format!("node {name} was removed"),
+            },
+        );
+    changed.chain(gone).collect()
+}
+
 /// Whether member `id` has finished joining: a voter is in the final configuration, and a read
 /// replica has replaced any earlier member with the same name.
 pub(crate) fn is_fully_joined(config: &Membership, id: u64) -> bool {

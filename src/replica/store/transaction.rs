@@ -286,6 +286,8 @@ pub(crate) struct TransactionJob {
     pub(crate) segment: Program,
     /// The sequence number of the request's handle.
     pub(crate) sequence: u64,
+    /// Whether a commit among the steps is traced.
+    pub(crate) is_traced: bool,
     /// Dropped if the transaction ends without results; [`Transaction::ending`] then says why.
     pub(crate) done: oneshot::Sender<Result<Progress, LeaderError>>,
 }

@@ -91,8 +91,13 @@ impl Readers {
     pub fn try_fast_path(&self, program: &Program, cancel_token: &CancelToken) -> Option<Reply> {
         let source = &self.source;
         let read = |reader: &mut Reader, time_slice| {
-            let reply = reader.read(program, cancel_token, Some(time_slice)).ok()?;
-            reply.filter(|reply| is_complete(program, reply) && reader.is_autocommit())
+            let reply = reader
+                .read(program, cancel_token, Some(time_slice))
+                .ok()
+                .flatten();
+            let reply = reply.filter(|reply| is_complete(program, reply) && reader.is_autocommit());
+            reader.end_program(reply.is_none());
+            reply
         };
         source
             .fast_path
@@ -171,6 +176,7 @@ pub(super) fn run(mut job: Job, limit: TimeLimit) -> Option<Job> {
     let started = Instant::now();
     let read = reader.read(program, cancel_token, time_slice);
     let reply = read.as_ref().ok().and_then(Option::as_ref);
+    reader.end_program(reply.is_none());
     if reply.is_some_and(|it| is_complete(program, it)) && !was_held && reader.is_autocommit() {
         source
             .fast_path

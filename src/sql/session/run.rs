@@ -61,6 +61,8 @@ pub(crate) struct Run<'a> {
     /// The offset of the last step that started outside a transaction, and the state before it.
     /// `None` while the transaction of an earlier segment is open.
     begun: Option<(usize, SessionState)>,
+    /// The meter's mark before that step.
+    begun_mark: usize,
     /// The offset of the first step that may be suspended.
     paged_from: usize,
 }
@@ -91,6 +93,7 @@ impl<'a> Run<'a> {
             state: segment.state,
             stop: Stop::Finished,
             begun: None,
+            begun_mark: 0,
             paged_from,
         }
     }
@@ -165,6 +168,9 @@ impl<'a> Run<'a> {
             self.executor
                 .abandon_transaction(self.connection, &mut [])?;
             self.results.truncate(offset);
+            if !self.executor.is_cancelled() {
+                self.executor.meter.rewind(self.begun_mark);
+            }
             self.state = state;
             if matches!(self.stop, Stop::Finished | Stop::Suspended) {
                 self.stop = Stop::NeedsTransaction;
@@ -184,11 +190,13 @@ impl<'a> Run<'a> {
         if self.executor.is_cancelled() && !self.executor.is_suspended() {
             return Ok(Some(Stop::Interrupted));
         }
+        let mark = self.executor.meter.mark();
         if !was_in_transaction {
             if !self.admit(step, &self.segment.steps[offset + 1..]) {
                 return Ok(Some(Stop::Finished));
             }
             self.begun = Some((offset, self.state));
+            self.begun_mark = mark;
         }
         let result = self.execute(offset, step);
         let is_held = self.connection_kind == ConnectionKind::Interactive || self.begun.is_none();
@@ -201,12 +209,14 @@ impl<'a> Run<'a> {
                 return Err(failure.clone());
             }
             if self.executor.guard.was_preempted() {
+                self.executor.meter.rewind(mark);
                 return Ok(Some(Stop::Interrupted));
             }
             if code == ffi::SQLITE_READONLY
                 && self.connection_kind == ConnectionKind::Reader
                 && self.may_write()
             {
+                self.executor.meter.rewind(mark);
                 return Ok(Some(Stop::NeedsWriter));
             }
         }
@@ -280,6 +290,9 @@ impl<'a> Run<'a> {
         let outcome = self.with_foreign_keys(keyword, &statement.sql, |run| {
             run.with_counters(keyword, |run| run.run_statement(offset, step, &statement))
         });
+        if matches!(statement, Cow::Owned(_)) {
+            self.executor.meter.rename_last(&step.statement.sql);
+        }
         let outcome = outcome.map_err(|failure| self.explain(failure))?;
         let mut execution = Execution {
             has_more: self.executor.is_suspended(),

@@ -28,9 +28,13 @@ pub(crate) fn resume(
     let result = result_rows::run(&mut prepared, RowFormat::Paged { page_bytes }, space);
     executor.guard.stop();
     executor.guard.set_mode(Mode::Server);
+    let elapsed = started.elapsed();
+    executor
+        .meter
+        .count(prepared.take_scan_steps(), result.as_ref().ok(), None);
+    executor.meter.finish_page(elapsed, result.is_err());
     let result =
         result.map_err(|it| executor.translate_error(connection, it, RequestKind::Query))?;
     executor.suspended = prepared.is_suspended().then_some(prepared);
-    let elapsed = started.elapsed();
     Ok(Outcome { result, elapsed })
 }

@@ -56,6 +56,7 @@ impl Writer {
         segment: &Program,
         cancel_token: &CancelToken,
     ) -> Result<Progress, StepError> {
+        self.executor.meter.end_idle(false);
         self.executor.set_cancel_token(Some(cancel_token));
         self.executor.guard.run_time.lock().continue_previous();
         let mut run = Run::new(
@@ -66,6 +67,7 @@ impl Writer {
         );
         let result = run.steps(usize::MAX).map(|()| run.into_progress());
         self.executor.set_cancel_token(None);
+        self.executor.meter.begin_idle();
         let progress = self.executor.time_limit_failure().map_or(result, Err)?;
         if progress.stop == Stop::Commit
             && let Some(loss) = temporary_loss(&self.executor.guard, connection, &[])?
@@ -92,7 +94,10 @@ impl Writer {
     ///
     /// SQLite rolled back before the commit gate, for example because a disk is full.
     pub fn commit_interactive(&mut self, connection: &Connection) -> Result<SqlCommit, StepError> {
-        match self.commit(connection, Vec::new()) {
+        let attempt = self.commit(connection, Vec::new());
+        let has_failed = !matches!(attempt, Attempt::Committed(_));
+        self.executor.meter.end_idle(has_failed);
+        match attempt {
             Attempt::Committed(_) => Ok(SqlCommit::Done),
             Attempt::Failed(failure) => Err(failure.into()),
             _ => Ok(SqlCommit::Rejected { partial: false }),
@@ -101,6 +106,7 @@ impl Writer {
 
     /// Rolls back what was not committed, and discards the session's temporary objects.
     pub fn end_interactive(&mut self, connection: &Connection) {
+        self.executor.meter.end_idle(false);
         self.executor.discard_suspended();
         // After a failure, the next transaction also fails and reports the error to its clients.
         if !connection.is_autocommit() {

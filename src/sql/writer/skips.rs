@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use crate::counters::ChangeCounters;
 use crate::session::run::AbortedSteps;
+use crate::session::step::StepOutcome;
 use crate::values::{Outcome, Reply};
 
 /// The work to skip after one abort, with its recorded results.
@@ -34,6 +35,22 @@ pub(super) struct Skips {
     pub(super) statements: HashMap<(usize, usize), SkippedStatement>,
     pub(super) requests: HashMap<usize, Reply>,
     pub(super) steps: HashMap<usize, AbortedSteps>,
+}
+
+impl Skip {
+    /// How many of the last texts of the request will not run again.
+    pub(super) fn texts(&self) -> usize {
+        match self {
+            Self::Request(_) => usize::MAX,
+            Self::Statements(texts) => texts.len(),
+            Self::Steps(steps) => {
+                let outcomes = steps.results.iter().map(|it| &it.outcome);
+                outcomes
+                    .filter(|it| matches!(it, StepOutcome::Executed(_) | StepOutcome::Failed(_)))
+                    .count()
+            }
+        }
+    }
 }
 
 impl Skips {

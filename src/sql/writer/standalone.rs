@@ -77,6 +77,8 @@ impl Writer {
             Attempt::Failed(Failure::new(ffi::SQLITE_AUTH, "disallowed pragma"))
         } else {
             self.executor.set_cancel_token(Some(cancel_token));
+            // The statements of a load would displace those of the application.
+            self.executor.meter.is_enabled.set(false);
             let applied = import::apply_checked(&mut self.executor, connection, import);
             self.executor.set_cancel_token(None);
             self.executor.guard.set_mode(Mode::Server);
@@ -218,6 +220,7 @@ impl Writer {
         }
         let scope = scope_of(request);
         let (outcome, failure) = self.executor.run(connection, statement, scope, &mut space);
+        self.executor.meter.publish();
         let mut reply = Reply {
             outcomes: vec![outcome],
             error: None,

@@ -58,6 +58,7 @@ def handler(request_type, response_type, emit_all):
         request.DiscardUnknownFields()
         known = request.SerializeToString(deterministic=True)
         assert sent == known, "the request has unknown fields"
+        print(json.dumps({"what": "headers", **stream.metadata}), flush=True)
         emit_all(request)
         await stream.send_message(response_type())
 

@@ -52,6 +52,7 @@ impl Fixture {
             foreign_keys: Arc::default(),
             limits,
             extensions: Extensions::default(),
+            statistics: Arc::default(),
         });
         Self {
             readers: readers.unwrap(),

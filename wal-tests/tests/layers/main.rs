@@ -33,6 +33,7 @@ mod page_check;
 mod readers;
 mod recovery;
 mod shrink;
+mod statistics;
 mod submitted;
 mod tidy;
 mod transport;

@@ -57,6 +57,7 @@ fn readers(path: &Path, page_check: Option<&Arc<PageCheck>>) -> Readers {
         foreign_keys: Arc::default(),
         limits: Limits::default(),
         extensions: Extensions::default(),
+        statistics: Arc::default(),
     };
     Readers::open_verified(options, page_check.cloned()).unwrap()
 }

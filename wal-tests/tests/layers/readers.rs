@@ -41,6 +41,7 @@ fn fixture_on(threads: ReaderThreads, queue_max: usize) -> Fixture {
         foreign_keys: Arc::default(),
         limits: Limits::default(),
         extensions: Extensions::default(),
+        statistics: Arc::default(),
     })
     .unwrap();
     let connection = Connection::open(path).unwrap();
@@ -352,6 +353,7 @@ fn missing_database_fails_until_created() {
         foreign_keys: Arc::default(),
         limits: Limits::default(),
         extensions: Extensions::default(),
+        statistics: Arc::default(),
     })
     .unwrap();
     let ask = || {

@@ -9,4 +9,5 @@ mod repair;
 mod resources;
 mod routing;
 mod sleep;
+mod statistics;
 mod tenants;

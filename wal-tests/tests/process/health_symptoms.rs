@@ -80,7 +80,7 @@ fn waiting_write_names_the_statement_that_holds_the_lock() {
     let endless = format!("INSERT INTO t {ENDLESS}");
     for (node, name) in [(0, "node1"), (1, "node2")] {
         let _holder = begin(&mut cluster, node, "/db/execute?timeout=1h", &endless);
-        let holder = format!("of user \"ann\" from 127.0.0.1 on {name}");
+        let holder = format!("of user \"ann\" from 127.0.0.1 on node {name}");
         let problem = cluster.wait("the waiting write to be reported", |cluster| {
             // The client disconnects long before its write is old.
             let impatient = Client::new(Duration::from_millis(100));

@@ -69,13 +69,60 @@ fn node_survives_full_log_disk() {
 }
 
 #[test]
+fn slow_request_log_has_literals_only_on_request() {
+    for literals in [false, true] {
+        let flags = ["-log-slow=1ns", &format!("-log-slow-literals={literals}")];
+        let cluster = ProcessCluster::start(1, &Formation::Join, &flags);
+        let address = cluster.address(0);
+        for sql in [
+            "SELECT 'secret' /* secret */",
+            "SELECT 1 = secret",
+            "SELECT 1 AS last",
+        ] {
+            let _ = cluster.client().query(address, "weak", sql);
+            let _ = wal_tests::hrana::Stream::new().execute(address, sql);
+        }
+        cluster.wait_log(0, "AS last");
+        let log = cluster.log_text(0);
+        let count = |text| {
+            log.lines()
+                .filter(|it| it.contains("slow request") && it.contains(text))
+                .count()
+        };
+        assert_eq!(count("secret"), if literals { 4 } else { 0 }, "{log}");
+        assert_eq!(count("SQLITE_ERROR"), 2, "{log}");
+    }
+}
+
+#[test]
+fn slow_request_log_quotes_and_shortens_the_statement_that_failed() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &["-log-slow=1ns"]);
+    let long = format!("SELECT missing{} FROM t", ", \u{e9}".repeat(1000));
+    let requests = ["SELECT 1", &long].map(|it| json!({"type": "execute", "stmt": {"sql": it}}));
+    let (body, client) = (
+        json!({ "requests": requests }).to_string(),
+        cluster.client(),
+    );
+    client
+        .post(
+            cluster.address(0),
+            "/v2/pipeline",
+            "application/json",
+            body.as_bytes(),
+        )
+        .unwrap();
+    cluster.wait_log(0, "statement=2 sql=\"SELECT missing, ");
+    cluster.wait_log(0, "...\" outcome=SQLITE_ERROR");
+}
+
+#[test]
 fn slow_request_log_is_json_without_parameters() {
     let flags = ["-log-format", "json", "-log-slow", "20ms"];
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &flags);
     let slow = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 300000)\n\
                 SELECT ?, count(*) FROM n UNION ALL SELECT 1, 2";
     for (sql, parameter) in [("SELECT ?", "quick"), (slow, "secret")] {
-        let body = json!([[sql, parameter]]).to_string();
+        let body = json!([[""], ["SELECT 1 WHERE 0"], [sql, parameter]]).to_string();
         let client = cluster.client();
         let response = client.post(
             cluster.address(0),

@@ -5,13 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
 use std::path::PathBuf;
 use std::process::{Child, Command};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use wal_tests::certificates::{CertificateAuthority, Files};
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::ports;
+use wal_tests::hrana::execute_request;
 use wal_tests::third_party::{Setup, sources};
+use wal_tests::{databases, ports};
 
 /// A collector process that can be restarted on the same port.
 struct Collector {
@@ -60,7 +62,7 @@ impl Collector {
         }
     }
 
-    /// Returns all received records of one kind: `span` or `metric`.
+    /// Returns all received records of one kind: `span`, `metric` or `headers`.
     fn received(&self, what: &str) -> Vec<Value> {
         let received = File::open(&self.received).and_then(std::io::read_to_string);
         let received = received.unwrap_or_default();
@@ -87,15 +89,39 @@ impl Drop for Collector {
     }
 }
 
-/// Executes a statement with a `traceparent` header, sampled or not.
-fn write(address: &str, sql: &str, trace: &str, is_sampled: bool) {
+/// Sends a request with a `traceparent` header, sampled or not.
+fn post(address: &str, path: &str, body: &Value, trace: &str, is_sampled: bool) -> Value {
     let flags = u8::from(is_sampled);
-    let request = ureq::post(format!("http://{address}/db/execute"))
-        .header("Content-Type", "application/json")
+    let request = ureq::post(format!("http://{address}{path}"))
         .header("traceparent", format!("00-{trace}-{PARENT}-0{flags}"));
-    let mut response = request.send(json!([sql]).to_string()).unwrap();
-    let response = response.body_mut().read_to_string().unwrap();
-    assert!(!response.contains("error"), "{response}");
+    let mut response = request.send_json(body).unwrap();
+    response.body_mut().read_json().unwrap()
+}
+
+fn write(address: &str, sql: &str, trace: &str, is_sampled: bool) {
+    let response = post(address, EXECUTE, &json!([sql]), trace, is_sampled);
+    assert!(!response.to_string().contains("error"), "{response}");
+}
+
+fn pipeline(baton: &Value, statements: &[&str]) -> Value {
+    let requests = statements.iter().map(|sql| execute_request(sql, &[]));
+    json!({ "baton": baton, "requests": requests.collect::<Value>() })
+}
+
+/// Sends a request in a new trace, and returns its span.
+fn span_of(
+    cluster: &mut ProcessCluster,
+    collector: &Collector,
+    node: usize,
+    (path, body): (&str, &Value),
+) -> Value {
+    static NEXT: AtomicU64 = AtomicU64::new(1);
+    let trace = format!("{:032x}", NEXT.fetch_add(1, Ordering::Relaxed));
+    post(cluster.address(node), path, body, &trace, true);
+    cluster.wait("the request span", |_| {
+        let spans = collector.spans(&json!(trace));
+        spans.into_iter().next().ok_or("none".to_owned())
+    })
 }
 
 fn node_of(received: &Value) -> &str {
@@ -114,20 +140,17 @@ fn stages(spans: &[Value]) -> BTreeSet<(&str, &str)> {
 
 /// Asserts that a write is traced from the HTTP request to its application on every node.
 #[track_caller]
-fn assert_traced(cluster: &mut ProcessCluster, collector: &Collector, node: usize, trace: &str) {
+fn assert_traced(
+    cluster: &mut ProcessCluster,
+    collector: &Collector,
+    node: usize,
+    request: (&str, &Value),
+) {
     let name = |node: usize| format!("node{}", node + 1);
-    write(
-        cluster.address(node),
-        "INSERT INTO t VALUES(1)",
-        trace,
-        true,
-    );
-    let request_span = cluster.wait("the request span", |_| {
-        let spans = collector.spans(&json!(trace));
-        spans.into_iter().next().ok_or("none".to_owned())
-    });
+    let request_span = span_of(cluster, collector, node, request);
+    assert_eq!(request_span["status"], Value::Null);
     assert_eq!(request_span["parentSpanId"], PARENT);
-    assert_eq!(request_span["name"], "POST /db/execute");
+    assert_eq!(request_span["name"], format!("POST {}", request.0));
     assert_eq!(request_span["kind"], "SPAN_KIND_SERVER");
     assert_eq!(request_span["attributes"]["http.response.status_code"], 200);
     assert_eq!(node_of(&request_span), name(node));
@@ -191,8 +214,19 @@ fn write_is_traced_across_all_nodes() {
         false,
     );
     // Write through the leader, then through a follower that forwards the request.
-    for (node, trace) in [(leader, TRACES[0]), ((leader + 1) % 3, TRACES[1])] {
-        assert_traced(&mut cluster, &collector, node, trace);
+    for node in [leader, (leader + 1) % 3] {
+        let insert = "INSERT INTO t VALUES(1)";
+        assert_traced(&mut cluster, &collector, node, (EXECUTE, &json!([insert])));
+        // The request that begins the transaction is not traced.
+        let begin = pipeline(&Value::Null, &["BEGIN", insert]);
+        let begun = post(cluster.address(node), PIPELINE, &begin, UNSAMPLED, false);
+        for body in [
+            pipeline(&begun["baton"], &["COMMIT"]),
+            pipeline(&Value::Null, &[insert]),
+            pipeline(&Value::Null, &["BEGIN", insert, "COMMIT"]),
+        ] {
+            assert_traced(&mut cluster, &collector, node, (PIPELINE, &body));
+        }
     }
     assert_eq!(collector.spans(&json!(UNSAMPLED)), Vec::<Value>::new());
     // Nodes also sample a few of the requests that have no `traceparent` header.
@@ -337,6 +371,100 @@ fn exporter_survives_collector_failures() {
     assert!(cluster.stop(0).success());
 }
 
+/// Starts a collector, and a node with these environment variables that exports to it.
+fn exporting_node(
+    setup: &Setup,
+    variables: &[(&str, &str)],
+) -> Option<(ProcessCluster, Collector)> {
+    let mut collector = Collector::prepare(setup)?;
+    collector.start("traces,metrics", None);
+    let flags = ["-otlp-endpoint", &collector.endpoint(), "-otlp-insecure"];
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &flags);
+    for (name, value) in variables {
+        cluster.set_variable(name, value);
+    }
+    cluster.start_all(&Formation::Join);
+    Some((cluster, collector))
+}
+
+#[test]
+fn spans_have_error_codes_but_no_data_and_no_false_links() {
+    let setup = Setup::new("opentelemetry errors");
+    let Some((mut cluster, collector)) = exporting_node(&setup, &[]) else {
+        return;
+    };
+    let create = "CREATE TABLE t(v CHECK (v <> 'secret'))";
+    write(cluster.address(0), create, UNSAMPLED, false);
+    for (path, sql, code) in [
+        (
+            EXECUTE,
+            "INSERT INTO t VALUES('secret')",
+            "SQLITE_CONSTRAINT_CHECK",
+        ),
+        ("/db/query", "SELECT 1 a 'secret'", "SQLITE_ERROR"),
+    ] {
+        for request in [
+            (path, &json!([sql])),
+            (PIPELINE, &pipeline(&Value::Null, &[sql])),
+        ] {
+            let span = span_of(&mut cluster, &collector, 0, request);
+            assert_eq!(span["status"]["code"], "STATUS_CODE_ERROR", "{span}");
+            assert_eq!(span["attributes"]["error.type"], code, "{span}");
+            assert!(!span.to_string().contains("secret"), "{span}");
+        }
+    }
+    // Its log index would name an unrelated batch of the default database.
+    databases::create(cluster.address(0), "shop");
+    let request = ("/d/shop/db/execute", &json!([create]));
+    let span = span_of(&mut cluster, &collector, 0, request);
+    assert_eq!(
+        (&span["links"], &span["status"]),
+        (&json!([]), &Value::Null)
+    );
+}
+
+#[test]
+fn standard_variables_describe_the_resource() {
+    let setup = Setup::new("opentelemetry variables");
+    let valid = "service.name=listed, team = a%2Cb%3D+%C3%A4";
+    for (name, attributes, expected) in [
+        ("orders", valid, json!(["orders", "a,b=+\u{e4}"])),
+        ("", valid, json!(["listed", "a,b=+\u{e4}"])),
+        ("", "team=a,load=100%", json!(["wallaby", null])),
+    ] {
+        let variables = [
+            ("OTEL_SERVICE_NAME", name),
+            ("OTEL_RESOURCE_ATTRIBUTES", attributes),
+            ("OTEL_EXPORTER_OTLP_HEADERS", "Authorization=Basic%20YQ=="),
+            ("OTEL_TRACES_SAMPLER", "always_on"),
+        ];
+        let Some((mut cluster, collector)) = exporting_node(&setup, &variables) else {
+            return;
+        };
+        let span = span_of(
+            &mut cluster,
+            &collector,
+            0,
+            ("/db/query", &json!(["SELECT 1"])),
+        );
+        let resource = &span["resource"];
+        assert_eq!(
+            json!([resource["service.name"], resource["team"]]),
+            expected
+        );
+        assert_eq!(
+            collector.received("headers")[0]["authorization"],
+            "Basic YQ=="
+        );
+        cluster.wait_log(0, "OTEL_TRACES_SAMPLER is not supported");
+        if attributes != valid {
+            cluster.wait_log(0, "OTEL_RESOURCE_ATTRIBUTES is malformed");
+        }
+    }
+}
+
+const EXECUTE: &str = "/db/execute";
+const PIPELINE: &str = "/v3/pipeline";
 const TRACES: [&str; 2] = [
     "0af7651916cd43dd8448eb211c80319c",
     "4bf92f3577b34da6a3ce929d0e0e4736",

@@ -40,7 +40,11 @@ impl RequestTracer {
 }
 
 impl TracedRequest {
-    pub(crate) fn wrote(&self, _: u64) {
+    pub(crate) fn wrote(&self, _: &[u64]) {
+        match *self {}
+    }
+
+    pub(crate) fn failed(&self, _: &'static str) {
         match *self {}
     }
 }

@@ -2,6 +2,7 @@
 
 mod batch_spans;
 mod collector;
+mod environment;
 mod metrics;
 mod request_spans;
 mod trace_context;
@@ -56,6 +57,7 @@ async fn run(server: Arc<Server>, options: OtlpOptions, stop: Arc<Notify>) {
     for due in [&mut metrics_due, &mut traces_due] {
         due.set_missed_tick_behavior(MissedTickBehavior::Delay);
     }
+    environment::warn_of_unsupported();
     let node = server.status().await.name;
     let mut task = Task {
         collector: Collector::new(options, &node),
@@ -129,8 +131,8 @@ impl Task {
         let stages = stages
             .iter()
             .map(|it| batch(it.index).span(&self.node, it, &clock));
-        let requests = requests.into_iter().map(|(mut span, index)| {
-            span.links.extend(index.map(|index| batch(index).link()));
+        let requests = requests.into_iter().map(|(mut span, indexes)| {
+            span.links = indexes.iter().map(|index| batch(*index).link()).collect();
             span
         });
         stages.chain(requests).collect()

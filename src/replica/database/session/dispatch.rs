@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 use super::Runner;
 use super::remote::{send, send_to_member};
 use crate::api::auth::{Permission, SessionLevel};
+use crate::api::client::cancel_token;
 use crate::api::outcomes::{Attempt, RequestClass, first_fault};
 use crate::api::session::{TransactionHandle, TransactionId, TransactionState};
-use crate::api::{RequestError, SqlRequest};
+use crate::api::{RequestError, SqlRequest, SqlResponse, active_requests};
 use crate::database::read_index::catch_up_with_leader;
 use crate::database::routing::{NoLeaderPolicy, RequestKey, route_to_leader};
 use crate::parts::reads::ReadIndexKey;
@@ -21,8 +22,8 @@ use crate::replica::Replica;
 use crate::store::transaction::{Location, ReadTransaction, lost};
 use crate::store::transactions::ReaderSlot;
 use sql::{
-    ErrorCode, Execution, HeldReader, Plan, Program, Progress, Reply, RequestKind, StepError,
-    StepOutcome, StepResult, Stop,
+    ErrorCode, Execution, HeldReader, Plan, Program, Progress, RequestKind, StepError, StepOutcome,
+    StepResult, Stop,
 };
 
 /// The reply to a segment, with the handle of the connection that the session may now hold.
@@ -85,7 +86,7 @@ impl Runner {
         let error = match dispatched {
             Err(error) => return attempt.fail(error),
             Ok((SessionReply::Failed(error), _)) => first_fault([error].into_iter()),
-            Ok((SessionReply::Ran(progress), _)) => {
+            Ok((SessionReply::Ran(progress, _), _)) => {
                 first_fault(progress.results.iter().filter_map(|it| match &it.outcome {
                     StepOutcome::Failed(error) => Some(error),
                     _ => None,
@@ -124,7 +125,7 @@ impl Runner {
             replica.restore.check_readable()?;
             let (reply, held) = replica
                 .reads
-                .read_on_pool(Cow::Borrowed(&self.segment), deadline)
+                .read_on_pool(Cow::Borrowed(&self.segment), cancel_token(), deadline)
                 .await?;
             let reply = SessionReply::from(reply);
             let Some(held) = held else {
@@ -159,7 +160,9 @@ impl Runner {
 
     /// Runs steps in a batch on the leader.
     async fn write(&self) -> Dispatched {
-        let mut reply = self.run_as_write(self.segment.clone()).await?;
+        let served = self.run_as_write(self.segment.clone()).await?;
+        let batch = served.raft_index.filter(|_| active_requests::is_traced());
+        let mut reply = served.reply;
         // Clients see a specific code for a batch only if their own steps have failed it.
         if let Some(error) = &mut reply.error
             && !matches!(
@@ -169,15 +172,15 @@ impl Runner {
         {
             error.code = ErrorCode::OTHER;
         }
-        Ok((reply.into(), None))
+        Ok((SessionReply::new(reply, batch), None))
     }
 
-    async fn run_as_write(&self, program: Program) -> Result<Reply, RequestError> {
+    async fn run_as_write(&self, program: Program) -> Result<SqlResponse, RequestError> {
         let request = SqlRequest {
             caller: self.owner.caller.clone(),
             ..SqlRequest::new(program, self.timeout)
         };
-        Ok(self.database.run(request).await?.reply)
+        self.database.run(request).await
     }
 
     /// Begins a transaction on the leader. If the reply is lost, a new transaction replaces the
@@ -193,6 +196,7 @@ impl Runner {
                 owner,
                 segment,
                 wait,
+                is_traced: active_requests::is_traced(),
             };
             let reply = send(
                 replica,
@@ -229,6 +233,7 @@ impl Runner {
                 segment,
                 continuation,
                 wait,
+                is_traced: active_requests::is_traced(),
             }
         };
         let caller = || self.owner.caller.clone();
@@ -304,7 +309,7 @@ impl Runner {
     async fn vacuum(&self) -> Dispatched {
         let first = self.segment.statements().take(1).cloned();
         let program = Program::new(RequestKind::Execute, first);
-        let outcome = match self.run_as_write(program).await?.errors().next() {
+        let outcome = match self.run_as_write(program).await?.reply.errors().next() {
             Some(error) => StepOutcome::Failed(error.message.clone().into()),
             None => StepOutcome::Executed(Execution::default()),
         };
@@ -317,6 +322,6 @@ impl Runner {
             result_bytes: 0,
             stop: Stop::Finished,
         };
-        Ok((SessionReply::Ran(progress), None))
+        Ok((SessionReply::Ran(progress, None), None))
     }
 }

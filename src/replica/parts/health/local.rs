@@ -274,8 +274,8 @@ fn corruption(pages: &[String]) -> Option<Problem> {
 pub(crate) fn disk_space(shortage: &str) -> Problem {
     Problem::critical(
         format!("The disk is almost full: {shortage}."),
-        "Delete rows or drop a table, free disk space, or enlarge the disk. Writes resume without \
-         a restart.",
+        "Free disk space or enlarge the disk. If the database has filled it, delete rows or drop a \
+         table. Writes resume without a restart.",
     )
 }
 

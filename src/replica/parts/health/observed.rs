@@ -48,7 +48,7 @@ pub(super) fn unreachable(
     };
     Problem::warning(
         format!(
-            "{name} is unreachable at {raft_addr}{}.",
+            "Node {name} is unreachable at {raft_addr}{}.",
             contact.unwrap_or_default()
         ),
         format!(
@@ -112,6 +112,7 @@ mod tests {
             data_index,
             database_hash: hash.to_owned(),
             is_low_on_disk: false,
+            free_bytes: None,
             last_contact: None,
             unreachable_since: None,
         };

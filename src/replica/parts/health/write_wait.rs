@@ -127,13 +127,16 @@ fn holder(monitor: &HealthMonitor) -> (String, String) {
 fn find_request(monitor: &HealthMonitor, executing: &Executing) -> Option<(String, String)> {
     let cluster = &monitor.cluster;
     if let Some((id, client)) = monitor.active_requests.find_local(&executing.cancel_token) {
-        return Some((id, format!("{client} on {}", cluster.member().name)));
+        return Some((id, format!("{client} on node {}", cluster.member().name)));
     }
     let key = executing.key?;
     cluster.known_members().into_iter().find_map(|member| {
         let report = cluster.progress.health(member.raft_id).report?;
         let write = report.slow_writes.into_iter().find(|it| it.key == key.id)?;
-        Some((write.id, format!("{} on {}", write.client, member.name)))
+        Some((
+            write.id,
+            format!("{} on node {}", write.client, member.name),
+        ))
     })
 }
 

@@ -1,7 +1,9 @@
-//! Writes the schema changes and loads that the writer thread has committed to the audit log.
+//! Writes the schema changes and loads that the writer thread has committed to the audit log and
+//! the recent events.
 
 use crate::api::audit::{AuditEvent, AuditKind};
 use crate::api::client::Client;
+use crate::api::events::EventKind;
 use crate::store::gate::BatchOutcome;
 use crate::store::in_flight::Discard;
 use sql::SchemaChanges;
@@ -48,5 +50,13 @@ pub(super) fn record(client: Option<&Client>, kind: AuditKind, action: &str, bat
             outcome,
             raft_index,
         });
+        let kind = match kind {
+            AuditKind::Load => EventKind::Load,
+            _ => EventKind::Schema,
+        };
+        match batch.discarded {
+            None => client.record_event(kind, action),
+            Some(_) => client.record_event(kind, &format!("outcome unknown: {action}")),
+        }
     }
 }

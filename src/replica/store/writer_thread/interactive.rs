@@ -228,7 +228,10 @@ impl WriteLock {
         let fits = progress.result_bytes <= REPLY_BYTES_MAX && !context.reply_cache.is_half_full();
         let results = fits.then(|| progress.clone().into());
         let replies: Vec<_> = std::iter::once(Reply::default()).chain(results).collect();
-        let cached = keys.into_iter().zip(&replies);
+        // The ID was chosen at BEGIN, which may not have been traced, so the mark is another key.
+        let is_traced = job.is_traced && !context.reply_cache.is_half_full();
+        let mark = (is_traced.then(|| id.commit_key().traced()), &replies[0]);
+        let cached = keys.into_iter().zip(&replies).chain([mark]);
         let mut metadata = batch_metadata(cached.map(|(key, reply)| (key, false, reply)));
         gate_state.settings.annotate(&mut metadata, None);
         gate_state.annotate(metadata);

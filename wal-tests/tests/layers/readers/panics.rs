@@ -79,6 +79,7 @@ fn reader_thread_survives_a_panic() {
         foreign_keys: Arc::default(),
         limits: Limits::default(),
         extensions: Extensions::default(),
+        statistics: Arc::default(),
     };
     let readers = Readers::open_verified(options, Some(Arc::clone(database.page_check()))).unwrap();
     for (sql, panics) in [("SELECT * FROM bad", true), ("SELECT * FROM good", false)] {

@@ -175,7 +175,12 @@ fn tenant_cannot_administer() {
         let nodes = parse(&send(address, "GET /nodes", &[header]));
         assert_eq!(nodes["node1"]["leader"], true);
     }
-    for path in ["/metrics", "/debug/vars", "/wallaby/history"] {
+    for path in [
+        "/metrics",
+        "/debug/vars",
+        "/wallaby/events",
+        "/wallaby/history",
+    ] {
         assert_denied(&tenant, "GET", path);
     }
     assert_denied(&tenant, "POST", "/db/changes/enable");

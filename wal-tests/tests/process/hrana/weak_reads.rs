@@ -88,6 +88,24 @@ fn only_reads_of_weak_users_skip_the_quorum() {
 }
 
 #[test]
+fn stronger_level_than_that_of_the_credentials_is_rejected() {
+    let file = UsersFile::new(&users("weak"));
+    let cluster = start(1, &["-auth", file.text()]);
+    let body = json!({"requests": [{"type": "execute", "stmt": {"sql": "SELECT 1"}}]}).to_string();
+    let client = wal_tests::databases::client();
+    for (level, status) in [("weak", 200), ("linearizable", 400), ("strong", 400)] {
+        let path = format!("/v2/pipeline?level={level}");
+        let response = client.post(
+            cluster.address(0),
+            &path,
+            "application/json",
+            body.as_bytes(),
+        );
+        assert_eq!(response.unwrap().status, status, "{level}");
+    }
+}
+
+#[test]
 fn token_of_each_request_sets_the_level_on_any_node() {
     let file = UsersFile::new(&users("weak"));
     let cluster = start(4, &["-auth", file.text()]);

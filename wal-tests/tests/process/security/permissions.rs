@@ -15,7 +15,7 @@ const METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD"];
 const CHALLENGE: Option<&str> = Some("Basic realm=\"rqlite\"");
 
 /// The permissions required for each path: rqlite's, plus those of Wallaby's own endpoints.
-const REQUIRED: [(&str, &[&str]); 42] = [
+const REQUIRED: [(&str, &[&str]); 44] = [
     ("/", &[]),
     ("/boot", &["load"]),
     ("/console", &["ui"]),
@@ -43,6 +43,7 @@ const REQUIRED: [(&str, &[&str]); 42] = [
     ("/remove", &["remove"]),
     ("/snapshot", &["snapshot"]),
     ("/statements", &[]),
+    ("/statistics", &["statements"]),
     ("/status", &["status"]),
     ("/v1", &[]),
     ("/v1/batch", &["execute", "query"]),
@@ -55,6 +56,7 @@ const REQUIRED: [(&str, &[&str]); 42] = [
     ("/v3/cursor", &["execute", "query"]),
     ("/v3/pipeline", &["execute", "query"]),
     ("/version", &[]),
+    ("/wallaby/events", &["status"]),
     ("/wallaby/history", &["status"]),
     ("/wallaby/image", &["backup"]),
     ("/wallaby/mount", &["backup"]),

@@ -18,9 +18,11 @@ use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Status};
+use tonic::{Code, Extensions, Request, Status};
 
+use super::environment;
 use super::values::attribute;
 use crate::server::tls::H2;
 use crate::telemetry::otlp::OtlpOptions;
@@ -65,6 +67,7 @@ impl ExportError {
 
 pub(super) struct Collector {
     options: OtlpOptions,
+    headers: MetadataMap,
     resource: Resource,
     scope: InstrumentationScope,
     /// Dropped after a failed request, because the connection may be dead without being closed.
@@ -73,15 +76,17 @@ pub(super) struct Collector {
 
 impl Collector {
     pub(super) fn new(options: OtlpOptions, node: &str) -> Self {
-        let attributes = vec![
-            attribute("service.name", NAME),
-            attribute("service.version", VERSION),
-            attribute("service.instance.id", node),
-        ];
+        let attributes = environment::resource(&[
+            ("service.name", NAME),
+            ("service.version", VERSION),
+            ("service.instance.id", node),
+        ]);
+        let attributes = attributes.iter().map(|(key, value)| attribute(key, value));
         Self {
             options,
+            headers: MetadataMap::from_headers(environment::headers()),
             resource: Resource {
-                attributes,
+                attributes: attributes.collect(),
                 ..Resource::default()
             },
             scope: InstrumentationScope {
@@ -106,7 +111,7 @@ impl Collector {
         let channel = self.take_channel().await?;
         let mut client = TraceServiceClient::new(channel.clone());
         let request = ExportTraceServiceRequest { resource_spans };
-        let response = with_timeout(client.export(request)).await?;
+        let response = with_timeout(client.export(self.with_headers(request))).await?;
         self.channel = Some(channel);
         let partial = response.into_inner().partial_success.unwrap_or_default();
         check_complete(partial.rejected_spans, partial.error_message)
@@ -125,10 +130,14 @@ impl Collector {
         let channel = self.take_channel().await?;
         let mut client = MetricsServiceClient::new(channel.clone());
         let request = ExportMetricsServiceRequest { resource_metrics };
-        let response = with_timeout(client.export(request)).await?;
+        let response = with_timeout(client.export(self.with_headers(request))).await?;
         self.channel = Some(channel);
         let partial = response.into_inner().partial_success.unwrap_or_default();
         check_complete(partial.rejected_data_points, partial.error_message)
+    }
+
+    fn with_headers<T>(&self, message: T) -> Request<T> {
+        Request::from_parts(self.headers.clone(), Extensions::default(), message)
     }
 
     async fn take_channel(&mut self) -> Result<Channel, tonic::transport::Error> {

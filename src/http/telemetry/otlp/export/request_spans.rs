@@ -1,5 +1,5 @@
 //! Spans of HTTP requests. A request with a `traceparent` header is traced if its client samples
-//! it. Of the other writes, two per second are traced.
+//! it. Of the other requests that can write, two per second are traced.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
@@ -21,8 +21,8 @@ pub(crate) struct RequestTracer {
     /// When a request without a `traceparent` header was last sampled.
     sampled_at: Mutex<Option<Instant>>,
     scheme: &'static str,
-    /// Finished spans, each with the Raft index of its write, if any.
-    pub(super) finished: BoundedQueue<(Span, Option<u64>)>,
+    /// Finished spans, each with the Raft indexes of its writes.
+    pub(super) finished: BoundedQueue<(Span, Vec<u64>)>,
 }
 
 /// An active request that is being traced.
@@ -33,7 +33,8 @@ pub(crate) struct TracedRequest {
     parent: Option<Parent>,
     method: String,
     path: String,
-    wrote: OnceLock<u64>,
+    wrote: OnceLock<Vec<u64>>,
+    error: OnceLock<&'static str>,
 }
 
 impl RequestTracer {
@@ -71,13 +72,15 @@ impl RequestTracer {
             method: truncate(request.method().as_str()),
             path: truncate(request.uri().path()),
             wrote: OnceLock::new(),
+            error: OnceLock::new(),
         }))
     }
 
     fn samples(&self, request: &Request<Body>) -> bool {
         let route = routes::find(request.uri().path());
         let writes = [RequestKind::Execute, RequestKind::Unified].map(Endpoint::Statements);
-        if !route.is_some_and(|route| writes.contains(&route.endpoint)) {
+        let can_write = |it| writes.contains(it) || matches!(it, Endpoint::Hrana(_));
+        if !route.is_some_and(|route| can_write(&route.endpoint)) {
             return false;
         }
         let mut sampled_at = self.sampled_at.lock();
@@ -97,7 +100,9 @@ impl RequestTracer {
             None => (Vec::new(), String::new()),
         };
         let status_code = i64::from(status.as_u16());
-        let span = Span {
+        let batches = request.wrote.get().map_or(&[][..], Vec::as_slice);
+        let (linked, dropped) = batches.split_at(batches.len().min(LINKS_MAX));
+        let mut span = Span {
             trace_id: request.trace.to_be_bytes().to_vec(),
             span_id: request.span.to_be_bytes().to_vec(),
             trace_state: state,
@@ -113,22 +118,31 @@ impl RequestTracer {
                 attribute("url.path", &request.path),
                 attribute("url.scheme", self.scheme),
             ],
-            status: status.is_server_error().then(|| Status {
-                code: status::StatusCode::Error.into(),
-                ..Status::default()
-            }),
+            dropped_links_count: u32::try_from(dropped.len()).unwrap_or(u32::MAX),
             flags: SAMPLED,
             ..Span::default()
         };
-        self.finished.push((span, request.wrote.get().copied()));
+        let server_error = status.is_server_error().then(|| status.as_str());
+        if let Some(code) = server_error.or(request.error.get().copied()) {
+            span.attributes.push(attribute("error.type", code));
+            span.status = Some(Status {
+                code: status::StatusCode::Error.into(),
+                message: code.to_owned(),
+            });
+        }
+        self.finished.push((span, linked.to_vec()));
     }
 }
 
 impl TracedRequest {
-    /// Records the Raft index of the batch that contains this request's write.
-    pub(crate) fn wrote(&self, index: u64) {
-        // A request writes at most once.
-        let _ = self.wrote.set(index);
+    /// Records the Raft indexes of the batches that contain this request's writes.
+    pub(crate) fn wrote(&self, indexes: &[u64]) {
+        self.wrote.get_or_init(|| indexes.to_vec());
+    }
+
+    /// Records the code of the request's first error. A message could quote SQL or data.
+    pub(crate) fn failed(&self, code: &'static str) {
+        self.error.get_or_init(|| code);
     }
 }
 
@@ -137,6 +151,8 @@ fn truncate(text: &str) -> String {
     text.chars().take(TEXT_LENGTH_MAX).collect()
 }
 
+/// A libSQL pipeline can commit many batches, and collectors limit the size of an export.
+const LINKS_MAX: usize = 8;
 const TEXT_LENGTH_MAX: usize = 200;
 /// The queue fills up only while the collector is unreachable.
 const SPANS_MAX: usize = 4096;
@@ -177,14 +193,14 @@ mod tests {
         assert!(start_trace("/db/execute", None).is_some());
         assert!(start_trace("/db/request", None).is_none());
         let trace = start_trace("/db/execute", Some("01")).unwrap();
-        trace.wrote(7);
+        trace.wrote(&[7]);
         let duration = Duration::from_secs(1);
         traced.finish(&trace, StatusCode::SERVICE_UNAVAILABLE, duration);
         let (finished, lost) = traced.finished.take();
         let [(span, wrote)] = &finished.into_iter().collect::<Vec<_>>()[..] else {
             panic!("expected one span");
         };
-        assert_eq!((*wrote, lost), (Some(7), 0));
+        assert_eq!((wrote, lost), (&vec![7], 0));
         assert_eq!(
             span.trace_id,
             0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c_u128.to_be_bytes()

@@ -1,0 +1,152 @@
+//! This node's statement statistics of all databases. They outlive the replicas, so a database
+//! keeps them while it sleeps and after it has moved.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::catalog::Catalog;
+use crate::record::DatabaseUuid;
+use replica::{MemoryLimit, blocking};
+use sql::{StatementTotals, Statistics, StatisticsBudget};
+
+/// The databases whose statistics are wanted.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+pub enum StatisticsScope {
+    /// The default database and all named ones.
+    All,
+    /// A named database, or the default one.
+    One(Option<DatabaseUuid>),
+}
+
+/// What to do with the statistics.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub enum StatisticsAction {
+    /// Lists the statements with the highest values.
+    List(StatisticsOrder),
+    /// Discards them.
+    Reset,
+}
+
+/// The value by which statements are sorted.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum StatisticsOrder {
+    /// The time of all calls.
+    Total,
+    /// The number of calls.
+    Calls,
+    /// The average time.
+    Mean,
+    /// The 99th percentile.
+    P99,
+    /// The rows returned or changed.
+    Rows,
+    /// The failed calls.
+    Errors,
+    /// The steps of full scans.
+    Scans,
+    /// The time holding the write lock.
+    Lock,
+}
+
+impl StatisticsOrder {
+    pub(crate) fn key(self, totals: &StatementTotals) -> Reverse<(u64, u64)> {
+        let value = match self {
+            Self::Total => totals.total_ns,
+            Self::Calls => totals.calls,
+            Self::Mean => totals.mean_ns(),
+            Self::P99 => totals.p99_ns(),
+            Self::Rows => totals.rows,
+            Self::Errors => totals.errors,
+            Self::Scans => totals.scan_steps,
+            Self::Lock => totals.lock_ns,
+        };
+        Reverse((value, totals.total_ns))
+    }
+}
+
+/// A node's statements, each with its database and its ID.
+pub(crate) type Listing = Vec<((Option<DatabaseUuid>, u64), StatementTotals)>;
+
+pub(crate) struct NodeStatistics {
+    /// It is outside the budget, so tenants cannot shrink it.
+    default: Arc<Statistics>,
+    named: Mutex<BTreeMap<DatabaseUuid, Arc<Statistics>>>,
+    budget: Arc<StatisticsBudget>,
+}
+
+impl NodeStatistics {
+    pub(crate) fn new(default: &Arc<Statistics>, memory: MemoryLimit) -> Self {
+        Self {
+            default: Arc::clone(default),
+            named: Mutex::default(),
+            budget: Arc::new(StatisticsBudget::new(memory.statistics_bytes())),
+        }
+    }
+
+    /// The statistics for a replica that opens. Those of the catalog are never listed.
+    pub(crate) fn of(&self, uuid: DatabaseUuid) -> Arc<Statistics> {
+        if uuid == DatabaseUuid::CATALOG {
+            return Arc::default();
+        }
+        let create = || Arc::new(Statistics::new(Arc::clone(&self.budget)));
+        Arc::clone(self.named.lock().entry(uuid).or_insert_with(create))
+    }
+
+    /// Forgets deleted databases, and frees memory for new statements.
+    pub(crate) async fn maintain(&self, catalog: &Catalog) {
+        self.forget_deleted(catalog);
+        if self.budget.is_low() {
+            let all: Vec<_> = self.named.lock().values().cloned().collect();
+            let budget = Arc::clone(&self.budget);
+            blocking(move || budget.rebalance(&all)).await;
+        }
+    }
+
+    fn forget_deleted(&self, catalog: &Catalog) {
+        let mut named = self.named.lock();
+        named.retain(|uuid, statistics| {
+            if catalog
+                .by_uuid(*uuid)
+                .is_none_or(|it| it.deleted_at.is_some())
+            {
+                statistics.reset();
+            }
+            Arc::strong_count(statistics) > 1 || !statistics.is_empty()
+        });
+    }
+
+    /// Takes milliseconds if there are many databases.
+    pub(crate) fn apply(&self, scope: StatisticsScope, action: StatisticsAction) -> Listing {
+        let named = self.named.lock();
+        let all = named.iter().map(|(uuid, it)| (Some(*uuid), it));
+        let selected: Vec<_> = all
+            .chain([(None, &self.default)])
+            .filter(|(uuid, _)| {
+                [StatisticsScope::All, StatisticsScope::One(*uuid)].contains(&scope)
+            })
+            .map(|(uuid, it)| (uuid, Arc::clone(it)))
+            .collect();
+        drop(named);
+        let mut top = BTreeMap::new();
+        for (uuid, statistics) in selected {
+            match action {
+                StatisticsAction::Reset => statistics.reset(),
+                StatisticsAction::List(order) => statistics.for_each(|id, totals| {
+                    top.insert((order.key(totals), (uuid, id)), totals.clone());
+                    if top.len() > LISTED_MAX {
+                        top.pop_last();
+                    }
+                }),
+            }
+        }
+        top.into_iter().map(|((_, key), it)| (key, it)).collect()
+    }
+}
+
+/// More than one database can have, so the sums for one database are exact.
+const LISTED_MAX: usize = 1500;

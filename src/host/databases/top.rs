@@ -1,0 +1,111 @@
+//! Adds up the statement statistics of all nodes. This needs no leader, and wakes no database.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use super::context::Context;
+use super::messages::Request;
+use super::statistics::{Listing, StatisticsAction, StatisticsScope};
+use crate::error::Result;
+use replica::{UserDatabases, blocking};
+use sql::StatementTotals;
+
+/// The statement statistics of the cluster.
+#[derive(Debug, Default)]
+pub struct ClusterStatistics {
+    /// The statements in descending order, each with the name of its database.
+    pub statements: Vec<(String, StatementTotals)>,
+    /// The members that have not responded.
+    pub missing_nodes: BTreeSet<String>,
+}
+
+/// Bounds the requests that run at once. Each scope has one place among them, so that the requests
+/// of one tenant cannot keep the others waiting.
+pub(crate) struct Gatherings {
+    running: Semaphore,
+    queues: Mutex<BTreeMap<StatisticsScope, Weak<Semaphore>>>,
+}
+
+impl Gatherings {
+    pub(crate) fn new() -> Self {
+        Self {
+            running: Semaphore::new(GATHERINGS_MAX),
+            queues: Mutex::default(),
+        }
+    }
+
+    fn queue_of(&self, scope: StatisticsScope) -> Arc<Semaphore> {
+        let mut queues = self.queues.lock();
+        queues.retain(|_, queue| queue.strong_count() > 0);
+        let existing = queues.get(&scope).and_then(Weak::upgrade);
+        let queue = existing.unwrap_or_else(|| Arc::new(Semaphore::new(1)));
+        queues.insert(scope, Arc::downgrade(&queue));
+        queue
+    }
+}
+
+/// Serves [`Request::Statistics`].
+pub(crate) async fn local(
+    context: &Context,
+    scope: StatisticsScope,
+    action: StatisticsAction,
+) -> Result<Listing> {
+    let replicas = Arc::clone(&context.replicas);
+    Ok(blocking(move || replicas.statistics.apply(scope, action)).await)
+}
+
+pub(crate) async fn gather(
+    context: &Context,
+    scope: StatisticsScope,
+    action: StatisticsAction,
+    timeout: Duration,
+) -> ClusterStatistics {
+    let queue = context.gatherings.queue_of(scope);
+    let _turn = queue.acquire().await;
+    let _permit = context.gatherings.running.acquire().await;
+    let (nodes, request) = (&context.nodes, &Request::Statistics(scope, action));
+    let mut names: BTreeSet<String> = nodes.update().0.keys().cloned().collect();
+    names.insert(nodes.own.clone());
+    let ask = |name: String| async move {
+        let local = Box::pin(local(context, scope, action));
+        let listing = nodes.call_or(&name, request, timeout, local).await;
+        (name, listing)
+    };
+    let mut responses: FuturesUnordered<_> = names.into_iter().map(ask).collect();
+    let mut result = ClusterStatistics::default();
+    let mut merged = BTreeMap::<_, StatementTotals>::new();
+    while let Some((name, listing)) = responses.next().await {
+        result
+            .missing_nodes
+            .extend(listing.is_err().then_some(name));
+        for (key, totals) in listing.unwrap_or_default() {
+            merged
+                .entry(key)
+                .and_modify(|it| it.merge(&totals))
+                .or_insert(totals);
+        }
+    }
+    for ((uuid, _), totals) in merged {
+        let name = match uuid.map(|uuid| context.catalog.by_uuid(uuid)) {
+            None => UserDatabases::DEFAULT_NAME.to_owned(),
+            Some(Some(record)) if record.deleted_at.is_none() => record.name.to_string(),
+            Some(_) => continue,
+        };
+        result.statements.push((name, totals));
+    }
+    if let StatisticsAction::List(order) = action {
+        result
+            .statements
+            .sort_by_cached_key(|(_, it)| order.key(it));
+    }
+    result
+}
+
+/// Each holds up to a few megabytes.
+const GATHERINGS_MAX: usize = 4;
