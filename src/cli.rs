@@ -115,6 +115,7 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::Shell(flags) => exit_status(client::shell::run(&flags)),
         Command::Status(flags) => exit_status(client::status::run(&flags)),
         Command::Token(flags) => exit_status(client::token::run(&flags)),
+        Command::Top(flags) => exit_status(client::top::run(&flags)),
         Command::Verify(flags) => exit_status(client::verify::run(&flags)),
         Command::Version => exit_status(version::run()),
     }

@@ -100,6 +100,8 @@ pub(crate) enum Command {
     Shell(client::shell::ShellFlags),
     /// Show the cluster's health, with a remedy for each problem.
     Status(client::status::StatusFlags),
+    /// Show the statements that cost the most.
+    Top(client::top::TopFlags),
     /// Issue or revoke the tokens of a named database.
     Token(client::token::TokenFlags),
     /// Maintain an archive: take a snapshot, select a timeline, manage keys.
@@ -117,7 +119,7 @@ pub(crate) struct DemoFlags {
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub(crate) once: bool,
-    /// Directory for the nodes' data (default: a temporary directory, removed on exit).
+    /// Keep the data and logs in a new subdirectory of DIR (default: remove them on exit).
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
     /// First of six consecutive ports to use (default: random free ports).

@@ -158,12 +158,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Those of [`Self::download`], and [`ClientError::OutcomeUnknown`].
-    pub(crate) fn send_json(
-        &self,
-        method: Method,
-        path: &str,
-        body: &Value,
-    ) -> Result<(), ClientError> {
+    pub fn send_json(&self, method: Method, path: &str, body: &Value) -> Result<(), ClientError> {
         let request = Request::new(method, path, Content::Json(body.to_string().into()))?;
         self.send(&request, request::read_text).map(drop)
     }

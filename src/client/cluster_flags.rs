@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::builder::NonEmptyStringValueParser;
 
-use crate::{ClientError, UsageError, address};
+use crate::{ClientError, UsageError, address, prompt};
 
 /// The connection flags that all client commands share.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -22,12 +22,12 @@ pub struct ClusterFlags {
         default_value = "localhost:4001"
     )]
     pub host: Vec<String>,
-    /// Credentials, if the cluster requires authentication.
+    /// Credentials, if the cluster requires authentication. A name alone prompts for the password.
     #[arg(
         long,
         env = "WALLABY_USER",
         hide_env_values = true,
-        value_name = "NAME:PASSWORD"
+        value_name = "NAME[:PASSWORD]"
     )]
     pub user: Option<String>,
     /// Named database to act on (default: that of the token or the user, else `default`).
@@ -47,7 +47,7 @@ impl ClusterFlags {
     /// Returns the URLs of the nodes without any `/d/NAME`, and the `Authorization` header.
     ///
     /// # Errors
-    /// An address is malformed.
+    /// An address is malformed, or the password is missing and cannot be read from a terminal.
     pub fn nodes_and_authorization(&self) -> Result<(Vec<String>, Option<String>), ClientError> {
         let mut nodes = Vec::new();
         let mut user = self.user.clone();
@@ -56,12 +56,12 @@ impl ClusterFlags {
             nodes.push(address::split_database(&url).0.to_owned());
             user = user.or(url_user);
         }
-        let bearer = self
-            .token
-            .as_ref()
-            .map(|token| format!("Bearer {}", token.trim()));
+        if let Some(token) = &self.token {
+            return Ok((nodes, Some(format!("Bearer {}", token.trim()))));
+        }
+        let user = user.map(prompt::with_password).transpose()?;
         let basic = user.map(|user| format!("Basic {}", STANDARD.encode(user)));
-        Ok((nodes, bearer.or(basic)))
+        Ok((nodes, basic))
     }
 
     /// The database that `-database` or a URL in `-host` names. It applies to all nodes.

@@ -87,6 +87,9 @@ pub enum ClientError {
         /// The connection failure.
         source: ConnectionError,
     },
+    /// Some nodes have not confirmed a reset of the statement statistics. Carries which.
+    #[error("{0}; repeat the command when all nodes are up")]
+    PartialReset(String),
     /// No request ID could be generated.
     #[error("cannot generate a request ID: {0}")]
     Random(getrandom::Error),
@@ -220,6 +223,12 @@ pub enum UsageError {
     /// The CA file contains no certificate.
     #[error("{} contains no PEM certificate", .0.display())]
     NoCertificate(PathBuf),
+    /// This user was given without a password, and the prompt failed.
+    #[error(
+        "cannot read the password of {0} from a terminal: {1}; without a terminal, set \
+         WALLABY_USER={0}:PASSWORD and omit -user"
+    )]
+    NoPassword(String, io::Error),
     /// The file to load is a pipe, a device or a directory.
     #[error("{}: not a regular file; save the data to a file, and load that", .0.display())]
     NotRegularFile(PathBuf),
@@ -298,6 +307,9 @@ pub enum ShellError {
     /// `commit` or `rollback` outside a transaction. The message is SQLite's.
     #[error("cannot {0} - no transaction is active")]
     NoTransaction(&'static str),
+    /// The user pressed Ctrl-C while a result was being shown.
+    #[error("output cancelled by Ctrl-C; the statement had already run")]
+    OutputCancelled,
     /// `.read` commands are nested too deeply.
     #[error("{}: .read is nested more than {limit} levels deep", file.display())]
     ReadDepth {
@@ -374,8 +386,8 @@ fn describe_rejection(url: &str, status: StatusCode, message: &str) -> String {
                 message
             };
             format!(
-                "{url}: {reason}; select the user with -user NAME:PASSWORD, WALLABY_USER, or \
-                 -host http://USER:PASSWORD@HOST:PORT"
+                "{url}: {reason}; log in with -user NAME, which asks for the password, or with \
+                 WALLABY_USER=NAME:PASSWORD"
             )
         }
         StatusCode::PAYLOAD_TOO_LARGE if is_from_proxy => format!(

@@ -4,10 +4,12 @@
 //! data. Write errors, such as a pipe that `head` has closed, are ignored.
 
 use std::fmt::Display;
-use std::io::{self, Write as _};
+use std::io::{self, IsTerminal as _, Write as _};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::{Value, json};
+
+use crate::escape::escape;
 
 /// The format belongs to the process, like the streams that it describes.
 static IS_JSON: AtomicBool = AtomicBool::new(false);
@@ -52,7 +54,12 @@ pub fn print_json(json: &Value) {
 
 /// Prints a message on stderr in the selected format.
 pub fn diagnose(text: impl Display, json: &Value) {
-    let _ = writeln!(io::stderr().lock(), "{}", select(text, json));
+    let mut message = select(text, json);
+    // Errors quote names and values from the database.
+    if io::stderr().is_terminal() {
+        message = escape(&message).into_owned();
+    }
+    let _ = writeln!(io::stderr().lock(), "{message}");
 }
 
 /// Prints a note on stderr.

@@ -7,6 +7,7 @@
 //! | `session` | the connection and the settings |
 //! | `transaction`, `hrana` | explicit transactions |
 //! | `value`, `format`, `grid`, `mode` | formatting results |
+//! | `screen`, `plan`, `pager` | results at a terminal |
 //! | `commands`, `schema`, `csv_import` | dot commands |
 //! | `input`, `repl`, `completion` | reading input |
 //!
@@ -24,8 +25,11 @@ mod input;
 mod mode;
 mod output;
 mod output_file;
+mod pager;
+mod plan;
 mod repl;
 mod schema;
+mod screen;
 mod script;
 mod session;
 mod statement;
@@ -56,9 +60,9 @@ pub struct ShellFlags {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
         value_parser = switch, value_name = "BOOL")]
     pub header: Option<bool>,
-    /// Text to print in place of NULL.
-    #[arg(long, value_name = "TEXT", default_value = "")]
-    pub nullvalue: String,
+    /// Text to print in place of NULL (default: NULL in a table at a terminal, else nothing).
+    #[arg(long, value_name = "TEXT")]
+    pub nullvalue: Option<String>,
     /// Column separator (default: depends on the mode).
     #[arg(long, value_name = "TEXT")]
     pub separator: Option<String>,
@@ -108,8 +112,7 @@ pub fn run(flags: &ShellFlags) -> Result<(), ClientError> {
     }
     if is_interactive {
         session.is_interactive = true;
-        let node = session.cluster.node();
-        session.hint(&format!("Connected to {node}. Enter .help for usage."));
+        session.hint(&greeting(&session.cluster));
         let read = repl::run(&mut session);
         if session.end().is_err() {
             session.hint("The open transaction was rolled back.");
@@ -128,5 +131,19 @@ pub fn run(flags: &ShellFlags) -> Result<(), ClientError> {
     match session.failures {
         0 => Ok(()),
         failures => Err(ClientError::StatementsFailed(failures)),
+    }
+}
+
+/// A wrong password looks like a missing permission. The shell starts in either case, because a
+/// user who may not query can still use commands such as `.backup`.
+fn greeting(cluster: &Cluster) -> String {
+    match cluster.json("/db/query?level=none&timeout=1s&q=SELECT+1") {
+        Err(
+            error @ ClientError::Rejected {
+                status: ureq::http::StatusCode::UNAUTHORIZED,
+                ..
+            },
+        ) => format!("Cannot run queries: {error}"),
+        _ => format!("Connected to {}. Enter .help for usage.", cluster.node()),
     }
 }

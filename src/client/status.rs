@@ -3,6 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use bytesize::ByteSize;
 use serde_json::{Value, json};
 
 use crate::output::report;
@@ -59,6 +60,7 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
         "changes": status.changes,
         "members": status.members,
         "mounts": status.mounts,
+        "sizes": status.sizes,
     });
     if status.databases["total"].is_u64() {
         json["databases"] = status.databases.clone();
@@ -80,6 +82,7 @@ pub(crate) struct Status {
     changes: Value,
     mounts: Value,
     databases: Value,
+    sizes: Value,
 }
 
 impl Status {
@@ -91,12 +94,14 @@ impl Status {
             changes: changes::fetch_status(cluster)?,
             mounts: cluster.json("/status?key=mounts")?,
             databases: cluster.json("/status?key=databases")?,
+            sizes: fetch_sizes(cluster)?,
         })
     }
 
     /// The members, mounts, archive and change data capture, and each problem with its remedy.
     pub(crate) fn render(&self) -> String {
         let mut sections = vec![overview(&self.members)];
+        sections.extend(self.space());
         sections.extend(databases(&self.databases));
         sections.extend(mounts(&self.mounts));
         if self.mounts["lease"]["held"] == true && self.mounts["lease"]["holder"].is_null() {
@@ -112,18 +117,68 @@ impl Status {
             let [severity, check, node, cause, remedy] =
                 ["severity", "check", "node", "cause", "remedy"].map(|key| text(&problem[key]));
             sections.push(format!(
-                "{severity}: {check} on {node}\n  {cause}\n  Remedy: {remedy}"
+                "{severity}: {check} on node {node}\n  {cause}\n  Remedy: {remedy}"
             ));
         }
         let pending = self.health["pending"].as_array().into_iter().flatten();
         let pending: Vec<String> = pending
-            .map(|it| format!("pending: {} on {}", text(&it["check"]), text(&it["node"])))
+            .map(|it| ["check", "node"].map(|key| text(&it[key])))
+            .map(|[check, node]| format!("pending: {check} on node {node}"))
             .collect();
         if !pending.is_empty() {
             sections.push(pending.join("\n"));
         }
+        if self.is_well() {
+            sections.push("The cluster is healthy: all checks pass.".to_owned());
+        }
         sections.join("\n\n")
     }
+
+    /// The checks tolerate a brief failure, but the summary must not contradict the tables.
+    fn is_well(&self) -> bool {
+        let leader = self.members.iter().find(|member| member["leader"] == true);
+        let is_sound = |member: &Value| {
+            member["reachable"] == true && leader.is_some_and(|it| !differs(it, member))
+        };
+        self.health["status"] == "ok"
+            && self.databases["problems"][0].is_null()
+            && self.members.iter().all(is_sound)
+    }
+
+    /// The sizes on the node that responded, and the free space of every reachable member.
+    fn space(&self) -> Option<String> {
+        let size = |bytes: &Value| bytes.as_u64().map(ByteSize);
+        let [database, wal, log, all] = ["database", "wal", "log", "directory"]
+            .map(|name| size(&self.sizes[format!("{name}_bytes")]));
+        let mut lines = format!("Database size: {}", database?);
+        if let (Some(wal), Some(log), Some(all)) = (wal, log, all) {
+            let node = text(&self.sizes["node"]);
+            lines +=
+                &format!("\nData directory of node {node}: {all}; WAL: {wal}; Raft log: {log}");
+        }
+        let reachable = self.members.iter().filter(|it| it["reachable"] == true);
+        let free = reachable.filter_map(|member| {
+            let free = size(&member["wallaby"]["free_bytes"])?;
+            Some(format!("{free} on node {}", text(&member["id"])))
+        });
+        let free: Vec<_> = free.collect();
+        if !free.is_empty() {
+            lines += &format!("\nFree space: {}", free.join(", "));
+        }
+        Some(lines)
+    }
+}
+
+/// Credentials that are limited to some databases get only the size of the database.
+fn fetch_sizes(cluster: &Cluster) -> Result<Value, ClientError> {
+    let store = cluster.json("/status?key=store")?;
+    Ok(json!({
+        "node": store["node_id"],
+        "database_bytes": store["sqlite3"]["db_size"],
+        "wal_bytes": store["sqlite3"]["wal_size"],
+        "log_bytes": store["raft"]["log_size"],
+        "directory_bytes": store["dir_size"],
+    }))
 }
 
 /// Summarizes the named databases, if the cluster has ever had one.
@@ -161,7 +216,8 @@ fn databases(summary: &Value) -> Option<String> {
         let [severity, cause, remedy] =
             ["severity", "cause", "remedy"].map(|key| text(&it["problem"][key]));
         let severity = severity.to_lowercase();
-        format!("\n\n{severity}: {check} of {database} on {node}\n  {cause}\n  Remedy: {remedy}")
+        let title = format!("{severity}: {check} of {database} on node {node}");
+        format!("\n\n{title}\n  {cause}\n  Remedy: {remedy}")
     });
     Some(format!(
         "{counts}\n{nodes}{}",

@@ -110,7 +110,7 @@ fn help(session: &mut Session, _: &[&str]) -> Result<(), ClientError> {
         format!("{usage:24}{}\n", command.help)
     };
     let commands: String = COMMANDS.iter().map(line).collect();
-    session.output.write(&format!(
+    session.show(&format!(
         "{commands}\nAny other input is SQL. End each statement with a semicolon.\n\
          After BEGIN, the prompt shows * while the transaction is open and ! if it is aborted.\n"
     ))
@@ -192,7 +192,10 @@ fn show(session: &mut Session, _: &[&str]) -> Result<(), ClientError> {
         ("level", session.level.clone()),
         ("mode", format.mode.name().to_owned()),
         ("node", session.cluster.node()),
-        ("nullvalue", format!("{:?}", format.null)),
+        (
+            "nullvalue",
+            format!("{:?}", format.null.as_deref().unwrap_or_default()),
+        ),
         ("output", session.output.name()),
         ("separator", format!("{:?}", format.separator())),
         ("timeout", session.timeout.clone()),
@@ -258,7 +261,7 @@ pub(super) const COMMANDS: [Command; 27] = [
     command(".mode", "MODE", "Set the output mode: table, csv, json, markdown, line, ...", mode),
     command(".nodes", "", "Alias for .status", show_status),
     command(".nullvalue", "TEXT", "Print TEXT in place of NULL", |session, words| {
-        argument(words, "TEXT").map(|text| text.clone_into(&mut session.format.null))
+        argument(words, "TEXT").map(|text| session.format.null = Some(text.to_owned()))
     }),
     command(".once", "FILE", "Write the next result to a file", |session, words| {
         session.output.redirect(Some(Path::new(argument(words, "FILE")?)), true)

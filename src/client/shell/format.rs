@@ -16,8 +16,8 @@ pub(super) struct Format {
     /// Whether column names are shown, in modes where they are optional. `None` uses the mode's
     /// default.
     pub(super) show_headers: Option<bool>,
-    /// The text printed in place of NULL.
-    pub(super) null: String,
+    /// Overrides the text printed in place of NULL.
+    pub(super) null: Option<String>,
     /// Overrides the mode's column separator.
     pub(super) separator: Option<String>,
     /// The table name in `insert` mode.
@@ -31,7 +31,7 @@ pub(super) struct Rows<'a> {
 }
 
 impl<'a> Rows<'a> {
-    fn new(result: &'a Value) -> Self {
+    pub(super) fn new(result: &'a Value) -> Self {
         let texts = |name: &str| -> Vec<&'a str> {
             let texts = result[name].as_array().into_iter().flatten();
             texts
@@ -58,7 +58,7 @@ impl Format {
         Self {
             mode,
             show_headers: None,
-            null: String::new(),
+            null: None,
             separator: None,
             table: "table".to_owned(),
         }
@@ -69,14 +69,20 @@ impl Format {
         self.separator.as_deref().unwrap_or(self.mode.separator())
     }
 
-    /// Formats a result. As in `sqlite3`, a result without rows produces no output.
+    /// The text for NULL in output that is not drawn for a terminal.
+    fn null(&self) -> &str {
+        self.null.as_deref().unwrap_or_default()
+    }
+
+    /// Formats a result that has rows, as `sqlite3` does.
     pub(super) fn text(&self, result: &Value) -> String {
         let rows = Rows::new(result);
-        if rows.cells.is_empty() {
-            return String::new();
-        }
         match self.mode {
-            Mode::Box | Mode::Column | Mode::Markdown | Mode::Table => grid::draw(self, &rows),
+            Mode::Box | Mode::Column | Mode::Markdown | Mode::Table => {
+                let plain = |cell: &Cell<'_>| cell.plain(self.null()).into_owned();
+                let cells = rows.cells.iter().map(|row| row.iter().map(plain).collect());
+                grid::draw(self, &rows.headers, cells, None)
+            }
             Mode::Csv | Mode::List | Mode::Quote | Mode::Tabs => self.lines(&rows),
             Mode::Insert => self.inserts(&rows),
             Mode::Json => objects(&rows),
@@ -97,10 +103,10 @@ impl Format {
             for (position, cell) in row.iter().enumerate() {
                 out.push_str(if position > 0 { self.separator() } else { "" });
                 match (self.mode, cell) {
-                    (Mode::Csv, Cell::Null) => out.push_str(&self.null),
+                    (Mode::Csv, Cell::Null) => out.push_str(self.null()),
                     (Mode::Csv, _) => self.quote(&mut out, &cell.plain("")),
                     (Mode::Quote, _) => out.push_str(&cell.literal()),
-                    _ => out.push_str(&cell.plain(&self.null)),
+                    _ => out.push_str(&cell.plain(self.null())),
                 }
             }
             out.push('\n');
@@ -148,7 +154,7 @@ impl Format {
         for (position, row) in rows.cells.iter().enumerate() {
             out.push_str(if position > 0 { "\n" } else { "" });
             for (header, cell) in rows.headers.iter().zip(row) {
-                let value = cell.plain(&self.null);
+                let value = cell.plain(self.null());
                 writeln!(out, "{header:>width$} = {value}").expect("writing to a String succeeds");
             }
         }
@@ -213,7 +219,7 @@ mod tests {
                 "| a  | b c |\n|----|-----|\n| 1  | x y |\n| 22 | -   |\n| 3  |     |\n",
             ),
         ] {
-            let null = "-".to_owned();
+            let null = Some("-".to_owned());
             assert_eq!(
                 Format {
                     null,

@@ -1,36 +1,57 @@
 //! Draws results as tables, for the `box`, `column`, `markdown` and `table` modes.
 
-use comfy_table::{ContentLineStyle, LineStyle, Table, TableStyle};
+use comfy_table::{ColumnConstraint, ContentLineStyle, LineStyle, Table, TableStyle, Width};
 
-use super::format::{Format, Rows};
+use super::format::Format;
 use super::mode::Mode;
 
+/// The layout of a table that fits a terminal.
+pub(super) struct Fit {
+    /// The width of each column's content. Longer values wrap.
+    pub(super) widths: Vec<u16>,
+    /// Whether lines separate the rows, because some rows take several lines.
+    pub(super) is_ruled: bool,
+}
+
 /// Draws `rows` in the table style of the selected mode.
-pub(super) fn draw(format: &Format, rows: &Rows<'_>) -> String {
+pub(super) fn draw(
+    format: &Format,
+    headers: &[impl AsRef<str>],
+    rows: impl Iterator<Item = Vec<String>>,
+    fit: Option<&Fit>,
+) -> String {
+    let headers = headers.iter().map(AsRef::as_ref);
     let mut table = Table::new();
     let is_underlined = format.mode == Mode::Column;
     let show_headers = !is_underlined || format.show_headers != Some(false);
     let header_widths = if show_headers {
-        table.set_header(&rows.headers).column_max_content_widths()
+        table
+            .set_header(headers.clone())
+            .column_max_content_widths()
     } else {
         Vec::new()
     };
-    for row in &rows.cells {
-        table.add_row(row.iter().map(|cell| cell.plain(&format.null)));
-    }
-    let widths = table.column_max_content_widths();
-    let headers = rows.headers.iter().zip(header_widths.iter().zip(&widths));
+    table.add_rows(rows);
+    let widths = fit.map_or_else(|| table.column_max_content_widths(), |it| it.widths.clone());
+    let headers = headers.zip(header_widths.iter().zip(&widths));
     let headers: Vec<String> = headers
         .map(|(header, (own, column))| match is_underlined {
             true => format!("{header}\n{:-<1$}", "", usize::from(*column)),
             // Centered, rounding to the left as sqlite3 does.
-            false => format!("{:1$}{header}", "", usize::from((column - own) / 2)),
+            false => format!(
+                "{:1$}{header}",
+                "",
+                usize::from(column.saturating_sub(*own) / 2)
+            ),
         })
         .collect();
     if show_headers {
         table.set_header(headers);
     }
+    let is_ruled = fit.is_some_and(|fit| fit.is_ruled);
     table.load_style(match format.mode {
+        Mode::Box if is_ruled => BOX.row_separator(BOX_RULE),
+        Mode::Table if is_ruled => ASCII.row_separator(LineStyle::new('+', '-', '+', '+')),
         Mode::Box => BOX,
         Mode::Column => TableStyle::new(),
         Mode::Markdown => MARKDOWN,
@@ -40,6 +61,10 @@ pub(super) fn draw(format: &Format, rows: &Rows<'_>) -> String {
         for column in table.column_iter_mut() {
             column.set_padding((0, 2));
         }
+    }
+    if fit.is_some() {
+        let padded = widths.iter().map(|width| Width::Fixed(width + 2));
+        table.set_constraints(padded.map(ColumnConstraint::Absolute));
     }
     let lines = table.lines().map(|line| line.trim_end().to_owned() + "\n");
     lines.collect()
@@ -53,6 +78,7 @@ const BOX: TableStyle = framed(
         '\u{2518}',
     ],
 );
+const BOX_RULE: LineStyle = LineStyle::new('\u{251c}', '\u{2500}', '\u{253c}', '\u{2524}');
 const MARKDOWN: TableStyle = TableStyle::new()
     .header_lines(ContentLineStyle::new('|', '|', '|'))
     .header_separator(LineStyle::new('|', '-', '|', '|'))

@@ -1,12 +1,19 @@
-//! The destination of results: stdout, or the file of `.output` or `.once`.
+//! The destination of results: stdout, a pager, or the file of `.output` or `.once`.
 
+use std::fmt::{self, Display};
 use std::io::{self, BufWriter, IsTerminal as _, Write};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use terminal_size::terminal_size_of;
+use unicode_width::UnicodeWidthStr as _;
+
 use super::output_file::OutputFile;
-use crate::{ClientError, Cluster, transfer};
+use super::pager::Pager;
+use crate::escape::{EscapedStdout, escape};
+use crate::output::warn;
+use crate::{ClientError, Cluster, ShellError, transfer};
 
 /// The current destination of results.
 pub(super) struct Output {
@@ -14,6 +21,7 @@ pub(super) struct Output {
     /// For `.once`, the number of statements and commands until the redirection ends.
     items_left: Option<u8>,
     is_terminal: bool,
+    pager: Option<Pager>,
     /// Set by Ctrl-C.
     cancel_flag: Arc<AtomicBool>,
 }
@@ -24,6 +32,7 @@ impl Output {
             file: None,
             items_left: None,
             is_terminal: io::stdout().is_terminal(),
+            pager: Pager::from_environment(),
             cancel_flag,
         }
     }
@@ -68,40 +77,96 @@ impl Output {
     /// The download or the write failed.
     pub(super) fn dump(&mut self, cluster: &Cluster, path: &str) -> Result<(), ClientError> {
         match &mut self.file {
+            None if self.is_terminal => transfer::print(cluster, path, EscapedStdout::default()),
             None => transfer::print(cluster, path, io::stdout()),
             Some(file) => file.dump(cluster, path),
         }
     }
 
+    /// The current width of the terminal, or `None` if the output goes elsewhere.
+    pub(super) fn width(&self) -> Option<usize> {
+        let width = || terminal_size_of(io::stdout()).map_or(80, |(width, _)| width.0.into());
+        (self.is_terminal && self.file.is_none()).then(width)
+    }
+
     /// Writes `text`. On stdout, Ctrl-C is checked before each line.
     ///
     /// # Errors
-    /// [`ClientError::Cancelled`], or the file cannot be written.
-    pub(super) fn write(&mut self, text: &str) -> Result<(), ClientError> {
+    /// [`ShellError::OutputCancelled`], or the file cannot be written.
+    pub(super) fn write(&mut self, text: &dyn Display) -> Result<(), ClientError> {
         if let Some(file) = &mut self.file {
-            return file.append(text.as_bytes());
+            return file.append(text.to_string().as_bytes());
         }
-        let mut out = BufWriter::new(io::stdout().lock());
-        for line in text.split_inclusive('\n') {
-            if self.cancel_flag.swap(false, Ordering::Relaxed) {
-                return Err(ClientError::Cancelled { is_confirmed: true });
-            }
-            let written = if self.is_terminal && line.contains(is_unsafe_control) {
-                out.write_all(line.replace(is_unsafe_control, "\u{fffd}").as_bytes())
-            } else {
-                out.write_all(line.as_bytes())
-            };
-            if written.is_err() {
-                // The reader has closed the pipe.
-                break;
-            }
-        }
-        let _ = out.flush();
+        let (mut out, mut result) = (BufWriter::new(io::stdout().lock()), Ok(()));
+        self.each_line(text, |line| {
+            result = self.check_cancelled();
+            // A write fails if the reader has closed the pipe.
+            result.is_ok() && out.write_all(line.as_bytes()).is_ok()
+        });
+        result
+    }
+
+    /// Like [`Self::write`], through the pager if `text` is higher than the terminal.
+    ///
+    /// # Errors
+    /// As for [`Self::write`].
+    pub(super) fn page(&mut self, text: &dyn Display) -> Result<(), ClientError> {
+        let Some(pager) = self.pager.as_ref().filter(|_| self.overflows(text)) else {
+            return self.write(text);
+        };
+        // Only the pager's exit stops this. One that survives Ctrl-C must not see an early end.
+        let paged = pager.run(|input| {
+            let mut input = BufWriter::new(input);
+            self.each_line(text, |line| input.write_all(line.as_bytes()).is_ok());
+        });
+        self.check_cancelled()?;
+        let Err(error) = paged else { return Ok(()) };
+        let failure = format!("the pager `{}` failed ({error})", pager.0);
+        self.pager = None;
+        self.write(text)?;
+        warn(format!(
+            "{failure}, so paging is off; set PAGER to another program"
+        ));
         Ok(())
+    }
+
+    /// Whether `text` and the next prompt need more lines than the terminal has.
+    fn overflows(&self, text: &dyn Display) -> bool {
+        let Some((width, (_, height))) = self.width().zip(terminal_size_of(io::stdout())) else {
+            return false;
+        };
+        let mut left = usize::from(height.0);
+        self.each_line(text, |line| {
+            left = left.saturating_sub(line.trim_end().width().div_ceil(width).max(1));
+            left > 0
+        });
+        left == 0
+    }
+
+    /// Draws `text` for as long as `take` returns true for its lines.
+    fn each_line(&self, text: &dyn Display, mut take: impl FnMut(&str) -> bool) {
+        let mut lines = Lines(|line: &str| match self.is_terminal {
+            true => take(&escape(line)),
+            false => take(line),
+        });
+        // The only error is the request to stop.
+        let _ = fmt::write(&mut lines, format_args!("{text}"));
+    }
+
+    fn check_cancelled(&self) -> Result<(), ClientError> {
+        match self.cancel_flag.swap(false, Ordering::Relaxed) {
+            true => Err(ShellError::OutputCancelled.into()),
+            false => Ok(()),
+        }
     }
 }
 
-/// Whether a character could start a terminal escape sequence. Database content is untrusted.
-fn is_unsafe_control(c: char) -> bool {
-    c.is_control() && c != '\n' && c != '\t'
+/// Passes text, which must be written in whole lines, to a function that takes one line.
+struct Lines<F>(F);
+
+impl<F: FnMut(&str) -> bool> fmt::Write for Lines<F> {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        let continues = text.split_inclusive('\n').all(&mut self.0);
+        continues.then_some(()).ok_or(fmt::Error)
+    }
 }

@@ -8,6 +8,7 @@ use super::session::Session;
 use super::syntax::literal;
 use super::transaction::State;
 use crate::ClientError;
+use crate::escape::escape;
 
 /// Column names by table or view.
 pub(super) type Names = BTreeMap<String, Vec<String>>;
@@ -40,7 +41,7 @@ pub(super) fn schema(session: &mut Session, pattern: Option<&str>) -> Result<(),
          {pattern} ORDER BY rowid"
     ))?;
     let text: String = rows.iter().filter_map(|row| row[0].as_str()).collect();
-    session.output.write(&text)
+    session.show(&text)
 }
 
 /// Fetches the names for tab completion. Returns no names if the query fails.
@@ -55,9 +56,9 @@ pub(super) fn names(session: &mut Session) -> Names {
     for row in rows.unwrap_or_default() {
         if let (Some(table), Some(column)) = (row[0].as_str(), row[1].as_str()) {
             names
-                .entry(table.to_owned())
+                .entry(escape(table).into_owned())
                 .or_default()
-                .push(column.to_owned());
+                .push(escape(column).into_owned());
         }
     }
     names
@@ -74,7 +75,7 @@ fn list(session: &mut Session, condition: &str) -> Result<(), ClientError> {
         .iter()
         .filter_map(|row: &Value| row[0].as_str())
         .collect();
-    session.output.write(&in_columns(&names))
+    session.show(&in_columns(&names, session.output.width().unwrap_or(80)))
 }
 
 /// The schema table. Temporary objects exist only inside a transaction, and follow the others.
@@ -87,14 +88,13 @@ fn objects(session: &Session) -> &'static str {
     }
 }
 
-fn in_columns(names: &[&str]) -> String {
-    const LINE_WIDTH: usize = 80;
+fn in_columns(names: &[&str], line_width: usize) -> String {
     let width = names
         .iter()
         .map(|name| name.chars().count())
         .max()
         .unwrap_or(0);
-    let lines = names.len().div_ceil((LINE_WIDTH / (width + 2)).max(1));
+    let lines = names.len().div_ceil((line_width / (width + 2)).max(1));
     let line = |line: usize| {
         let names = names.iter().skip(line).step_by(lines);
         let names: Vec<_> = names.map(|name| format!("{name:width$}")).collect();
@@ -111,9 +111,12 @@ mod tests {
 
     #[test]
     fn columns_fill_the_line_width() {
-        assert_eq!(in_columns(&[]), "");
-        assert_eq!(in_columns(&["a", "bcd", "e"]), "a    bcd  e\n");
+        assert_eq!(in_columns(&[], 80), "");
+        assert_eq!(in_columns(&["a", "bcd", "e"], 80), "a    bcd  e\n");
         let long = "x".repeat(30);
-        assert_eq!(in_columns(&[&long, "b", "c"]), format!("{long}  c\nb\n"));
+        assert_eq!(
+            in_columns(&[&long, "b", "c"], 80),
+            format!("{long}  c\nb\n")
+        );
     }
 }

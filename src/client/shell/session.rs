@@ -1,5 +1,6 @@
 //! The state of a shell session: its connection, output settings and open transaction.
 
+use std::fmt::Display;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
@@ -7,8 +8,11 @@ use serde_json::{Value, json};
 use ureq::http::StatusCode;
 
 use super::error_location;
-use super::format::Format;
+use super::format::{Format, Rows};
+use super::mode::Mode;
 use super::output::Output;
+use super::plan::Plan;
+use super::screen::Screen;
 use super::statement::{self, Kind};
 use super::transaction::{Context, State, Transaction};
 use crate::address::percent_encode;
@@ -104,7 +108,10 @@ impl Session {
         self.output.end_item();
         let Err(error) = result else { return };
         self.failures += 1;
-        let is_cancelled = matches!(error, ClientError::Cancelled { .. });
+        let is_cancelled = matches!(
+            error,
+            ClientError::Cancelled { .. } | ClientError::Shell(ShellError::OutputCancelled)
+        );
         self.is_aborted = self.bail || is_cancelled;
         // The terminal has echoed ^C, so start a new line.
         let prefix = if is_cancelled { "\n" } else { "" };
@@ -356,6 +363,35 @@ impl Session {
         Ok(())
     }
 
+    /// Writes output that may be long. Only a user's own statements are paged, and none in a
+    /// transaction, which would block other writers or time out while the user reads.
+    ///
+    /// # Errors
+    /// See [`Output::write`].
+    pub(super) fn show(&mut self, text: &dyn Display) -> Result<(), ClientError> {
+        match self.is_script() || self.state() == State::Open {
+            true => self.output.write(text),
+            false => self.output.page(text),
+        }
+    }
+
+    fn print_rows(&mut self, text: &str, result: &Value) -> Result<(), ClientError> {
+        let Some(rows) = result["values"].as_array().filter(|it| !it.is_empty()) else {
+            return Ok(());
+        };
+        let format = self.format.clone();
+        let is_drawn = matches!(
+            format.mode,
+            Mode::Box | Mode::Column | Mode::Line | Mode::Table
+        );
+        let is_tree = (is_drawn || format.mode == Mode::List) && statement::explains_plan(text);
+        match self.output.width() {
+            Some(width) if is_tree => self.show(&Plan { steps: rows, width }),
+            Some(width) if is_drawn => self.show(&Screen::new(&format, Rows::new(result), width)),
+            _ => self.show(&format.text(result)),
+        }
+    }
+
     /// Prints the result of the statement `text`, or returns its error.
     fn print(&mut self, text: &str, result: &Value) -> Result<(), ClientError> {
         self.is_schema_stale |= statement::changes_schema(text);
@@ -365,7 +401,7 @@ impl Session {
                 excerpt: error_location::excerpt(text, message),
             }));
         }
-        self.output.write(&self.format.text(result))?;
+        self.print_rows(text, result)?;
         let changes = result["rows_affected"].as_u64().unwrap_or(0);
         self.changes += changes;
         if self.shows_changes {

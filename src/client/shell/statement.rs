@@ -73,6 +73,13 @@ pub(super) fn is_read(statement: &str) -> bool {
     first.is_some_and(|it| is_any_of(it, &["EXPLAIN", "PRAGMA", "SELECT", "VALUES", "WITH"]))
 }
 
+/// Returns whether a statement begins with `EXPLAIN QUERY PLAN`.
+pub(super) fn explains_plan(statement: &str) -> bool {
+    let mut tokens = tokens(statement);
+    let is_next = |word| tokens.next().is_some_and(|token| token.is_word(word));
+    ["EXPLAIN", "QUERY", "PLAN"].into_iter().all(is_next)
+}
+
 /// Returns whether a statement may create, rename or drop a table or a column.
 pub(super) fn changes_schema(statement: &str) -> bool {
     let first = tokens(statement).next();

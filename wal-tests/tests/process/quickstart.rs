@@ -28,10 +28,12 @@ impl Drop for Started {
 fn steps(page: &str) -> Vec<Step> {
     let examples = page.split("```console\n").skip(1);
     let examples = examples.map(|rest| rest.split("```").next().unwrap());
-    parse(&examples.collect::<Vec<_>>().join("\n"))
+    // In a runbook an empty line ends the step, but here it can be part of the output.
+    let text = examples.collect::<String>().replace("\n\n", "\n");
+    parse(&text.replace("\n$ ", "\n\n$ "))
 }
 
-/// Removes the details that vary between runs: the leader, the version, times and column widths.
+/// Removes the details that vary between runs: the leader, the version, times, sizes and widths.
 fn normalize(text: &str) -> Vec<String> {
     let word = |word: &str| match word {
         "leader" | "voter" => "role".to_owned(),
@@ -48,14 +50,15 @@ fn normalize(text: &str) -> Vec<String> {
         Some(_) => "a node at its address".to_owned(),
         None => {
             let mut words: Vec<_> = line.split_whitespace().map(word).collect();
-            if let Some(unit @ 1..) = words.iter().position(|word| word == "ms") {
+            let is_unit = |word: &String| word == "ms" || word.trim_end_matches(';').ends_with('B');
+            while let Some(unit @ 1..) = words.iter().position(is_unit) {
                 words.drain(unit - 1..=unit);
             }
             words.join(" ")
         }
     };
     // A member may briefly be one entry behind.
-    let lines = text.trim_end().lines().map(line);
+    let lines = text.lines().map(line).filter(|line| !line.is_empty());
     let lines = lines.map(|line| line.replace(" 1 entry ", " 0 entries "));
     lines.collect()
 }

@@ -1,5 +1,7 @@
 //! `wallaby shell` with piped input, compared with the `sqlite3` shell.
 
+mod screen;
+mod terminal;
 mod transactions;
 
 use std::io::{BufRead, BufReader, Write};
@@ -174,4 +176,23 @@ fn user_needs_only_the_permission_for_the_statement() {
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(error.contains("lacks the `execute` permission"), "{error}");
     assert!(!output.status.success());
+}
+
+#[test]
+fn status_shows_sizes_and_whether_all_is_well() {
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
+    let shell = |cluster: &ProcessCluster, input| {
+        printed(binary(), &["shell", "-host", cluster.address(0)], input).join("\n")
+    };
+    shell(&cluster, "CREATE TABLE t AS SELECT zeroblob(2 << 20);");
+    cluster.wait("a healthy cluster", |cluster| {
+        let shown = shell(cluster, ".status");
+        let parts = ["is healthy", "Database size: 2.0 MiB", "iB on node node3"];
+        let is_complete = parts.iter().all(|part| shown.contains(part));
+        is_complete.then_some(()).ok_or(shown)
+    });
+    cluster.kill(2);
+    let shown = shell(&cluster, ".status");
+    assert!(!shown.contains("is healthy"), "{shown}");
+    assert!(!shown.contains("iB on node node3"), "{shown}");
 }

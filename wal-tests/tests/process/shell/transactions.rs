@@ -1,16 +1,13 @@
 //! Transactions in the shell: in scripts, at a terminal, and during a failover.
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::{self, Receiver};
-use std::thread;
-use std::time::Duration;
+use std::io::{BufRead as _, BufReader, Write as _};
 
 use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::{binary, run};
 use wal_tests::scratch;
 
+use super::terminal::Terminal;
 use super::{error, printed, start};
 
 /// Starts a cluster with the table `t`.
@@ -27,7 +24,7 @@ fn succeed(cluster: &ProcessCluster, script: &str) -> String {
 }
 
 #[track_caller]
-fn assert_contains(text: &str, part: &str) {
+pub(super) fn assert_contains(text: &str, part: &str) {
     assert!(text.contains(part), "{part:?} is not in {text:?}");
 }
 
@@ -137,72 +134,11 @@ fn transaction_survives_a_follower_but_not_the_leader() {
     );
 }
 
-/// An interactive shell on a pseudo-terminal, which `script` from util-linux provides.
-struct Terminal {
-    process: Child,
-    output: Receiver<u8>,
-}
-
-impl Terminal {
-    fn open(address: &str) -> Self {
-        let shell = format!("exec '{}' shell -list -host {address}", binary().display());
-        let mut process = Command::new("script")
-            .args(["--quiet", "--return", "--command", &shell, "/dev/null"])
-            // A dumb terminal gets no escape sequences.
-            .envs([("TERM", "dumb"), ("SHELL", "/bin/sh")])
-            .env("WALLABY_HISTORY", "/dev/null")
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let bytes = BufReader::new(process.stdout.take().unwrap()).bytes();
-        let (sender, output) = mpsc::channel();
-        thread::spawn(move || {
-            bytes
-                .map_while(Result::ok)
-                .try_for_each(|it| sender.send(it))
-        });
-        let terminal = Self { process, output };
-        terminal.expect("wallaby> ");
-        terminal
-    }
-
-    fn press(&mut self, keys: &str) {
-        let input = self.process.stdin.as_mut().unwrap();
-        input.write_all(keys.as_bytes()).unwrap();
-    }
-
-    /// Returns the output up to the next prompt, which must be `prompt`.
-    #[track_caller]
-    fn expect(&self, prompt: &str) -> String {
-        let mut text = String::new();
-        while !text.ends_with("> ") {
-            let byte = self.output.recv_timeout(Duration::from_secs(60));
-            text.push(byte.unwrap_or_else(|_| panic!("no prompt: {text}")).into());
-        }
-        assert!(text.ends_with(prompt), "expected {prompt:?}: {text}");
-        text
-    }
-
-    #[track_caller]
-    fn enter(&mut self, line: &str, prompt: &str) -> String {
-        self.press(&format!("{line}\n"));
-        self.expect(prompt)
-    }
-}
-
-impl Drop for Terminal {
-    fn drop(&mut self) {
-        drop(self.process.kill());
-        drop(self.process.wait());
-    }
-}
-
 #[test]
 fn prompt_shows_open_and_aborted_transactions() {
     let (idle, open, aborted) = ("wallaby> ", "wallaby*> ", "wallaby!> ");
     let mut cluster = cluster(1, &["-transaction-idle-timeout=200ms"]);
-    let terminal = &mut Terminal::open(cluster.address(0));
+    let terminal = &mut Terminal::shell(cluster.address(0), "");
     terminal.enter("SAVEPOINT s;", open);
     terminal.enter("INSERT INTO t", "...> ");
     terminal.enter("VALUES(1);", open);

@@ -1,0 +1,171 @@
+//! `wallaby top`: shows the statements that have cost the most, on all nodes together.
+
+use std::io;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use ureq::http::Method;
+
+use crate::escape::escape;
+use crate::output::{is_json, print_line, report, warn};
+use crate::switch::switch;
+use crate::table::table;
+use crate::{ClientError, Cluster, ClusterFlags};
+
+/// The flags of `wallaby top`.
+#[derive(clap::Args)]
+pub struct TopFlags {
+    #[command(flatten)]
+    cluster: ClusterFlags,
+    /// Column to sort by.
+    #[arg(long, value_name = "COLUMN", default_value = "total",
+        value_parser = ["total", "calls", "mean", "p99", "rows", "errors", "scans", "lock"])]
+    sort: String,
+    /// Number of statements to show.
+    #[arg(long, value_name = "N", default_value = "20",
+        value_parser = clap::value_parser!(u16).range(1..=1000))]
+    limit: u16,
+    /// Cover all databases.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    all: bool,
+    /// Print once, instead of refreshing the terminal.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    once: bool,
+    /// Discard the statistics on all nodes.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    reset: bool,
+}
+
+/// Prints or resets the statement statistics. On a terminal, refreshes them until Ctrl-C.
+///
+/// # Errors
+/// The first request failed, or a reset has not reached every node.
+pub fn run(flags: &TopFlags) -> Result<(), ClientError> {
+    let cluster = Cluster::new(&flags.cluster)?;
+    let path = format!("/statistics?all={}", flags.all);
+    if flags.reset {
+        let reply = cluster.exchange(Method::DELETE, &path, &json!({}))?;
+        let failures: Vec<_> = missing(&reply, "may not have been reset").collect();
+        if !failures.is_empty() {
+            return Err(ClientError::PartialReset(failures.join("; ")));
+        }
+        report("The statement statistics were reset.", &reply);
+        return Ok(());
+    }
+    let path = format!("{path}&sort={}&limit={}", flags.sort, flags.limit);
+    let mut reply = cluster.json(&path)?;
+    let mut failure = None;
+    while let Some((width, height)) = terminal_size::terminal_size_of(io::stdout())
+        && !(flags.once || is_json())
+    {
+        let mut lines = vec![format!("Sorted by {}. Press Ctrl-C to quit.", flags.sort)];
+        for note in failure
+            .take()
+            .into_iter()
+            .chain(missing(&reply, "are not included"))
+        {
+            lines.extend(
+                textwrap::wrap(&note, usize::from(width.0))
+                    .into_iter()
+                    .map(String::from),
+            );
+        }
+        lines.push(String::new());
+        lines.extend(render(&reply, flags.all, width.0.into()));
+        lines.truncate(usize::from(height.0).saturating_sub(1));
+        print_line(format_args!("{CLEAR_SCREEN}{}", escape(&lines.join("\n"))));
+        std::thread::sleep(REFRESH_INTERVAL);
+        // This stays on the screen for as long as a node hangs.
+        print_line(format_args!(
+            "{CLEAR_FIRST_LINE}Waiting for {}",
+            cluster.node()
+        ));
+        match cluster.json(&path) {
+            Ok(next) => reply = next,
+            Err(error) => failure = Some(format!("Not up to date: {error}")),
+        }
+    }
+    report(
+        escape(&render(&reply, flags.all, usize::MAX).join("\n")),
+        &reply,
+    );
+    missing(&reply, "are not included").for_each(warn);
+    Ok(())
+}
+
+fn missing(reply: &Value, effect: &str) -> impl Iterator<Item = String> {
+    let nodes = reply["missing_nodes"].as_array().into_iter().flatten();
+    let names = nodes.filter_map(Value::as_str);
+    names.map(move |name| format!("node {name} did not respond, so its statistics {effect}"))
+}
+
+/// Returns the lines of the table. In a narrow terminal, each statement is below its numbers.
+fn render(reply: &Value, shows_database: bool, width: usize) -> Vec<String> {
+    let Some(statements) = reply["statements"].as_array().filter(|it| !it.is_empty()) else {
+        return vec!["No statement has run since the last reset or restart.".to_owned()];
+    };
+    let cells = |statement: &Value| {
+        COLUMNS.map(|(_, key)| match statement[key].as_f64() {
+            Some(ms) if key.ends_with("_ms") => duration(ms),
+            _ => statement[key].to_string(),
+        })
+    };
+    let numbers = table(&COLUMNS.map(|it| it.0), statements.iter().map(cells));
+    let indent = numbers.lines().map(str::len).max().unwrap_or(0) + 2;
+    let texts = statements.iter().map(|statement| {
+        let [database, sql] = ["database", "sql"].map(|it| statement[it].as_str().unwrap_or(""));
+        match shows_database {
+            true => format!("{database}: {sql}"),
+            false => sql.to_owned(),
+        }
+    });
+    let texts = std::iter::once("STATEMENT".to_owned()).chain(texts);
+    let lines =
+        numbers
+            .lines()
+            .zip(texts)
+            .flat_map(|(numbers, text)| match width.saturating_sub(indent) {
+                left @ STATEMENT_WIDTH_MIN.. => {
+                    vec![format!("{numbers:indent$}{}", fit(&text, left))]
+                }
+                _ => vec![numbers.to_owned(), fit(&format!("  {text}"), width)],
+            });
+    lines.collect()
+}
+
+/// Omits the middle of a long statement, because its table and conditions are at the end.
+fn fit(text: &str, width: usize) -> String {
+    let mut characters: Vec<char> = text.chars().collect();
+    if characters.len() > width {
+        let third = width.saturating_sub(3) / 3;
+        characters.splice(third..characters.len() - 2 * third, "...".chars());
+    }
+    characters.into_iter().collect()
+}
+
+fn duration(ms: f64) -> String {
+    match ms {
+        ..=0.0 => "0".to_owned(),
+        ..1.0 => format!("{:.0}us", ms * 1000.0),
+        ..1000.0 => format!("{ms:.1}ms"),
+        _ => format!("{:.1}s", ms / 1000.0),
+    }
+}
+
+const COLUMNS: [(&str, &str); 8] = [
+    ("TOTAL", "total_ms"),
+    ("CALLS", "calls"),
+    ("MEAN", "mean_ms"),
+    ("P99", "p99_ms"),
+    ("ROWS", "rows"),
+    ("ERRORS", "errors"),
+    ("SCANS", "scan_steps"),
+    ("LOCK", "lock_ms"),
+];
+const STATEMENT_WIDTH_MIN: usize = 50;
+const CLEAR_FIRST_LINE: &str = "\x1b[H\x1b[K";
+const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
