@@ -71,6 +71,7 @@ pub const MANUAL: &[Section] = &[
             embed!("cluster"),
             embed!("kubernetes"),
             embed!("shell"),
+            embed!("console"),
             embed!("security"),
             embed!("proxy"),
             embed!("monitoring"),

@@ -2,6 +2,8 @@
 //! policy.
 
 pub(crate) mod browser;
+pub(crate) mod overview;
+mod query;
 
 use std::collections::BTreeSet;
 
@@ -80,9 +82,15 @@ fn console_is_self_contained_with_strict_csp() {
     assert_eq!(header(&head, "content-length"), page.len().to_string());
     assert_eq!(text(head), "");
     for name in [
-        "Status", "Query", "Schema", "Running", "Changes", "Backup", "Restore",
+        "Overview",
+        "Query",
+        "Tables",
+        "Running",
+        "Changes",
+        "Backup",
+        "Load a file",
     ] {
-        let link = format!("<a href=\"#{}\">{name}</a>", name.to_lowercase());
+        let link = format!(">{name}</a>");
         assert!(page.contains(&link), "{name}");
     }
     // The content security policy forbids inline styles and scripts.
@@ -140,14 +148,15 @@ fn console_is_self_contained_with_strict_csp() {
 }
 
 /// Opens a console page and waits for its scripts to run. Returns `None` without Chromium.
-fn opened(setup: &Setup, cluster: &mut ProcessCluster, page: &str) -> Option<Browser> {
+pub(crate) fn opened(setup: &Setup, cluster: &mut ProcessCluster, page: &str) -> Option<Browser> {
     if !setup.has(&[&["chromium", "--version"]]) {
         return None;
     }
     let address = cluster.address(0).to_owned();
     let mut browser = Browser::open(setup, &format!("http://{address}/console/#{page}"));
     cluster.wait("the scripts of the page to run", |_| {
-        let host = browser.evaluate("document.getElementById('host')?.textContent")?;
+        let host =
+            browser.evaluate("document.querySelector('body:not(.loading) #host').innerText")?;
         let is_there = host == address.as_str();
         is_there.then_some(()).ok_or(host.to_string())
     });
@@ -160,7 +169,7 @@ fn status_page_shows_failing_health_checks() {
         let setup = Setup::new("health in the console");
         let url = format!("file://{}", setup.path("archive").display());
         let mut cluster = ProcessCluster::start(1, &Formation::Join, &["-archive", &url]);
-        let Some(mut page) = opened(&setup, &mut cluster, "status") else {
+        let Some(mut page) = opened(&setup, &mut cluster, "overview") else {
             return;
         };
         let mut shows = |cluster: &mut ProcessCluster, text: &str| {
@@ -172,7 +181,7 @@ fn status_page_shows_failing_health_checks() {
         shows(&mut cluster, "All health checks pass.");
         shows(&mut cluster, "Recovery window");
         super::health::restart_with(&mut cluster, 0, "-archive", None);
-        shows(&mut cluster, "critical: archive_config on node1");
+        shows(&mut cluster, "critical: archive_config on node node1");
         shows(&mut cluster, "Remedy: Restart the node");
         shows(&mut cluster, "this node, 1 problem");
     });

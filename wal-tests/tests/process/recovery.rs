@@ -2,6 +2,7 @@
 
 mod changes;
 mod clock;
+mod console;
 #[cfg(target_os = "linux")]
 mod databases;
 mod defects;

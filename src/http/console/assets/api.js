@@ -12,7 +12,7 @@ const TIMEOUT_MS = 10_000;
 // and no result or feed position survives. A name such as ".." must not reach the default database.
 export const DATABASE = new URLSearchParams(location.search).get("database")?.trim()
   .replace(/[^a-z0-9-]/g, "_") ?? "";
-const DATABASE_PATHS = /^(db\/|boot|statements)/;
+const DATABASE_PATHS = /^(db\/|boot|statements|statistics)/;
 
 // A failed request. The status is 0 if there was no usable response.
 export class RequestError extends Error {
@@ -23,8 +23,8 @@ export class RequestError extends Error {
   }
 }
 
-export async function get(path) {
-  return parse(await send("GET", path, { signal: AbortSignal.timeout(TIMEOUT_MS) }));
+export async function get(path, signal = AbortSignal.timeout(TIMEOUT_MS)) {
+  return parse(await send("GET", path, { signal }));
 }
 
 export function post(path, body, options = {}) {
@@ -118,10 +118,9 @@ export async function run(endpoint, statements, parameters, signal) {
   return response.results;
 }
 
-// Runs queries on this node's local database. Throws if any query fails.
-export async function read(...queries) {
-  const results = await run("db/query", queries, { level: "none" });
-  const failed = results.find((result) => result.error);
-  if (failed) throw new Error(failed.error);
-  return results;
+// Returns the rows of a query, by default from this node's own copy, which needs no leader.
+export async function read(query, parameters, signal = AbortSignal.timeout(TIMEOUT_MS)) {
+  const [result] = await run("db/query", [query], { level: "none", ...parameters }, signal);
+  if (result.error) throw new Error(result.error);
+  return result.values ?? [];
 }

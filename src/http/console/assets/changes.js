@@ -1,7 +1,7 @@
 // The Changes page: follows the change feed, and lists the latest events, newest first.
 
 import { post, send, stream } from "./api.js";
-import { element, fill, find, report, row, table } from "./elements.js";
+import { element, fill, find, report, row, table, visible } from "./elements.js";
 import { count, timestamp } from "./units.js";
 
 const HEADERS = ["Time", "Index", "Change", "Table", "Before", "After"];
@@ -11,9 +11,6 @@ const VALUE_CHARACTERS_MAX = 120;
 const RENDER_MS = 100;
 // A string, with a colon if it is a key, or a number. Escaped quotes must be replaced first.
 const TOKEN = /"([^"]*)"(:?)|-?\d[\d.e+-]*/gi;
-// Characters that are invisible, or that reorder the text around them.
-const CONTROL = /[\p{Cc}\p{Bidi_Control}\u2028\u2029]/gu;
-const ESCAPES = { "\n": "\\n", "\r": "\\r", "\t": "\\t" };
 // The label and the style of each kind of event.
 const OPERATIONS = {
   c: ["insert", "good"],
@@ -179,10 +176,6 @@ function format(value) {
   const bytes = [...atob((value.base64 ?? value.text_base64).slice(0, VALUE_CHARACTERS_MAX))];
   const digits = bytes.map((byte) => byte.charCodeAt(0).toString(16).padStart(2, "0")).join("");
   return "base64" in value ? `x'${digits}'` : `CAST(x'${digits}' AS TEXT)`;
-}
-
-function visible(text) {
-  return text.replace(CONTROL, (it) => ESCAPES[it] ?? `\\u{${it.codePointAt(0).toString(16)}}`);
 }
 
 function truncate(text) {

@@ -1,85 +1,87 @@
-// A line chart of the last 15 minutes. The caption shows the values under the pointer.
+// A line chart of the last 15 minutes. The caption shows the values at the time under the pointer.
 
 import { element, find } from "./elements.js";
 
-const SPAN_S = 15 * 60;
-const [WIDTH, HEIGHT] = [360, 130];
-const [LEFT, RIGHT, TOP, BOTTOM] = [54, 354, 8, 110];
+export const SPAN_S = 15 * 60;
+const TICK_S = 5 * 60;
+const [WIDTH, HEIGHT] = [380, 104];
+const [LEFT, RIGHT, TOP, BOTTOM] = [54, 374, 8, 84];
 
-// `times` are in seconds. Each line has a name and values, where null is a gap. `format` converts a
-// value to text.
-export function chart(title, times, lines, format) {
-  const highest = ceiling(Math.max(...lines.flatMap((line) => line.values)));
-  const x = (time) => RIGHT - ((times.at(-1) - time) / SPAN_S) * (RIGHT - LEFT);
+// Each line has a `name`, the class `key`, and `points` of a Unix time and a value or null. The
+// axis has its `end`, the interval `every`, the times of `marks`, and `hover`, which is called with
+// the time under the pointer. Returns the figure, and a function that shows the values at a time.
+export function chart(title, lines, { format, base = 1000 }, axis) {
+  const values = lines.flatMap(({ points }) => points.map(([, value]) => value));
+  const highest = ceiling(Math.max(...values, 1), base);
+  const x = (time) => RIGHT - ((axis.end - time) / SPAN_S) * (RIGHT - LEFT);
   const y = (value) => BOTTOM - (value / highest) * (BOTTOM - TOP);
+  const vertical = (time) => `M${x(time)} ${TOP}V${BOTTOM}`;
   const svg = svgElement("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: "img" });
-  svg.append(...axes(x, y, times.at(-1), highest, format));
-  lines.forEach(({ values }, at) => {
-    svg.append(svgElement("path", { class: `line key-${at}`, d: path(values, times, x, y) }));
+  const guide = svgElement("path", { class: "guide" });
+  svg.append(
+    ...axes(x, y, axis.end, highest, format),
+    svgElement("path", { class: "election", d: axis.marks.map(vertical).join("") }),
+    ...lines.map(({ key, points }) =>
+      svgElement("path", { class: `line ${key}`, d: path(points, axis.every, x, y) })),
+    guide,
+  );
+  svg.addEventListener("pointermove", ({ clientX }) => {
+    const box = svg.getBoundingClientRect();
+    const age = (RIGHT - ((clientX - box.left) / box.width) * WIDTH) / (RIGHT - LEFT);
+    axis.hover(axis.end - Math.min(Math.max(age, 0), 1) * SPAN_S);
   });
+  svg.addEventListener("pointerleave", () => axis.hover(null));
   const caption = element("figcaption");
-  trackPointer(svg, times.map(x), (at) => {
-    const time = at === times.length - 1 ? "now" : clock(times[at]);
-    const texts = lines.map(({ name, values }, number) => element("span", [
-      name ? `${name} ` : "", values[at] === null ? "n/a" : format(values[at]),
-    ], `key-${number}`));
-    caption.replaceChildren(element("strong", title), ...texts, element("small", time));
-    const words = [...caption.children].map((part) => part.textContent);
-    svg.setAttribute("aria-label", words.join(" "));
-  });
-  return element("figure", [caption, svg]);
+  const showAt = (time) => {
+    guide.setAttribute("d", time ? vertical(time) : "");
+    const texts = lines.map(({ name, key, points }) => {
+      const value = nearest(points, time ?? axis.end, axis.every);
+      const text = element("span", value === null ? "-" : format(value), key);
+      return Object.assign(text, { title: name });
+    });
+    caption.replaceChildren(element("strong", title), ...texts);
+    const words = texts.map((text) => `${text.title}: ${text.textContent}`);
+    svg.setAttribute("aria-label", `${title}. ${words.join(", ")}`);
+  };
+  return { figure: element("figure", [caption, svg]), showAt };
 }
 
-function axes(x, y, latest, highest, format) {
+// The nodes take their samples at different times.
+function nearest(points, time, every) {
+  const distance = ([at]) => Math.abs(at - time);
+  const near = points.filter((point) => distance(point) <= every * 1.5);
+  return near.sort((a, b) => distance(a) - distance(b))[0]?.[1] ?? null;
+}
+
+function axes(x, y, end, highest, format) {
   const values = [0, highest / 2, highest].flatMap((value) => [
-    svgElement("path", { class: "grid", d: `M${LEFT} ${y(value)}H${RIGHT}` }),
+    svgElement("path", { class: "rule", d: `M${LEFT} ${y(value)}H${RIGHT}` }),
     label(LEFT - 6, y(value) + 4, "end", format(value)),
   ]);
-  const ages = [[15, "start"], [10, "middle"], [5, "middle"], [0, "end"]];
-  return [...values, ...ages.map(([minutes, anchor]) => {
-    const text = minutes ? `-${minutes} min` : "now";
-    return label(x(latest - minutes * 60), HEIGHT - 5, anchor, text);
-  })];
+  const ticks = [0, 1, 2].map((back) => end - (end % TICK_S) - back * TICK_S);
+  return [...values, ...ticks.flatMap((time) => [
+    svgElement("path", { class: "rule", d: `M${x(time)} ${BOTTOM}v4` }),
+    label(Math.min(x(time), WIDTH - 17), HEIGHT - 4, "middle",
+      new Date(time * 1000).toTimeString().slice(0, 5)),
+  ])];
 }
 
-// Calls `show` with the index of the point nearest the pointer, or by default the last point.
-function trackPointer(svg, xs, show) {
-  const guide = svgElement("path", { class: "grid" });
-  svg.append(guide);
-  svg.addEventListener("pointermove", (event) => {
-    const box = svg.getBoundingClientRect();
-    const pointerX = ((event.clientX - box.left) / box.width) * WIDTH;
-    const distances = xs.map((point) => Math.abs(point - pointerX));
-    const nearest = distances.indexOf(Math.min(...distances));
-    guide.setAttribute("d", `M${xs[nearest]} ${TOP}V${BOTTOM}`);
-    show(nearest);
-  });
-  const reset = () => {
-    guide.setAttribute("d", "");
-    show(xs.length - 1);
-  };
-  svg.addEventListener("pointerleave", reset);
-  reset();
+// Rounds up to an axis maximum that is a round number in its unit, which is a power of `base`.
+function ceiling(value, base) {
+  const unit = base ** Math.floor(Math.log2(value) / Math.log2(base));
+  const steps = [1, 10, 100].flatMap((power) => [1, 2, 4, 6].map((step) => step * power));
+  return (steps.find((step) => step * unit >= value) ?? base) * unit;
 }
 
-// Rounds up to an axis maximum whose half is also an integer.
-function ceiling(value) {
-  const power = 10 ** Math.floor(Math.log10(Math.max(value, 2)));
-  return [1, 2, 4, 10].map((step) => step * power).find((step) => step >= Math.max(value, 2));
-}
-
-function path(values, times, x, y) {
+function path(points, every, x, y) {
   // An isolated point is a zero-length line, which round caps render as a dot.
-  const step = (value, at) => {
+  const step = ([time, value], at) => {
     if (value === null) return "";
-    const point = `${x(times[at]).toFixed(1)} ${y(value).toFixed(1)}`;
-    return at && values[at - 1] !== null ? `L${point}` : `M${point}h0`;
+    const point = `${x(time).toFixed(1)} ${y(value).toFixed(1)}`;
+    const isJoined = at && points[at - 1][1] !== null && time - points[at - 1][0] < every * 1.5;
+    return isJoined ? `L${point}` : `M${point}h0`;
   };
-  return values.map(step).join("");
-}
-
-function clock(seconds) {
-  return new Date(seconds * 1000).toLocaleTimeString("en-GB");
+  return points.map(step).join("");
 }
 
 function label(x, y, anchor, text) {

@@ -11,7 +11,7 @@ export function confirmAction(title, text, yes) {
   dialog.returnValue = "";
   dialog.showModal();
   return new Promise((resolve) => {
-    const onClose = () => resolve(dialog.returnValue === "yes");
-    dialog.addEventListener("close", onClose, { once: true });
+    // The event comes late, possibly after the dialog has been opened for another question.
+    dialog.onclose = () => dialog.open || resolve(dialog.returnValue === "yes");
   });
 }

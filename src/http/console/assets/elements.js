@@ -1,10 +1,9 @@
 // DOM builders. Content is always set as text, never as HTML, because database values are
 // untrusted.
 
-import { isNumber } from "./json.js";
-
-// Rendering a value of several megabytes would freeze the page.
-const CELL_CHARACTERS_MAX = 1000;
+// Characters that are invisible, or that reorder the text around them.
+const CONTROL = /[\p{Cc}\p{Bidi_Control}\u2028\u2029]/gu;
+const ESCAPES = { "\n": "\\n", "\r": "\\r", "\t": "\\t" };
 
 export const find = (id) => document.getElementById(id);
 
@@ -41,6 +40,10 @@ export function update(parent, ...children) {
 export function definition(name, value, more) {
   const shown = element("dd", [value, more ? element("small", more) : null]);
   return element("div", [element("dt", name), shown]);
+}
+
+export function link(text, href) {
+  return Object.assign(element("a", text), { href });
 }
 
 export function failure(error) {
@@ -86,33 +89,7 @@ export function row(headers, cells) {
   }));
 }
 
-// A table of query results. Clicking a cell expands its value.
-export function values({ columns, types }, rows) {
-  const header = (name, at) => [name, types?.[at] ? element("small", types[at]) : null];
-  const created = table(columns.map(header), rows.map((row) => element("tr", row.map(cell))));
-  created.querySelectorAll("th").forEach((head, at) => {
-    const first = rows.find((row) => row[at] !== null);
-    head.classList.toggle("number", Boolean(first) && isNumber(first[at]));
-  });
-  created.addEventListener("click", ({ target }) => {
-    // Ignore the click that ends a text selection.
-    if (target.nodeName !== "TD" || !getSelection().isCollapsed) return;
-    const value = rows[target.parentElement.sectionRowIndex][target.cellIndex];
-    target.textContent = target.classList.toggle("open") ? format(value) : truncate(value);
-  });
-  return created;
-}
-
-function cell(value) {
-  const classes = value === null ? "null" : isNumber(value) ? "number" : "";
-  return element("td", truncate(value), classes);
-}
-
-function format(value) {
-  return value === null ? "NULL" : String(value);
-}
-
-function truncate(value) {
-  const text = format(value);
-  return text.length > CELL_CHARACTERS_MAX ? `${text.slice(0, CELL_CHARACTERS_MAX)} ...` : text;
+// Writes control characters as escapes.
+export function visible(text) {
+  return text.replace(CONTROL, (it) => ESCAPES[it] ?? `\\u{${it.codePointAt(0).toString(16)}}`);
 }

@@ -10,7 +10,7 @@ export function show({ status, problems, pending = [], archive }) {
     parts.unshift(element("p", `The cluster has ${count(problems.length, "problem")}.`, status));
   }
   if (pending.length > 0) {
-    const names = pending.map(({ check, node }) => `${check} on ${node}`);
+    const names = pending.map(({ check, node }) => `${check} on node ${node}`);
     parts.push(element("p", `Checks that have not run yet: ${names.join(", ")}.`, "soft"));
   }
   update(find("health"), ...parts);
@@ -20,7 +20,7 @@ export function show({ status, problems, pending = [], archive }) {
 
 function problem({ severity, check, node, cause, remedy }) {
   return element("div", [
-    element("strong", `${severity}: ${check} on ${node}`),
+    element("strong", `${severity}: ${check} on node ${node}`),
     element("p", cause),
     element("p", `Remedy: ${remedy}`, "soft"),
   ], `problem ${severity}`);

@@ -1,30 +1,85 @@
-// Charts of this node's metrics over the last 15 minutes.
+// Charts of each node's metrics over the last 15 minutes.
 
 import { get } from "./api.js";
-import { chart } from "./chart.js";
-import { fill, find } from "./elements.js";
-import { duration } from "./units.js";
+import { SPAN_S, chart } from "./chart.js";
+import { element, fill, find, update } from "./elements.js";
+import { duration, size, timestamp } from "./units.js";
 
-let drawnAt = 0;
+const COLORS = 7;
+const NUMBER = {
+  format: (value) => value.toLocaleString("en", { maximumFractionDigits: value < 10 ? 1 : 0 }),
+};
+const BYTES = { format: size, base: 1024 };
+const MILLISECONDS = { format: duration };
 
-export async function show() {
-  const { every_s: every, points } = await get("wallaby/history");
-  find("history").hidden = !points.length;
-  const latest = points.at(-1)?.at;
-  // Redrawing resets the hover position, so redraw only when there is a new point.
-  if (!points.length || latest === drawnAt) return;
-  drawnAt = latest;
-  const times = points.map((point) => point.at);
-  const line = (name, value) => ({ name, values: points.map(value) });
-  const whole = (value) => Math.round(value).toLocaleString("en");
-  fill(
-    find("charts"),
-    chart("Writes per second", times, [line("", (point) => point.writes / every)],
-      (value) => (value < 10 ? String(Number(value.toFixed(1))) : whole(value))),
-    chart("Write latency", times, [
-      line("median", (point) => point.write_ms_p50),
-      line("p99", (point) => point.write_ms_p99),
-    ], duration),
-    chart("Replication lag (entries)", times, [line("", (point) => point.lag_entries)], whole),
-  );
+let latest = { nodes: [] };
+let charts = [];
+let hovered = null;
+
+export function prepare() {
+  find("percentile").addEventListener("change", draw);
+}
+
+// `loading` resolves to the recent events, of which the charts mark the elections.
+export async function show(loading) {
+  const [history, events] = await Promise.all([get("wallaby/history"), loading]);
+  const { every_s: every, others, id: own } = history;
+  const reports = [history, ...others];
+  reports.sort((a, b) => a.id.localeCompare(b.id, "en", { numeric: true }));
+  // Another node's wrong clock must not move the axis.
+  const limit = (history.points.at(-1)?.at ?? Infinity) + every;
+  const end = Math.min(limit, Math.max(...reports.map(({ points }) => points?.at(-1)?.at ?? 0)));
+  const isShown = (time) => time >= end - SPAN_S && time <= end;
+  const nodes = reports.map(({ id, points }, at) => {
+    // A node that stops loses its samples, but this page may still have them.
+    const known = latest.nodes.find((node) => node.id === id)?.points ?? [];
+    const earlier = known.filter((point) => point.at < (points?.[0]?.at ?? Infinity));
+    const all = [...earlier, ...points ?? []].filter((point) => isShown(point.at));
+    return { id, name: `node ${id}`, key: `key-${at % COLORS}`, isSilent: !points, points: all };
+  });
+  const elections = events.filter(({ kind }) => kind === "election");
+  const marks = elections.map(({ at }) => Date.parse(at) / 1000).filter(isShown);
+  latest = { nodes, own, axis: { end, every, marks, hover } };
+  draw();
+}
+
+function draw() {
+  const { nodes, own, axis } = latest;
+  find("history").hidden = false;
+  update(find("legend"), ...nodes.map(({ name, key, isSilent }) =>
+    element("span", isSilent ? `${name} (not responding)` : name, key)),
+  element("span", "commits and lag of the default database", "key-all"),
+  element("span", "election", "key-election"));
+  if (!axis.end) {
+    fill(find("charts"), element("p", `The first sample takes ${axis.every} seconds.`, "soft"));
+    return;
+  }
+  const line = ({ name, key, points }, field, per = 1) => {
+    const value = (point) => ((point[field] ?? null) === null ? null : point[field] / per);
+    return { name, key, points: points.map((point) => [point.at, value(point)]) };
+  };
+  const each = (...field) => nodes.map((node) => line(node, ...field));
+  const whole = (name, ...field) =>
+    line({ ...nodes.find(({ id }) => id === own), name, key: "key-all" }, ...field);
+  const percentile = find("percentile").value;
+  charts = [
+    ["Reads per second", each("read_requests", axis.every), NUMBER],
+    ["Writes per second",
+      [...each("write_requests", axis.every), whole("commits", "writes", axis.every)], NUMBER],
+    ["Errors per second", each("errors", axis.every), NUMBER],
+    [`Read latency, ${percentile}`, each(`read_ms_${percentile}`), MILLISECONDS],
+    [`Write latency, ${percentile}`, each(`write_ms_${percentile}`), MILLISECONDS],
+    ["Replication lag, in entries", [whole("the slowest reachable node", "lag_entries")], NUMBER],
+    ["Memory", each("memory_bytes"), BYTES],
+    ["Disk, default database", each("data_bytes"), BYTES],
+    ["Disk, free", each("free_bytes"), BYTES],
+  ].map((parts) => chart(...parts, axis));
+  fill(find("charts"), ...charts.map(({ figure }) => figure));
+  hover(hovered);
+}
+
+function hover(time) {
+  hovered = time;
+  for (const { showAt } of charts) showAt(time);
+  find("history-time").textContent = `values at ${timestamp((time ?? latest.axis.end) * 1000)}`;
 }

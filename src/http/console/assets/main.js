@@ -1,12 +1,15 @@
 // Entry point: routing, periodic refresh and the error banner.
 
+import * as access from "./access.js";
 import { DATABASE, send } from "./api.js";
 import * as changes from "./changes.js";
 import * as databases from "./databases.js";
 import { find } from "./elements.js";
 import * as query from "./query.js";
+import * as recovery from "./recovery.js";
 import * as running from "./running.js";
 import * as schema from "./schema.js";
+import * as statistics from "./statistics.js";
 import * as status from "./status.js";
 import * as transfer from "./transfer.js";
 
@@ -18,48 +21,58 @@ const ping = () => send("OPTIONS", "status");
 
 // For each page, the function to call when it is opened and the function to call on each refresh.
 const PAGES = {
-  status: [status.show, status.show],
+  overview: [status.show, status.show],
   databases: [databases.show, databases.refresh],
-  query: [ping, ping],
-  schema: [schema.show, ping],
+  query: [() => query.show(), ping],
+  tables: [schema.show, ping],
   running: [running.show, running.show],
+  statistics: [statistics.show, statistics.show],
   changes: [changes.show, changes.show],
   backup: [ping, ping],
   restore: [ping, ping],
+  recovery: [recovery.show, ping],
 };
 
 let current = "";
+// Opens the current page. Refreshes repeat it until it has succeeded.
+let opening = null;
 let timer = 0;
 let attempts = 0;
 
 function open() {
   const [name, ...rest] = location.hash.slice(1).split("/");
-  current = Object.hasOwn(PAGES, name) ? name : "status";
+  const links = [...find("pages").children].filter((it) => it.hash && access.may(it.dataset.needs));
+  const chosen = links.find((link) => link.hash === `#${name}`) ?? links[0];
+  current = chosen?.hash.slice(1);
+  find("page-title").textContent = chosen?.textContent ?? "Log in to use this database";
+  document.title = [chosen?.textContent, DATABASE, "Wallaby"].filter(Boolean).join(" - ");
+  chosen?.scrollIntoView({ block: "nearest", inline: "center" });
   for (const section of document.querySelectorAll("[data-page]")) {
     section.hidden = section.dataset.page !== current;
   }
   for (const link of find("pages").children) {
-    const isCurrent = link.getAttribute("href") === `#${current}`;
-    if (isCurrent) link.setAttribute("aria-current", "page");
+    if (link === chosen) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
-  find("database").parentElement.hidden = ["status", "databases"].includes(current);
+  find("database").parentElement.hidden = ["overview", "databases"].includes(current);
   changes.disconnect();
-  attempt(PAGES[current][0], rest.join("/"));
+  opening = () => PAGES[current][0](rest.join("/"));
+  if (chosen) attempt(opening);
 }
 
-async function attempt(act, argument) {
+async function attempt(act) {
   clearTimeout(timer);
   attempts += 1;
   const number = attempts;
   let error = null;
   try {
-    await act(argument);
+    await act();
   } catch (caught) {
     error = caught;
   }
   // The user has navigated to another page in the meantime.
   if (number !== attempts) return;
+  if (!error) opening = null;
   find("error-banner").textContent = error?.message;
   find("error-banner").hidden = !error;
   // After a 401, each refresh would make the browser prompt for a password.
@@ -68,10 +81,11 @@ async function attempt(act, argument) {
 
 function refresh() {
   if (document.hidden) timer = setTimeout(refresh, REFRESH_MS);
-  else attempt(PAGES[current][1]);
+  else attempt(opening ?? PAGES[current][1]);
 }
 
-for (const part of [changes, databases, query, running, status, transfer]) part.prepare();
+const parts = [access, changes, databases, query, recovery, running, schema, statistics, status, transfer];
+for (const part of parts) part.prepare();
 find("host").textContent = location.host;
 find("database").value = DATABASE;
 find("database").addEventListener("change", ({ target }) => {
@@ -82,6 +96,13 @@ find("database").addEventListener("change", ({ target }) => {
 });
 // The Back button can revive the page in that state.
 addEventListener("pageshow", ({ persisted }) => persisted && location.reload());
-addEventListener("hashchange", open);
-open();
 find("no-script").remove();
+// If the permissions are unknown, nothing is hidden, and the page's own request reports the cause.
+const database = await access.load().catch(() => null);
+if (!DATABASE && database && database !== "default") {
+  location.replace(`?${new URLSearchParams({ database })}${location.hash}`);
+} else {
+  addEventListener("hashchange", open);
+  document.body.classList.remove("loading");
+  open();
+}

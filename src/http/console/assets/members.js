@@ -93,42 +93,45 @@ function link({ api_addr: url }) {
 function actions(member, leader) {
   const buttons = [];
   if (leader && member !== leader && member.voter && member.reachable) {
-    buttons.push(action("lead", "Make leader", `Make ${member.id} the leader`, member.id));
+    buttons.push(action("lead", "Make leader", `Make node ${member.id} the leader`, member.id));
+    buttons.at(-1).dataset.needs = "leader-ops";
   }
   if (members.length > 1) {
-    buttons.push(action("remove", "Remove", `Remove ${member.id}`, member.id));
+    buttons.push(action("remove", "Remove", `Remove node ${member.id}`, member.id));
+    buttons.at(-1).dataset.needs = "remove";
   }
   return buttons;
 }
 
 async function transferLeadership(id) {
-  const text = `${id} will become the leader once it has caught up. Writes pause during the ` +
+  const text = `Node ${id} will become the leader once it has caught up. Writes pause during the ` +
     "transfer, and none are lost.";
-  if (!await confirmAction(`Make ${id} the leader?`, text, "Make leader")) return;
-  await report(find("nodes-message"), `Transferring leadership to ${id} ...`, async () => {
+  if (!await confirmAction(`Make node ${id} the leader?`, text, "Make leader")) return;
+  await report(find("nodes-message"), `Transferring leadership to node ${id} ...`, async () => {
     await post("leader?wait", JSON.stringify({ id }));
     await refresh();
-    return `${id} is now the leader.`;
+    return `Node ${id} is now the leader.`;
   });
 }
 
 async function remove(id) {
   const voters = members.filter((member) => member.voter && member.id !== id).length;
-  const text = `${id} will stop replicating and serving requests. To add it again, start it with ` +
-    `-join. The quorum will be ${majorityOf(voters)} of ${count(voters, "voter")}.`;
-  if (!await confirmAction(`Remove ${id} from the cluster?`, text, "Remove")) return;
-  await report(find("nodes-message"), `Removing ${id} ...`, async () => {
+  const text = `Node ${id} will stop replicating and serving requests. To add it again, start ` +
+    `it with -join. The quorum will be ${majorityOf(voters)} of ${count(voters, "voter")}.`;
+  if (!await confirmAction(`Remove node ${id} from the cluster?`, text, "Remove")) return;
+  await report(find("nodes-message"), `Removing node ${id} ...`, async () => {
     const headers = { "Content-Type": "application/json" };
     // The node's replicas of named databases move only while the request is repeated.
     const request = () => send("DELETE", "remove", { headers, body: JSON.stringify({ id }) })
       .catch((error) => {
         const left = error.headers?.get("Wallaby-Draining");
         if (!left) throw error;
-        find("nodes-message").textContent = `Removing ${id}: ${count(left, "replica")} to move ...`;
+        find("nodes-message").textContent =
+          `Removing node ${id}: ${count(left, "replica")} to move ...`;
         return request();
       });
     await request();
     await refresh();
-    return `${id} was removed.`;
+    return `Node ${id} was removed.`;
   });
 }

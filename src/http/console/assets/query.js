@@ -1,9 +1,13 @@
-// The Query page: the SQL editor, the results and the query history.
+// The Query page: the schema, the SQL editor, the results and the query history.
 
-import { run } from "./api.js";
+import { may } from "./access.js";
+import { DATABASE, run } from "./api.js";
+import { confirmAction } from "./confirm.js";
+import * as editor from "./editor.js";
 import { element, failure, fill, find } from "./elements.js";
+import * as outline from "./outline.js";
 import { renderResult } from "./result.js";
-import { firstWord, split } from "./statements.js";
+import { isDestructive, oneLine, split, verb } from "./statements.js";
 import { count, duration } from "./units.js";
 
 const HISTORY = "wallaby.history";
@@ -11,30 +15,56 @@ const HISTORY_MAX = 50;
 // A script can have thousands of statements. Above this limit, only errors and rows are shown.
 const RESULTS_SHOWN_MAX = 100;
 const READ_KEYWORDS = ["EXPLAIN", "SELECT", "VALUES"];
+const SCHEMA_KEYWORDS = ["ALTER", "CREATE", "DROP"];
+const CONFIRMED_SHOWN_MAX = 8;
 
 let running = null;
 
 export function prepare() {
-  find("run").addEventListener("click", submit);
+  find("run").addEventListener("click", () => submit());
   find("stop").addEventListener("click", () => running?.abort());
-  find("sql").addEventListener("keydown", (event) => {
-    if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) {
-      event.preventDefault();
-      submit();
-    }
+  find("explain").addEventListener("click", () => submit(explained));
+  find("outline-filter").addEventListener("input", showOutline);
+  editor.prepare(submit);
+  document.addEventListener("selectionchange", () => {
+    const label = editor.selection() ? "Run selection" : "Run";
+    if (find("run").textContent !== label) fill(find("run"), label);
   });
   find("query-history").addEventListener("change", (event) => {
-    if (event.target.value) find("sql").value = event.target.value;
+    if (event.target.value) editor.replace(event.target.value);
     event.target.value = "";
     find("sql").focus();
   });
   showHistory();
 }
 
-async function submit() {
-  const text = find("sql").value;
-  const statements = split(text);
+export async function show(level = "none") {
+  await outline.load(level);
+  showOutline();
+}
+
+function showOutline() {
+  outline.list("outline", (name, label) => outline.branch(name, label, editor.insert));
+}
+
+function explained(statement) {
+  return verb(statement) === "EXPLAIN" ? statement : `EXPLAIN QUERY PLAN ${statement}`;
+}
+
+function confirmDestructive(statements) {
+  const lines = statements.slice(0, CONFIRMED_SHOWN_MAX).map(oneLine);
+  if (statements.length > lines.length) lines.push(`and ${statements.length - lines.length} more`);
+  const text = `${lines.join("\n")}\n\nThis drops an object or changes every row of a table in ` +
+    `the database "${DATABASE || "default"}". It cannot be undone.`;
+  return confirmAction(`Run ${count(statements.length, "destructive statement")}?`, text, "Run");
+}
+
+async function submit(rewrite = (statement) => statement) {
+  const text = editor.selection() || find("sql").value;
+  const statements = split(text).map(rewrite);
   if (running || !statements.length) return;
+  const destructive = may("execute") ? statements.filter(isDestructive) : [];
+  if (destructive.length && !await confirmDestructive(destructive)) return;
   running = new AbortController();
   const tick = showElapsed();
   saveToHistory(text.trim());
@@ -43,6 +73,8 @@ async function submit() {
     const results = await execute(statements, running.signal);
     const parts = renderResults(results, statements);
     fill(find("results"), summary(results, statements, performance.now() - started), ...parts);
+    // This node may not have applied the change yet. A failure only leaves the old list in place.
+    if (statements.some((it) => SCHEMA_KEYWORDS.includes(verb(it)))) show("weak").catch(() => {});
   } catch (error) {
     const cancelled = "Cancelled. The outcome of any write is unknown: check whether it " +
       "committed before retrying.";
@@ -70,10 +102,13 @@ function showElapsed() {
 
 function execute(statements, signal) {
   const parameters = { level: find("level").value, timeout: find("timeout").value };
+  // Otherwise a BLOB would look like text, and dates and Booleans would not appear as stored.
+  Object.assign(parameters, { blob_array: "", raw_values: "" });
   if (find("transaction").checked) parameters.transaction = "";
   // `db/request` would reject a user who has only the query permission.
-  const onlyReads = statements.every((text) => READ_KEYWORDS.includes(firstWord(text)));
-  return run(onlyReads ? "db/query" : "db/request", statements, parameters, signal);
+  const onlyReads = statements.every((text) => READ_KEYWORDS.includes(verb(text)));
+  const endpoint = onlyReads || !may("execute") ? "db/query" : "db/request";
+  return run(endpoint, statements, parameters, signal);
 }
 
 function summary(results, statements, ms) {
@@ -118,7 +153,7 @@ function showHistory() {
     option.value = text;
     return option;
   });
-  const none = element("option", `${options.length} saved`);
+  const none = element("option", `History (${options.length})`);
   none.value = "";
   fill(find("query-history"), none, ...options);
 }

@@ -1,21 +1,28 @@
-// Renders the result of one statement, with pagination and export.
+// Renders the result of one statement, as a query plan or as rows with paging and export.
 
-import { button, element, failure, fill, values } from "./elements.js";
-import { csv, json } from "./export.js";
-import { firstWord } from "./statements.js";
+import { button, element, failure, fill } from "./elements.js";
+import { csv, download, json } from "./export.js";
+import { grid, pager } from "./grid.js";
+import { oneLine, outerWords, verb } from "./statements.js";
 import { count, duration } from "./units.js";
 
 const PAGE_ROWS = 200;
-const STATEMENT_CHARACTERS_MAX = 200;
-const WRITE_KEYWORDS = ["DELETE", "INSERT", "REPLACE", "UPDATE", "WITH"];
+const WRITE_KEYWORDS = ["DELETE", "INSERT", "REPLACE", "UPDATE"];
+const PLAN_NOTES = [
+  [/^SEARCH .* USING AUTOMATIC /, "temporary index", "warning"],
+  [/^SEARCH .* USING /, "index", "good"],
+  [/^SCAN (?!.*(?:CONSTANT ROW|VIRTUAL TABLE|VALUES CLAUSE))/, "full scan", "warning"],
+  [/^USE TEMP B-TREE/, "sort", "warning"],
+];
 
 // `number` is the statement's position in the script, starting at 1.
 export function renderResult(result, statement, number) {
   const node = element("section", null, "result");
   const time = result.time === undefined ? "" : ` in ${duration(result.time * 1000)}`;
-  const line = statement.replace(/\s+/g, " ").slice(0, STATEMENT_CHARACTERS_MAX);
-  node.append(element("h3", [`${number}. `, element("code", line)]));
+  node.append(element("h3", [`${number}. `, element("code", oneLine(statement))]));
+  const isPlan = outerWords(statement).slice(0, 3).join(" ") === "EXPLAIN QUERY PLAN";
   if (result.error) node.append(failure(new Error(result.error)));
+  else if (isPlan) node.append(plan(result.values ?? []));
   else if (result.columns) node.append(...rows(result, number, time));
   else node.append(element("p", changes(result, statement) + time, "soft"));
   return node;
@@ -23,7 +30,7 @@ export function renderResult(result, statement, number) {
 
 function changes(result, statement) {
   // For other statements, SQLite reports the count of the previous write.
-  if (!WRITE_KEYWORDS.includes(firstWord(statement))) return "Done";
+  if (!WRITE_KEYWORDS.includes(verb(statement))) return "Done";
   const last = result.last_insert_id ? ` (last insert rowid ${result.last_insert_id})` : "";
   return `${count(result.rows_affected, "row")} changed${last}`;
 }
@@ -33,8 +40,14 @@ function rows(result, number, time) {
   const bar = element("div", element("span", count(all.length, "row") + time), "bar soft");
   if (!all.length) return [bar];
   const container = element("div");
-  if (all.length > PAGE_ROWS) bar.append(pager(result, container));
-  else fill(container, values(result, all));
+  const open = (offset) => {
+    const part = all.slice(offset, offset + PAGE_ROWS);
+    pages.show(offset, part.length, offset + PAGE_ROWS < all.length, all.length);
+    fill(container, grid(result, part));
+  };
+  const pages = pager(PAGE_ROWS, open);
+  bar.append(pages.node);
+  open(0);
   const save = (kind, type, write) => {
     const node = button(kind, () => download(`result-${number}.${type}`, write(result)));
     node.setAttribute("aria-label", `Save result ${number} as ${kind}`);
@@ -45,34 +58,16 @@ function rows(result, number, time) {
   return [bar, container];
 }
 
-// Renders the first page of rows into `container`, and returns the pagination controls.
-function pager(result, container) {
-  const all = result.values;
-  const last = Math.floor((all.length - 1) / PAGE_ROWS);
-  const where = element("span");
-  where.setAttribute("role", "status");
-  let page = 0;
-  const steps = [["First", () => 0], ["Previous", () => page - 1], ["Next", () => page + 1],
-    ["Last", () => last]];
-  const buttons = steps.map(([name, to]) => button(name, () => open(to())));
-  const open = (to) => {
-    page = to;
-    const begin = page * PAGE_ROWS;
-    const part = all.slice(begin, begin + PAGE_ROWS);
-    const [from, until] = [begin + 1, begin + part.length].map((at) => at.toLocaleString("en"));
-    where.textContent = `${from} to ${until}`;
-    buttons.forEach((node, at) => { node.disabled = page === (at < 2 ? 0 : last); });
-    fill(container, values(result, part));
-  };
-  open(0);
-  return element("span", [...buttons.slice(0, 2), where, ...buttons.slice(2)], "pager");
-}
-
-function download(name, chunks) {
-  const link = document.createElement("a");
-  link.href = URL.createObjectURL(new Blob(chunks, { type: "application/octet-stream" }));
-  link.download = name;
-  link.click();
-  // The download has started by then.
-  setTimeout(() => URL.revokeObjectURL(link.href), 60_000);
+// Nests the steps of a query plan. SQLite lists each step after its parent.
+function plan(steps) {
+  const root = element("ul", null, "plan");
+  const lists = new Map();
+  for (const [id, parent, , detail] of steps) {
+    const note = PLAN_NOTES.find(([pattern]) => pattern.test(detail));
+    const tag = note && element("span", note[1], `tag ${note[2]}`);
+    const children = element("ul");
+    (lists.get(parent) ?? root).append(element("li", [element("code", detail), tag, children]));
+    lists.set(id, children);
+  }
+  return steps.length ? root : element("p", "This statement has no query plan.", "soft");
 }

@@ -1,62 +1,84 @@
-// The Schema page: lists tables and views, and shows the details of the selected one.
+// The Tables page: lists tables and views, and shows the rows and the structure of one.
 
-import { read, run } from "./api.js";
+import { run } from "./api.js";
+import * as browse from "./browse.js";
 import * as catalog from "./catalog.js";
-import { button, element, failure, fill, find, row, table, values } from "./elements.js";
-import { count } from "./units.js";
-
-const ROWS_SHOWN = 100;
-// Counting scans the whole table, and even the first row of a view can require full scans.
-const QUERY_TIMEOUT = "1s";
+import { highlight } from "./editor.js";
+import { element, failure, fill, find, row, table, visible } from "./elements.js";
+import * as outline from "./outline.js";
 
 let opened = "";
+// Counts navigations, so that a late response never replaces a newer one.
+let visits = 0;
 
-// `fragment` is the URL-encoded name of the object to open.
-export async function show(fragment = "") {
-  const name = decodeURIComponent(fragment);
-  opened = name;
-  const [{ values: objects = [] }] = await read([catalog.OBJECTS]);
-  fill(find("objects"), ...objects.map(entry));
-  if (!objects.length) hint("The database has no tables yet.");
-  else if (!name) hint("Choose a table or a view.");
-  else if (!objects.some(([object]) => object === name)) hint(`There is no table "${name}".`);
-  else await open(name);
+export function prepare() {
+  browse.prepare();
+  addEventListener("hashchange", () => {
+    visits += 1;
+    browse.stop();
+  });
+  find("objects-filter").addEventListener("input", showList);
+  for (const tab of find("object-tabs").children) {
+    tab.addEventListener("click", () => showTab(tab.value));
+  }
 }
 
-function hint(text) {
-  fill(find("object"), element("p", text, "soft"));
+// `fragment` is the URL-encoded name of the object to open. The default is the first one.
+export async function show(fragment) {
+  const visit = visits;
+  find("object").hidden = true;
+  await outline.load("none");
+  if (visit !== visits) return;
+  const names = outline.objects.map(([name]) => name);
+  opened = fragment || !names.length ? decodeURIComponent(fragment) : names[0];
+  // A foreign key may spell the name of its table in another case.
+  const isAlike = (name) => name.toLowerCase() === opened.toLowerCase();
+  if (!names.includes(opened)) opened = names.find(isAlike) ?? opened;
+  showList();
+  const exists = names.includes(opened);
+  const hint = opened ? `There is no table "${opened}".` : "The database has no tables yet.";
+  Object.assign(find("no-object"), { hidden: exists, textContent: hint });
+  if (!exists) return;
+  const about = [catalog.COLUMNS, catalog.INDEXES, catalog.FOREIGN_KEYS, catalog.DEFINITION];
+  const results = await run("db/query", about.map((sql) => [sql, opened]), { level: "none" });
+  if (visit === visits) open(...results);
 }
 
-function entry([name, type]) {
-  const link = element("a", [name, type === "table" ? null : element("small", type)]);
-  link.href = `#schema/${encodeURIComponent(name)}`;
-  if (name === opened) link.setAttribute("aria-current", "page");
-  return link;
+function showList() {
+  const hasFocus = find("objects").contains(document.activeElement);
+  outline.list("objects", (name, label) => {
+    const link = outline.link(name, label);
+    if (name === opened) link.setAttribute("aria-current", "page");
+    return link;
+  });
+  const current = find("objects").querySelector("[aria-current]");
+  current?.scrollIntoView({ block: "nearest" });
+  if (hasFocus) current?.focus();
 }
 
-async function open(name) {
-  const about = [catalog.COLUMNS, catalog.INDEXES, catalog.FOREIGN_KEYS, catalog.DEFINITION]
-    .map((sql) => [sql, name]);
-  const first = [`SELECT * FROM ${quoted(name)} LIMIT ${ROWS_SHOWN}`];
-  const results = await run("db/query", [...about, first],
-    { level: "none", db_timeout: QUERY_TIMEOUT });
-  // The user has selected another object in the meantime.
-  if (opened !== name) return;
-  const [columns, indexes, keys, definition, rows] = results;
-  const size = element("p", "Counting rows ...", "soft");
+function showTab(id) {
+  for (const tab of find("object-tabs").children) {
+    tab.setAttribute("aria-pressed", tab.value === id);
+    find(tab.value).hidden = tab.value !== id;
+  }
+}
+
+function open(columns, indexes, keys, definition) {
+  fill(find("object-name"), visible(opened));
   fill(
-    find("object"),
-    element("h2", name),
-    size,
+    find("structure"),
     ...section("", ["Column", "Type", "Null", "Default", "Key", "Generated"], columns, column),
     ...section("Indexes", ["Index", "Columns", "Unique", "Where"], indexes, index),
     ...section("Foreign keys", ["Columns", "References", "On delete", "On update"], keys, key),
     element("h3", "Definition"),
-    element("pre", (definition.values || []).map(([sql]) => `${sql};\n`)),
-    element("h3", `First ${ROWS_SHOWN} rows`),
-    rows.error ? failure(new Error(rows.error)) : values(rows, rows.values || []),
+    element("pre", highlight((definition.values || []).map(([sql]) => `${sql};\n`).join(""))),
   );
-  await countRows(name, size, QUERY_TIMEOUT);
+  // A view whose table is gone has a definition, but neither columns nor rows.
+  if (!columns.values) showTab("structure");
+  else if (find("object-tabs").hidden) showTab("rows");
+  find("object-tabs").hidden = !columns.values;
+  find("object").hidden = false;
+  if (columns.values) browse.show(opened, columns.values);
 }
 
 // Renders the result of a schema query as a table. Returns no elements if the result is empty.
@@ -79,27 +101,6 @@ function index([name, columns, isUnique, isPartial, sql]) {
 }
 
 function key([columns, parent, parentColumns, onDelete, onUpdate]) {
-  return [columns, `${parent} (${parentColumns || "primary key"})`, onDelete, onUpdate];
-}
-
-// Shows the row count in `target`. If the count exceeds `timeout`, offers to count without one.
-async function countRows(name, target, timeout) {
-  const parameters = { level: "none", timeout: "1h" };
-  if (timeout) parameters.db_timeout = timeout;
-  const [result] = await run("db/query", [`SELECT count(*) FROM ${quoted(name)}`], parameters);
-  if (!result.error) {
-    fill(target, count(result.values[0][0], "row"));
-  } else if (timeout) {
-    const all = button("Count all rows", async () => {
-      fill(target, "Counting rows; this may take minutes ...");
-      await countRows(name, target).catch((error) => fill(target, error.message));
-    });
-    fill(target, "Too many rows to count in one second. ", all);
-  } else {
-    fill(target, result.error);
-  }
-}
-
-function quoted(name) {
-  return `"${name.replaceAll('"', '""')}"`;
+  const target = [outline.link(parent, parent), ` (${parentColumns || "primary key"})`];
+  return [columns, target, onDelete, onUpdate];
 }

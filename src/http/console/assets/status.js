@@ -1,7 +1,8 @@
-// The Status page: cluster health, members, recent metrics and this node's status.
+// The Overview page: cluster health, members, recent metrics and events, and this node's status.
 
 import { get, send } from "./api.js";
 import { element, definition, find, update } from "./elements.js";
+import * as events from "./events.js";
 import * as health from "./health.js";
 import * as history from "./history.js";
 import * as members from "./members.js";
@@ -10,6 +11,8 @@ import { count, size } from "./units.js";
 
 export function prepare() {
   members.prepare(show);
+  events.prepare();
+  history.prepare();
   find("raw").parentElement.addEventListener("toggle", async () => {
     find("raw").textContent = await send("GET", "status?pretty").catch((error) => error.message);
   });
@@ -19,7 +22,7 @@ export async function show() {
   // Send one request first, so that an unauthenticated user is prompted for a password only once.
   const status = await get("status");
   showNode(status);
-  await Promise.all([members.show(status.health), history.show()]);
+  await Promise.all([members.show(status.health), history.show(events.show())]);
 }
 
 function showNode(status) {
@@ -34,7 +37,7 @@ function showNode(status) {
     find("node-status"),
     definition("Ready", ready),
     definition("Role", wallaby.role, `term ${raft.term}`),
-    definition("Leader", store.leader.node_id || "none"),
+    definition("Leader", store.leader.node_id ? `node ${store.leader.node_id}` : "none"),
     definition("Uptime", up),
     definition("Database", size(sqlite3.db_size), count(wallaby.page_count, "page")),
     definition("WAL", size(sqlite3.wal_size), `checkpoint at entry ${wallaby.checkpoint.index}`),

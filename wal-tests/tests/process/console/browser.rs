@@ -7,6 +7,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Stdio};
 
 use serde_json::{Value, json};
+use wal_tests::cluster::ProcessCluster;
 use wal_tests::third_party::{Setup, command};
 
 pub(crate) struct Browser {
@@ -70,7 +71,16 @@ impl Browser {
         }
     }
 
-    fn call(&mut self, method: &str, parameters: &Value) -> Result<Value, String> {
+    /// Waits until the page shows `text`.
+    #[track_caller]
+    pub(crate) fn wait_text(&mut self, cluster: &mut ProcessCluster, text: &str) {
+        cluster.wait(text, |_| {
+            let shown = self.evaluate("document.body.innerText")?.to_string();
+            shown.contains(text).then_some(()).ok_or(shown)
+        });
+    }
+
+    pub(crate) fn call(&mut self, method: &str, parameters: &Value) -> Result<Value, String> {
         self.call_id += 1;
         let mut call = json!({ "id": self.call_id, "method": method, "params": parameters });
         if !self.session.is_null() {

@@ -12,7 +12,7 @@ use super::fixture::{
 };
 
 /// A snapshot, rows 1 to 3, another snapshot, and row 4. Also returns the time after each row.
-fn history(flags: &[&str]) -> (Archive, ProcessCluster, Vec<String>) {
+pub(super) fn history(flags: &[&str]) -> (Archive, ProcessCluster, Vec<String>) {
     let archive = Archive::new();
     let mut cluster = archive.start(1, flags);
     wait_healthy(&mut cluster);

@@ -1,0 +1,169 @@
+// The rows of a table or view. SQLite filters, sorts and pages them and cuts long values, so the
+// size of a response does not depend on the size of the table.
+
+import { read } from "./api.js";
+import * as editor from "./editor.js";
+import { button, element, failure, fill, find, visible } from "./elements.js";
+import { grid, pager } from "./grid.js";
+import { identifier } from "./statements.js";
+import { count } from "./units.js";
+
+const PAGE_ROWS = 100;
+const PREVIEW_BYTES = 512;
+const VALUE_BYTES_MAX = 8 * 1024 * 1024;
+// Without an index, sorting and filtering scan the whole table. Counting always does.
+const PAGE_TIMEOUT_MS = 10_000;
+const COUNT_TIMEOUT = "1s";
+const NUMBER = /^-?(?:0|[1-9]\d*)(?:\.\d+)?$/;
+
+const form = find("rows-filter");
+const pages = pager(PAGE_ROWS, (offset) => load({ offset }));
+// The object and its columns, with `where`, `sort`, `offset` and, once counted, `total`.
+let view = null;
+let requests = new AbortController();
+
+export function prepare() {
+  find("rows-count").after(pages.node);
+  form.addEventListener("submit", (event) => {
+    event.preventDefault();
+    load({ where: condition(Object.fromEntries(new FormData(form))), offset: 0, total: undefined });
+  });
+  find("rows-edit").addEventListener("click", () => {
+    const sql = select("*", view, PAGE_ROWS);
+    addEventListener("hashchange", () => editor.replace(sql), { once: true });
+    location.hash = "query";
+  });
+}
+
+// `all` is the result of `catalog.COLUMNS`.
+export function show(name, all) {
+  // As `SELECT *` does, omit the hidden columns of a virtual table.
+  const shown = all.filter(([, , , , , hidden]) => hidden !== 1);
+  const columns = shown.map(([column]) => column);
+  form.reset();
+  fill(form.elements.column, new Option("Any column", ""),
+    ...columns.map((column, at) => new Option(visible(column), at)));
+  fill(find("rows-grid"));
+  pages.show(0, 0, false);
+  view = { name, columns, types: shown.map(([, type]) => type.toLowerCase()), where: "" };
+  return load({ offset: 0 });
+}
+
+// Cancels the queries that are still running.
+export function stop() {
+  requests.abort();
+  requests = new AbortController();
+}
+
+function condition({ column, operator, value }) {
+  if (!value && operator === "contains") return "";
+  const text = `'${value.replaceAll("'", "''")}'`;
+  const isNumber = NUMBER.test(value);
+  const test = (name) => {
+    if (operator === "contains") return `instr(lower(${name}), lower(${text})) > 0`;
+    if (operator.endsWith("NULL")) return `${name} ${operator}`;
+    // A column without a type can hold both 1 and '1'.
+    if (operator.endsWith("IN")) return `${name} ${operator} (${isNumber ? [value, text] : text})`;
+    return `${name} ${operator} ${isNumber ? value : text}`;
+  };
+  const tests = (column ? [view.columns[column]] : view.columns).map(identifier).map(test);
+  return `\nWHERE ${tests.join("\n  OR ")}`;
+}
+
+function select(list, { name, columns, where, sort, offset }, limit) {
+  const order = sort ? `\nORDER BY ${identifier(columns[sort.at])} ${sort.direction}` : "";
+  return `SELECT ${list} FROM ${identifier(name)}${where}${order}\nLIMIT ${limit} OFFSET ${offset}`;
+}
+
+// An expression for a value of limited length, as "TYPE BYTES CONTENT", where BYTES is 0 unless the
+// content is cut. Reals are sent as text, because JSON turns 5.0 into 5 and infinity into null.
+function encoded(column, limit) {
+  const name = identifier(column);
+  const isLong = `octet_length(${name}) > ${limit}`;
+  const bytes = `iif(${isLong}, octet_length(${name}), 0)`;
+  const start = `iif(${isLong}, substr(${name}, 1, ${limit}), ${name})`;
+  return `CASE typeof(${name}) WHEN 'text' THEN 't ' || ${bytes} || ' ' || ${start} ` +
+    `WHEN 'blob' THEN 'b ' || ${bytes} || ' ' || hex(${start}) ` +
+    `WHEN 'real' THEN 'r 0 ' || ${name} ELSE ${name} END`;
+}
+
+function decode(value) {
+  if (typeof value !== "string") return value;
+  const [head, type, bytes] = value.match(/^(\w) (\d+) /);
+  const text = value.slice(head.length);
+  if (type === "r") return { real: text };
+  const byte = (_, at) => parseInt(text.slice(2 * at, 2 * at + 2), 16);
+  const start = type === "t" ? text : Array.from({ length: text.length / 2 }, byte);
+  return bytes === "0" ? start : { start, bytes: Number(bytes) };
+}
+
+const previews = ({ columns }) => columns.map((column) => encoded(column, PREVIEW_BYTES));
+
+function query(sql, timeout = `${PAGE_TIMEOUT_MS}ms`) {
+  return read([sql], { db_timeout: timeout, timeout: "1h" }, requests.signal);
+}
+
+// Shows the rows of a changed view. If that fails, the previous view and its rows stay.
+async function load(changes) {
+  stop();
+  const started = performance.now();
+  const next = { ...view, ...changes };
+  fill(find("rows-count"), "Loading ...");
+  try {
+    // The extra row tells whether there is another page.
+    const found = await query(select(previews(next), next, PAGE_ROWS + 1));
+    const [rows, hasMore] = [found.slice(0, PAGE_ROWS), found.length > PAGE_ROWS];
+    view = next;
+    if (!hasMore) view.total = rows.length ? view.offset + rows.length : undefined;
+    render(rows);
+    const showPages = () => pages.show(view.offset, rows.length, hasMore, view.total);
+    showPages();
+    countRows(COUNT_TIMEOUT, showPages);
+  } catch (error) {
+    if (error.name === "AbortError") return;
+    const advice = "For a large table, sort and filter by indexed columns, or use the Query page.";
+    const isSlow = performance.now() - started >= PAGE_TIMEOUT_MS;
+    fill(find("rows-count"), failure(error), isSlow ? advice : "");
+  }
+}
+
+function render(rows) {
+  const table = grid(view, rows.map((row) => row.map(decode)),
+    (at, column) => fetchValue(rows[at], view.offset + at, column));
+  const heads = table.querySelectorAll("th");
+  heads.forEach((head, at) => {
+    const current = view.sort?.at === at && view.sort.direction;
+    if (current) head.setAttribute("aria-sort", current === "ASC" ? "ascending" : "descending");
+    const sort = current === "DESC" ? null : { at, direction: current ? "DESC" : "ASC" };
+    head.append(button([...head.childNodes], () => load({ sort, offset: 0 })));
+  });
+  const focused = document.activeElement.closest("#rows-grid th")?.cellIndex;
+  const left = find("rows-grid").firstChild?.scrollLeft ?? 0;
+  fill(find("rows-grid"), table);
+  table.scrollLeft = left;
+  heads[focused]?.firstChild.focus();
+}
+
+// A view has no key, so the row is found by its position and recognized by its content.
+async function fetchValue(row, offset, column) {
+  const list = [...previews(view), encoded(view.columns[column], VALUE_BYTES_MAX)];
+  const [found] = await query(select(list, { ...view, offset }, 1));
+  if (row.every((value, at) => value === found?.[at])) return decode(found.at(-1));
+  throw new Error("The rows have changed. Click Apply to load them again.");
+}
+
+// Shows the number of rows. If counting exceeds `timeout`, offers to count for longer.
+async function countRows(timeout, counted) {
+  const target = find("rows-count");
+  fill(target, "Counting rows ...");
+  try {
+    const sql = `SELECT count(*) FROM ${identifier(view.name)}${view.where}`;
+    view.total ??= (await query(sql, timeout))[0][0];
+    fill(target, count(view.total, view.where ? "matching row" : "row"));
+    counted();
+  } catch (error) {
+    if (error.name === "AbortError") return;
+    const again = button("Count all rows", () => countRows("1h", counted));
+    fill(target, timeout === COUNT_TIMEOUT ? again : failure(error));
+  }
+}

@@ -1,0 +1,187 @@
+//! The Query and Tables pages, and the hiding of actions that the user may not perform.
+
+use serde_json::{Value, json};
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::databases::{create, execute, query};
+use wal_tests::subprocess::with_private_network;
+use wal_tests::third_party::Setup;
+
+use super::browser::Browser;
+use crate::security::users::{UsersFile, harness_user, user};
+
+struct Console {
+    page: Browser,
+    cluster: ProcessCluster,
+    address: String,
+}
+
+impl Console {
+    /// Runs `test` with a node and a browser, unless Chromium is missing.
+    fn with(flags: &[&str], test: impl FnOnce(&mut Self)) {
+        let setup = Setup::new("the console");
+        if setup.has(&[&["chromium", "--version"]]) {
+            let cluster = ProcessCluster::start(1, &Formation::Join, flags);
+            test(&mut Self {
+                page: Browser::open(&setup, "about:blank"),
+                address: cluster.address(0).to_owned(),
+                cluster,
+            });
+        }
+    }
+
+    /// `login` is empty, or a username and password followed by `@`.
+    fn open(&mut self, login: &str, target: &str) {
+        let url = json!({ "url": format!("http://{login}{}/console/{target}", self.address) });
+        self.page.call("Page.navigate", &url).unwrap();
+    }
+
+    fn run(&mut self, script: &str) {
+        self.page.evaluate(script).unwrap();
+    }
+
+    fn click(&mut self, selector: &str) {
+        self.run(&format!("document.querySelector('{selector}').click()"));
+    }
+
+    fn submit(&mut self, sql: &str, button: &str) {
+        self.run(&format!("sql.value = {}; {button}.click()", json!(sql)));
+    }
+
+    /// Waits until the visible elements that match `selector` have exactly these texts.
+    #[track_caller]
+    fn shows(&mut self, selector: &str, texts: &[&str]) {
+        let script = format!(
+            "[...document.querySelectorAll('{selector}')]
+                .filter((it) => it.checkVisibility()).map((it) => it.textContent.trim())"
+        );
+        self.cluster.wait(&format!("{selector}: {texts:?}"), |_| {
+            let shown = self.page.evaluate(&script)?;
+            (shown == json!(texts))
+                .then_some(())
+                .ok_or(shown.to_string())
+        });
+    }
+}
+
+#[test]
+fn editor_completes_explains_and_asks_before_dropping() {
+    with_private_network(|| {
+        Console::with(&[], |it| {
+            let schema = "CREATE TABLE t(\"unit price\", d DATE, b TEXT);
+                          INSERT INTO t VALUES(NULL, '2020-01-02', x'cafe')";
+            execute(&it.address, "default", schema);
+            it.open("", "#query");
+            it.shows("#outline summary", &["t"]);
+            it.run("sql.focus()");
+            let typed = json!({ "text": "SELECT * FROM t AS x ORDER BY x.u" });
+            it.page.call("Input.insertText", &typed).unwrap();
+            it.shows(".sql-keyword", &["SELECT", "FROM", "AS", "ORDER", "BY"]);
+            it.shows("#suggestions span", &["unit price"]);
+            for (key, modifiers) in [("Tab", 0), ("Enter", 2)] {
+                let event = json!({ "type": "keyDown", "key": key, "modifiers": modifiers });
+                it.page.call("Input.dispatchKeyEvent", &event).unwrap();
+            }
+            it.shows("#results td", &["NULL", "2020-01-02", "BLOB 2 B cafe"]);
+            it.submit(
+                "SELECT (SELECT max(d), count(*) FROM t) = (1, 2)",
+                "explain",
+            );
+            it.shows(".plan li li code", &["SCAN t"]);
+            for sql in [
+                "/* x */ drop table t",
+                "SELECT 1; ALTER TABLE t DROP d",
+                "WITH c AS (SELECT 1 WHERE 1) DELETE FROM t -- WHERE 0",
+                "UPDATE t SET d = (SELECT 'x' WHERE 1)",
+            ] {
+                it.submit(sql, "run");
+                it.shows("#confirm-title", &["Run 1 destructive statement?"]);
+                it.click("#confirm [autofocus]");
+            }
+            it.submit("UPDATE t SET b = 'DROP' WHERE 1 RETURNING d, b", "run");
+            it.shows("#results td", &["2020-01-02", "DROP"]);
+            it.submit("DROP TABLE t", "run");
+            it.click("#confirm-yes");
+            it.shows("#outline", &["No tables."]);
+            let left = query(&it.address, "default", "SELECT name FROM sqlite_schema");
+            assert_eq!(left, json!([]));
+        });
+    });
+}
+
+#[test]
+fn tables_page_sorts_filters_and_pages() {
+    const SCHEMA: &str = r#"
+        CREATE TABLE "a/""b"("order" PRIMARY KEY, v) WITHOUT ROWID;
+        WITH n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 250)
+            INSERT INTO "a/""b" SELECT i, iif(i = 7, '<b>it''s 5%', 5.0) FROM n;
+        INSERT INTO "a/""b" VALUES(9223372036854775807, zeroblob(2048));
+        CREATE VIEW endless AS WITH n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n)
+            SELECT i FROM n"#;
+    const FIRST: &str = "#rows tr:first-child td";
+    with_private_network(|| {
+        Console::with(&[], |it| {
+            create(&it.address, "acme");
+            execute(&it.address, "acme", SCHEMA);
+            it.open("", "?database=acme#tables/a%2F%22b");
+            it.shows("#rows-count", &["251 rows"]);
+            it.click("[name=Last]");
+            it.shows(FIRST, &["201", "5.0"]);
+            it.click("#rows th button");
+            it.shows(FIRST, &["1", "5.0"]);
+            it.click("#rows th button");
+            let blob = format!("BLOB 2.0 KiB {}...", "00".repeat(16));
+            it.shows(FIRST, &["9223372036854775807", &blob]);
+            it.click("#rows .tag");
+            it.shows("#value pre", &["00 ".repeat(2048).trim_end()]);
+            it.click("#value form button");
+            for (operator, value, cells) in [
+                ("contains", "IT'S", &["7", "<b>it's 5%"][..]),
+                ("IN", "9223372036854775806", &[]),
+                ("IN", "12", &["12", "5.0"]),
+            ] {
+                it.run(&format!(
+                    "rows.querySelector('[name=operator]').value = {operator:?};
+                     rows.querySelector('[name=value]').value = {}",
+                    Value::from(value)
+                ));
+                it.click("#rows-filter button");
+                it.shows("#rows td", cells);
+            }
+            it.click("#objects a:last-child");
+            it.shows("#rows-count", &["Count all rows"]);
+            it.click("[name=Next]");
+            it.shows(FIRST, &["101"]);
+        });
+    });
+}
+
+#[test]
+fn user_sees_only_permitted_actions() {
+    const LINKS: &str = "#pages :is([href$=databases], [href$=query], [href$=changes])";
+    with_private_network(|| {
+        let mut tenant = user("ann", &["ui", "query", "changes", "databases"]);
+        tenant["databases"] = json!(["acme"]);
+        let file = UsersFile::new(&json!([harness_user(), user("root", &["all"]), tenant]));
+        Console::with(&["-auth", file.text()], |it| {
+            create(&format!("root:root-secret@{}", it.address), "acme");
+            it.open("ann:ann-secret@", "#databases");
+            // The harness grants `status` to every client.
+            it.shows("#page-title", &["Overview"]);
+            it.click("#pages [href$=query]");
+            it.shows(LINKS, &["Query", "Changes"]);
+            it.shows("#account > *", &["User ann", "read-only"]);
+            assert_eq!(it.page.evaluate("database.value"), Ok(json!("acme")));
+            it.submit("PRAGMA user_version", "run");
+            it.shows("#results td", &["0"]);
+            it.run(
+                "results.innerHTML = '<i data-needs=query>a</i><i data-needs=\"query load\">b</i>'",
+            );
+            it.shows("#results i", &["a"]);
+            it.open("", "?database=acme#changes");
+            it.shows("#changes-off :is(a, button)", &["guide"]);
+            it.open("", "?database=other");
+            it.shows("body:not(.loading) #account > *", &["User ann"]);
+            it.shows(LINKS, &[]);
+        });
+    });
+}
