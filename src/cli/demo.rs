@@ -1,17 +1,22 @@
-//! `wallaby demo`: starts three node processes, loads a sample database, kills the leader, and
-//! verifies that all copies of the database are identical byte for byte.
+//! `wallaby demo`: starts three node processes with two databases and a mount, kills the leader,
+//! and verifies that no write is lost and that all copies are identical byte for byte.
 
 mod chinook;
 mod compare;
+mod failover;
+mod mount;
 mod nodes;
 mod requests;
 mod screen;
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{ExitCode, ExitStatus};
 use std::time::{Duration, Instant};
 
 use compare::Difference;
+use mount::Mount;
 use nodes::Cluster;
 use requests::RequestError;
 use screen::Screen;
@@ -37,6 +42,15 @@ enum DemoError {
     /// The user pressed Ctrl-C.
     #[error("interrupted")]
     Interrupted,
+    /// A database lacks rows that were acknowledged.
+    #[error("ACKNOWLEDGED WRITES WERE LOST: {0}")]
+    LostRows(String),
+    /// `wallaby mount` did not start. The demo continues without it.
+    #[error("no mount: {0}")]
+    MountUnavailable(String),
+    /// SQLite failed on the mounted file.
+    #[error("cannot write through the mount: {0}; see mount.log")]
+    MountWrite(#[from] rusqlite::Error),
     /// A node exited although the demo did not stop it.
     #[error("{node} exited unexpectedly ({status})")]
     NodeExited { node: String, status: ExitStatus },
@@ -71,7 +85,7 @@ impl DemoError {
 /// Runs the demo, stops its nodes, and reports the outcome.
 pub(crate) fn run(flags: &DemoFlags) -> ExitCode {
     let mut screen = Screen::new(STEPS);
-    let (dir, temporary) = match directory(flags.dir.as_deref()) {
+    let dir = match directory(flags.dir.as_deref()) {
         Ok(found) => found,
         Err(error) => {
             screen.fail(&format!("FAILED: {error}"));
@@ -86,7 +100,9 @@ pub(crate) fn run(flags: &DemoFlags) -> ExitCode {
     }
     match result {
         Ok(()) | Err(DemoError::Interrupted) => {
-            if temporary && let Err(error) = std::fs::remove_dir_all(&dir) {
+            if flags.dir.is_none()
+                && let Err(error) = std::fs::remove_dir_all(&dir)
+            {
                 screen.line(&format!("cannot remove {}: {error}", dir.display()));
             }
             if result.is_ok() {
@@ -141,40 +157,28 @@ fn run_steps(
     screen.step("running example queries");
     run_queries(&follower, screen)?;
 
+    screen.step("creating a second database, and mounting the first as a file");
+    let mount = prepare_writers(cluster, &follower, dir, screen)?;
+
     screen.step("killing the leader (SIGKILL) and continuing to write");
-    execute(&follower, &[EVENT_TABLE.to_owned()])?;
-    let killed = Instant::now();
-    cluster.kill(&leader)?;
-    screen.line(&format!("killed {leader}"));
-    let first = write_during_failover(cluster, killed)?;
-    screen.line(&format!(
-        "the next write was acknowledged {} ms later",
-        first.as_millis()
-    ));
-    let successor = cluster.wait_for_leader(NODES - 1)?;
-    screen.line(&format!(
-        "{successor} is the new leader; {EVENTS} more writes were acknowledged"
-    ));
+    let killed = failover::run(cluster, mount.as_ref(), screen)?;
 
     screen.step("restarting the killed node");
-    cluster.start(&leader)?;
-    cluster.wait_for_ready(&leader)?;
-    screen.line(&format!("{leader} has caught up"));
+    cluster.start(&killed)?;
+    cluster.wait_for_ready(&killed)?;
+    screen.line(&format!("{killed} has caught up"));
 
-    screen.step("comparing the databases byte for byte");
-    for line in compare::verify_identical(cluster)? {
-        screen.line(&line);
+    screen.step("checking the rows, and comparing the nodes byte for byte");
+    failover::verify_rows(&cluster.address_of(&killed), mount.is_some(), screen)?;
+    for database in DATABASES {
+        screen.line(&compare::verify_identical(cluster, database)?);
     }
 
     screen.step("done");
-    let successor = cluster.address_of(&successor);
-    screen.line(&format!(
-        "Try it yourself, on any of the three nodes:\n{}",
-        curl_lines(&successor)
-    ));
     if flags.once {
         return Ok(());
     }
+    screen.line(&suggestions(&follower, mount.as_ref()));
     screen.line("The cluster is still running. Press Ctrl-C to stop it.");
     loop {
         match cluster.pause(Duration::from_millis(100)) {
@@ -220,83 +224,80 @@ fn run_queries(address: &str, screen: &Screen) -> Result<(), DemoError> {
     Ok(())
 }
 
-/// Writes `EVENTS` rows through the surviving nodes, and returns the time from `killed` to the
-/// first acknowledgement. A write whose outcome is unknown is sent again, which the primary key
-/// makes harmless.
-fn write_during_failover(cluster: &mut Cluster, killed: Instant) -> Result<Duration, DemoError> {
-    let survivors: Vec<String> = cluster
-        .nodes()
-        .iter()
-        .filter(|node| node.running())
-        .map(|n| n.http_addr.clone())
-        .collect();
-    let mut first = None;
-    for id in 0..EVENTS {
-        let statement = [format!(
-            "INSERT INTO event(id, note) VALUES({id}, 'after the crash') ON CONFLICT DO NOTHING"
-        )];
-        let mut turns = survivors.iter().cycle();
-        cluster.wait("a surviving node to acknowledge a write", || {
-            let address = turns.next().expect("two nodes survive");
-            requests::execute(address, &statement, Duration::from_secs(2))
-        })?;
-        first.get_or_insert_with(|| killed.elapsed());
+/// Creates the second database and the tables, and starts the mount if this system allows it.
+fn prepare_writers(
+    cluster: &mut Cluster,
+    address: &str,
+    dir: &Path,
+    screen: &Screen,
+) -> Result<Option<Mount>, DemoError> {
+    let [first, second] = DATABASES;
+    requests::create_database(address, second).map_err(DemoError::request(address))?;
+    for database in DATABASES {
+        execute(
+            &requests::url(address, database),
+            &[failover::EVENT_TABLE.to_owned()],
+        )?;
     }
-    Ok(first.unwrap_or_default())
+    // A database can start on two nodes, and would then not survive the loss of one.
+    let url = requests::url(address, second);
+    cluster.wait("three replicas", || requests::leader(&url, NODES))?;
+    screen.line(&format!("{second}: created at {url}"));
+    match Mount::start(cluster, dir) {
+        Ok(mount) => {
+            screen.line(&format!("{first}: mounted at {}", mount.file().display()));
+            Ok(Some(mount))
+        }
+        Err(reason @ DemoError::MountUnavailable(_)) => {
+            screen.line(&format!("continuing with {reason}"));
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
 }
 
-/// Creates the directory for the nodes. Also returns whether it is temporary.
-fn directory(wanted: Option<&Path>) -> Result<(PathBuf, bool), DemoError> {
-    use std::os::unix::fs::DirBuilderExt;
-    let (dir, temporary) = match wanted {
-        Some(dir) => (dir.to_owned(), false),
-        None => (
-            std::env::temp_dir().join(format!("wallaby-demo-{}", std::process::id())),
-            true,
-        ),
-    };
-    let failed = |source| DemoError::Io {
-        what: format!("creating {}", dir.display()),
-        source,
-    };
-    std::fs::DirBuilder::new()
-        .recursive(!temporary)
-        .mode(0o700)
-        .create(&dir)
-        .map_err(failed)?;
-    let dir = dir.canonicalize().map_err(failed)?;
-    Ok((dir, temporary))
+/// Creates a private directory with a new name, so that no earlier run is in the way.
+fn directory(parent: Option<&Path>) -> Result<PathBuf, DemoError> {
+    let parent = parent.map_or_else(std::env::temp_dir, Path::to_owned);
+    let mut builder = tempfile::Builder::new();
+    builder
+        .prefix("wallaby-demo-")
+        .permissions(Permissions::from_mode(0o700));
+    std::fs::create_dir_all(&parent)
+        .and_then(|()| builder.tempdir_in(&parent)?.keep().canonicalize())
+        .map_err(|source| DemoError::Io {
+            what: format!("creating a directory in {}", parent.display()),
+            source,
+        })
 }
 
 /// Example commands to paste into another terminal.
-fn curl_lines(address: &str) -> String {
-    [
-        format!("    http://{address}/console/ in a browser"),
-        format!("    curl -sG 'http://{address}/db/query?pretty' \\"),
-        "        --data-urlencode 'q=SELECT Name FROM Artist LIMIT 3'".to_owned(),
-        format!("    curl -s 'http://{address}/db/execute?pretty' \\"),
-        "        -H 'Content-Type: application/json' \\".to_owned(),
-        "        -d '[[\"INSERT INTO event(note) VALUES(?)\", \"hello\"]]'".to_owned(),
-    ]
-    .join("\n")
+fn suggestions(address: &str, mount: Option<&Mount>) -> String {
+    let program = std::env::current_exe().unwrap_or_else(|_| "wallaby".into());
+    let mut lines = vec![
+        "Try it yourself, on any of the three nodes:".to_owned(),
+        format!("http://{address}/console/ in a browser"),
+        format!("{} shell -host {address}", program.display()),
+        format!("{} top -host {address}", program.display()),
+        format!("curl -sG 'http://{address}/db/query?pretty' \\"),
+        "    --data-urlencode 'q=SELECT Name FROM Artist LIMIT 3'".to_owned(),
+    ];
+    let insert = "INSERT INTO event(note) VALUES('hello')";
+    lines.extend(mount.map(|it| format!("sqlite3 {} \"{insert}\"", it.file().display())));
+    lines.join("\n    ")
 }
 
 /// The smallest cluster that survives the loss of one node.
 const NODES: usize = 3;
 
 /// The number of steps announced on the screen.
-const STEPS: usize = 7;
+const STEPS: usize = 8;
 
-/// The number of rows written while one node is down.
-const EVENTS: usize = 50;
+/// The database that holds Chinook and is mounted, and the named one.
+const DATABASES: [&str; 2] = ["default", "acme"];
 
 /// Bytes of SQL per transaction while loading; small enough to show progress.
 const BATCH_BYTES: usize = 10_000;
-
-/// The defaults are nondeterministic on purpose: only the leader executes SQL, so the nodes still
-/// stay identical.
-const EVENT_TABLE: &str = "CREATE TABLE IF NOT EXISTS event(id INTEGER PRIMARY KEY, note TEXT, \
-    at TEXT DEFAULT CURRENT_TIMESTAMP, dice INTEGER DEFAULT (random()))";
 
 /// The example queries, each with its caption.
 const QUERIES: [(&str, &str); 2] = [

@@ -95,6 +95,26 @@ impl Drop for ProcessGroup {
     }
 }
 
+/// Makes the process of `command` get SIGTERM when the thread that spawns it ends, so that it can
+/// clean up after a parent that was killed. Has no effect on macOS.
+pub fn terminate_with_parent(command: &mut Command) {
+    let parent = rustix::process::getpid();
+    let prepare = move || {
+        // Until `exec`, the parent's handler would swallow the signal.
+        // SAFETY: no handler is installed.
+        unsafe { libc::signal(libc::SIGTERM, libc::SIG_DFL) };
+        #[cfg(target_os = "linux")]
+        rustix::process::set_parent_process_death_signal(Some(Signal::TERM))?;
+        // A parent that has already died causes no signal.
+        if rustix::process::getppid() != Some(parent) {
+            return Err(rustix::io::Errno::SRCH.into());
+        }
+        Ok(())
+    };
+    // SAFETY: the closure makes only async-signal-safe calls, and does not allocate.
+    unsafe { command.pre_exec(prepare) };
+}
+
 /// Whether this process ignores a signal, as it ignores SIGHUP under `nohup`.
 #[must_use]
 pub fn ignores_signal(signal: Signal) -> bool {

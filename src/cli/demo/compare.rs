@@ -16,12 +16,12 @@ pub(super) enum Difference {
 }
 
 /// Downloads a snapshot from every node at the same data index, and checks that all are identical.
-/// Returns the lines of the report.
-pub(super) fn verify_identical(cluster: &mut Cluster) -> Result<Vec<String>, DemoError> {
+/// Returns the report.
+pub(super) fn verify_identical(cluster: &mut Cluster, database: &str) -> Result<String, DemoError> {
     let (names, addresses): (Vec<String>, Vec<String>) = cluster
         .nodes()
         .iter()
-        .map(|node| (node.name.clone(), node.http_addr.clone()))
+        .map(|node| (node.name.clone(), requests::url(&node.http_addr, database)))
         .unzip();
     let snapshots = cluster.wait("all nodes to reach the same index", || {
         let downloads = addresses.iter().map(|address| requests::snapshot(address));
@@ -39,15 +39,10 @@ pub(super) fn verify_identical(cluster: &mut Cluster) -> Result<Vec<String>, Dem
             return Err(DemoError::Diverged { nodes, difference });
         }
     }
-    let mut lines = Vec::new();
-    for (name, snapshot) in names.iter().zip(&snapshots) {
-        let pages = snapshot.bytes.len() / snapshot.page_bytes.max(1);
-        let (index, hash) = (snapshot.data_index, &snapshot.hash);
-        lines.push(format!("{name}: index {index}, {pages} pages, hash {hash}"));
-    }
-    let (bytes, nodes) = (first.bytes.len(), names.len());
-    lines.push(format!("All {bytes} bytes are equal on all {nodes} nodes."));
-    Ok(lines)
+    let (bytes, nodes, hash) = (first.bytes.len(), names.len(), &first.hash);
+    Ok(format!(
+        "{database}: all {bytes} bytes are equal on all {nodes} nodes (hash {hash})"
+    ))
 }
 
 /// An empty snapshot counts as different, so that the comparison cannot pass vacuously.

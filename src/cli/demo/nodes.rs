@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, Signal, kill_process};
+
 use super::DemoError;
 use super::requests::{self, RequestError};
 
@@ -33,11 +35,6 @@ pub(super) struct Cluster {
 }
 
 impl Node {
-    /// Whether the node was started and has not been killed.
-    pub(super) fn running(&self) -> bool {
-        self.child.is_some()
-    }
-
     fn start(&mut self) -> Result<(), DemoError> {
         let failed = |source| DemoError::Io {
             what: format!("starting {}", self.name),
@@ -147,24 +144,20 @@ impl Cluster {
             .map_err(|source| DemoError::Io { what, source })
     }
 
-    /// Sends SIGTERM to all nodes, and kills those that are still running after ten seconds.
+    /// Stops all nodes.
     pub(super) fn stop(mut self) {
-        for node in &self.nodes {
-            if let Some(pid) = node.child.as_ref().map(rustix::process::Pid::from_child) {
-                // Fails harmlessly if the node has already exited.
-                let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
-            }
-        }
-        let deadline = Instant::now() + Duration::from_secs(10);
-        for node in &mut self.nodes {
-            while let Some(child) = &mut node.child
-                && matches!(child.try_wait(), Ok(None))
-                && Instant::now() < deadline
-            {
-                std::thread::sleep(Duration::from_millis(20));
-            }
-            let _ = node.kill();
-        }
+        terminate(
+            self.nodes
+                .iter_mut()
+                .filter_map(|node| node.child.as_mut())
+                .collect(),
+        );
+    }
+
+    /// The HTTP addresses of the nodes that were started and have not been killed.
+    pub(super) fn addresses(&self) -> Vec<String> {
+        let running = self.nodes.iter().filter(|node| node.child.is_some());
+        running.map(|node| node.http_addr.clone()).collect()
     }
 
     /// All nodes, in order.
@@ -185,12 +178,7 @@ impl Cluster {
 
     /// Waits until there is a leader and `reachable` nodes respond. Returns the leader's ID.
     pub(super) fn wait_for_leader(&mut self, reachable: usize) -> Result<String, DemoError> {
-        let running: Vec<String> = self
-            .nodes
-            .iter()
-            .filter(|node| node.running())
-            .map(|node| node.http_addr.clone())
-            .collect();
+        let running = self.addresses();
         self.wait("a leader and reachable followers", || {
             let results = running
                 .iter()
@@ -267,6 +255,22 @@ impl Cluster {
     }
 }
 
+/// Sends SIGTERM to the processes, and kills those that are still running after ten seconds.
+pub(super) fn terminate(mut children: Vec<&mut Child>) {
+    // The ID of a process that has been reaped may already belong to another one.
+    children.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
+    for child in &children {
+        let _ = kill_process(Pid::from_child(child), Signal::TERM);
+    }
+    let deadline = Instant::now() + Duration::from_secs(10);
+    for child in children {
+        while matches!(child.try_wait(), Ok(None)) && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        let _ = child.kill().and_then(|()| child.wait());
+    }
+}
+
 /// Finds pairs of free ports: TCP for HTTP and UDP for Raft. The ports are below the ephemeral
 /// range, so that an outgoing connection cannot take one before the node binds it. All sockets stay
 /// open until the last pair is found, so that no pair is returned twice.
@@ -325,7 +329,7 @@ fn watch_for_interrupts() -> Result<Arc<AtomicBool>, DemoError> {
 }
 
 /// The timeout of each wait, far longer than any step should take.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The number of lines shown from each log after a failure.
 const LOG_LINES: usize = 15;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use client::{ClientError, Cluster, ClusterFlags};
 use serde_json::{Value, json};
+use ureq::http::Method;
 
 /// The reason a request failed, or the cluster is not yet in the expected state.
 #[derive(Debug, thiserror::Error)]
@@ -16,6 +17,8 @@ pub(super) enum RequestError {
     InvalidHeader(&'static str),
     #[error("no leader")]
     NoLeader,
+    #[error("the file has not appeared; see mount.log")]
+    NotMounted,
     #[error("{reachable} of {expected} nodes are reachable")]
     TooFewNodes { reachable: usize, expected: usize },
 }
@@ -31,6 +34,17 @@ pub(super) struct Snapshot {
     pub(super) bytes: Vec<u8>,
 }
 
+/// The URL of a database on a node. The functions below accept it in place of an address.
+pub(super) fn url(address: &str, database: &str) -> String {
+    format!("http://{address}/d/{database}/")
+}
+
+/// Creates an empty named database.
+pub(super) fn create_database(address: &str, name: &str) -> Result<(), RequestError> {
+    let path = "/v1/organizations/demo/databases";
+    Ok(connect(address)?.send_json(Method::POST, path, &json!({ "name": name }))?)
+}
+
 /// Runs statements in one transaction. The request has an idempotency key, so it waits for an
 /// election instead of failing.
 pub(super) fn execute(
@@ -44,7 +58,7 @@ pub(super) fn execute(
 
 /// Runs one query, and returns its rows as text.
 pub(super) fn query(address: &str, sql: &str) -> Result<Vec<Vec<String>>, RequestError> {
-    let response = run(address, "timeout=10s", &json!([sql]))?;
+    let response = run(address, "level=linearizable&timeout=10s", &json!([sql]))?;
     let text = |value: &Value| match value {
         Value::String(text) => text.clone(),
         other => other.to_string(),
@@ -60,12 +74,12 @@ pub(super) fn ready(address: &str) -> Result<(), RequestError> {
     Ok(())
 }
 
-/// Returns the leader's ID, provided that at least `expected` nodes are reachable.
+/// Returns the leader's ID, provided that at least `expected` voters are reachable.
 pub(super) fn leader(address: &str, expected: usize) -> Result<String, RequestError> {
     let response = connect(address)?.json("/nodes?timeout=1s")?;
     let nodes = || response.as_object().into_iter().flatten();
     let reachable = nodes()
-        .filter(|(_, node)| node["reachable"] == true)
+        .filter(|(_, node)| node["reachable"] == true && node["voter"] == true)
         .count();
     if reachable < expected {
         return Err(RequestError::TooFewNodes {
