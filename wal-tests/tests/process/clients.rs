@@ -37,12 +37,13 @@ fn round_trips(setup: &Setup, programs: &[&dyn Fn() -> Command], parts: &[&str])
     }
 }
 
-/// Runs the README example for `language`, wrapped in the prefix and suffix in `frame`.
+/// Runs the example for `language` in the README or the rqlite guide, between the parts of `frame`.
 #[track_caller]
 fn as_in_readme(setup: &Setup, language: &str, frame: [&str; 2], file: &Path, run: Command) {
-    let readme = Path::new(env!("CARGO_MANIFEST_DIR")).join("../README.md");
-    let readme = std::fs::read_to_string(readme).unwrap();
-    let (_, block) = readme.split_once(&format!("```{language}\n")).unwrap();
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let read = |page| std::fs::read_to_string(root.join(page)).unwrap();
+    let pages = ["README.md", "src/manual/rqlite.md"].map(read).concat();
+    let (_, block) = pages.split_once(&format!("```{language}\n")).unwrap();
     let block = block.split("```").next().unwrap();
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let (host, port) = cluster.address(0).rsplit_once(':').unwrap();
