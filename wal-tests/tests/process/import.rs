@@ -376,7 +376,7 @@ fn import_command_authenticates_and_hides_password() {
     let import = |to: String| run(&["import", "-to", &to, file]);
     cluster.wait("the node to serve", |_| {
         let output = output_text(&import(format!("http://{address}")));
-        let has_hint = output.contains("http://USER:PASSWORD@");
+        let has_hint = output.contains("-user NAME");
         has_hint.then_some(()).ok_or(output)
     });
     cluster.wait("the import to succeed", |_| {
