@@ -61,7 +61,8 @@ pub(crate) fn summarize(context: &Context) -> DatabasesSummary {
         .0
         .values()
         .filter(|it| it.member.voter && !nodes.is_draining(&it.member.name));
-    let wanted = nodes.replicas().min(voters.count());
+    let voters: Vec<&String> = voters.map(|it| &it.member.name).collect();
+    let wanted = nodes.replicas().min(voters.len());
     for record in &records {
         let state = record.state();
         summary.total += usize::from(state != DatabaseState::Deleted);
@@ -76,7 +77,8 @@ pub(crate) fn summarize(context: &Context) -> DatabasesSummary {
             *replicas.entry(name).or_default() += 1;
         }
         if state != DatabaseState::Deleted {
-            problems.extend(problem_of(record, &nodes, &context.nodes.own));
+            let problem = problem_of(record, &nodes, &context.nodes.own);
+            problems.extend(problem.or_else(|| missing_replica(record, &nodes, &voters, wanted)));
         }
     }
     // The default database reports the disk of such a node.
@@ -143,6 +145,31 @@ fn problem_of(record: &DatabaseRecord, nodes: &NodeList, own: &String) -> Option
         node: lost.or_else(down).unwrap_or(own).clone(),
         check: check.to_owned(),
         problem,
+    })
+}
+
+/// Reports a database with too few replicas, unless one of the `voters` can take another.
+fn missing_replica(
+    record: &DatabaseRecord,
+    nodes: &NodeList,
+    voters: &[&String],
+    wanted: usize,
+) -> Option<DatabaseProblem> {
+    let count = record.nodes.len();
+    let mut others = voters.iter().filter(|it| !record.nodes.contains(it));
+    if record.key().is_none() || count >= wanted || others.clone().any(|it| nodes.is_healthy(it)) {
+        return None;
+    }
+    let node = *others.next()?;
+    let remedy = match nodes.is_reachable(node) {
+        true => format!("Repair the disk of node {node} or free space on it, or add a voter."),
+        false => format!("Start node {node}, or add a voter."),
+    };
+    Some(DatabaseProblem {
+        database: record.name.to_string(),
+        node: node.clone(),
+        check: "replicas".to_owned(),
+        problem: Problem::warning(format!("It has only {count} of {wanted} replicas."), remedy),
     })
 }
 

@@ -132,6 +132,28 @@ fn lower_replica_count_on_most_nodes_is_reported_and_removes_nothing() {
 }
 
 #[test]
+fn missing_replica_is_reported_until_a_node_can_take_it() {
+    let mut cluster = ProcessCluster::start(3, &Formation::Join, &[SLEEPY]);
+    wait_voters(&mut cluster, 3);
+    let _ = add(&cluster, "alpha");
+    wait_settled(&mut cluster);
+    assert!(cluster.stop(2).success());
+    let _ = add(&cluster, "beta");
+    cluster.wait("a warning for the new database", |cluster| {
+        let summary = wal_tests::databases::summary(cluster.address(0))?;
+        let problem = &summary["problems"][0];
+        let is_reported = problem["database"] == "beta"
+            && problem["node"] == "node3"
+            && problem.to_string().contains("2 of 3 replicas");
+        is_reported.then_some(()).ok_or(summary.to_string())
+    });
+    cluster.start_node(2);
+    cluster.wait_all_ready();
+    wait_settled(&mut cluster);
+    assert_eq!(holders(&record(cluster.address(0), "beta")), [0, 1, 2]);
+}
+
+#[test]
 fn move_waits_for_queued_writes() {
     // The writes stay in their queues for longer than a move takes.
     let mut cluster = ProcessCluster::start(4, &Formation::Expect, &["-write-queue-timeout=10s"]);
