@@ -112,6 +112,11 @@ impl Databases {
             return Err(DatabaseError::Invalid(
                 "the time of the fork is before 1970".to_owned(),
             ));
+        } else if at.is_some_and(|at| at > SystemTime::now() + CLOCK_SKEW_MAX) {
+            // The newest state would contain the very mistake that the client wants to undo.
+            return Err(DatabaseError::Invalid(
+                "the time of the fork is in the future; check its time zone, or omit it".to_owned(),
+            ));
         } else if name == "default" {
             return Ok(None);
         }
@@ -431,6 +436,8 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A copy that takes longer continues without its client.
 const COPY_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How far a client's clock may be ahead of this node's.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 const DRAIN_INTERVAL: Duration = Duration::from_millis(250);
 const DRAIN_LAPSE: Duration = Duration::from_secs(60);
 /// Every node has each record in memory, where it takes under 1 KiB.

@@ -228,6 +228,8 @@ fn fork_and_restore_return_to_a_time() {
     let rejected = fork("never", "acme", &too_early);
     assert_contains(&rejected.body, "before the recovery window");
     assert_eq!(rejected.status, 400);
+    let rejected = fork("never", "acme", "2200-01-01T00:00:00Z");
+    assert_contains(&rejected.body, "in the future");
 
     let restore = [
         "restore",
