@@ -291,6 +291,7 @@ async fn open_default(
         budgets: Arc::new(replica::Budgets::new(config.memory)),
         counters: Arc::default(),
         statistics: Arc::default(),
+        traced: Arc::default(),
         health,
     };
     let default = slots.fill(id, claimed, &resources).await?;

@@ -88,7 +88,7 @@ pub use store::member_list::has_joined;
 pub use store::scratch::Scratch;
 pub use store::snapshot::SnapshotReader;
 pub use store::stages::Stage;
-pub use store::traced::TracedStage;
+pub use store::traced::{TracedStage, TracedStages};
 pub use store::upload::{Content, Upload};
 pub use store::writer_thread::CheckpointError;
 

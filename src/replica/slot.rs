@@ -40,6 +40,7 @@ use crate::cluster::search::ClusterSearch;
 use crate::peers::snapshot_receiver::SnapshotReceiver;
 use crate::store::disk_space::DiskSpace;
 use crate::store::disk_watch::CallAges;
+use crate::store::traced::TracedStages;
 use claim::ClaimedDirectory;
 use raft::log::Files;
 use sql::ReaderThreads;
@@ -66,6 +67,8 @@ pub struct Resources {
     pub budgets: Arc<Budgets>,
     /// The counters, which add up the events of all databases.
     pub counters: Arc<Counters<NodeCounter>>,
+    /// The spans of traced batches, which outlive a database that falls asleep.
+    pub traced: Arc<TracedStages>,
     /// The state of the host's threads.
     pub health: Arc<HostHealth>,
 }

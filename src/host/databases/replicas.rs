@@ -268,7 +268,6 @@ impl Replicas {
             replica: false,
             transfers_leadership_on_close: false,
             backups: BackupSettings::default(),
-            traces: false,
             log_files: None,
             ..default.clone()
         };

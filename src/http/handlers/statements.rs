@@ -106,8 +106,8 @@ pub(crate) async fn handle(
     envelope.elapsed = started.elapsed();
     if let Some(trace) = &context.traced {
         // A client-supplied idempotency key cannot mark its batch for tracing.
-        let marks_batch = kind != RequestKind::Query && key.is_none() && server.traces_batches();
-        record_trace(trace, served.as_ref(), marks_batch);
+        let marks_batch = kind != RequestKind::Query && key.is_none();
+        record_trace(server, trace, served.as_ref(), marks_batch);
     }
     let served = match served {
         Ok(served) => served,
@@ -127,13 +127,15 @@ pub(crate) async fn handle(
 }
 
 fn record_trace(
+    server: &Server,
     trace: &TracedRequest,
     served: Result<&SqlResponse, &RequestError>,
     marks_batch: bool,
 ) {
     match served {
         Ok(served) => {
-            trace.wrote(served.raft_index.filter(|_| marks_batch).as_slice());
+            let batch = served.raft_index.filter(|_| marks_batch);
+            trace.wrote(server.database.monitor().database_id(), batch.as_slice());
             if let Some(error) = served.reply.errors().next() {
                 trace.failed(code_name(error.code));
             }

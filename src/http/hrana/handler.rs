@@ -213,9 +213,8 @@ async fn run(
         error::response(StatusCode::BAD_REQUEST, "BATON_REUSED", &stale.to_string())
     })?;
     if let Some(trace) = &context.traced {
-        if server.traces_batches() {
-            trace.wrote(&served.traced_batches);
-        }
+        let database = server.database.monitor().database_id();
+        trace.wrote(database, &served.traced_batches);
         if let Some(code) = first_failure(&served.results) {
             trace.failed(error::code_name(code));
         }

@@ -105,11 +105,6 @@ impl Server {
         ClientId::at(RequestContext::of(request).address())
     }
 
-    /// Whether the batches of this database have traces that a request's span can link to.
-    pub(crate) fn traces_batches(&self) -> bool {
-        self.database.config().traces
-    }
-
     /// The URL scheme of this node and its peers. TLS must be enabled on all nodes or on none.
     pub(crate) fn scheme(&self) -> &'static str {
         if self.options.tls.is_some() {

@@ -123,15 +123,17 @@ impl Monitor<'_> {
         ]
     }
 
-    /// Takes the stage events of traced batches recorded since the last call, and the number of
-    /// events dropped in that time. Empty unless the `traces` option is set.
+    /// Takes the spans that all databases of the host have recorded since the last call, and the
+    /// number dropped in that time. Empty unless the `traces` option is set.
     #[must_use]
     pub fn traced(self) -> (VecDeque<TracedStage>, u64) {
-        let replica = self.slot.cell.get();
-        let traced = replica
-            .as_ref()
-            .and_then(|replica| replica.stages.traced.as_ref());
-        traced.map(|traced| traced.0.take()).unwrap_or_default()
+        self.slot.resources.traced.0.take()
+    }
+
+    /// The Raft group, as [`TracedStage`] names it.
+    #[must_use]
+    pub fn database_id(self) -> transport::DatabaseId {
+        self.slot.id
     }
 
     /// Probes all members concurrently, waiting up to `timeout` for each.

@@ -51,6 +51,7 @@ use crate::store::repair::Repairs;
 use crate::store::reply_cache::ReplyCache;
 use crate::store::settings::SettingsStore;
 use crate::store::stages::Stages;
+use crate::store::traced::TracedBatches;
 use crate::store::transactions::Transactions;
 use crate::store::watches::{DurableCheckpoint, WatchSenders, Watches};
 use crate::store::write::{Leadership, WriteQueue};
@@ -92,6 +93,13 @@ impl<'a> Assembly<'a> {
         }
     }
 
+    fn traced_batches(&self) -> Option<TracedBatches> {
+        self.slot.options.traces.then(|| TracedBatches {
+            database: self.slot.id,
+            stages: Arc::clone(&self.slot.resources.traced),
+        })
+    }
+
     /// Starts the writer thread, Raft and the background tasks on top of the recovered state.
     pub(super) async fn assemble(
         &self,
@@ -101,7 +109,7 @@ impl<'a> Assembly<'a> {
         if let (Some(data), Some(hashes)) = (from.fence.last_data, &from.hashes) {
             self.hash_chain.record(data, hashes.sum());
         }
-        let stages = Arc::new(Stages::new(self.slot.options.traces));
+        let stages = Arc::new(Stages::new(self.traced_batches()));
         let clock = Arc::clone(&from.settings.clock);
         let applied_state = AppliedStateTracker::new(from.fence, from.membership.clone(), clock);
         let applied_state = Arc::new(applied_state);

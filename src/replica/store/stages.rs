@@ -39,10 +39,10 @@ pub(crate) struct Stages {
 }
 
 impl Stages {
-    /// Creates empty statistics. `traces` enables batch tracing.
-    pub(crate) fn new(traces: bool) -> Self {
+    /// Creates empty statistics.
+    pub(crate) fn new(traced: Option<TracedBatches>) -> Self {
         Self {
-            traced: traces.then(TracedBatches::default),
+            traced,
             ..Self::default()
         }
     }

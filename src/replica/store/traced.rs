@@ -4,15 +4,19 @@
 //! the keys, so all nodes trace the same batches without further coordination.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Instant;
 
 use super::stages::Stage;
 use crate::api::bounded_queue::BoundedQueue;
+use transport::DatabaseId;
 use wal::Position;
 
 /// The span of one stage of one batch on this node.
 #[derive(Clone, Debug)]
 pub struct TracedStage {
+    /// The Raft group of the batch.
+    pub database: DatabaseId,
     /// Index of the batch's last log entry, which identifies the batch on all nodes.
     pub index: u64,
     /// The term of that entry.
@@ -24,9 +28,16 @@ pub struct TracedStage {
     pub time: Range<Instant>,
 }
 
-/// Buffers spans until the trace exporter collects them.
+/// Buffers the spans of all databases of a host until the trace exporter collects them.
 #[derive(Debug)]
-pub(crate) struct TracedBatches(pub(crate) BoundedQueue<TracedStage>);
+pub struct TracedStages(pub(crate) BoundedQueue<TracedStage>);
+
+/// Records the spans of one database.
+#[derive(Debug)]
+pub(crate) struct TracedBatches {
+    pub(crate) database: DatabaseId,
+    pub(crate) stages: Arc<TracedStages>,
+}
 
 /// Timestamps of a batch on the leader's writer thread.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +50,8 @@ pub(crate) struct ProposalTimes {
 impl TracedBatches {
     /// Records a span for the batch whose entry is at `position`.
     pub(crate) fn record(&self, position: Position, stage: Stage, time: Range<Instant>) {
-        self.0.push(TracedStage {
+        self.stages.0.push(TracedStage {
+            database: self.database,
             index: position.index,
             term: position.term,
             stage,
@@ -60,7 +72,7 @@ impl TracedBatches {
     }
 }
 
-impl Default for TracedBatches {
+impl Default for TracedStages {
     fn default() -> Self {
         Self(BoundedQueue::new(STAGES_MAX))
     }

@@ -150,7 +150,8 @@ fn assert_traced(
     let request_span = span_of(cluster, collector, node, request);
     assert_eq!(request_span["status"], Value::Null);
     assert_eq!(request_span["parentSpanId"], PARENT);
-    assert_eq!(request_span["name"], format!("POST {}", request.0));
+    let route = &request.0[request.0.find("/db/").unwrap_or(0)..];
+    assert_eq!(request_span["name"], format!("POST {route}"));
     assert_eq!(request_span["kind"], "SPAN_KIND_SERVER");
     assert_eq!(request_span["attributes"]["http.response.status_code"], 200);
     assert_eq!(node_of(&request_span), name(node));
@@ -227,6 +228,12 @@ fn write_is_traced_across_all_nodes() {
         ] {
             assert_traced(&mut cluster, &collector, node, (PIPELINE, &body));
         }
+    }
+    // Both writes have the same Raft index.
+    for name in ["one", "two"] {
+        databases::create(cluster.address(0), name);
+        let (path, body) = (format!("/d/{name}{EXECUTE}"), json!(["CREATE TABLE t(v)"]));
+        assert_traced(&mut cluster, &collector, 0, (&path, &body));
     }
     assert_eq!(collector.spans(&json!(UNSAMPLED)), Vec::<Value>::new());
     // Nodes also sample a few of the requests that have no `traceparent` header.
@@ -413,14 +420,6 @@ fn spans_have_error_codes_but_no_data_and_no_false_links() {
             assert!(!span.to_string().contains("secret"), "{span}");
         }
     }
-    // Its log index would name an unrelated batch of the default database.
-    databases::create(cluster.address(0), "shop");
-    let request = ("/d/shop/db/execute", &json!([create]));
-    let span = span_of(&mut cluster, &collector, 0, request);
-    assert_eq!(
-        (&span["links"], &span["status"]),
-        (&json!([]), &Value::Null)
-    );
 }
 
 #[test]

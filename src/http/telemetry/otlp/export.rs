@@ -127,12 +127,12 @@ impl Task {
         }
         let cluster = self.server.status().await.cluster_id;
         let clock = Clock::now();
-        let batch = |index| BatchTrace::of(&cluster, index);
+        let batch = |(database, index)| BatchTrace::of(&cluster, database, index);
         let stages = stages
             .iter()
-            .map(|it| batch(it.index).span(&self.node, it, &clock));
-        let requests = requests.into_iter().map(|(mut span, indexes)| {
-            span.links = indexes.iter().map(|index| batch(*index).link()).collect();
+            .map(|it| batch((it.database, it.index)).span(&self.node, it, &clock));
+        let requests = requests.into_iter().map(|(mut span, batches)| {
+            span.links = batches.iter().map(|it| batch(*it).link()).collect();
             span
         });
         stages.chain(requests).collect()

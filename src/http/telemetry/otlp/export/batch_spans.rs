@@ -1,8 +1,8 @@
 //! Traces of write batches.
 //!
 //! Many requests share a batch, so a batch has a trace of its own, and each request's span links to
-//! it. Every node derives the ids from the cluster id and the batch's Raft index, so the spans of
-//! all nodes form one trace without extra messages.
+//! it. Every node derives the ids from the cluster id and the batch's Raft group and index, so the
+//! spans of all nodes form one trace without extra messages.
 //!
 //! | Span | Node | Covers |
 //! |---|---|---|
@@ -19,17 +19,16 @@ use opentelemetry_proto::tonic::trace::v1::span::{Link, SpanKind};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::values::{SAMPLED, attribute, number, unix_ns};
-use replica::{Stage, TracedStage};
+use replica::{DatabaseId, Stage, TracedStage};
 
 /// The trace id of one batch.
 pub(super) struct BatchTrace(u128);
 
 impl BatchTrace {
     /// Derives the trace id of the batch at a Raft index.
-    pub(super) fn of(cluster: &str, index: u64) -> Self {
-        Self(xxh3_128(
-            &[cluster.as_bytes(), &index.to_le_bytes()].concat(),
-        ))
+    pub(super) fn of(cluster: &str, database: DatabaseId, index: u64) -> Self {
+        let hash = xxh3_128(&[cluster.as_bytes(), &index.to_le_bytes()].concat());
+        Self(hash ^ database.0)
     }
 
     /// The id of the root span.
@@ -100,7 +99,7 @@ mod tests {
     /// Nodes of different versions must derive the same ids for their spans to form one trace.
     #[test]
     fn ids_are_stable() {
-        let trace = BatchTrace::of("44438857c123e34c4c95de68987e1f64", 7);
+        let trace = BatchTrace::of("44438857c123e34c4c95de68987e1f64", DatabaseId::DEFAULT, 7);
         let root = u64::from_be_bytes(trace.root());
         assert_eq!(trace.0, 0x68f2_692f_0049_8f73_807c_5a95_70fa_81f2);
         assert_eq!(root, 0xd284_0252_2cca_a149);

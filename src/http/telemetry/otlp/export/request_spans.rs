@@ -13,7 +13,7 @@ use super::values::{SAMPLED, attribute, number, unix_ns};
 use crate::server::body::Body;
 use crate::server::options::HttpOptions;
 use crate::server::routes::{self, Endpoint};
-use replica::{BoundedQueue, RequestKind};
+use replica::{BoundedQueue, DatabaseId, RequestKind};
 
 /// Samples requests, and queues their spans for export.
 #[derive(Debug)]
@@ -21,8 +21,8 @@ pub(crate) struct RequestTracer {
     /// When a request without a `traceparent` header was last sampled.
     sampled_at: Mutex<Option<Instant>>,
     scheme: &'static str,
-    /// Finished spans, each with the Raft indexes of its writes.
-    pub(super) finished: BoundedQueue<(Span, Vec<u64>)>,
+    /// Finished spans, each with the Raft groups and indexes of its writes.
+    pub(super) finished: BoundedQueue<(Span, Vec<(DatabaseId, u64)>)>,
 }
 
 /// An active request that is being traced.
@@ -33,7 +33,7 @@ pub(crate) struct TracedRequest {
     parent: Option<Parent>,
     method: String,
     path: String,
-    wrote: OnceLock<Vec<u64>>,
+    wrote: OnceLock<Vec<(DatabaseId, u64)>>,
     error: OnceLock<&'static str>,
 }
 
@@ -136,8 +136,9 @@ impl RequestTracer {
 
 impl TracedRequest {
     /// Records the Raft indexes of the batches that contain this request's writes.
-    pub(crate) fn wrote(&self, indexes: &[u64]) {
-        self.wrote.get_or_init(|| indexes.to_vec());
+    pub(crate) fn wrote(&self, database: DatabaseId, indexes: &[u64]) {
+        let batches = indexes.iter().map(|index| (database, *index));
+        self.wrote.get_or_init(|| batches.collect());
     }
 
     /// Records the code of the request's first error. A message could quote SQL or data.
@@ -193,14 +194,14 @@ mod tests {
         assert!(start_trace("/db/execute", None).is_some());
         assert!(start_trace("/db/request", None).is_none());
         let trace = start_trace("/db/execute", Some("01")).unwrap();
-        trace.wrote(&[7]);
+        trace.wrote(DatabaseId(3), &[7]);
         let duration = Duration::from_secs(1);
         traced.finish(&trace, StatusCode::SERVICE_UNAVAILABLE, duration);
         let (finished, lost) = traced.finished.take();
         let [(span, wrote)] = &finished.into_iter().collect::<Vec<_>>()[..] else {
             panic!("expected one span");
         };
-        assert_eq!((wrote, lost), (&vec![7], 0));
+        assert_eq!((wrote, lost), (&vec![(DatabaseId(3), 7)], 0));
         assert_eq!(
             span.trace_id,
             0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c_u128.to_be_bytes()
