@@ -16,6 +16,16 @@ use super::fixture::{
 use crate::security::raw;
 
 #[test]
+fn data_directories_of_0_3_0_open() {
+    open_data_directories("0.3.0");
+}
+
+#[test]
+fn archives_of_0_3_0_restore_and_continue() {
+    continue_archives("0.3.0");
+}
+
+#[test]
 fn data_directories_of_0_2_0_open() {
     open_data_directories("0.2.0");
 }
