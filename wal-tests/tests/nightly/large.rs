@@ -19,6 +19,8 @@ use wal_tests::client::Client;
 use wal_tests::cluster::{Formation, ProcessCluster};
 
 const MIB: u64 = 1 << 20;
+/// Less than the nightly transaction. Most of the default one is spooled too.
+const MEMORY_LIMIT_BYTES: u64 = 256 * MIB;
 /// Generous enough for a busy machine.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -135,11 +137,10 @@ fn run(cluster: &ProcessCluster, node: usize, what: &str, sql: &str) {
 #[test]
 fn large_transaction_keeps_leader_and_bounds_memory() {
     let mib = mebibytes("WAL_LARGE_MIB", 24);
-    // Only a sixth of the transaction fits in memory, so most of it is spooled.
-    let spool = (mib * MIB / 6).to_string();
+    let limit = MEMORY_LIMIT_BYTES.to_string();
     // Much shorter than the transaction, much longer than scheduling delays on a busy machine.
     let election = std::env::var("WAL_ELECTION").unwrap_or_else(|_| "2s".to_owned());
-    let flags = ["-spool-bytes", &spool, "-raft-election-timeout", &election];
+    let flags = ["-memory-limit", &limit, "-raft-election-timeout", &election];
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &flags);
     let leader = cluster.wait_leader();
     let setup = json!([
@@ -199,7 +200,11 @@ fn large_transaction_keeps_leader_and_bounds_memory() {
             before[node] / MIB
         );
         assert_eq!(term(&cluster, node), terms[node], "an election took place");
-        assert!(peak < 448 * MIB, "node {} took {peak} bytes", node + 1);
+        assert!(
+            peak < MEMORY_LIMIT_BYTES,
+            "node {} took {peak} bytes",
+            node + 1
+        );
     }
     assert_eq!(cluster.wait_leader(), leader);
     cluster.assert_healthy_logs();
