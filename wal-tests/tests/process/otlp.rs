@@ -395,7 +395,7 @@ fn exporting_node(
 }
 
 #[test]
-fn spans_have_error_codes_but_no_data_and_no_false_links() {
+fn spans_have_error_codes_but_no_data() {
     let setup = Setup::new("opentelemetry errors");
     let Some((mut cluster, collector)) = exporting_node(&setup, &[]) else {
         return;
