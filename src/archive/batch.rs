@@ -42,6 +42,16 @@ pub struct Batch {
 }
 
 impl Batch {
+    /// The batch without entries that describes a state.
+    #[must_use]
+    pub const fn anchor(state: State) -> Self {
+        Self {
+            begin: state,
+            last: state.index,
+            entries: Vec::new(),
+        }
+    }
+
     /// The state after each commit in the batch.
     pub fn commits(&self) -> impl Iterator<Item = State> {
         let mut state = self.begin.mid_log();

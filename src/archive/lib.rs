@@ -74,7 +74,7 @@ pub use state::State;
 pub use store::{RequestCounts, Store};
 pub use tag::{Tag, TagKind};
 pub use target::Target;
-pub use timeline::{Branch, Reason, Record, Timeline};
+pub use timeline::{Branch, EmbeddedAnchor, Reason, Record, Timeline};
 pub use upload::Upload;
 pub use verify::{Verified, verify};
 pub use window::{Defect, Depth, Span, Window, windows_json};

@@ -3,14 +3,23 @@
 //! A record is the unencrypted object `timelines/<number>.history`. Its first line is a [`Record`]
 //! as JSON, and its second line is the CRC-32 of the first in eight hexadecimal digits. Creating
 //! the record reserves the number.
+//!
+//! The record includes a copy of the timeline's first anchor, because two objects cannot be created
+//! atomically. Without it, a leader could not recognize a timeline that its predecessor has only
+//! reserved. It would start another, and a late upload would then make the two diverge.
 
 use std::fmt;
+use std::io::Read as _;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::{Deserialize, Serialize};
 
+use crate::batch::Batch;
+use crate::encryption::decrypt;
 use crate::error::Error;
 use crate::log::Head;
 use crate::name::{Folder, TimelineId};
+use crate::state::State;
 use crate::store::Store;
 use crate::tag::{Tag, TagKind};
 use crate::timestamp;
@@ -47,6 +56,33 @@ pub struct Record {
     pub created_by: String,
     /// The creation time in RFC 3339.
     pub created_at: String,
+    /// The first state. `None` if version 0.2 has created the timeline.
+    pub anchor: Option<EmbeddedAnchor>,
+}
+
+/// An anchor in Base64, encrypted like the other objects of its archive.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct EmbeddedAnchor(String);
+
+impl EmbeddedAnchor {
+    /// Encodes the anchor of a state with the store's key.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::File`] if encryption fails.
+    pub fn new(store: &Store, state: State) -> Result<Self, Error> {
+        let stored = store.encrypt(&path(store), &Batch::anchor(state).encode())?;
+        Ok(Self(BASE64_STANDARD.encode(stored)))
+    }
+
+    /// `None` if the anchor was written with another key, or in an unknown format.
+    fn state(&self, store: &Store) -> Option<State> {
+        let (object, mut bytes) = (store.display(&path(store)), Vec::new());
+        let stored = BASE64_STANDARD.decode(&self.0).ok()?;
+        let mut reader = decrypt(store.key.as_ref(), &*stored, &object).ok()?;
+        reader.read_to_end(&mut bytes).ok()?;
+        Some(Batch::decode(&object, &bytes).ok()?.begin)
+    }
 }
 
 /// A branch point.
@@ -130,6 +166,15 @@ impl Timeline {
     pub fn indexes(&self, kind: TagKind) -> impl Iterator<Item = u64> {
         let tags = self.tags.iter().filter(move |tag| tag.kind == kind);
         tags.map(|tag| tag.index)
+    }
+
+    /// The first state, if the timeline's creator has stored nothing but the record so far.
+    #[must_use]
+    pub fn reserved_for(&self) -> Option<State> {
+        if self.head.is_some() || self.window_start() > 0 {
+            return None;
+        }
+        self.record.as_ref()?.anchor.as_ref()?.state(&self.store)
     }
 
     /// Whether a snapshot was ever stored. If not, the timeline's writer was lost during the first

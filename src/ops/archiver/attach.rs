@@ -1,6 +1,8 @@
 //! Decides whether a leader continues an existing timeline or starts a new one.
 
-use archive::{Branch, Catalog, Reason, Record, State, TagKind, TimelineId, timestamp};
+use archive::{
+    Branch, Catalog, EmbeddedAnchor, Reason, Record, State, TagKind, TimelineId, timestamp,
+};
 
 use super::history::{self, Common, Match};
 use super::session::Session;
@@ -22,13 +24,17 @@ pub(super) enum Previous {
 /// Starts a session. For a new timeline, also returns the frozen database of its first state.
 pub(super) fn attach(
     context: &Context,
-    catalog: &Catalog,
+    catalog: &mut Catalog,
     previous: Previous,
 ) -> Result<(Session, Option<SnapshotReader>), ArchiveError> {
     let written = match previous {
         Previous::Detached(timeline) => Some(timeline),
         Previous::None | Previous::Deleted => None,
     };
+    if let Some(reserved) = find_reserved(context, catalog, written)? {
+        reserved.store_anchor(context)?;
+        catalog.refresh()?;
+    }
     let mut common = None;
     for is_confirmed in [false, true] {
         if is_confirmed {
@@ -54,6 +60,34 @@ pub(super) fn attach(
         }
     }
     start_timeline(context, catalog, common, previous)
+}
+
+/// Finds a timeline that an earlier leader of this cluster has reserved, and may yet upload to.
+fn find_reserved(
+    context: &Context,
+    catalog: &Catalog,
+    written: Option<TimelineId>,
+) -> Result<Option<Session>, ArchiveError> {
+    let cluster = context.database.archiving().applied_state()?.cluster;
+    let eligible = catalog.timelines().filter(|it| catalog.is_eligible(it));
+    for timeline in eligible.rev() {
+        let Some(state) = timeline.reserved_for().filter(|it| it.cluster == cluster) else {
+            continue;
+        };
+        // This node may not have applied the state yet.
+        context.barrier()?;
+        // If the cluster has archived elsewhere since, using the timeline would cause a conflict.
+        let is_current = history::closest(context, catalog, written)?.is_none_or(|common| {
+            timeline.parent().is_some_and(|branch| {
+                branch.timeline == common.timeline.id() && branch.index >= common.state.data_index()
+            })
+        });
+        // A presumed match could make a clone the successor of production.
+        if is_current && history::compare(context, &state)? == Match::Yes {
+            return Ok(Some(Session::start(timeline.store.clone(), state)));
+        }
+    }
+    Ok(None)
 }
 
 fn start_timeline(
@@ -94,6 +128,7 @@ fn start_timeline(
         retention_seconds: context.options.retention.period.as_secs(),
         created_by: context.database.monitor().status().raft_addr,
         created_at: timestamp::text(timestamp::now()),
+        anchor: Some(EmbeddedAnchor::new(&context.store, state)?),
     })?;
     if reason == Reason::Gap {
         context.database.counters().count(NodeCounter::ArchiveGaps);

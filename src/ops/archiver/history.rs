@@ -74,7 +74,7 @@ pub(super) fn can_continue(context: &Context, state: &State) -> Result<bool, Arc
     Ok(compare_successor(context, state)? == Some(true))
 }
 
-fn compare(context: &Context, state: &State) -> Result<Match, ArchiveError> {
+pub(super) fn compare(context: &Context, state: &State) -> Result<Match, ArchiveError> {
     let log = context.database.archiving();
     let applied = log.applied_state()?;
     let Some(commit) = state.data() else {

@@ -229,20 +229,8 @@ impl Session {
         context: &Context,
         is_snapshot: bool,
     ) -> Result<(Name, Option<PageSet>), ArchiveError> {
-        let (begin, last, entries) = (self.state, self.state.index, Vec::new());
-        match self.put(
-            context,
-            Name::Anchor(last),
-            &Batch {
-                begin,
-                last,
-                entries,
-            },
-        ) {
-            // An earlier attempt has stored the same state.
-            Err(archive::Error::Exists(_)) => {}
-            result => result?,
-        }
+        self.store_anchor(context)?;
+        let last = self.state.index;
         self.changed_meanwhile = PageSet::default();
         self.pages_at = Instant::now();
         Ok(match self.base {
@@ -252,6 +240,15 @@ impl Session {
             ),
             _ => (Name::Snapshot(last), None),
         })
+    }
+
+    pub(super) fn store_anchor(&self, context: &Context) -> Result<(), archive::Error> {
+        let name = Name::Anchor(self.state.index);
+        match self.put(context, name, &Batch::anchor(self.state)) {
+            // An earlier attempt has stored the same state.
+            Err(archive::Error::Exists(_)) => Ok(()),
+            result => result,
+        }
     }
 
     /// Records that the page file of [`Session::begin_page_file`] has been stored.

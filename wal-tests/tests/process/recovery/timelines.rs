@@ -1,6 +1,7 @@
 //! Restores, `peers.json` recoveries and clones each get a timeline, and never mix their data.
 
 use std::fs;
+use std::path::PathBuf;
 
 use archive::{Store, Tag, TagKind};
 use wal::ClusterId;
@@ -268,6 +269,79 @@ fn abandoned_auto_restore_does_not_change_default_timeline() {
     start(&mut empty);
     wait_problem(&mut empty, "archive_timeline", "another cluster's data");
     assert_eq!(archive.restore(&[]).unwrap().0, [1]);
+}
+
+/// Rewinds a timeline to the moment at which only its record existed. Returns the first uploads of
+/// its creator: the anchor, one log object and the snapshot.
+fn withhold_uploads(archive: &Archive, number: i64) -> Vec<(PathBuf, Vec<u8>)> {
+    let root = match number {
+        1 => String::new(),
+        _ => format!("timelines/{number}/"),
+    };
+    let mut uploads = Vec::new();
+    for (folder, count) in [("wallaby", 2), ("ltx", 1)] {
+        let folder = format!("{root}{folder}");
+        let objects = archive.objects(&folder).into_iter().take(count);
+        uploads.extend(objects.map(|path| (path.clone(), fs::read(path).unwrap())));
+        fs::remove_dir_all(archive.path("archive").join(folder)).unwrap();
+    }
+    for entry in fs::read_dir(archive.path("archive/timelines")).unwrap() {
+        let (entry, prefix) = (entry.unwrap(), format!("{number}-"));
+        if entry.file_name().to_str().unwrap().starts_with(&prefix) {
+            fs::remove_file(entry.path()).unwrap();
+        }
+    }
+    uploads
+}
+
+/// Objects are created conditionally, so a late upload never replaces one.
+fn deliver(uploads: Vec<(PathBuf, Vec<u8>)>) {
+    for (path, bytes) in uploads.into_iter().filter(|(path, _)| !path.exists()) {
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        let staged = path.with_extension("staged");
+        fs::write(&staged, bytes).unwrap();
+        fs::rename(staged, path).unwrap();
+    }
+}
+
+/// Timeline 1 is for a new database, and timeline 2 follows a restore.
+#[test]
+fn late_uploads_of_a_deposed_leader_do_not_split_a_new_timeline() {
+    let archive = Archive::new();
+    let key = archive.path("key");
+    archive::ArchiveKey::generate(&key).unwrap();
+    let flags = ["--archive-key", key.to_str().unwrap()];
+    let mut cluster = archive.prepare(3, &flags);
+    let extend = |cluster: &mut ProcessCluster, row| {
+        insert(cluster, row);
+        archive.wait_rows(cluster, &flags, &Vec::from_iter(1..=row));
+        wait_healthy(cluster);
+    };
+    for number in 1..=2 {
+        start(&mut cluster);
+        extend(&mut cluster, 3 * number - 2);
+        kill_all(&mut cluster);
+        let late = withhold_uploads(&archive, number);
+        start(&mut cluster);
+        extend(&mut cluster, 3 * number - 1);
+        deliver(late);
+        extend(&mut cluster, 3 * number);
+        assert_eq!(timeline(&mut cluster), number.to_string());
+        wipe_all(&mut cluster);
+        archive.run(&["verify", flags[0], flags[1]]).unwrap();
+    }
+}
+
+#[test]
+fn timeline_reserved_by_another_cluster_is_left_alone() {
+    let archive = Archive::new();
+    archive.extend(&mut archive.start(1, &[]), 1);
+    let late = withhold_uploads(&archive, 1);
+    let mut other = ProcessCluster::start(1, &Formation::Join, &["-archive", &archive.url]);
+    insert(&mut other, 100);
+    archive.wait_rows(&mut other, &[], &[100]);
+    deliver(late);
+    assert_contains(&archive.restore(&[]).unwrap_err(), "--timeline N");
 }
 
 fn move_leader(cluster: &mut ProcessCluster, name: &str) {
