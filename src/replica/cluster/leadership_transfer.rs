@@ -135,6 +135,27 @@ async fn finish_transaction(cluster: &Cluster, deadline: Instant) {
     }
 }
 
+/// Waits until the archive has the commits that members have received only in a snapshot. Such a
+/// member cannot upload them, so as the leader it would leave a gap. Writes continue meanwhile.
+///
+/// Gives up after `timeout` or if archiving fails, because availability matters more than the gap.
+pub(super) async fn wait_for_archive(cluster: &Cluster, timeout: Duration) {
+    let Some(archive) = &cluster.archive else {
+        return;
+    };
+    // The archived index does not advance over entries that are not commits.
+    let commit = cluster.applied_state.positions().data;
+    let needed = commit.map_or(0, |it| it.index.min(cluster.transfers.newest_sent_index()));
+    let is_pending = || {
+        let status = archive.lock();
+        status.index < needed && status.failure.is_none()
+    };
+    let deadline = Instant::now() + timeout;
+    while is_pending() && cluster.raft.is_leader() && Instant::now() < deadline {
+        tokio::time::sleep(ARCHIVE_POLL_INTERVAL).await;
+    }
+}
+
 async fn transfer_to(
     cluster: &Arc<Cluster>,
     name: Option<String>,
@@ -196,6 +217,8 @@ async fn transfer(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    wait_for_archive(cluster, remaining / 2).await;
     let term = {
         let metrics = cluster.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -231,5 +254,6 @@ async fn transfer(
 /// The maximum lag at which writes are paused: the batches of a few heartbeat intervals.
 const NEAR_ENTRIES: u64 = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The longest write pause. A healthy quorum commits a batch in much less time.
 const WRITE_PAUSE_MAX: Duration = Duration::from_secs(2);

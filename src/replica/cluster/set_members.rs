@@ -9,7 +9,7 @@ use openraft::ChangeMembers;
 use super::Cluster;
 use super::add_member::{change, wait_until_caught_up};
 use super::error::MemberChangeError;
-use super::leadership_transfer::step_down;
+use super::leadership_transfer::{step_down, wait_for_archive};
 use crate::store::members::membership;
 use raft::{Member, Role};
 
@@ -40,6 +40,8 @@ pub(crate) async fn set_members(
             }
         }
     }
+    // Any of the new voters may be the next leader.
+    wait_for_archive(cluster, ARCHIVE_TIMEOUT).await;
     let own = cluster.membership.raft_id();
     let is_up = |id: &&u64| **id == own || !old_voters.contains(id) || cluster.is_responsive(**id);
     let reachable: Vec<&u64> = voters.iter().filter(is_up).collect();
@@ -88,4 +90,5 @@ pub(crate) async fn record_addresses(cluster: Arc<Cluster>, moved: BTreeMap<u64,
     );
 }
 
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);

@@ -22,6 +22,7 @@ struct TransfersState {
     running: BTreeMap<u64, Running>,
     /// By receiver: the index after which the log must be retained, and when that need expires.
     retained_indexes: BTreeMap<u64, (u64, Option<Instant>)>,
+    newest_sent_index: u64,
 }
 
 #[derive(Debug)]
@@ -81,6 +82,11 @@ impl Transfers {
         })
     }
 
+    /// Returns the index of the newest snapshot that this node has begun to send, or 0.
+    pub(crate) fn newest_sent_index(&self) -> u64 {
+        self.state.lock().newest_sent_index
+    }
+
     /// Returns the lowest index after which a receiver still needs the log.
     pub(crate) fn needed(&self) -> Option<u64> {
         let mut state = self.state.lock();
@@ -107,6 +113,7 @@ impl Transfer {
         let peer = running.status.peer;
         if let Some(needed) = needed {
             state.retained_indexes.insert(peer, (needed, None));
+            state.newest_sent_index = state.newest_sent_index.max(index);
         }
     }
 

@@ -288,6 +288,44 @@ fn only_writes_use_the_store_and_they_continue_the_timeline() {
     assert!(!timelines.join("2.history").exists());
 }
 
+/// The new replica starts from a snapshot, and leads a moment later.
+#[test]
+fn moving_a_busy_database_leaves_no_gap() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(3, &[&SLEEPY[..], &["-database-replicas=1"]].concat());
+    // Requests go to the first node, which must stay.
+    let mut names = (0..).map(|number| format!("tenant{number}"));
+    let (name, tenant, holder) = loop {
+        let name = names.next().unwrap();
+        let tenant = create_archived(&archive, &mut cluster, &name, 1);
+        if let holder @ 1.. = databases::holders(&tenant)[0] {
+            break (name, tenant, format!("node{}", holder + 1));
+        }
+    };
+    // More than the log that a sleeping database keeps.
+    let filler = "CREATE TABLE filler AS SELECT randomblob(300000)";
+    databases::execute(cluster.address(0), &name, filler);
+    wait_asleep(&mut cluster, &tenant);
+
+    let (host, mut row) = (cluster.address(0).to_owned(), 2);
+    insert(&mut cluster, &name, row);
+    let remove = move || run(&["members", "remove", &holder, "-yes", "-host", &host]);
+    let removal = std::thread::spawn(remove);
+    while !removal.is_finished() {
+        row += 1;
+        insert(&mut cluster, &name, row);
+    }
+    printed(&removal.join().unwrap()).unwrap();
+    archive.wait_rows(
+        &mut cluster,
+        &["-database", &name],
+        &Vec::from_iter(1..=row),
+    );
+    archive.run(&["verify", "-database", &name]).unwrap();
+    let timelines = directory(&archive, &tenant).join("timelines");
+    assert!(!timelines.join("2.history").exists());
+}
+
 #[test]
 fn retention_expires_history_but_not_the_last_state() {
     let archive = Archive::new();
