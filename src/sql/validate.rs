@@ -5,7 +5,7 @@
 //! | file size | shorter than the header, one page, or the size that the header specifies |
 //! | page size | not a power of two from 512 to 65536 |
 //! | content | the b-tree structure is corrupt |
-//! | schema | it is too large, or an object would break a virtual table |
+//! | schema | it is too large, or an object has an invalid type or would break a virtual table |
 //!
 //! Other findings of `PRAGMA integrity_check` are returned as notices, as are objects that need an
 //! application-defined function or collation. SQLite also opens such files, and only some
@@ -19,7 +19,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rusqlite::{ErrorCode, ffi};
+use rusqlite::{Connection, ErrorCode, ffi};
 
 use super::dump::DumpError;
 use super::extensions::Extensions;
@@ -27,6 +27,7 @@ use super::failure::Failure;
 use super::integrity::{self, IntegrityError, Report};
 use super::private::{self, JournalMode, Origin};
 use super::rebuild;
+use super::schema::strings;
 use super::schema_size::{self, SchemaTooLarge};
 use super::shadow_dependents;
 use super::violations::ForeignKeyError;
@@ -56,6 +57,12 @@ pub enum ValidationError {
     /// An object of the schema would break a virtual table. Holds the error message.
     #[error("{0}")]
     UnsafeSchema(String),
+    /// The `type` of this object in `sqlite_schema` is not one that SQLite writes.
+    #[error(
+        "the type of {0:?} in sqlite_schema must be exactly 'table', 'index', 'view' or 'trigger'; \
+         correct it in sqlite3 with PRAGMA writable_schema"
+    )]
+    ObjectType(String),
     /// A UTF-16 database could not be converted to UTF-8.
     #[error(transparent)]
     Conversion(DumpError),
@@ -174,6 +181,7 @@ fn check_and_convert(
     };
     let connection = open()?;
     schema_size::check(&connection)?;
+    check_object_types(&connection)?;
     shadow_dependents::check(&connection, "main").map_err(|failure| match failure.code {
         ffi::SQLITE_ERROR => ValidationError::UnsafeSchema(failure.message),
         _ => failure.into(),
@@ -199,6 +207,15 @@ fn check_and_convert(
             .map_err(|source| ValidationError::Internal(Error::io("read", converted, source)))?,
         notices,
     })
+}
+
+/// SQLite ignores the case of a type when it reads the schema, but not in its own queries. A table
+/// of the type `TABLE` therefore works until VACUUM, or a change of the page size, drops it.
+fn check_object_types(connection: &Connection) -> Result<(), ValidationError> {
+    let sql = "SELECT substr(name, 1, 64) FROM sqlite_schema \
+               WHERE type NOT IN ('table', 'index', 'view', 'trigger') LIMIT 1";
+    let invalid = strings(connection, sql, &[])?.pop();
+    invalid.map_or(Ok(()), |name| Err(ValidationError::ObjectType(name)))
 }
 
 fn notices(report: Report) -> Vec<String> {

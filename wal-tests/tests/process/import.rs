@@ -96,6 +96,25 @@ fn foreign_files_load_with_remarks() {
     cluster.assert_healthy_logs();
 }
 
+/// SQLite reads such a table, but the conversion of the page size would drop it.
+#[test]
+fn table_with_an_edited_type_is_rejected() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let dir = scratch::on_disk();
+    let set_type =
+        |value| format!("PRAGMA writable_schema = ON; UPDATE sqlite_schema SET type = {value}");
+    let table = "PRAGMA page_size = 1024; CREATE TABLE t(a); INSERT INTO t VALUES(1)";
+    let file = create_file(dir.path(), "edited", table);
+    for value in ["'TABLE'", "CAST('table' AS BLOB)", "'table' || char(0)"] {
+        create_file(dir.path(), "edited", &set_type(value));
+        let body = load(&cluster, "/db/load", &std::fs::read(&file).unwrap()).body;
+        assert!(body.contains("must be exactly 'table'"), "{value}: {body}");
+    }
+    create_file(dir.path(), "edited", &set_type("'table'"));
+    assert!(remarks(&cluster, &file).is_empty());
+    assert_eq!(rows(&cluster, "SELECT a FROM t"), json!([[1]]));
+}
+
 /// Kinds of database file to create with the system's `sqlite3`, as (name, setup statements,
 /// modification, verification query).
 const KINDS: [(&str, &str, &str, &str); 10] = [
