@@ -98,7 +98,8 @@ pub(super) fn check(connection: Connection) -> Result<Report, Failure> {
     let tables = strings(&connection, tables, &[])?;
     let mut report = Report::default();
     let whole = report.run(&connection, "PRAGMA integrity_check", |_| true);
-    let is_complete = unsupported(whole)?.is_none();
+    let obstacle = unsupported(whole)?;
+    let is_complete = obstacle.is_none();
     if !is_complete {
         report = Report::default();
     }
@@ -118,7 +119,8 @@ pub(super) fn check(connection: Connection) -> Result<Report, Failure> {
     }
     if !is_complete {
         let checked = report.run_with_placeholders(&connection, &indexes);
-        if let Some(reason) = unsupported(checked)? {
+        let unexplained = obstacle.filter(|_| report.unchecked.is_empty());
+        if let Some(reason) = unsupported(checked)?.or(unexplained) {
             let line = format!("pages and indexes could not be fully checked: {reason}");
             report.unchecked.push(line);
         }

@@ -62,6 +62,16 @@ fn assert_corrupt(path: &Path, schema: &str) {
 }
 
 #[test]
+fn incomplete_check_is_reported_even_if_no_table_explains_it() {
+    let dir = scratch::on_disk();
+    let path = dir.path().join("edited.db");
+    let edit = "UPDATE sqlite_schema SET type = 'TABLE' WHERE name = 't'";
+    create(&path, "CREATE INDEX special ON t(app(a))", edit);
+    let unchecked = check_integrity(&path).unwrap();
+    assert!(unchecked.concat().contains("app"), "{unchecked:?}");
+}
+
+#[test]
 fn application_objects_are_reported_and_do_not_hide_corruption() {
     for (schema, name) in SCHEMAS {
         let dir = scratch::on_disk();
