@@ -27,8 +27,8 @@ function problem({ severity, check, node, cause, remedy }) {
 }
 
 function archiveDetails({ url, timeline, recovery_window: span, oldest_unarchived_seconds: age }) {
-  // In UTC, as `wallaby restore --at` takes it.
-  const time = (at) => at.slice(0, 19).replace("T", " ");
+  // In UTC, as `wallaby restore --at` takes it. Not rounded, so that both ends are valid targets.
+  const time = (at) => at.replace("T", " ").replace("Z", "");
   return [
     definition("URL", url, timeline === null ? "" : `timeline ${timeline}`),
     definition("Recovery window", span ? `${time(span.from)} to ${time(span.to)} UTC` : "unknown"),
