@@ -298,6 +298,18 @@ fn snapshot_completes_when_writes_outpace_the_store() {
     assert!(restored.status.success(), "{message}");
 }
 
+/// Reads the status, because the log has only the first cause of a check that keeps failing.
+#[track_caller]
+fn wait_reported(cluster: &mut ProcessCluster, cause: &str) {
+    cluster.wait(&format!("a check to report {cause:?}"), |cluster| {
+        let (client, address) = (cluster.client(), cluster.address(0));
+        let problems = client
+            .json(address, "/status?key=health.problems")?
+            .to_string();
+        problems.contains(cause).then_some(()).ok_or(problems)
+    });
+}
+
 /// A node restored from an old copy of its data directory diverges from the archived history.
 #[test]
 fn rolled_back_cluster_preserves_old_timeline() {
@@ -333,7 +345,7 @@ fn rolled_back_cluster_preserves_old_timeline() {
             "INSERT INTO t(v) VALUES ('another history')",
         );
     }
-    cluster.wait_log(0, "timelines diverge");
+    wait_reported(&mut cluster, "timelines diverge");
     assert!(
         restore(&["--timeline=1", &url, file.to_str().unwrap()])
             .status
@@ -358,7 +370,7 @@ fn deleted_archive_is_recreated_with_last_commit() {
     let name = file.to_str().unwrap();
     wait_restored(&mut cluster, &url, &file);
     fs::rename(dir.path().join("archive"), dir.path().join("gone")).unwrap();
-    cluster.wait_log(0, "deleted from the store");
+    wait_reported(&mut cluster, "deleted from the store");
     wait_restored(&mut cluster, &url, &file);
     let last = write(
         cluster.client(),
