@@ -1,5 +1,5 @@
-//! Importing database files created by other programs. Any file that SQLite can open is accepted,
-//! and the response has a remark for each feature that will not work.
+//! Importing database files created by other programs. A file is accepted unless it is corrupt or
+//! unsafe, and the response has a remark for each feature that will not work.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
