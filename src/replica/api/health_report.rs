@@ -76,6 +76,8 @@ pub(crate) struct HealthReport {
     pub(crate) slow_writes: Vec<SlowWrite>,
     /// Set on the leader.
     pub(crate) mounts: Option<MountsStatus>,
+    /// The Raft IDs of the members that replied to the node's last poll, with a responding disk.
+    pub(crate) healthy_peers: Vec<u64>,
 }
 
 /// A check that has not run yet on one node.

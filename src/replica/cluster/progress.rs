@@ -127,11 +127,13 @@ impl MembersProgress {
             .is_some_and(|polled| polled.progress.is_disk_stalled)
     }
 
-    /// Returns whether another member replied to the last poll, and its disk responded.
-    pub(super) fn can_lead(&self, id: u64) -> bool {
-        self.of(id).is_some_and(|polled| {
-            polled.unreachable_since.is_none() && !polled.progress.is_disk_stalled
-        })
+    /// Returns the other members that replied to the last poll, and whose disks responded.
+    pub(crate) fn healthy_peers(&self) -> Vec<u64> {
+        let polled = self.polled.lock();
+        let healthy = polled
+            .iter()
+            .filter(|(_, it)| it.unreachable_since.is_none() && !it.progress.is_disk_stalled);
+        healthy.map(|(id, _)| *id).collect()
     }
 
     /// Returns whether no member has reported an almost full disk.

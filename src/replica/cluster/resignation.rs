@@ -104,11 +104,19 @@ pub(crate) fn is_acting_leader(cluster: &Cluster) -> bool {
 }
 
 /// Whether the other voters that have just reported a working disk are a majority of each set.
+///
+/// A voter that this node cannot reach counts if a healthy peer reaches it. The two can hold an
+/// election, but not while this node's heartbeats renew the lease of that peer.
 fn has_healthy_majority(cluster: &Cluster) -> bool {
-    let is_majority = |voters: &BTreeSet<u64>| {
-        let healthy = voters.iter().filter(|id| cluster.progress.can_lead(**id));
-        2 * healthy.count() > voters.len()
-    };
+    let progress = &cluster.progress;
+    let direct = progress.healthy_peers();
+    let reports = direct.iter().filter_map(|id| progress.health(*id).report);
+    let indirect = reports
+        .flat_map(|report| report.healthy_peers)
+        .filter(|id| progress.health(*id).is_unreachable);
+    let healthy: BTreeSet<u64> = indirect.chain(direct.iter().copied()).collect();
+    let is_majority =
+        |voters: &BTreeSet<u64>| 2 * voters.intersection(&healthy).count() > voters.len();
     let config = membership(&cluster.raft);
     config.get_joint_config().iter().all(is_majority)
 }

@@ -10,6 +10,7 @@ use replica::{Database, DatabaseConfig, DatabaseId, Level, RequestError, Request
 use replica::{SqlRequest, SqlResponse, StatementResult, Value};
 use tokio::runtime::Handle;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
+use wal_tests::links::Rule;
 use wal_tests::{scratch, subprocess};
 
 const ONE: DatabaseId = DatabaseId(1);
@@ -271,6 +272,40 @@ fn error_panic_or_hang_in_one_replica_leaves_the_other_serving() {
     assert_eq!(numbers(&nodes, &healthy), [-3, -2, -1]);
     let health = format!("{:?}", healthy.monitor().health().findings);
     assert!(!health.contains("reopened"), "{health}");
+}
+
+#[test]
+fn hung_leader_yields_to_a_majority_that_it_reaches_only_in_part() {
+    subprocess::simulated(|| {
+        for (size, unreachable) in [(3, 1), (5, 2)] {
+            let (dir, mut controls) = (scratch::in_memory(), Vec::new());
+            let mut nodes = InProcessCluster::prepare(size, 0, |_| ());
+            for node in 0..size {
+                controls.push(Arc::<Control>::default());
+                let config = controls[node].config(&dir.path().join(node.to_string()));
+                nodes.options(node).database.log_files = config.log_files;
+                nodes.start_node(node);
+            }
+            let leader = nodes.wait_leader();
+            nodes.wait_ready();
+            for other in (1..=unreachable).map(|offset| (leader + offset) % size) {
+                nodes.links().set_pair(leader, other, Rule::Cut);
+            }
+            insert(&nodes, &nodes.node(leader), 1);
+
+            controls[leader].set(SyncFault::Hang);
+            let sql = ["INSERT OR IGNORE INTO t VALUES (2)"];
+            drop(nodes.execute(leader, &sql, Duration::from_secs(1)));
+            let successor = nodes.node(nodes.wait_leader_other_than(leader));
+            insert(&nodes, &successor, 2);
+            insert(&nodes, &successor, 3);
+
+            controls[leader].set(SyncFault::None);
+            nodes.heal();
+            assert_eq!(numbers(&nodes, &nodes.node(leader)), [1, 2, 3]);
+            nodes.assert_identical();
+        }
+    });
 }
 
 /// The names of the threads, except those that pools start and end as the load requires.

@@ -154,6 +154,7 @@ impl HealthMonitor {
             backups: cluster.options.backups.clone(),
             archive,
             mounts: self.mounts_status(),
+            healthy_peers: cluster.progress.healthy_peers(),
         }
     }
 
