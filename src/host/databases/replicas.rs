@@ -166,6 +166,10 @@ impl Replicas {
         self.inventory.lock().broken.contains(&key) && !mutants::is(Bug::MissingReplicaRecreated)
     }
 
+    pub(crate) fn has_problem(&self, key: GroupKey) -> bool {
+        self.inventory.lock().problems.contains_key(&key)
+    }
+
     async fn take_place(&self) -> Result<OwnedSemaphorePermit> {
         let waiting = Arc::clone(&self.demand);
         waiting.notify_one();

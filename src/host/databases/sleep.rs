@@ -111,12 +111,7 @@ pub(crate) async fn lead(
     }
     let decision = Decision {
         is_settled: (have_all || mutants::is(Bug::LaggingReplicaForgotten))
-            && !context
-                .replicas
-                .inventory
-                .lock()
-                .problems
-                .contains_key(&key),
+            && !context.replicas.has_problem(key),
         archived: (database.monitor().status().archive).map(|it| (it.url, it.index)),
     };
     database.admin().compact().await;

@@ -155,15 +155,11 @@ pub(crate) async fn settle(context: Arc<Context>) {
                 .map(|it| waking::wake(&context, it, Purpose::Maintenance)),
         )
         .await;
-        // A problem is confirmed or cleared only by a health check of the open replica.
-        let has_problem = |key| replicas.inventory.lock().problems.contains_key(&key);
-        if due.is_empty() || due.iter().filter_map(|it| it.key()).any(has_problem) {
-            sleep(if due.is_empty() {
-                INTERVAL
-            } else {
-                INTERVAL * 3
-            })
-            .await;
+        let has_problem = |key| replicas.has_problem(key);
+        if due.is_empty() {
+            sleep(INTERVAL).await;
+        } else if due.iter().filter_map(|it| it.key()).any(has_problem) {
+            sleep(waking::HEALTH_CHECK_WAIT).await;
         }
         drop(guards);
     }

@@ -116,7 +116,16 @@ pub(crate) async fn wake_for_peer(
         return Err(DatabaseError::NotFound(context.catalog.describe(key.uuid)));
     }
     let lock = context.replicas.lock(key).await;
-    open(context, lock, purpose, IfBroken::Fail).await.map(drop)
+    let guard = open(context, lock, purpose, IfBroken::Fail).await?;
+    // The peer does not know of the problem, and would let the group close at once. That postpones
+    // this node's own wake, so the peer could come first every time.
+    if purpose == Purpose::Maintenance && context.replicas.has_problem(key) {
+        context.tasks.spawn("await a health check", async move {
+            sleep(HEALTH_CHECK_WAIT).await;
+            drop(guard);
+        });
+    }
+    Ok(())
 }
 
 /// Asks other nodes to open their replicas, without waiting for them.
@@ -163,4 +172,6 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A replica that has had no leader for this long serves what it can without one.
 pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+/// A problem is confirmed or cleared only by a health check of the open replica, within this time.
+pub(crate) const HEALTH_CHECK_WAIT: Duration = Duration::from_secs(3);
 const PAUSE_MIN: Duration = Duration::from_millis(1);

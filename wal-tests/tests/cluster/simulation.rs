@@ -120,9 +120,8 @@ fn clusters_preserve_invariants_under_faults() {
 #[test]
 #[ignore = "long: cargo test-all"]
 fn regression_seeds_pass() {
-    for seed in REGRESSION_SEEDS {
-        let (passed, _) = simulate(&["--seeds", &format!("{seed}..{seed}")]);
-        assert!(passed);
+    for arguments in REGRESSION_RUNS {
+        assert!(simulate(arguments).0, "{arguments:?}");
     }
 }
 
@@ -189,7 +188,12 @@ fn stopped_writes_are_detected() {
 /// Default number of seeds. No new seed starts after `SECONDS`.
 const SEEDS: u64 = 8;
 const SECONDS: &str = "45";
-/// Seeds that found a bug. 846: the database was closed while an entry was being applied.
-const REGRESSION_SEEDS: [u64; 1] = [846];
+/// Runs that found a bug.
+const REGRESSION_RUNS: [&[&str]; 2] = [
+    // The database was closed while an entry was being applied.
+    &["--seeds", "846"],
+    // A sleeping database kept reporting a hung disk that had recovered.
+    &["--seeds", "2243054092", "--seconds", "5", "--databases"],
+];
 /// The number of one-minute seeds after which every kind of event is expected to have occurred.
 const FULL_COVERAGE_SEEDS: u64 = 20;
