@@ -277,13 +277,14 @@ fn forwarded_reply() -> Vec<u8> {
 }
 
 /// A progress report, one problem, an archive setting, an archive summary, a pending check, a
-/// slow write, and a lease with a silent mount.
+/// slow write, a lease with a silent mount, and a healthy peer.
 const HEALTH: &[u8] = b"\x00\x01\x02\x03\x04\x00\x00\x09\x01\x08\x0a\x0b\
     \x01\x05clock\x01\x01c\x01r\
     \x02\x01u\x01\x01u\x00\
     \x01\x01u\x01\x01\x01\x05\x06\x00\
     \x01\x01p\x00\x01\x01\x07\x01i\x01c\
-    \x01\x00\x01\x01m\x0a\x00\x02\x01";
+    \x01\x00\x01\x01m\x0a\x00\x02\x01\
+    \x01\x07";
 
 fn membership() -> Vec<u8> {
     use raft::{Member, Membership, Role, StoredMembership};
