@@ -54,6 +54,10 @@ fn normalize(text: &str) -> Vec<String> {
             while let Some(unit @ 1..) = words.iter().position(is_unit) {
                 words.drain(unit - 1..=unit);
             }
+            // The client asks the first node that listens, and they start concurrently.
+            if line.starts_with("Data directory of node ") {
+                words.remove(4);
+            }
             words.join(" ")
         }
     };
