@@ -241,6 +241,11 @@ impl InProcessCluster {
         threads::resume(self.slots[node].group);
     }
 
+    /// Sets the speed of a running node's disk. This works only under simulation.
+    pub fn set_disk_speed(&self, node: usize, speed: threads::DiskSpeed) {
+        threads::set_disk_speed(self.slots[node].group, speed);
+    }
+
     /// Simulates a process kill. All written data survives, synced or not.
     ///
     /// # Panics

@@ -7,6 +7,7 @@ use replica::{
 };
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
+use wal_tests::simulation::threads::DiskSpeed;
 use wal_tests::subprocess::simulated;
 
 const READ: &str = "SELECT n FROM counter";
@@ -70,13 +71,14 @@ fn minority_partition_serves_no_linearizable_reads() {
 fn linearizable_read_waits_for_slow_apply() {
     simulated(|| {
         let (cluster, leader, follower) = start(3);
-        let _ = cluster.commit(leader, &["CREATE TABLE large(v)"]);
         for round in 1..=10 {
-            // The follower learns of the commit long before it has applied the entry.
-            let large = "INSERT INTO large VALUES(randomblob(8388608))";
-            let increment = format!("UPDATE counter SET n = {round}");
-            let _ = cluster.commit(leader, &[large, &increment]);
+            // The follower stores the entry and learns of its commit, but cannot apply it.
+            cluster.set_disk_speed(follower, DiskSpeed::WritesHang);
+            let _ = cluster.commit(leader, &[&format!("UPDATE counter SET n = {round}")]);
             let read = cluster.begin_query(follower, Level::Linearizable, READ, WAIT_TIMEOUT);
+            std::thread::sleep(Duration::from_millis(200));
+            assert!(!read.is_finished());
+            cluster.set_disk_speed(follower, DiskSpeed::Fast);
             let response = cluster.outcome(read).unwrap();
             assert_eq!(cell(&response), Cell::Integer(round));
         }
