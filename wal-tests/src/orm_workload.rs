@@ -40,6 +40,9 @@ pub fn run_all(setup: &Setup, program: &dyn Fn() -> Command) {
 /// If the program fails, reports an error that is not retryable, or disagrees with the database.
 #[track_caller]
 pub fn run(setup: &Setup, mut program: Command, route: Route, kills: usize) {
+    if route == Route::Nginx && !Nginx::is_installed() {
+        return;
+    }
     let mut cluster = start_cluster(setup);
     let client = cluster.client().clone();
     for sql in SCHEMA {
