@@ -5,9 +5,9 @@
 //! seconds. A stall only stops the node from relying on its disk where it has a choice. A hung disk
 //! makes it a failed node until the call returns.
 //!
-//! A disk whose calls keep returning is never hung. But a checkpoint blocks the writer for a dozen
-//! syncs, so a very slow disk can still stop all writes. The writer is then *late*, and a leader
-//! gives up leadership as it does for a hung disk.
+//! A disk whose calls keep returning is never hung. But each commit waits for the local log, and a
+//! checkpoint for a dozen syncs, so a very slow disk can still stop all writes. The writer is then
+//! *late*, and a leader gives up leadership as it does for a hung disk.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -27,6 +27,8 @@ pub(crate) struct DiskHealth {
     verdict: watch::Sender<Verdict>,
     /// When the writer began its current checkpoint step, and the size of the WAL in bytes.
     pub(crate) checkpoint_step: Mutex<Option<(Instant, u64)>>,
+    /// The index of the committed entry that waits for the local log, or 0.
+    awaited_index: AtomicU64,
     /// The term in which this node has stopped acting as the leader, or 0.
     resigned_term: AtomicU64,
     resignation: Notify,
@@ -40,12 +42,33 @@ pub(crate) struct Verdict {
     pub(crate) is_writer_late: bool,
 }
 
+/// Ends the wait that [`DiskHealth::begin_log_wait`] has recorded when dropped.
+pub(crate) struct LogWait<'a>(&'a AtomicU64);
+
+impl Drop for LogWait<'_> {
+    fn drop(&mut self) {
+        self.0.store(0, Ordering::Relaxed);
+    }
+}
+
 impl DiskHealth {
     pub(crate) fn new(calls: DiskCalls) -> Self {
         Self {
             calls,
             ..Self::default()
         }
+    }
+
+    /// Records that the committed entry at `index` waits to become durable in the local log.
+    pub(crate) fn begin_log_wait(&self, index: u64) -> LogWait<'_> {
+        self.awaited_index.store(index, Ordering::Relaxed);
+        LogWait(&self.awaited_index)
+    }
+
+    /// The index of the committed entry that waits for the local log, if there is one.
+    pub(crate) fn awaited_index(&self) -> Option<u64> {
+        let index = self.awaited_index.load(Ordering::Relaxed);
+        (index > 0).then_some(index)
     }
 
     /// Records the result of a look at the pending calls.

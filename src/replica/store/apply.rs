@@ -87,7 +87,11 @@ impl StateMachine {
     async fn apply_entry(&mut self, entry: Entry) -> io::Result<Applied> {
         let log_id = entry.log_id;
         let position = position_of(&log_id);
+        // A chunked transaction loads the leader's disk more than the others, whichever node leads.
+        let is_comparable = self.chunks.is_none();
+        let wait = is_comparable.then(|| self.health.disk.begin_log_wait(position.index));
         let durable = self.log.wait_durable(position).await;
+        drop(wait);
         durable.map_err(io::Error::other)?;
         let reason = "another leader has taken over";
         wait_settled(self.in_flight.discard_before(log_id.leader_id, reason)).await;

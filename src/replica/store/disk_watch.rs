@@ -1,4 +1,4 @@
-//! Notices a call to the disk that does not return.
+//! Notices a call to the disk that does not return, and a disk that keeps the writer waiting.
 //!
 //! It only observes. A hung call is never interrupted, abandoned or retried, because its effect on
 //! the file would then be unknown.
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::api::checks::{Check, Problem};
 use crate::api::config::DatabaseConfig;
-use crate::api::disk_health::Verdict;
+use crate::api::disk_health::{DiskHealth, Verdict};
 use crate::api::health::Health;
 use pages::{DiskTarget, PendingCall};
 
@@ -17,12 +17,21 @@ use pages::{DiskTarget, PendingCall};
 pub(crate) struct CallAges {
     hung_after: Duration,
     ages: BTreeMap<PendingCall, Duration>,
+    /// The entry that waited for the local log at the last observation.
+    awaited_index: Option<u64>,
+    /// How long committed entries have waited for the local log, minus the time in which none has.
+    /// A quorum already has such an entry, so this stays small if all disks are equally slow.
+    log_delay: Duration,
 }
 
 impl CallAges {
     fn new(hung_after: Duration) -> Self {
-        let ages = BTreeMap::new();
-        Self { hung_after, ages }
+        Self {
+            hung_after,
+            ages: BTreeMap::new(),
+            awaited_index: None,
+            log_delay: Duration::ZERO,
+        }
     }
 
     pub(crate) fn of(options: &DatabaseConfig) -> Self {
@@ -33,10 +42,7 @@ impl CallAges {
     pub(crate) fn observe(&mut self, health: &Health) {
         let was_hung = health.disk.hung();
         let (is_stalled, hung) = self.advance(health.disk.calls.pending());
-        let step = *health.disk.checkpoint_step.lock();
-        let is_writer_late = step.is_some_and(|(started, wal_bytes)| {
-            started.elapsed() > self.hung_after * 3 / 2 + sync_time(wal_bytes)
-        });
+        let is_writer_late = self.observe_writer(&health.disk, is_stalled);
         let verdict = Verdict {
             hung,
             is_writer_late,
@@ -45,6 +51,28 @@ impl CallAges {
         if hung != was_hung {
             health.reported.set(Check::DiskHung, hung.map(problem));
         }
+    }
+
+    /// Returns whether the writer is late. Waits for the log and for a checkpoint add up, because
+    /// a client cannot tell them apart.
+    fn observe_writer(&mut self, disk: &DiskHealth, is_stalled: bool) -> bool {
+        let limit = self.hung_after * 3 / 2;
+        let step = *disk.checkpoint_step.lock();
+        let previous = std::mem::replace(&mut self.awaited_index, disk.awaited_index());
+        if step.is_none() {
+            self.log_delay = match previous.is_some() && previous == self.awaited_index {
+                true => limit.min(self.log_delay + DISK_WATCH_INTERVAL),
+                false => self.log_delay.saturating_sub(DISK_WATCH_INTERVAL),
+            };
+        }
+        // Earlier waits are not held against a disk that has recovered.
+        let log_delay = match is_stalled {
+            true => self.log_delay,
+            false => Duration::ZERO,
+        };
+        step.map_or(log_delay >= limit, |(started, wal_bytes)| {
+            log_delay + started.elapsed() > limit + sync_time(wal_bytes)
+        })
     }
 
     /// Returns whether a call is stalled, and what the most important hung call works on.
@@ -120,6 +148,28 @@ mod tests {
             assert_eq!(observe(&calls, 15, || ()), (true, Some(log)));
         });
         assert_eq!(calls.pending(), []);
+    }
+
+    #[test]
+    fn waits_of_the_writer_add_up_until_the_disk_recovers() {
+        let (disk, mut ages) = (DiskHealth::default(), CallAges::new(HUNG_AFTER_MIN));
+        let mut is_late_within = |seconds: u32, is_stalled| {
+            (0..seconds * 4).any(|_| ages.observe_writer(&disk, is_stalled))
+        };
+        for index in [1, 2] {
+            let _wait = disk.begin_log_wait(index);
+            assert!(!is_late_within(3, true));
+        }
+        let started = std::time::Instant::now().checked_sub(Duration::from_secs(3));
+        let step = started.map(|started| (started, 0));
+        *disk.checkpoint_step.lock() = step;
+        assert!(!is_late_within(3, false));
+        assert!(is_late_within(1, true));
+
+        *disk.checkpoint_step.lock() = None;
+        assert!(!is_late_within(10, true));
+        *disk.checkpoint_step.lock() = step;
+        assert!(!is_late_within(1, true));
     }
 
     #[test]

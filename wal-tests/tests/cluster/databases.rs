@@ -28,6 +28,8 @@ enum SyncFault {
     Panic,
     /// Until the fault is cleared.
     Hang,
+    /// Each sync takes two seconds, which is too short to count as hung.
+    Slow,
 }
 
 #[derive(Default)]
@@ -110,6 +112,10 @@ impl File for Controlled<dyn File> {
             match fault {
                 SyncFault::None => return self.1.sync_data(),
                 SyncFault::Hang => std::thread::sleep(Duration::from_millis(10)),
+                SyncFault::Slow => {
+                    std::thread::sleep(Duration::from_secs(2));
+                    return self.1.sync_data();
+                }
                 SyncFault::Error | SyncFault::Panic => {
                     self.0.set(SyncFault::None);
                     assert_eq!(fault, SyncFault::Error, "an injected panic");
@@ -274,18 +280,57 @@ fn error_panic_or_hang_in_one_replica_leaves_the_other_serving() {
     assert!(!health.contains("reopened"), "{health}");
 }
 
+/// Starts nodes whose default database has a controlled log.
+fn start_controlled(
+    size: usize,
+    dir: &Path,
+    election: Option<Duration>,
+) -> (InProcessCluster, Vec<Arc<Control>>) {
+    let mut nodes = InProcessCluster::prepare(size, 0, |it| it.database.election = election);
+    let controls: Vec<Arc<Control>> = (0..size).map(|_| Arc::default()).collect();
+    for (node, control) in controls.iter().enumerate() {
+        let config = control.config(&dir.join(node.to_string()));
+        nodes.options(node).database.log_files = config.log_files;
+        nodes.start_node(node);
+    }
+    (nodes, controls)
+}
+
+#[test]
+fn slow_leader_yields_only_to_faster_disks() {
+    subprocess::simulated(|| {
+        let dir = scratch::in_memory();
+        // No leader lasts unless a majority syncs within the election timeout.
+        let (nodes, controls) = start_controlled(3, dir.path(), Some(Duration::from_secs(5)));
+        let leader = nodes.wait_leader();
+        nodes.wait_ready();
+        let (term, follower) = (nodes.status(leader).term, (leader + 1) % 3);
+        insert(&nodes, &nodes.node(follower), 0);
+        nodes.wait_converged();
+
+        for control in &controls {
+            control.set(SyncFault::Slow);
+        }
+        (1..=30).for_each(|number| insert(&nodes, &nodes.node(follower), number));
+        assert_eq!(nodes.status(follower).term, term);
+
+        controls[follower].set(SyncFault::None);
+        controls[(leader + 2) % 3].set(SyncFault::None);
+        (31..=60).for_each(|number| insert(&nodes, &nodes.node(follower), number));
+        assert!(nodes.status(follower).term > term);
+
+        controls[leader].set(SyncFault::None);
+        assert_eq!(numbers(&nodes, &nodes.node(leader)), Vec::from_iter(0..=60));
+        nodes.assert_identical();
+    });
+}
+
 #[test]
 fn hung_leader_yields_to_a_majority_that_it_reaches_only_in_part() {
     subprocess::simulated(|| {
         for (size, unreachable) in [(3, 1), (5, 2)] {
-            let (dir, mut controls) = (scratch::in_memory(), Vec::new());
-            let mut nodes = InProcessCluster::prepare(size, 0, |_| ());
-            for node in 0..size {
-                controls.push(Arc::<Control>::default());
-                let config = controls[node].config(&dir.path().join(node.to_string()));
-                nodes.options(node).database.log_files = config.log_files;
-                nodes.start_node(node);
-            }
+            let dir = scratch::in_memory();
+            let (nodes, controls) = start_controlled(size, dir.path(), None);
             let leader = nodes.wait_leader();
             nodes.wait_ready();
             for other in (1..=unreachable).map(|offset| (leader + offset) % size) {
