@@ -1,5 +1,7 @@
 //! The events and metrics behind the Overview page.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::databases::{client, create, delete, execute, query};
@@ -22,22 +24,26 @@ pub(crate) fn events(address: &str, kind: &str) -> Vec<String> {
         .collect()
 }
 
+/// Kills the leader of a new cluster `delay` after a schema change. Returns the cluster and that
+/// node, if the event has reached another node.
+fn kill_leader_after_event(delay: Duration) -> Option<(ProcessCluster, usize)> {
+    let mut cluster = ProcessCluster::start(3, &Formation::Join, &[]);
+    let leader = cluster.wait_leader();
+    let follower = cluster.address((leader + 1) % 3).to_owned();
+    let sql = "BEGIN; CREATE TABLE undone(a); ROLLBACK; CREATE TABLE t(a DEFAULT 'secret')";
+    execute(&follower, "default", sql);
+    std::thread::sleep(delay);
+    cluster.kill(leader);
+    (!events(&follower, "schema").is_empty()).then_some((cluster, leader))
+}
+
 #[test]
 fn events_outlive_the_leader_that_recorded_them() {
-    let mut cluster = ProcessCluster::start(3, &Formation::Join, &[]);
-    let old = cluster.wait_leader();
+    // The delivery cannot be polled: a node that is asked for events fetches them from a running
+    // leader, and pausing the leader breaks the connections on which it is about to send them.
+    let mut delays = [1, 4, 16].into_iter().map(Duration::from_secs);
+    let (mut cluster, old) = delays.find_map(kill_leader_after_event).unwrap();
     let survivors = [1, 2].map(|step| cluster.address((old + step) % 3).to_owned());
-    let sql = "BEGIN; CREATE TABLE undone(a); ROLLBACK; CREATE TABLE t(a DEFAULT 'secret')";
-    execute(&survivors[0], "default", sql);
-    // A node that is asked for events would fetch them from a running leader.
-    let was_sent = (0..10).any(|_| {
-        cluster.resume(old);
-        cluster.wait_converged();
-        cluster.pause(old);
-        !events(&survivors[0], "schema").is_empty()
-    });
-    assert!(was_sent);
-    cluster.kill(old);
     let new = cluster.wait_leader_other_than(old);
     let name = format!("node{}", old + 1);
     assert_eq!(client().remove(&survivors[0], &name).unwrap().status, 200);
@@ -60,7 +66,8 @@ fn events_survive_a_rolling_restart() {
     let mut cluster = ProcessCluster::start(3, &Formation::Join, &[]);
     execute(cluster.address(0), "default", "CREATE TABLE t(a)");
     let lists = |address: &str| ["schema", "membership"].map(|kind| events(address, kind));
-    let before = lists(cluster.address(1));
+    // The node that stops last must have them, because the others fetch them in the background.
+    let before = lists(cluster.address(2));
     assert!(before.iter().all(|it| !it.is_empty()), "{before:?}");
     for node in 0..3 {
         cluster.kill(node);
