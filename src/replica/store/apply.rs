@@ -22,6 +22,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::applied_state::AppliedStateTracker;
 use super::chunks::StagedChunks;
+use super::disk_watch::SYNC_BYTES_PER_SECOND_MIN;
 use super::gate::Origin;
 use super::hash_chain::{HashChain, RESTART_ADVICE};
 use super::in_flight::{Discard, InFlight};
@@ -87,8 +88,10 @@ impl StateMachine {
     async fn apply_entry(&mut self, entry: Entry) -> io::Result<Applied> {
         let log_id = entry.log_id;
         let position = position_of(&log_id);
-        // A chunked transaction loads the leader's disk more than the others, whichever node leads.
-        let is_comparable = self.chunks.is_none();
+        // A large transaction loads the leader's disk more than the others, whichever node leads.
+        // One that any disk writes within a second cannot explain a stall, however it is split.
+        let transaction_bytes = self.chunks.as_ref().map_or(0, StagedChunks::expected_bytes);
+        let is_comparable = transaction_bytes < SYNC_BYTES_PER_SECOND_MIN;
         let wait = is_comparable.then(|| self.health.disk.begin_log_wait(position.index));
         let durable = self.log.wait_durable(position).await;
         drop(wait);

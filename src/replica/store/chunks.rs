@@ -23,6 +23,7 @@ pub(crate) struct StagedChunks {
     dir: PathBuf,
     memory_bytes_max: u64,
     bytes: u64,
+    expected_bytes: u64,
     chunks: Vec<ChunkLocation>,
     pages: usize,
     has_patches: bool,
@@ -41,6 +42,7 @@ impl StagedChunks {
             dir,
             memory_bytes_max,
             bytes: 0,
+            expected_bytes: 0,
             chunks: Vec::new(),
             pages: 0,
             has_patches: false,
@@ -57,8 +59,19 @@ impl StagedChunks {
         self.pages
     }
 
+    /// The uncompressed size of the whole transaction, rounded up to whole chunks.
+    pub(crate) fn expected_bytes(&self) -> u64 {
+        self.expected_bytes
+    }
+
     /// Stages the next chunk.
     pub(crate) fn push(&mut self, chunk: Delta) -> io::Result<()> {
+        let header = chunk.header();
+        if header.chunk.is_first() {
+            let pages_bytes = chunk.len() as u64 * u64::from(header.page_size.bytes());
+            let rows_bytes = Delta::peek_rows_bytes(chunk.bytes()).unwrap_or(0) as u64;
+            self.expected_bytes = (pages_bytes + rows_bytes).saturating_mul(header.chunk.of.into());
+        }
         self.pages += chunk.len();
         self.has_patches |= !chunk.is_self_contained();
         let bytes = chunk.bytes().len();

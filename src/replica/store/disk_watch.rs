@@ -115,7 +115,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(1);
 /// A busy disk can take seconds for one sync. An election after this time still ends within 10 s.
 const HUNG_AFTER_MIN: Duration = Duration::from_secs(5);
 /// A quarter of the throughput of a small cloud volume.
-const SYNC_BYTES_PER_SECOND_MIN: u64 = 32 << 20;
+pub(super) const SYNC_BYTES_PER_SECOND_MIN: u64 = 32 << 20;
 
 #[cfg(test)]
 mod tests {

@@ -189,13 +189,15 @@ fn stopped_writes_are_detected() {
 const SEEDS: u64 = 8;
 const SECONDS: &str = "45";
 /// Runs that found a bug.
-const REGRESSION_RUNS: [&[&str]; 3] = [
+const REGRESSION_RUNS: [&[&str]; 4] = [
     // The database was closed while an entry was being applied.
     &["--seeds", "846"],
     // A sleeping database kept reporting a hung disk that had recovered.
     &["--seeds", "2243054092", "--seconds", "5", "--databases"],
     // A slow leader kept writes waiting for its log, and then for a checkpoint.
     &["--seeds", "3012095911", "--seconds", "60"],
+    // The same, with the waits for the chunks of a small transaction in between.
+    &["--seeds", "97393521", "--seconds", "60"],
 ];
 /// The number of one-minute seeds after which every kind of event is expected to have occurred.
 const FULL_COVERAGE_SEEDS: u64 = 20;
