@@ -5,6 +5,7 @@ mod browsers;
 mod forwarding;
 mod join;
 mod limits;
+#[cfg(target_os = "linux")]
 mod logins;
 mod node_tls;
 mod permissions;
