@@ -29,12 +29,12 @@ impl Disk {
         mounted.then(|| Self(dir.to_owned()))
     }
 
-    /// Shrinks the disk of a node's log to `bytes`, once that leaves the node enough to start.
-    fn leave(&self, cluster: &mut ProcessCluster, bytes: u64) {
+    /// Shrinks the disk of a node's log to `bytes`, once that leaves more than `free_bytes`.
+    fn leave(&self, cluster: &mut ProcessCluster, bytes: u64, free_bytes: u64) {
         cluster.wait("the log to be purged", |_| {
             let disk = rustix::fs::statvfs(&self.0).unwrap();
             let used = (disk.f_blocks - disk.f_bfree) * disk.f_frsize;
-            (used + (1 << 20) < bytes)
+            (used + free_bytes < bytes)
                 .then_some(())
                 .ok_or(format!("{used} bytes are used"))
         });
@@ -116,6 +116,7 @@ const QUEUE_AND_WAIT: &str = "/db/execute?queue&wait";
 const ROWS_MAX: u64 = 2000;
 /// The long election timeout tolerates scheduling delays on a busy machine.
 const FLAGS: [&str; 4] = ["-log-segment", "1048576", "-raft-election-timeout", "5s"];
+const MIB: u64 = 1 << 20;
 /// Holds the shortest log and the headroom of a node, but no transaction.
 const TINY: u64 = 5 << 20;
 const SMALL: u64 = 24 << 20;
@@ -136,7 +137,9 @@ fn fill_and_enlarge(directory: &str) {
     if !directory.is_empty() {
         // A disk that holds only the log never fills up by itself.
         acknowledged = insert_rows(&cluster, 0, 2 * SMALL / 100_000);
-        disk.leave(&mut cluster, TINY);
+        // The log may still extend its segment and begin the next one, and the kill below may come
+        // before it deletes the old one. The restart needs a third MiB.
+        disk.leave(&mut cluster, TINY + 2 * MIB, 3 * MIB);
     }
     let (more, response) = fill(&cluster, 0);
     acknowledged += more;
@@ -331,7 +334,7 @@ fn follower_with_full_log_disk_does_not_block_cluster() {
     let leader = cluster.wait_leader();
     assert_ne!(leader, 2, "the last node to join is the leader");
     create(&cluster, leader);
-    disk.leave(&mut cluster, TINY);
+    disk.leave(&mut cluster, TINY, MIB);
     let written = insert_rows(&cluster, leader, 50);
     wait_low_disk_space(&mut cluster, 2, WAITS);
     disk.resize(LARGE);
@@ -442,7 +445,7 @@ fn leader_low_on_disk_transfers_leadership() {
     create(&cluster, 1);
     // Write through a follower, which forwards each write to the current leader.
     let mut written = insert_rows(&cluster, 1, 20);
-    disk.leave(&mut cluster, SMALL * 2 / 3);
+    disk.leave(&mut cluster, SMALL * 2 / 3, MIB);
     written += fill_until(&mut cluster, 1, |cluster| {
         cluster.leader().is_some_and(|leader| leader != 0)
     });
@@ -462,7 +465,7 @@ fn leader_low_on_disk_transfers_leadership() {
         (first == true).then_some(()).ok_or(nodes.to_string())
     });
     // The old leader follows until its disk is full, and then only that node waits.
-    disk.leave(&mut cluster, TINY);
+    disk.leave(&mut cluster, TINY, MIB);
     written += fill_until(&mut cluster, 1, |cluster| {
         let status = cluster.client().json(cluster.address(0), "/status");
         let shortage = &status.unwrap()["wallaby"]["low_disk_space"];
