@@ -56,7 +56,7 @@ fn control(architecture: Architecture) -> String {
          Depends: libc6 (>= {LIBC}), passwd\n\
          Suggests: fuse3\n\
          Description: highly available SQLite\n \
-         One database, replicated page by page through Raft, behind rqlite's HTTP API.\n",
+         SQLite databases, replicated with Raft, served over HTTP or as mounted files.\n",
         architecture.debian
     )
 }
