@@ -148,8 +148,9 @@ impl Prometheus {
         for time in ["30s", "1m", "2m", "10m"] {
             rules = rules.replace(&format!("for: {time}\n"), &format!("for: {FOR}\n"));
         }
+        // Checks are expected to be pending after a restart, so their rule keeps its hour.
         assert_eq!(
-            rules.matches(FOR).count(),
+            rules.matches(FOR).count() + rules.matches("for: 1h").count(),
             rules.matches("for: ").count(),
             "{rules}"
         );
@@ -215,7 +216,7 @@ impl Drop for Prometheus {
     }
 }
 
-/// Replaces the `for` duration of every rule, which is up to ten minutes in production.
+/// Replaces the `for` durations of up to ten minutes.
 const FOR: &str = "8s";
 
 #[test]
@@ -275,13 +276,8 @@ fn alerts_fire_on_faults_but_not_on_restarts() {
     }
     fires(&mut cluster, "WallabyHealthWarning checkpoint node1");
     drop(reader);
-    cluster.wait("low disk space on the small disk", |cluster| {
-        drop(cluster.client().execute_sql(cluster.address(0), insert));
-        let status = cluster
-            .client()
-            .json(cluster.address(2), "/status?key=wallaby.low_disk_space")?;
-        status.is_string().then_some(()).ok_or(status.to_string())
-    });
+    // Space that the node's own writes have used would return when it purges its log.
+    std::fs::write(cluster.data_dir(2).join("filler"), vec![1; 32 << 20]).unwrap();
     fires(&mut cluster, "WallabyHealthCritical disk_space node3");
     cluster.kill(1);
     fires(&mut cluster, "WallabyNodeDown");
