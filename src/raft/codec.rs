@@ -344,7 +344,10 @@ pub fn decode_membership(bytes: &[u8]) -> Result<StoredMembership, CodecError> {
         what: "membership",
         offset,
     };
-    // openraft checks that no voter set is empty and that every voter is a known node.
+    if configs.iter().any(BTreeSet::is_empty) {
+        return Err(invalid(offset));
+    }
+    // openraft checks that every voter is a known node.
     let membership = Membership::new(configs, nodes).map_err(|_| invalid(offset))?;
     // The encoding is canonical: version 2 is valid only if version 1 cannot represent the roles.
     if has_roles(&membership) != (version == MEMBERSHIP_VERSION_ROLES) {

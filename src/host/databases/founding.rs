@@ -215,7 +215,7 @@ async fn back_up(database: &Database, path: PathBuf) -> Result<Data> {
 /// Works on a copy, so that the replica remains valid if the recovery is abandoned.
 async fn salvage(context: &Context, old: GroupKey, dir: &Path) -> Result<Data> {
     let replicas = &context.replicas;
-    let lock = replicas.close(replicas.lock(old).await, false).await?;
+    let lock = replicas.close_alone(replicas.lock(old).await).await?;
     let mut config = replicas.config_of(old.id);
     let original = std::mem::replace(&mut config.data_dir, dir.to_owned());
     blocking(move || {

@@ -57,6 +57,8 @@ pub(crate) struct Replicas {
     places: Arc<Semaphore>,
     /// Has a clone for each replica that waits for a place, and is notified of each new one.
     pub(crate) demand: Arc<Notify>,
+    /// When a replica last closed without its leader, or else when the process started.
+    closed_alone_at: Mutex<Instant>,
 }
 
 impl Replicas {
@@ -88,6 +90,7 @@ impl Replicas {
             open_max,
             places: Arc::new(Semaphore::new(open_max)),
             demand: Arc::default(),
+            closed_alone_at: Mutex::new(Instant::now()),
         })
     }
 
@@ -149,6 +152,9 @@ impl Replicas {
         let this = Arc::clone(self);
         let opening = async move {
             let database = this.open_or_replace(key, if_broken).await?;
+            if this.closed_alone_at.lock().elapsed() > database.config().election_timeout() {
+                database.group().end_lease();
+            }
             let replica = Arc::new(OpenReplica::new(key, database, permit));
             let guard = DatabaseGuard::new(&replica, purpose);
             this.open.lock().insert(key, Arc::clone(&replica));
@@ -278,6 +284,13 @@ impl Replicas {
         config.changes.has_webhook = false;
         sizing::size_for_named(&mut config);
         config
+    }
+
+    /// Closes the replica while its leader may still be running.
+    pub(crate) async fn close_alone(self: &Arc<Self>, lock: GroupLock) -> Result<GroupLock> {
+        let closed = self.close(lock, false).await;
+        *self.closed_alone_at.lock() = Instant::now();
+        closed
     }
 
     /// Closes the replica if it is open. Unless it `is_settled`, it is woken again later.

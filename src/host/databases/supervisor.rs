@@ -98,7 +98,7 @@ async fn close_alone(
     let lock = context.replicas.lock(replica.key).await;
     let open = context.replicas.get(replica.key);
     if open.is_some_and(|it| Arc::ptr_eq(&it, replica)) && may_close(replica) {
-        drop(context.replicas.close(lock, false).await);
+        drop(context.replicas.close_alone(lock).await);
     }
 }
 

@@ -5,29 +5,24 @@
 //! and then the sum of the other two would make every failover slow. This task replaces the further
 //! wait with a short random delay. openraft's own timer remains for everything else: the first
 //! election after a start, and an election that has failed.
-//!
-//! That timer ticks five times per heartbeat, which is most of what an idle follower does. It is
-//! therefore stopped while the lease is valid.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
 use openraft::async_runtime::WatchReceiver as _;
+use openraft::raft::TransferLeaderRequest;
 
 use super::Cluster;
+use crate::store::Raft;
 use crate::store::identity::random_u64;
+use raft::Vote;
 
 /// Runs until Raft stops.
 pub(crate) async fn watch_lease(cluster: Arc<Cluster>) {
     let lease = cluster.options.election_timeout();
-    let mut leader_view = cluster.leader_view.subscribe();
     loop {
         let silence = leader_silence(&cluster);
-        let is_following = silence.is_some_and(|silence| silence < lease);
-        cluster.raft.runtime_config().tick(!is_following);
         // Requests are pre-votes, so they cannot disturb a leader that the others still follow.
         if silence.is_some_and(|silence| (lease..lease * 2).contains(&silence))
             && cluster.raft.trigger().elect(true).await.is_err()
@@ -37,11 +32,7 @@ pub(crate) async fn watch_lease(cluster: Arc<Cluster>) {
         let left = silence.map_or(lease / 2, |silence| lease.saturating_sub(silence));
         // The minimum lets the other followers' leases expire too.
         let sixty_fourths = 2 + u32::try_from(random_u64().unwrap_or(0) % 8).unwrap_or(0);
-        let mut pause = pin!(tokio::time::sleep(left + lease * sixty_fourths / 64));
-        // A node that leadership is transferred to must send heartbeats at once.
-        while let Either::Right(_) = select(&mut pause, pin!(leader_view.changed())).await {
-            cluster.raft.runtime_config().tick(true);
-        }
+        tokio::time::sleep(left + lease * sixty_fourths / 64).await;
     }
 }
 
@@ -64,6 +55,13 @@ pub(crate) fn has_leader(cluster: &Cluster) -> bool {
     let sender = cluster.contact.last_sender();
     let silence = sender.and_then(|it| cluster.contact.since_contact_with(it.node_id));
     silence.is_some_and(|silence| silence < cluster.options.election_timeout())
+}
+
+/// Ends the lease that a replica grants its last leader when it opens.
+pub(crate) async fn end_lease(raft: Raft, vote: Vote) {
+    // Only the announcement of a transfer ends a lease, and this one names no successor.
+    let request = TransferLeaderRequest::new(vote, vote.leader_id.node_id, None);
+    drop(raft.handle_transfer_leader(request).await);
 }
 
 /// Requests pre-votes until a vote is cast. A group that wakes has no leader to wait for, but its

@@ -25,7 +25,7 @@ pub(crate) fn raft_config(options: &DatabaseConfig) -> Result<Config, Error> {
         // Snapshots and purges are driven by checkpoint records and log size: see `service::tasks`.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
-        backoff: RECONNECT_BACKOFF.to_owned(),
+        backoff: Some(RECONNECT_BACKOFF.to_owned()),
         ..Config::default()
     };
     config

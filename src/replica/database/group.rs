@@ -134,6 +134,19 @@ impl<'a> Group<'a> {
         })
     }
 
+    /// Lets a replica that has just opened vote at once. Weak reads require that no leader still
+    /// counts on a heartbeat that the replica acknowledged before it closed.
+    pub fn end_lease(self) {
+        if let Some(replica) = self.slot.cell.get()
+            && let Some(vote) = replica.cluster.log.vote()
+            && vote.leader_id.node_id != self.raft_id()
+            && replica.cluster.contact.last_sender().is_none()
+        {
+            let ending = election::end_lease(replica.cluster.raft.clone(), vote);
+            replica.cluster.tasks.spawn("end the lease", ending);
+        }
+    }
+
     /// Stands for election after `delay`, unless a leader appears. Returns at once.
     pub fn campaign(self, delay: Duration) {
         if let Some(replica) = self.slot.cell.get() {

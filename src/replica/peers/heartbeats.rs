@@ -1,7 +1,7 @@
 //! Pipelines the heartbeats to one peer.
 //!
-//! openraft sends one heartbeat at a time, and abandons it after the heartbeat interval. No reply
-//! from a more distant peer would ever count, and a ReadIndex round would wait for the last one.
+//! openraft sends a heartbeat only when the previous one has returned. A distant peer would then
+//! miss its leader, one lost reply would end the lease, and a ReadIndex round would have to queue.
 //! Here each heartbeat runs on its own, and openraft is told that the peer follows this leader
 //! whenever the reply to *any* heartbeat has just arrived.
 //!
@@ -12,13 +12,14 @@
 use std::time::{Duration, Instant};
 
 use openraft::errors::{RPCError, Unreachable};
-use openraft::raft::AppendEntriesResponse;
+use openraft::raft::{AppendError, AppendResult};
 use tokio::task::JoinSet;
+use tokio::time::timeout_at;
 
 use raft::{LogId, TypeConfig};
 
 /// The result of one heartbeat.
-pub(super) type HeartbeatResult = Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>>;
+pub(super) type HeartbeatResult = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// The heartbeats in flight to one peer, under one leadership. Dropping it cancels them.
 pub(super) struct Heartbeats {
@@ -49,13 +50,13 @@ impl Heartbeats {
     }
 
     /// Starts `exchange`, the heartbeat that expects the entry `previous`. Returns at once if the
-    /// peer has replied recently, and otherwise waits for any reply. Cancel-safe.
+    /// peer has replied recently, and otherwise waits for any reply until the next one is due.
     pub(super) async fn send(
         &mut self,
         previous: Option<LogId>,
         exchange: impl Future<Output = HeartbeatResult> + Send + 'static,
     ) -> HeartbeatResult {
-        // Heartbeats are up to a fifth of their interval late.
+        // The next heartbeat may be late.
         let (sent, lease, validity_max) = (Instant::now(), self.lease, self.interval * 3 / 2);
         self.in_flight.spawn(async move {
             let result = exchange.await;
@@ -73,25 +74,31 @@ impl Heartbeats {
         loop {
             let completed = match self.in_flight.try_join_next() {
                 None if self.followed_until > Some(Instant::now()) => {
-                    return Ok(AppendEntriesResponse::Success);
+                    return Ok(Ok(previous));
                 }
-                None => self.in_flight.join_next().await,
+                None => {
+                    let next_due = (sent + self.interval).into();
+                    let joined = timeout_at(next_due, self.in_flight.join_next()).await;
+                    joined.ok().flatten()
+                }
                 completed => completed,
             };
             let Some(Ok(completed)) = completed else {
-                let reason = "the heartbeat was cancelled";
+                let reason = "the peer has not replied yet";
                 return Err(RPCError::Unreachable(Unreachable::from_string(reason)));
             };
             match completed.result {
-                result @ Ok(AppendEntriesResponse::HigherVote(_)) => return result,
+                result @ Ok(Err(AppendError::HigherVote(_))) => return result,
                 // openraft attributes a conflict to the current heartbeat.
-                result @ Ok(AppendEntriesResponse::Conflict) if completed.previous == previous => {
+                result @ Ok(Err(AppendError::Conflict { .. }))
+                    if completed.previous == previous =>
+                {
                     return result;
                 }
                 Ok(_) => {
                     self.followed_until = self.followed_until.max(Some(completed.valid_until));
                     if completed.sent == sent {
-                        return Ok(AppendEntriesResponse::Success);
+                        return Ok(Ok(previous));
                     }
                 }
                 Err(error) if self.in_flight.is_empty() => return Err(error),

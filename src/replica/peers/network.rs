@@ -18,8 +18,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
@@ -157,7 +157,7 @@ impl Link {
         let message = wrap(VoteMessage {
             vote: request.vote.into(),
             last_log_id: request.last_log_id.map(Into::into),
-            leadership_transfer: request.leadership_transfer,
+            leadership_transfer: request.leadership_transfer_from.is_some(),
         });
         let reply = call(&self.peer(), &message, option.hard_ttl()).await;
         let VoteResult {
@@ -191,10 +191,10 @@ impl Link {
                 quorum.acknowledged(target, leader, sent);
             }
             match reply {
-                AppendReply::Conflict(_) => Ok(AppendEntriesResponse::Conflict),
+                AppendReply::Conflict(id) => Ok(Err(conflict(id.into()))),
                 AppendReply::HigherVote(vote) => validated_vote(&validator, target, leader, vote)
-                    .map(AppendEntriesResponse::HigherVote),
-                AppendReply::Matching(_) => Ok(AppendEntriesResponse::Success),
+                    .map(|vote| Err(AppendError::HigherVote(vote))),
+                AppendReply::Matching(_) => Ok(Ok(last)),
                 // A base mismatch refers to an entry, and heartbeats carry no entries.
                 AppendReply::BaseMismatch { .. } | AppendReply::Stopped => Err(stopped()),
                 AppendReply::Rejected => Err(rejected()),
@@ -244,7 +244,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
     ) -> BoxFuture<
         's,
         Result<
-            BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>,
+            BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>,
             RPCError<TypeConfig>,
         >,
     >
@@ -361,9 +361,7 @@ struct Pipeline {
 impl Pipeline {
     /// Returns the reply to the oldest outstanding request, or `None` once the input has ended and
     /// every request has its reply.
-    async fn next(
-        &mut self,
-    ) -> Option<Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>> {
+    async fn next(&mut self) -> Option<Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>> {
         let in_flight = self.outstanding.recv().await?;
         let timeout = APPEND_TIMEOUT + transfer_time(in_flight.bytes);
         let reply = match tokio::time::timeout(timeout, self.reader.next()).await {
@@ -387,10 +385,10 @@ impl Pipeline {
             self.quorum.acknowledged(self.target, leader, sent);
         }
         Some(match reply {
-            Ok(AppendReply::Conflict(id)) => Ok(Err(StreamAppendError::Conflict(id.into()))),
+            Ok(AppendReply::Conflict(id)) => Ok(Err(conflict(id.into()))),
             Ok(AppendReply::HigherVote(vote)) => {
                 let vote = validated_vote(&self.validator, self.target, leader, vote);
-                vote.map(|vote| Err(StreamAppendError::HigherVote(vote)))
+                vote.map(|vote| Err(AppendError::HigherVote(vote)))
             }
             Ok(AppendReply::Matching(upto)) => Ok(Ok(upto.map(Into::into))),
             Ok(AppendReply::Stopped) => Err(stopped()),
@@ -467,6 +465,11 @@ fn validated_vote(
     let vote = Vote::from(vote);
     let validated = validator.validate_reply(from, sent, &vote);
     validated.map(|()| vote).map_err(protocol_error)
+}
+
+/// The protocol carries no hint, so the leader searches for the last matching entry.
+fn conflict(log_id: LogId) -> AppendError<TypeConfig> {
+    AppendError::Conflict { log_id, hint: None }
 }
 
 fn rejected() -> RPCError<TypeConfig> {

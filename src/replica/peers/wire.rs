@@ -3,13 +3,14 @@
 //! Messages are never stored. Log ids and votes have their own wire types, so that the protocol
 //! does not depend on openraft's layouts.
 
+use openraft::raft::{AppendError, AppendResult};
 use serde::{Deserialize, Serialize};
 
 use crate::api::CatchUp;
 use crate::api::auth::Credentials;
 use crate::api::call::{Blob, request};
 pub(crate) use crate::api::message::{DecodeError, decode, encode};
-use raft::{LeaderId, LogId, Member, Role, Vote};
+use raft::{LeaderId, LogId, Member, Role, TypeConfig, Vote};
 
 request!(Vote, Control, VoteMessage => VoteResult);
 request!(PreVote, Control, PreVote => VoteResult);
@@ -150,6 +151,16 @@ pub(crate) enum AppendReply {
     /// The message failed validation (see [`crate::cluster::validation`]), or the peer lacks the
     /// disk space for its entries. The leader retries after a backoff.
     Rejected,
+}
+
+impl From<AppendResult<TypeConfig>> for AppendReply {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
+        match result {
+            Ok(upto) => Self::Matching(upto.map(Into::into)),
+            Err(AppendError::Conflict { log_id, .. }) => Self::Conflict(log_id.into()),
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
+        }
+    }
 }
 
 /// The reply to a snapshot: the receiver's vote, or the reason the snapshot was not installed.

@@ -7,10 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, pin_mut, stream};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, TransferLeaderRequest,
-    VoteRequest,
-};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use tokio::sync::mpsc;
 
 use super::Slot;
@@ -393,7 +390,11 @@ impl PeerHandler {
             return Err(Rejection::declined("the node's disk is hung"));
         }
         let mut request: VoteRequest<TypeConfig> = VoteRequest::new(vote, last);
-        request.leadership_transfer = message.leadership_transfer;
+        // The message does not name the leader that is handing over. Its successor stands in the
+        // next term, so a delayed request cannot override the lease of a later term's leader.
+        request.leadership_transfer_from = replica.cluster.log.vote().filter(|own| {
+            message.leadership_transfer && own.leader_id.term + 1 == vote.leader_id.term
+        });
         let result = if is_pre_vote {
             raft.pre_vote(request).await
         } else {
@@ -473,22 +474,9 @@ impl PeerHandler {
             Ok(request) => request,
             Err(reply) => return Ok(reply),
         };
-        let (last, prev) = (append_frame::last(&request), request.prev_log_id);
         let message = LeaderMessage::now(&request, &replica);
-        let Ok(response) = replica.cluster.raft.append_entries(request).await else {
-            return Ok(AppendReply::Stopped);
-        };
-        let reply = match response {
-            AppendEntriesResponse::Success => AppendReply::Matching(last.map(Into::into)),
-            AppendEntriesResponse::PartialSuccess(upto) => {
-                AppendReply::Matching(upto.map(Into::into))
-            }
-            AppendEntriesResponse::Conflict => {
-                let invalid = || Rejection::declined("log conflict without a previous log id");
-                AppendReply::Conflict(prev.ok_or_else(invalid)?.into())
-            }
-            AppendEntriesResponse::HigherVote(vote) => AppendReply::HigherVote(vote.into()),
-        };
+        let result = replica.cluster.raft.append_entries(request).await;
+        let reply = result.map_or(AppendReply::Stopped, AppendReply::from);
         message.accepted(&replica, reply);
         Ok(reply)
     }
@@ -595,12 +583,7 @@ async fn append(
     let results = replica.cluster.raft.stream_append(requests);
     pin_mut!(results);
     while let Some(result) = results.next().await {
-        let reply = match result {
-            Ok(Ok(upto)) => AppendReply::Matching(upto.map(Into::into)),
-            Ok(Err(StreamAppendError::Conflict(id))) => AppendReply::Conflict(id.into()),
-            Ok(Err(StreamAppendError::HigherVote(vote))) => AppendReply::HigherVote(vote.into()),
-            Err(_fatal) => AppendReply::Stopped,
-        };
+        let reply = result.map_or(AppendReply::Stopped, AppendReply::from);
         if let Ok(message) = messages.try_recv() {
             message.accepted(replica, reply);
         }

@@ -1,7 +1,7 @@
 //! Installs a received snapshot through Raft.
 
 use openraft::errors::{Fatal, RaftError};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError};
 
 use crate::cluster::validation::agree;
 use crate::peers::snapshot_error::SnapshotReceiveError;
@@ -35,7 +35,7 @@ pub(super) async fn install(
         leader_commit: None,
     };
     let followed = raft.append_entries(heartbeat).await;
-    if let AppendEntriesResponse::HigherVote(higher) = followed.map_err(Box::new)? {
+    if let Err(AppendError::HigherVote(higher)) = followed.map_err(Box::new)? {
         return Ok(higher.into());
     }
     let committed = raft.with_raft_state(|state| state.local_committed().copied());

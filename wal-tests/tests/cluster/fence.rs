@@ -15,7 +15,7 @@ use host::HostConfig;
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use raft::log::{Log, LogIdentity, LogOptions, RealFiles};
-use raft::{Entry, Member, Payload, log_id_of, position_of};
+use raft::{Entry, Membership, Payload, log_id_of, position_of};
 use replica::Level;
 use wal::{
     Chunk, ClusterId, CommitTime, DatabaseHash, Delta, DeltaHeader, DeltaWriter, Encoding,
@@ -26,7 +26,7 @@ use wal_tests::links::Rule;
 use wal_tests::seed::{Random, seed};
 use wal_tests::subprocess::simulated;
 
-type Content = EntryPayload<Payload, u64, Member>;
+type Content = EntryPayload<Payload, Membership>;
 
 const SEGMENT_BYTES: u64 = 1 << 20;
 

@@ -33,7 +33,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Rows in the large transaction, enough for about 5 chunks of 128 KiB.
 const ROWS: i64 = 600;
 
-type Body = EntryPayload<Payload, u64, Member>;
+type Body = EntryPayload<Payload, Membership>;
 
 /// The database hash and the row count of table `big`.
 #[derive(Clone, Debug, Eq, PartialEq)]

@@ -1,6 +1,6 @@
 //! Errors that stop a `peers.json` recovery before it changes anything.
 
-use openraft::errors::MembershipError;
+use openraft::errors::NodeNotFound;
 
 /// Why this node cannot recover the cluster with the members listed in the peers file.
 #[derive(Debug, thiserror::Error)]
@@ -52,5 +52,5 @@ pub(super) enum RecoveryError {
     )]
     Corrupt(String),
     #[error(transparent)]
-    InvalidMembership(#[from] MembershipError<u64>),
+    InvalidMembership(#[from] NodeNotFound<u64>),
 }
