@@ -30,4 +30,4 @@ pub(crate) fn run() -> std::io::Result<()> {
 }
 
 /// Must match the version pinned in Cargo.toml, because openraft does not expose it at run time.
-const OPENRAFT_VERSION: &str = "0.10.0-alpha.37";
+const OPENRAFT_VERSION: &str = "0.10.2";
