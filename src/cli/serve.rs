@@ -151,9 +151,15 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
 /// threads that have some.
 ///
 /// Short queries run on the workers, except on one that stays free in case the disk hangs. A small
-/// machine gets an additional worker, so that queries can still use every CPU.
+/// machine gets an additional worker, so that queries can still use every CPU. Tokio's usual
+/// variable replaces the number of CPUs.
 fn divide_cpus(host: &mut host::HostConfig) -> usize {
-    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    let chosen = std::env::var("TOKIO_WORKER_THREADS")
+        .ok()
+        .and_then(|it| it.parse().ok());
+    let cpus = chosen
+        .or_else(|| std::thread::available_parallelism().ok())
+        .map_or(1, usize::from);
     if cpus > SMALL_MACHINE_CPUS {
         return cpus;
     }

@@ -154,10 +154,13 @@ fn prepare(plan: &Plan, random: &mut Random) -> (ProcessCluster, Network) {
     if plan.schedule.limits_memory() {
         flags.push("-memory-limit=256MiB");
     }
-    let (cluster, network) = partition::prepare(plan.nodes, mounts, &flags, random.bits());
+    let (mut cluster, network) = partition::prepare(plan.nodes, mounts, &flags, random.bits());
+    // A node with more than four CPUs runs several Raft workers.
+    let cpus = random.pick(&["2", "6"]);
+    cluster.set_variable("TOKIO_WORKER_THREADS", cpus);
     let (nodes, schedule, seed) = (plan.nodes, plan.schedule.name(), plan.seed);
     println!(
-        "{nodes} nodes, connected by {}; schedule {schedule}; seed {seed}",
+        "{nodes} nodes as if on {cpus} CPUs, connected by {}; schedule {schedule}; seed {seed}",
         network.name()
     );
     (cluster, network)
