@@ -3,6 +3,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `network`, `append_feed`, `append_frame` | Raft RPCs and log replication |
+//! | `commit_notice` | the commit index that followers are told |
 //! | `probe` | confirming this leader for a read |
 //! | `quorum` | when a quorum last acknowledged this leader |
 //! | `snapshot_sender`, `snapshot_receiver` | differential snapshot transfer |
@@ -15,6 +16,7 @@
 pub(crate) mod addresses;
 pub(crate) mod append_feed;
 pub(crate) mod append_frame;
+pub(crate) mod commit_notice;
 pub(crate) mod forward;
 mod heartbeats;
 pub(crate) mod invalid_message;

@@ -24,6 +24,8 @@ struct ContactState {
     transfer: Option<Instant>,
     /// The arrival time of the last accepted message.
     last: Option<Instant>,
+    /// The arrival time of the last one with a commit index.
+    commit_notice: Option<Instant>,
     /// Everything that was committed by this time is applied locally.
     current: Option<Instant>,
     /// Arrival times, oldest first, each with the index that must be applied before the time
@@ -33,10 +35,12 @@ struct ContactState {
 
 impl LeaderContact {
     /// Records an accepted message from the leader that arrived at `at` with the commit index
-    /// `committed`.
-    pub(crate) fn record_accepted(&self, at: Instant, committed: u64, applied: u64) {
+    /// `committed`. A leader without a quorum sends none.
+    pub(crate) fn record_accepted(&self, at: Instant, committed: Option<u64>, applied: u64) {
         let mut state = self.0.lock();
         state.last = state.last.max(Some(at));
+        let Some(committed) = committed else { return };
+        state.commit_notice = state.commit_notice.max(Some(at));
         state.advance(applied);
         if committed <= applied {
             state.current = state.current.max(Some(at));
@@ -73,6 +77,11 @@ impl LeaderContact {
     /// Returns the time since the last accepted message from a leader, if there was one.
     pub(crate) fn since_contact(&self) -> Option<Duration> {
         self.0.lock().last.map(|last| last.elapsed())
+    }
+
+    /// Returns the time since the last accepted message from a leader that had a quorum.
+    pub(crate) fn since_commit_notice(&self) -> Option<Duration> {
+        self.0.lock().commit_notice.map(|at| at.elapsed())
     }
 
     /// Records that the leader has announced a leadership transfer.
@@ -120,9 +129,9 @@ mod tests {
         assert_eq!((contact.since_contact(), contact.age(9)), (None, None));
         let begin = Instant::now();
         let at_ms = |ms| begin + Duration::from_millis(ms);
-        contact.record_accepted(at_ms(0), 5, 5);
-        contact.record_accepted(at_ms(100), 7, 5);
-        contact.record_accepted(at_ms(200), 9, 5);
+        contact.record_accepted(at_ms(0), Some(5), 5);
+        contact.record_accepted(at_ms(100), Some(7), 5);
+        contact.record_accepted(at_ms(200), Some(9), 5);
         let current = |applied| {
             let mut state = contact.0.lock();
             state.advance(applied);
@@ -131,7 +140,7 @@ mod tests {
         assert_eq!(current(6), Some(at_ms(0)));
         assert_eq!(current(7), Some(at_ms(100)));
         assert_eq!(current(8), Some(at_ms(100)));
-        contact.record_accepted(at_ms(300), 9, 9);
+        contact.record_accepted(at_ms(300), Some(9), 9);
         assert_eq!(current(9), Some(at_ms(300)));
         assert_eq!(contact.0.lock().last, Some(at_ms(300)));
     }
@@ -141,7 +150,7 @@ mod tests {
         let contact = LeaderContact::default();
         let begin = Instant::now();
         for message in 0..10_000 {
-            contact.record_accepted(begin + Duration::from_millis(message), 7 + message, 5);
+            contact.record_accepted(begin + Duration::from_millis(message), Some(7 + message), 5);
         }
         assert_eq!(contact.0.lock().pending.len(), PENDING_MAX);
         assert_eq!(contact.age(5), None);

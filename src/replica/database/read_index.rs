@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::routing::{NoLeaderPolicy, RequestKey, route_to_leader};
 use crate::api::{LeaderError, RequestError};
-use crate::parts::reads::ReadIndexKey;
+use crate::parts::reads::{ReadAt, ReadIndexKey};
 use crate::parts::router::Route;
 use crate::peers::forward::ReadPurpose;
 use crate::slot::Slot;
@@ -57,7 +57,12 @@ pub(super) async fn read_index(
         key,
         |replica, route, left| async move {
             match route {
-                Route::Local => replica.reads.read_index(index_key.purpose).await,
+                Route::Local => {
+                    replica
+                        .reads
+                        .read_index(index_key.purpose, ReadAt::Leader)
+                        .await
+                }
                 Route::Remote { .. } if mutants::is(Bug::LocalReadIndex) => replica
                     .cluster
                     .applied_state

@@ -40,13 +40,13 @@ use crate::api::{
 };
 use crate::cluster::Cluster;
 use crate::cluster::monitor::LeaderView;
-use crate::cluster::resignation::is_acting_leader;
 use crate::cluster::rounds::{RoundRunner, Rounds};
 use crate::parts::restore::Restore;
 use crate::peers::forward::{ReadPurpose, Run};
+use crate::store::in_flight::ChunkedPhase;
 use crate::store::write::served;
 use mutants::Bug;
-use raft::{LeaderId, Payload, ProposalResponder, position_of};
+use raft::{LeaderId, Payload, ProposalResponder, log_id_of, position_of};
 use sql::{CancelToken, HeldReader, Program, Reply};
 use transport::BoxFuture;
 use wal::Position;
@@ -56,6 +56,13 @@ use wal::Position;
 pub(crate) struct ReadIndexKey {
     pub(crate) purpose: ReadPurpose,
     pub(crate) caller: Option<Credentials>,
+}
+
+/// The node that serves a read.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(crate) enum ReadAt {
+    Leader,
+    Follower,
 }
 
 /// Batches this node's ReadIndex requests to the leader.
@@ -104,15 +111,28 @@ impl Reads {
         Ok(served(reply, None, &self.cluster.member().http_addr))
     }
 
-    /// Whether the local database may exceed the staleness bound. The leader's never does.
+    /// Whether the local database may exceed the staleness bound.
     fn is_stale(&self, limit: Freshness) -> bool {
-        if limit.max.is_zero() || is_acting_leader(&self.cluster) {
+        if limit.max.is_zero() || self.leader_id_if_leased().is_some() {
             return false;
         }
         let within = |age: Option<Duration>| age.is_some_and(|age| age <= limit.max);
         let applied = self.cluster.applied_state.positions().index();
-        !within(self.cluster.contact.since_contact())
-            || (limit.strict && !within(self.cluster.contact.age(applied)))
+        let is_fresh_follower = within(self.cluster.contact.since_commit_notice())
+            && (!limit.strict || within(self.cluster.contact.age(applied)));
+        !is_fresh_follower && !within(self.since_leading())
+    }
+
+    /// If this node proposed its last applied entry, the time since a quorum last followed it. Its
+    /// database has every write that was acknowledged until then.
+    fn since_leading(&self) -> Option<Duration> {
+        let applied = self.cluster.applied_state.positions().applied?;
+        let (leader, config) = (log_id_of(applied).leader_id, self.cluster.view.get().config);
+        let followed = self
+            .cluster
+            .quorum
+            .last_acknowledged(leader, config.membership())?;
+        (leader.node_id == self.cluster.membership.raft_id()).then(|| followed.elapsed())
     }
 
     /// Like [`Self::read_on_pool`], for a program that leaves nothing open.
@@ -217,7 +237,7 @@ impl Reads {
                 None
             }
             Level::Linearizable => {
-                let confirmed = self.confirmed().await?;
+                let confirmed = self.read_index(ReadPurpose::Query, ReadAt::Leader).await?;
                 if !self.reach(confirmed, deadline).await? {
                     return Err(LeaderError::NotLeader);
                 }
@@ -367,10 +387,30 @@ impl Reads {
     }
 
     /// On the leader, returns the position that a node must apply before it serves a read.
-    pub(crate) async fn read_index(&self, purpose: ReadPurpose) -> Result<Position, LeaderError> {
-        if purpose != ReadPurpose::WeakQuery {
-            return self.confirmed().await;
+    pub(crate) async fn read_index(
+        &self,
+        purpose: ReadPurpose,
+        at: ReadAt,
+    ) -> Result<Position, LeaderError> {
+        let mut position = match purpose {
+            ReadPurpose::WeakQuery => self.leased().await?,
+            _ => self.confirmed().await?,
+        };
+        // A read skips a chunked transaction that no other node can show; see `commit_notice`.
+        let phase = self
+            .cluster
+            .in_flight
+            .chunked_phase(log_id_of(position).leader_id);
+        if phase.is_some_and(|phase| phase == ChunkedPhase::Undecided || at == ReadAt::Leader)
+            && let Some(visible) = self.cluster.applied_state.state().fence.materialized()
+        {
+            position.index = position.index.min(visible.index);
         }
+        Ok(position)
+    }
+
+    /// The commit position, if this node holds the lease.
+    async fn leased(&self) -> Result<Position, LeaderError> {
         let committed = self.committed().await;
         let leased = self.leader_id_if_leased().map(|it| (it.term, it.node_id));
         committed

@@ -27,6 +27,7 @@ use tokio::task::AbortHandle;
 use super::addresses::Addresses;
 use super::append_feed::{AppendFeed, AwaitedIndex, InFlight};
 use super::append_frame;
+use super::commit_notice::CommitNotices;
 use super::heartbeats::{HeartbeatResult, Heartbeats};
 use super::invalid_message::InvalidMessage;
 use super::quorum::Quorum;
@@ -66,6 +67,7 @@ pub(crate) struct Network {
     pub(crate) heartbeat_interval: Duration,
     /// The duration of the leader's lease.
     pub(crate) lease: Duration,
+    pub(crate) commit_notices: Arc<CommitNotices>,
     pub(crate) window_bytes: usize,
     /// The highest index that a follower is waiting for.
     pub(crate) awaited: AwaitedIndex,
@@ -86,6 +88,7 @@ impl Network {
             raft_addr: node.raft_addr.clone(),
             snapshots: self.snapshots.clone(),
             lease: self.lease,
+            commit_notices: Arc::clone(&self.commit_notices),
             window_bytes: self.window_bytes,
             heartbeats: Heartbeats::new(self.heartbeat_interval, self.lease),
             awaited: self.awaited.clone(),
@@ -128,6 +131,7 @@ pub(crate) struct Link {
     raft_addr: String,
     snapshots: SnapshotSender,
     lease: Duration,
+    commit_notices: Arc<CommitNotices>,
     window_bytes: usize,
     heartbeats: Heartbeats,
     awaited: AwaitedIndex,
@@ -231,6 +235,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         if self.health.disk.has_resigned(request.vote.leader_id.term) {
             return Err(disk_hung());
         }
+        let request = self.commit_notices.restrict(request);
         let previous = request.prev_log_id;
         let exchange = self.tasks.adopt("heartbeat", self.heartbeat(&request));
         let exchange = async { exchange.await.map_err(protocol_error)? };
@@ -273,6 +278,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
                 awaited: self.awaited.clone(),
                 health: Arc::clone(&self.health),
             };
+            let notices = Arc::clone(&self.commit_notices);
+            let input = input.map(move |request| notices.restrict(request));
             let sender = tokio::spawn(self.tasks.adopt("send entries", feed.run(input)));
             let pipeline = Pipeline {
                 reader,

@@ -18,7 +18,7 @@ use crate::cluster::leadership_transfer::step_down;
 use crate::cluster::promote_member::promote;
 use crate::cluster::remove_member::remove_member;
 use crate::parts::peer_error::PeerError;
-use crate::parts::reads::{ReadIndexKey, ReadIndexRunner};
+use crate::parts::reads::{ReadAt, ReadIndexKey, ReadIndexRunner};
 use crate::parts::router::Route;
 use crate::peers::forward::{ForwardedReply, ForwardedRequest, Operation, OperationResult, Run};
 use crate::peers::large_results::Ticket;
@@ -135,7 +135,7 @@ impl Replica {
             Operation::Run(run) => self.serve(*run, timeout).await.map(OperationResult::Sql),
             Operation::ReadIndex(purpose) => {
                 self.restore.check_readable()?;
-                let position = self.reads.read_index(purpose).await?;
+                let position = self.reads.read_index(purpose, ReadAt::Follower).await?;
                 self.awaited.record(position.index);
                 Ok(OperationResult::Index(log_id_of(position).into()))
             }

@@ -31,6 +31,7 @@ use crate::parts::router::Router;
 use crate::parts::settings_leader::SettingsLeader;
 use crate::peers::addresses::Addresses;
 use crate::peers::append_feed::{AwaitedIndex, NAMED_WINDOW_BYTES, WINDOW_BYTES};
+use crate::peers::commit_notice::CommitNotices;
 use crate::peers::network::{Network, ReplyValidator};
 use crate::peers::probe::Prober;
 use crate::peers::quorum::Quorum;
@@ -423,6 +424,13 @@ impl<'a> Assembly<'a> {
                 false => WINDOW_BYTES,
             },
             lease: self.slot.options.election_timeout(),
+            commit_notices: CommitNotices::new(
+                &machine.in_flight,
+                &machine.applied_state,
+                &self.quorum,
+                &self.view,
+                self.slot.options.election_timeout(),
+            ),
             awaited: self.awaited.clone(),
             quorum: self.quorum.clone(),
             health: Arc::clone(&self.health),

@@ -511,7 +511,7 @@ async fn log_page(
 #[derive(Clone, Copy)]
 struct LeaderMessage {
     at: Instant,
-    committed: u64,
+    committed: Option<u64>,
 }
 
 impl LeaderMessage {
@@ -523,7 +523,7 @@ impl LeaderMessage {
             .record_contact(at, request.vote.leader_id);
         Self {
             at,
-            committed: request.leader_commit.map_or(0, |id| id.index),
+            committed: request.leader_commit.map(|id| id.index),
         }
     }
 

@@ -52,6 +52,15 @@ pub(crate) enum Signal {
     Wake,
 }
 
+/// How far a chunked proposal has come.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum ChunkedPhase {
+    /// No node shows the transaction yet.
+    Undecided,
+    /// SQLite is ending the transaction. Only this node's readers may already see it.
+    Decided,
+}
+
 /// The slot for this node's in-flight proposal. There is at most one at a time.
 #[derive(Default)]
 pub(crate) struct InFlight {
@@ -63,6 +72,7 @@ struct Proposal {
     leader: LeaderId,
     signals: mpsc::Sender<Signal>,
     decided: bool,
+    is_chunked: bool,
     settled: Vec<oneshot::Sender<()>>,
 }
 
@@ -75,6 +85,7 @@ impl InFlight {
             leader,
             signals,
             decided: false,
+            is_chunked: false,
             settled: Vec::new(),
         };
         let previous = self.current.lock().replace(proposal);
@@ -83,6 +94,26 @@ impl InFlight {
             "only one proposal is in flight at a time"
         );
         receiver
+    }
+
+    /// Records that the proposal has several chunks. Must precede the first of them.
+    pub(crate) fn mark_chunked(&self) {
+        if let Some(proposal) = self.current.lock().as_mut() {
+            proposal.is_chunked = true;
+        }
+    }
+
+    /// The phase of the chunked proposal that `leader` has in flight, if it has one.
+    pub(crate) fn chunked_phase(&self, leader: LeaderId) -> Option<ChunkedPhase> {
+        let current = self.current.lock();
+        let proposal = current
+            .as_ref()
+            .filter(|it| it.is_chunked && it.leader == leader)?;
+        Some(if proposal.decided {
+            ChunkedPhase::Decided
+        } else {
+            ChunkedPhase::Undecided
+        })
     }
 
     /// Sends [`Signal::Wake`] to the writer thread if a proposal is in flight.

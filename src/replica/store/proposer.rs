@@ -80,6 +80,7 @@ impl Proposer {
     /// Starts a chunked proposal. The caller sends the encoded chunks in order on the returned
     /// channel.
     pub(crate) fn begin(self: &Arc<Self>, sequence: u64, ticket: Ticket) -> mpsc::Sender<Bytes> {
+        self.in_flight.mark_chunked();
         let (chunks, queue) = mpsc::channel(1);
         self.tasks.spawn(
             "propose chunks",
@@ -94,7 +95,7 @@ impl Proposer {
         ticket: Ticket,
         mut chunks: mpsc::Receiver<Bytes>,
     ) {
-        let window = Arc::new(Semaphore::new(CHUNKS_IN_FLIGHT_MAX));
+        let window = Arc::new(Semaphore::new(CHUNKS_IN_FLIGHT_MAX.into()));
         let mut is_first = true;
         while let Some(chunk) = chunks.recv().await {
             tracing::trace!(sequence, "proposing a chunk");
@@ -144,6 +145,9 @@ impl Proposer {
             }
             is_first = false;
         }
+        // The followers were not told of the commit while this node applied the last chunk.
+        drop(window.acquire_many(CHUNKS_IN_FLIGHT_MAX.into()).await);
+        drop(ticket.consensus.raft().trigger().heartbeat().await);
     }
 
     /// Handles Raft's result for one chunk. Success is only counted, because `apply` releases the
@@ -192,4 +196,4 @@ fn is_lease_expired(outcome: &ClientWriteResult<TypeConfig>) -> bool {
 const LEASE_RETRY: Duration = Duration::from_millis(20);
 
 /// With chunks of at most 2 MiB, up to 8 MiB of a large transaction is in flight.
-const CHUNKS_IN_FLIGHT_MAX: usize = 4;
+const CHUNKS_IN_FLIGHT_MAX: u8 = 4;

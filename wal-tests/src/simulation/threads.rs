@@ -403,6 +403,9 @@ pub(super) fn sync() {
     wait_while(|speed| matches!(speed, DiskSpeed::SyncsHang | DiskSpeed::Hangs));
     let until = world(|world| {
         let speed = world.disks.get(&me.group.get()).copied();
+        if let Some(DiskSpeed::Delayed(delay)) = speed {
+            return world.now + u64::try_from(delay.as_nanos()).expect("a delay is short");
+        }
         let micros = match world.random.number_below(100) {
             _ if speed == Some(DiskSpeed::Slow) => 5_000 + world.random.number_below(50_000),
             _ if speed == Some(DiskSpeed::Crawls) => world.random.number_below(4_000_000),
@@ -487,6 +490,8 @@ pub enum DiskSpeed {
     Slow,
     /// Syncs take up to four seconds.
     Crawls,
+    /// Each sync takes this long.
+    Delayed(Duration),
     /// Syncs do not return.
     SyncsHang,
     /// Positional writes do not return, except those to the Raft log.

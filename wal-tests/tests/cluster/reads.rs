@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use replica::{
-    Level, RequestError, RequestKind, SqlRequest, SqlResponse, StatementResult, Value as Cell,
+    Freshness, Level, RequestError, RequestKind, SqlRequest, SqlResponse, StatementResult,
+    Value as Cell,
 };
-use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
+use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
 use wal_tests::links::Rule;
 use wal_tests::simulation::threads::DiskSpeed;
 use wal_tests::subprocess::simulated;
@@ -67,6 +68,80 @@ fn minority_partition_serves_no_linearizable_reads() {
     });
 }
 
+/// Whether the node serves a local read that may be two seconds old.
+fn is_fresh(cluster: &InProcessCluster, node: usize, strict: bool) -> bool {
+    let max = Duration::from_secs(2);
+    let mut read = SqlRequest::read(
+        request(&[READ], RequestKind::Query),
+        Level::None,
+        WAIT_TIMEOUT,
+    );
+    read.freshness = Some(Freshness { max, strict });
+    let pending = cluster.at(node, |node| async move { node.run(read).await });
+    cluster.outcome(pending).unwrap().reply.error.is_none()
+}
+
+#[test]
+fn leader_without_quorum_and_its_follower_become_stale() {
+    simulated(|| {
+        let (cluster, old, follower) = start(5);
+        let verdicts =
+            || [old, follower].map(|node| [false, true].map(|it| is_fresh(&cluster, node, it)));
+        for lost in [old, follower] {
+            cluster.cut_off(lost);
+        }
+        cluster.links().set_pair(old, follower, Rule::Open);
+        std::thread::sleep(Duration::from_secs(1));
+        assert_eq!(verdicts(), [[true; 2]; 2]);
+        std::thread::sleep(Duration::from_secs(2));
+        for _ in 0..20 {
+            assert_eq!(verdicts(), [[false; 2]; 2]);
+            std::thread::sleep(Duration::from_millis(250));
+        }
+        cluster.heal();
+        cluster.wait("fresh reads", |_| {
+            (verdicts() == [[true; 2]; 2])
+                .then_some(())
+                .ok_or(String::new())
+        });
+    });
+}
+
+#[test]
+fn reads_skip_a_chunked_transaction_until_the_leader_shows_it() {
+    simulated(|| {
+        let (cluster, leader, follower) = start(3);
+        let _ = cluster.commit(leader, &["CREATE TABLE large(v)"]);
+        let read = |node, level| {
+            cell(
+                &cluster
+                    .query(node, level, READ, Duration::from_millis(100))
+                    .unwrap(),
+            )
+        };
+        // The followers commit both chunks. The leader waits for its log, or then for its WAL.
+        for (before, speed) in [(0, DiskSpeed::SyncsHang), (1, DiskSpeed::WritesHang)] {
+            cluster.set_disk_speed(leader, speed);
+            let large = [
+                "INSERT INTO large VALUES(randomblob(3000000))",
+                "UPDATE counter SET n = n + 1",
+            ];
+            let pending = cluster.begin(leader, &large, WAIT_TIMEOUT);
+            std::thread::sleep(Duration::from_millis(700));
+            assert_eq!(read(follower, Level::None), Cell::Integer(before));
+            assert_eq!(read(leader, Level::Linearizable), Cell::Integer(before));
+            if speed == DiskSpeed::SyncsHang {
+                assert_eq!(read(follower, Level::Linearizable), Cell::Integer(before));
+            }
+            cluster.set_disk_speed(leader, DiskSpeed::Fast);
+            let _ = cluster.outcome(pending).unwrap();
+            for node in [leader, follower] {
+                assert_eq!(read(node, Level::Linearizable), Cell::Integer(before + 1));
+            }
+        }
+    });
+}
+
 #[test]
 fn linearizable_read_waits_for_slow_apply() {
     simulated(|| {
@@ -117,7 +192,7 @@ fn read_waits_for_minimum_index() {
         let (cluster, leader, follower) = start(3);
         let other = 3 - leader - follower;
         let read = |node: usize, level, index_min, timeout| {
-            let request = wal_tests::in_process::request(&[READ], RequestKind::Query);
+            let request = request(&[READ], RequestKind::Query);
             let read = SqlRequest {
                 index_min,
                 ..SqlRequest::read(request, level, timeout)
