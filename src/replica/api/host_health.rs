@@ -1,6 +1,6 @@
 //! The state of the threads that all databases of a host share.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -14,6 +14,8 @@ pub struct HostHealth {
     pub(super) disk_calls: DiskCalls,
     /// The first panic.
     panic: Mutex<Option<String>>,
+    /// Until when a large transaction explains a disk that responds late.
+    write_back_until: Mutex<Option<Instant>>,
     inline_reads: Mutex<usize>,
     inline_read_ended: Condvar,
 }
@@ -39,6 +41,17 @@ impl HostHealth {
             format!("A background job may have stopped, because {cause}."),
             "Restart the node, and report this bug with the backtrace in the node's log.",
         ))
+    }
+
+    /// Records that a large transaction may occupy the disk for `time` from now.
+    pub(crate) fn expect_write_back(&self, time: Duration) {
+        let mut until = self.write_back_until.lock();
+        *until = (*until).max(Some(Instant::now() + time));
+    }
+
+    /// Whether a large transaction of any database may still occupy the disk.
+    pub(crate) fn is_writing_back(&self) -> bool {
+        *self.write_back_until.lock() > Some(Instant::now())
     }
 
     /// Permits a query on the calling worker thread. Returns `None` if that could leave the runtime

@@ -22,6 +22,9 @@ pub(crate) fn raft_config(options: &DatabaseConfig) -> Result<Config, Error> {
         enable_leader_restore: Some(false),
         quorum_loss_probe_interval: Some(ms(options.election_timeout() * 2)),
         max_payload_entries: 512,
+        // Raft's core answers no heartbeat while this queue is full. Each commit takes a place, and
+        // a follower that applies a large transaction falls behind by thousands.
+        state_machine_channel_size: Some(1 << 16),
         // Snapshots and purges are driven by checkpoint records and log size: see `service::tasks`.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,

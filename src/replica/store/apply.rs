@@ -22,7 +22,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::applied_state::AppliedStateTracker;
 use super::chunks::StagedChunks;
-use super::disk_watch::SYNC_BYTES_PER_SECOND_MIN;
+use super::disk_watch::write_back_time;
 use super::gate::Origin;
 use super::hash_chain::{HashChain, RESTART_ADVICE};
 use super::in_flight::{Discard, InFlight};
@@ -91,7 +91,7 @@ impl StateMachine {
         // A large transaction loads the leader's disk more than the others, whichever node leads.
         // One that any disk writes within a second cannot explain a stall, however it is split.
         let transaction_bytes = self.chunks.as_ref().map_or(0, StagedChunks::expected_bytes);
-        let is_comparable = transaction_bytes < SYNC_BYTES_PER_SECOND_MIN;
+        let is_comparable = write_back_time(transaction_bytes).is_zero();
         let wait = is_comparable.then(|| self.health.disk.begin_log_wait(position.index));
         let durable = self.log.wait_durable(position).await;
         drop(wait);
@@ -353,7 +353,10 @@ impl StateMachine {
         let chunks = self.chunks.as_mut();
         let chunks =
             chunks.ok_or_else(|| io::Error::other("received a chunk without the first chunk"))?;
-        chunks.push(delta)
+        chunks.push(delta)?;
+        let time = write_back_time(chunks.expected_bytes());
+        self.health.host.expect_write_back(time);
+        Ok(())
     }
 
     async fn install(&mut self, snapshot: SnapshotData) -> io::Result<()> {

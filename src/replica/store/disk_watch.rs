@@ -41,8 +41,13 @@ impl CallAges {
     /// Looks at the pending calls, and publishes the verdict. Reads memory only.
     pub(crate) fn observe(&mut self, health: &Health) {
         let was_hung = health.disk.hung();
-        let (is_stalled, hung) = self.advance(health.disk.calls.pending());
-        let is_writer_late = self.observe_writer(&health.disk, is_stalled);
+        let (is_stalled, mut hung) = self.advance(health.disk.calls.pending());
+        let mut is_writer_late = self.observe_writer(&health.disk, is_stalled);
+        // Any call may queue behind a large transaction, and would do so on the next leader too.
+        if was_hung.is_none() && health.host.is_writing_back() {
+            hung = hung.and(self.older_than(WRITE_BACK_TIME_MAX));
+            is_writer_late = false;
+        }
         let verdict = Verdict {
             hung,
             is_writer_late,
@@ -98,6 +103,12 @@ fn sync_time(bytes: u64) -> Duration {
     Duration::from_secs(bytes / SYNC_BYTES_PER_SECOND_MIN)
 }
 
+/// How long a transaction of `bytes` may occupy the disk, which writes it four times: to a spool,
+/// the log, the WAL and the main file. Zero below 32 MiB.
+pub(super) fn write_back_time(bytes: u64) -> Duration {
+    WRITE_BACK_TIME_MAX.min(sync_time(bytes) * 4)
+}
+
 fn problem(target: DiskTarget) -> Problem {
     Problem::critical(
         format!(
@@ -114,8 +125,9 @@ pub const DISK_WATCH_INTERVAL: Duration = Duration::from_millis(250);
 const STALLED_AFTER: Duration = Duration::from_secs(1);
 /// A busy disk can take seconds for one sync. An election after this time still ends within 10 s.
 const HUNG_AFTER_MIN: Duration = Duration::from_secs(5);
+const WRITE_BACK_TIME_MAX: Duration = Duration::from_secs(30);
 /// A quarter of the throughput of a small cloud volume.
-pub(super) const SYNC_BYTES_PER_SECOND_MIN: u64 = 32 << 20;
+const SYNC_BYTES_PER_SECOND_MIN: u64 = 32 << 20;
 
 #[cfg(test)]
 mod tests {

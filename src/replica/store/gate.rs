@@ -15,6 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::applied_state::AppliedStateTracker;
 use super::disk_space::DiskSpace;
+use super::disk_watch::write_back_time;
 use super::hash_chain::HashChain;
 use super::in_flight::{Discard, InFlight, ProposalOutcome, Signal};
 use super::proposer::{Proposer, Ticket};
@@ -208,6 +209,8 @@ impl Gate for QuorumGate {
         let rows = row_units(self.0.settings.capture.pending_bytes(), page_size);
         let required = Reservation::of(pages as u64 + rows, page_size);
         let database_bytes = u64::from(page_count.0) * u64::from(page_size.bytes());
+        let time = write_back_time(pages as u64 * u64::from(page_size.bytes()));
+        self.1.host.expect_write_back(time);
         let ticket = self.0.state.lock().ticket.clone();
         // Without a batch, the commit is discarded.
         ticket.map_or(Ok(()), |it| it.consensus.reserve(required, database_bytes))
