@@ -41,7 +41,7 @@ use bytes::Buf as _;
 use mutants::Bug;
 use wal::{Checksum, DatabaseHash, PageCount, PageSize, Position, Salts};
 
-use super::disk_calls::{DiskTarget, disk_call};
+use super::disk_calls::{DiskTarget, disk_sync};
 use super::error::Error;
 use super::overlay::Overlay;
 use super::page_hashes::PageHashes;
@@ -408,7 +408,7 @@ fn replace(dir: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
         .mode(0o600)
         .open(&temporary)?;
     file.write_all(bytes)?;
-    disk_call(DiskTarget::Checkpoint, || file.sync_all())?;
+    disk_sync(DiskTarget::Checkpoint, 0, || file.sync_all())?;
     std::fs::rename(&temporary, path)?;
-    File::open(dir)?.sync_all()
+    disk_sync(DiskTarget::Checkpoint, 0, || File::open(dir)?.sync_all())
 }

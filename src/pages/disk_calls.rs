@@ -10,8 +10,11 @@ use std::cell::RefCell;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Instant;
 
 use parking_lot::Mutex;
+
+use super::sync_latency::SyncLatency;
 
 /// What a call to the disk works on.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -52,6 +55,7 @@ pub struct PendingCall {
 struct Threads {
     slots: Vec<(u64, Weak<Slot>)>,
     last_number: u64,
+    sync_latency: SyncLatency,
 }
 
 /// The state of one thread, which only that thread changes.
@@ -127,6 +131,12 @@ impl DiskCalls {
         self.scope(|| disk_call(target, call))
     }
 
+    /// The latency of the syncs of all databases.
+    #[must_use]
+    pub fn sync_latency(&self) -> SyncLatency {
+        self.threads.lock().sync_latency
+    }
+
     /// The calls that have not returned.
     #[must_use]
     pub fn pending(&self) -> Vec<PendingCall> {
@@ -173,10 +183,18 @@ impl Drop for OuterOwner {
     }
 }
 
-/// Like [`disk_call`], for a sync that may have to write back up to `bytes`.
+/// Like [`disk_call`], for a sync that may have to write back up to `bytes`. With 0, which
+/// stands for a small amount, the sync also counts for the [`SyncLatency`].
 pub fn disk_sync<T>(target: DiskTarget, bytes: u64, sync: impl FnOnce() -> T) -> T {
     with_slot(|slot| slot.bytes.store(bytes, Ordering::Relaxed));
+    let started = Instant::now();
     let result = disk_call(target, sync);
+    let took = started.elapsed();
+    // Only a sync of the log is sure to reach the disk, so no other proves that the disk is fast.
+    if bytes == 0 && (target == DiskTarget::Log || took >= SyncLatency::SLOW) {
+        let threads = DiskCalls::of_this_thread().threads;
+        threads.lock().sync_latency.record(started, took);
+    }
     with_slot(|slot| slot.bytes.store(0, Ordering::Relaxed));
     result
 }

@@ -9,7 +9,8 @@
 //! | `promote_member`, `remove_member`, `reaping` | other membership changes |
 //! | `set_members` | membership changes in the group of a named database |
 //! | `leadership_transfer` | stepping down in favor of another voter |
-//! | `resignation` | giving up leadership while the disk hangs |
+//! | `election` | standing for election |
+//! | `resignation`, `slow_disk` | giving up leadership while the disk hangs or is slow |
 //! | `error` | errors of membership changes and leadership transfer |
 //! | `recover_cluster`, `rebuild_tasks` | recovery from the loss of quorum or of local data |
 //! | `validation` | validation of incoming Raft messages |
@@ -45,6 +46,7 @@ pub(crate) mod rounds;
 pub(crate) mod scrub;
 pub(crate) mod search;
 pub(crate) mod set_members;
+pub(crate) mod slow_disk;
 mod split_brain;
 pub(crate) mod validation;
 
@@ -57,6 +59,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use add_member::MemberChanges;
+use election::Candidacy;
 use leader_contact::LeaderContact;
 use membership::Membership;
 use monitor::LeaderView;
@@ -116,6 +119,7 @@ pub(crate) struct Cluster {
     pub(crate) addresses: Arc<Addresses>,
     /// When this node last heard from the leader.
     pub(crate) contact: LeaderContact,
+    pub(crate) candidacy: Candidacy,
     /// This node's disk space accounting.
     pub(crate) disk_space: Arc<DiskSpace>,
     /// The last reported progress of the other members.

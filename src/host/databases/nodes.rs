@@ -21,6 +21,7 @@ pub(crate) struct Node {
     pub(crate) member: MemberStatus,
     /// Whether it has replied to the last poll. It is presumed to until the first has ended.
     pub(crate) is_reachable: bool,
+    pub(crate) has_slow_disk: bool,
     pub(crate) report: Arc<Report>,
 }
 
@@ -38,6 +39,10 @@ impl NodeList {
         self.0
             .get(name)
             .is_some_and(|it| it.is_reachable && !it.report.has_disk_problem)
+    }
+
+    pub(crate) fn has_slow_disk(&self, name: &str) -> bool {
+        self.0.get(name).is_some_and(|it| it.has_slow_disk)
     }
 
     /// The number of replicas of each database. One wrong flag must not remove any.
@@ -75,6 +80,7 @@ impl NodeList {
             (
                 !self.is_reachable(name),
                 !self.is_healthy(name),
+                self.has_slow_disk(name),
                 uuid.hash_with(name),
             )
         });
@@ -127,6 +133,7 @@ impl Nodes {
                 (
                     member.name.clone(),
                     Node {
+                        has_slow_disk: self.default.group().has_slow_disk(member.raft_id),
                         member,
                         is_reachable,
                         report,

@@ -10,10 +10,11 @@
 //!
 //! A request that has waited for one of the locks then wakes the group again.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{maybe_done, try_join_all};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
@@ -115,7 +116,11 @@ pub(crate) async fn lead(
         archived: (database.monitor().status().archive).map(|it| (it.url, it.index)),
     };
     database.admin().compact().await;
-    let lock = context.replicas.close(lock, decision.is_settled).await;
+    // On a slow disk the close outlasts the lease, and the followers would elect another leader.
+    let mut closing = pin!(maybe_done(
+        context.replicas.close(lock, decision.is_settled)
+    ));
+    let _ = timeout(database.config().election_timeout() / 2, &mut closing).await;
     let mut replies = Vec::new();
     for (_, mut writer, reader) in followers.into_iter().flatten() {
         // A follower that misses this closes once it has had no leader for a while.
@@ -123,7 +128,8 @@ pub(crate) async fn lead(
         writer.finish();
         replies.push(reader);
     }
-    drop(lock);
+    closing.as_mut().await;
+    drop(closing.take_output());
     for mut reader in replies {
         // Dropping the stream earlier would cancel the follower's side.
         drop(timeout(DECISION_TIMEOUT, reader.next()).await);
@@ -205,5 +211,5 @@ pub(crate) async fn follow(
 
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(3);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Clients wait this long if the leader's disk hangs while it closes.
+/// Clients wait this long if the leader stops before it has decided.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(4);

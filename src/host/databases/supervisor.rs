@@ -83,7 +83,7 @@ pub(crate) fn enforce_catalog(context: &Arc<Context>) {
         let must_close = (is_withdrawn && has_clients) || failure.is_some();
         if must_close && !std::mem::replace(&mut state.is_closed, true) {
             let (owned, replica) = (Arc::clone(context), Arc::clone(&replica));
-            let closing = async move { close_alone(&owned, &replica, |_| true).await };
+            let closing = async move { close_alone(&owned, &replica, |_, _| true).await };
             context.tasks.spawn("close a replica", closing);
         }
     }
@@ -93,11 +93,11 @@ pub(crate) fn enforce_catalog(context: &Arc<Context>) {
 async fn close_alone(
     context: &Context,
     replica: &Arc<OpenReplica>,
-    may_close: fn(&OpenReplica) -> bool,
+    may_close: fn(&Context, &OpenReplica) -> bool,
 ) {
     let lock = context.replicas.lock(replica.key).await;
     let open = context.replicas.get(replica.key);
-    if open.is_some_and(|it| Arc::ptr_eq(&it, replica)) && may_close(replica) {
+    if open.is_some_and(|it| Arc::ptr_eq(&it, replica)) && may_close(context, replica) {
         drop(context.replicas.close_alone(lock).await);
     }
 }
@@ -165,7 +165,9 @@ fn spread_leaders(context: &Context, open: &[Arc<OpenReplica>], nodes: &NodeList
     let leads_fewer = |name: &str| {
         let report = nodes.0.get(name).map(|it| &it.report);
         report.is_some_and(|it| {
-            !it.has_disk_problem && it.leaders.saturating_mul(3) / 2 + LEADERS_MARGIN < count
+            !it.has_disk_problem
+                && !nodes.has_slow_disk(name)
+                && it.leaders.saturating_mul(3) / 2 + LEADERS_MARGIN < count
         })
     };
     for replica in led.filter(|it| it.moving.try_lock().is_ok() && context.is_published(it.key)) {
@@ -216,7 +218,7 @@ fn close_idle(context: &Arc<Context>, mut open: Vec<Arc<OpenReplica>>) {
         } else {
             Reason::Idle
         };
-        (is_evicted || is_due || is_orphan(&replica)).then_some((replica, reason))
+        (is_evicted || is_due || is_orphan(context, &replica)).then_some((replica, reason))
     });
     for (replica, reason) in attempts.take(CLOSES_MAX.saturating_sub(running)) {
         replica.state.lock().next_attempt = None;
@@ -234,7 +236,7 @@ fn close_idle(context: &Arc<Context>, mut open: Vec<Arc<OpenReplica>>) {
 
 async fn try_to_close(context: &Arc<Context>, replica: &Arc<OpenReplica>, reason: Reason) {
     match (replica.database.monitor().leader_elsewhere(), reason) {
-        _ if is_orphan(replica) => close_alone(context, replica, is_orphan).await,
+        _ if is_orphan(context, replica) => close_alone(context, replica, is_orphan).await,
         (Ok(None), _) => drop(sleep::lead(context, replica, reason).await),
         (Ok(Some(leader)), Reason::Evicted(idle_min)) => {
             let request = Request::Evict(replica.key, idle_min);
@@ -252,19 +254,32 @@ async fn try_to_close(context: &Arc<Context>, replica: &Arc<OpenReplica>, reason
 }
 
 /// Whether the replica is unused, and no leader will tell it to close.
-fn is_orphan(replica: &OpenReplica) -> bool {
+fn is_orphan(context: &Context, replica: &OpenReplica) -> bool {
+    // Closing a replica during a slow election would make the group start over.
+    let is_slow = context
+        .nodes
+        .list()
+        .0
+        .values()
+        .any(|it| it.is_reachable && it.has_slow_disk);
+    let leaderless_max = if is_slow {
+        SLOW_WAKE_TIME
+    } else {
+        LEADER_TIMEOUT / 2
+    };
     let led_at = replica.state.lock().led_at;
-    led_at.elapsed() > LEADER_TIMEOUT / 2
+    led_at.elapsed() > leaderless_max
         && replica
             .idle_for()
             .is_some_and(|it| it > INSPECTION_INTERVAL)
 }
 
 /// These fail for a whole node, and the default database reports them.
-const NODE_CHECKS: [Check; 9] = [
+const NODE_CHECKS: [Check; 10] = [
     Check::ArchiveConfig,
     Check::AutoBackupConfig,
     Check::Clock,
+    Check::DiskSlow,
     Check::DiskSpace,
     Check::Leader,
     Check::Memory,
@@ -274,6 +289,8 @@ const NODE_CHECKS: [Check; 9] = [
 ];
 const NO_LEADER_REMEDY: &str = "Check that a majority of its nodes is running, and that they have \
                                 not reached -database-max-open.";
+/// Opening the replicas and electing a leader takes up to 20 syncs.
+const SLOW_WAKE_TIME: Duration = Duration::from_secs(60);
 const INTERVAL: Duration = Duration::from_millis(100);
 const INSPECTION_INTERVAL: Duration = Duration::from_secs(1);
 /// Each close syncs several files on every replica.

@@ -33,6 +33,18 @@ impl Log {
         submitted.map_err(LogError::into_io)
     }
 
+    /// Has an idle log write its vote again, which changes nothing but measures the disk.
+    pub async fn probe_disk(&self) -> io::Result<()> {
+        let (sender, synced) = oneshot::channel();
+        self.submit(|state| {
+            let record = state.table.metadata.vote.map(Record::Vote);
+            state.submit(record, Completion::Caller(sender));
+            Ok(())
+        })?;
+        let synced = synced.await.unwrap_or(Err(LogError::Closed));
+        synced.map_err(LogError::into_io)
+    }
+
     /// Reads entries. Uses the blocking thread pool if any entry is not cached.
     async fn read(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let plan = self.shared.lock().table.plan(start, end, bytes_max);

@@ -59,6 +59,8 @@ checks! {
     DiskSpace = "disk_space",
     /// An operation on the data directory does not return.
     DiskHung = "disk_hung",
+    /// Syncs have been slow for several seconds.
+    DiskSlow = "disk_slow",
     /// Statements have failed for lack of memory or spill space, or memory is almost exhausted.
     Memory = "memory",
     /// Checkpoints are blocked.

@@ -84,6 +84,16 @@ impl DiskHealth {
         self.is_stalled.load(Ordering::Acquire)
     }
 
+    /// Whether most syncs of this host have been slow for several seconds.
+    pub(crate) fn is_slow(&self) -> bool {
+        self.calls.sync_latency().is_slow()
+    }
+
+    /// The time that a timeout should allow for each sync that it includes.
+    pub(crate) fn sync_time(&self) -> Duration {
+        self.calls.sync_latency().latest().min(SYNC_TIME_MAX)
+    }
+
     /// What the hung call works on, if there is one. The log takes precedence.
     pub(crate) fn hung(&self) -> Option<DiskTarget> {
         self.is_stalled()
@@ -159,4 +169,6 @@ impl DiskHealth {
     }
 }
 
+/// A longer sync was a hang, which says nothing about the next one.
+const SYNC_TIME_MAX: Duration = Duration::from_secs(4);
 const HUNG_WAIT: Duration = Duration::from_secs(1);

@@ -382,7 +382,7 @@ async fn withdraw(cluster: &Cluster) {
         return;
     }
     // Otherwise the node would request votes forever.
-    cluster.raft.runtime_config().elect(false);
+    cluster.candidacy.withdraw();
     if cluster.options.stops_when_removed
         && let Err(error) = cluster.raft.shutdown().await
     {

@@ -59,7 +59,11 @@ impl LeaderContact {
     /// Records the arrival of a message from a node that claims to be the leader. Called before the
     /// message is processed, because processing waits for the disk.
     pub(crate) fn record_contact(&self, at: Instant, from: LeaderId) {
-        self.0.lock().arrived = Some((at, from));
+        let mut state = self.0.lock();
+        // A deposed leader must not hide the messages of its successor.
+        if state.arrived.is_none_or(|(_, last)| last <= from) {
+            state.arrived = Some((at, from));
+        }
     }
 
     /// Returns the sender of the last message, whether or not Raft has processed it.

@@ -68,7 +68,7 @@ pub(crate) async fn step_down(
 /// follows.
 pub(crate) async fn transfer_leadership_on_shutdown(cluster: &Arc<Cluster>) {
     // Even if the transfer fails, a node that is shutting down must not start an election.
-    cluster.raft.runtime_config().elect(false);
+    cluster.candidacy.withdraw();
     let me = cluster.membership.raft_id();
     let config = membership(&cluster.raft);
     let mut successors = config.voter_ids().filter(|voter| *voter != me);
@@ -83,7 +83,7 @@ pub(crate) async fn transfer_leadership_on_shutdown(cluster: &Arc<Cluster>) {
 }
 
 /// Returns the Raft id of the named voter, or of the best successor: responsive voters first,
-/// then those whose disk responds, then by the longest matching log.
+/// then those whose disk responds and is fast, then by the longest matching log.
 fn successor(cluster: &Cluster, to: Option<&str>) -> Result<u64, StepDownError> {
     let me = cluster.membership.raft_id();
     let config = membership(&cluster.raft);
@@ -105,7 +105,8 @@ fn successor(cluster: &Cluster, to: Option<&str>) -> Result<u64, StepDownError> 
         .max_by_key(|voter| {
             let at = matched.get(voter).copied().unwrap_or(0);
             let is_stalled = cluster.progress.is_disk_stalled(*voter);
-            (cluster.is_responsive(*voter), !is_stalled, at)
+            let is_slow = cluster.progress.is_disk_slow(*voter);
+            (cluster.is_responsive(*voter), !is_stalled, !is_slow, at)
         });
     best.ok_or(StepDownError::NoSuccessor)
 }
@@ -162,7 +163,9 @@ async fn transfer_to(
     timeout: Duration,
 ) -> Result<(), StepDownError> {
     let disk = &cluster.health.disk;
-    let transferred = match disk.is_stalled() {
+    // A slow disk often looks stalled, but it lets the in-flight proposal finish.
+    let is_stuck = disk.hung().is_some() || (disk.is_stalled() && !disk.is_slow());
+    let transferred = match is_stuck {
         true => resign(cluster).await,
         false => match transfer(cluster, name.as_deref(), timeout).await {
             // The in-flight proposal is waiting for this node's disk.
@@ -229,7 +232,8 @@ async fn transfer(
     };
     let mut pause = WritePause::new(cluster, term);
     finish_transaction(cluster, deadline).await;
-    let pause_deadline = deadline.min(Instant::now() + WRITE_PAUSE_MAX);
+    let pause_max = WRITE_PAUSE_MAX + cluster.health.disk.sync_time() * 2;
+    let pause_deadline = deadline.min(Instant::now() + pause_max);
     while cluster.in_flight.is_active() || behind(0) {
         if Instant::now() > pause_deadline || !cluster.raft.is_leader() {
             return Err(StepDownError::CatchUpTimeout);
@@ -237,6 +241,7 @@ async fn transfer(
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     pause.kept = true;
+    cluster.contact.record_transfer();
     tracing::info!(successor = cluster.name_of(to), "transferring leadership");
     let triggered = cluster.raft.trigger().transfer_leader(to).await;
     triggered.map_err(Box::new)?;

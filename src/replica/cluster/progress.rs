@@ -18,6 +18,7 @@ use crate::api::MemberStatus;
 use crate::api::Progress;
 use crate::api::blocking::blocking;
 use crate::api::call::{call, request};
+use crate::api::checks::Check;
 use crate::api::health_report::HealthReport;
 use crate::api::timers::Timer;
 use crate::store::disk_space::PURGE_TIMEOUT;
@@ -125,6 +126,16 @@ impl MembersProgress {
     pub(super) fn is_disk_stalled(&self, id: u64) -> bool {
         self.of(id)
             .is_some_and(|polled| polled.progress.is_disk_stalled)
+    }
+
+    /// Returns whether a member last reported a slow disk.
+    pub(crate) fn is_disk_slow(&self, id: u64) -> bool {
+        let mut problems = self
+            .health(id)
+            .report
+            .into_iter()
+            .flat_map(|it| it.problems);
+        problems.any(|(check, _)| check == Check::DiskSlow.name())
     }
 
     /// Returns the other members that replied to the last poll, and whose disks responded.

@@ -13,9 +13,11 @@ pub(crate) fn raft_config(options: &DatabaseConfig) -> Result<Config, Error> {
     let config = Config {
         cluster_name: "wallaby".to_owned(),
         heartbeat_interval: ms(options.heartbeat()),
-        // The minimum limits vote requests, and the maximum is the lease: see `election`.
+        // The minimum limits a leadership transfer, and the maximum is the lease.
         election_timeout_min: ms(options.election_timeout() * 7 / 8),
         election_timeout_max: ms(options.election_timeout()),
+        // The module `election` starts the elections.
+        enable_elect: false,
         enable_pre_vote: Some(true),
         // A restarted leader must win a new election. Leadership then implies a new term, and
         // applying the first entry of that term proves that all earlier entries are applied.

@@ -18,7 +18,8 @@ use openraft::async_runtime::WatchReceiver as _;
 
 use super::Cluster;
 use super::error::StepDownError;
-use crate::store::members::membership;
+use super::slow_disk::is_clearly_faster;
+use crate::store::members::{is_quorum, membership};
 use raft::TypeConfig;
 
 /// Resigns whenever this node leads with a hung disk or a late writer. Never returns.
@@ -82,13 +83,13 @@ pub(super) fn next_leader(cluster: &Cluster, term: u64) -> Option<u64> {
 }
 
 /// The node to which requests are sent. Raft cannot follow a new leader before it has saved the
-/// vote, so a node with a stalled disk goes by the messages that arrive.
+/// vote, so meanwhile the node goes by the messages that arrive.
 pub(crate) fn known_leader(cluster: &Cluster, metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
     let (disk, voted) = (&cluster.health.disk, metrics.vote.leader_id);
     let has_resigned = metrics.current_leader == Some(metrics.id) && disk.has_resigned(voted.term);
-    if (has_resigned || disk.is_stalled())
-        && let Some(sender) = cluster.contact.last_sender()
-        && sender.term > voted.term
+    if let Some(sender) = cluster.contact.last_sender()
+        && (sender, true) > (voted, metrics.vote.committed)
+        && (has_resigned || disk.is_stalled() || disk.is_slow())
     {
         return Some(sender.node_id);
     }
@@ -114,11 +115,12 @@ fn has_healthy_majority(cluster: &Cluster) -> bool {
     let indirect = reports
         .flat_map(|report| report.healthy_peers)
         .filter(|id| progress.health(*id).is_unreachable);
-    let healthy: BTreeSet<u64> = indirect.chain(direct.iter().copied()).collect();
-    let is_majority =
-        |voters: &BTreeSet<u64>| 2 * voters.intersection(&healthy).count() > voters.len();
-    let config = membership(&cluster.raft);
-    config.get_joint_config().iter().all(is_majority)
+    let mut healthy: BTreeSet<u64> = indirect.chain(direct.iter().copied()).collect();
+    if cluster.health.disk.hung().is_none() {
+        // The writer is only late, as that of an equally slow successor would be.
+        healthy.retain(|id| !progress.is_disk_slow(*id) || is_clearly_faster(cluster, *id));
+    }
+    is_quorum(&membership(&cluster.raft), &healthy)
 }
 
 /// Allows for the lease and several rounds of voting.

@@ -76,6 +76,16 @@ impl<'a> Group<'a> {
         replica.is_some_and(|replica| election::has_leader(&replica.cluster))
     }
 
+    /// Whether the member with this Raft id is known to have a slow disk.
+    #[must_use]
+    pub fn has_slow_disk(self, raft_id: u64) -> bool {
+        if raft_id == self.raft_id() {
+            return self.slot.health.disk.is_slow();
+        }
+        let replica = self.slot.cell.get();
+        replica.is_some_and(|replica| replica.cluster.progress.is_disk_slow(raft_id))
+    }
+
     /// The term in which this replica is the leader and ready for writes.
     #[must_use]
     pub fn leading_term(self) -> Option<u64> {
@@ -140,7 +150,6 @@ impl<'a> Group<'a> {
         if let Some(replica) = self.slot.cell.get()
             && let Some(vote) = replica.cluster.log.vote()
             && vote.leader_id.node_id != self.raft_id()
-            && replica.cluster.contact.last_sender().is_none()
         {
             let ending = election::end_lease(replica.cluster.raft.clone(), vote);
             replica.cluster.tasks.spawn("end the lease", ending);
@@ -150,8 +159,7 @@ impl<'a> Group<'a> {
     /// Stands for election after `delay`, unless a leader appears. Returns at once.
     pub fn campaign(self, delay: Duration) {
         if let Some(replica) = self.slot.cell.get() {
-            let campaign = election::campaign(replica.cluster.clone(), delay);
-            replica.cluster.tasks.spawn("campaign", campaign);
+            replica.cluster.candidacy.begin_after(delay);
         }
     }
 

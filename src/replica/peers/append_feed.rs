@@ -38,6 +38,7 @@ impl AwaitedIndex {
 /// An unacknowledged append request. It holds its share of the window until it is dropped.
 pub(crate) struct InFlight {
     pub(crate) bytes: usize,
+    pub(crate) has_entries: bool,
     pub(crate) leader: LeaderId,
     /// The highest log id that the reply may acknowledge.
     pub(crate) last: Option<LogId>,
@@ -85,6 +86,7 @@ impl AppendFeed {
                 .add(NodeCounter::AppendBytesSent, length as u64);
             let in_flight = InFlight {
                 bytes: weight,
+                has_entries: !request.entries.is_empty(),
                 leader: request.vote.leader_id,
                 last: append_frame::last(&request),
                 sent: Instant::now(),

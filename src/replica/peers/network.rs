@@ -152,7 +152,7 @@ impl Link {
         &self,
         wrap: fn(VoteMessage) -> C,
         request: VoteRequest<TypeConfig>,
-        option: &RPCOption,
+        timeout: Duration,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         if self.health.disk.hung().is_some() {
             return Err(disk_hung());
@@ -163,7 +163,7 @@ impl Link {
             last_log_id: request.last_log_id.map(Into::into),
             leadership_transfer: request.leadership_transfer_from.is_some(),
         });
-        let reply = call(&self.peer(), &message, option.hard_ttl()).await;
+        let reply = call(&self.peer(), &message, timeout).await;
         let VoteResult {
             vote,
             granted,
@@ -306,7 +306,9 @@ impl RaftNetworkV2<TypeConfig> for Link {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request_vote(|message| message, request, &option).await
+        // The voter replies only after it has saved the vote.
+        let timeout = option.hard_ttl() + APPEND_TIMEOUT;
+        self.request_vote(|message| message, request, timeout).await
     }
 
     async fn pre_vote(
@@ -314,7 +316,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request_vote(PreVote, request, &option).await
+        self.request_vote(PreVote, request, option.hard_ttl()).await
     }
 
     async fn full_snapshot(
@@ -381,6 +383,7 @@ impl Pipeline {
             }
         };
         let (leader, last, sent) = (in_flight.leader, in_flight.last, in_flight.sent);
+        let has_entries = in_flight.has_entries;
         drop(in_flight);
         let reply = wire::decode(&reply);
         if let Ok(reply) = &reply
@@ -390,6 +393,9 @@ impl Pipeline {
         }
         if let Ok(AppendReply::Conflict(_) | AppendReply::Matching(_)) = reply {
             self.quorum.acknowledged(self.target, leader, sent);
+        }
+        if has_entries && matches!(reply, Ok(AppendReply::Matching(_))) {
+            self.quorum.record_append_time(self.target, sent.elapsed());
         }
         Some(match reply {
             Ok(AppendReply::Conflict(id)) => Ok(Err(conflict(id.into()))),

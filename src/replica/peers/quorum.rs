@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::watch;
@@ -34,16 +34,32 @@ pub(crate) enum QuorumError {
 pub(crate) struct Quorum(Arc<watch::Sender<Acknowledged>>);
 
 #[derive(Default)]
-struct Acknowledged(BTreeMap<u64, (LeaderId, Instant)>);
+struct Acknowledged {
+    requests: BTreeMap<u64, (LeaderId, Instant)>,
+    append_times: BTreeMap<u64, Duration>,
+}
 
 impl Quorum {
     /// Records that `peer` accepted a request that this node sent at `sent` as `leader`.
     pub(crate) fn acknowledged(&self, peer: u64, leader: LeaderId, sent: Instant) {
         self.0.send_modify(|acknowledged| {
-            let last = acknowledged.0.entry(peer).or_insert((leader, sent));
+            let last = acknowledged.requests.entry(peer).or_insert((leader, sent));
             // Heartbeats and appends use different lanes, so replies can arrive out of order.
             *last = (*last).max((leader, sent));
         });
+    }
+
+    /// Records that `peer` has acknowledged entries `time` after they were sent.
+    pub(crate) fn record_append_time(&self, peer: u64, time: Duration) {
+        self.0.send_if_modified(|acknowledged| {
+            acknowledged.append_times.insert(peer, time);
+            false
+        });
+    }
+
+    /// Returns how long `peer` last took to acknowledge entries, which includes its sync.
+    pub(crate) fn append_time(&self, peer: u64) -> Option<Duration> {
+        self.0.borrow().append_times.get(&peer).copied()
     }
 
     /// Returns the last time at which a quorum is known to have accepted `leader`, if any.
@@ -57,7 +73,7 @@ impl Quorum {
 
     /// Returns when `leader` sent the last request that `peer` has accepted.
     pub(crate) fn last_acknowledged_by(&self, peer: u64, leader: LeaderId) -> Option<Instant> {
-        let (of, sent) = *self.0.borrow().0.get(&peer)?;
+        let (of, sent) = *self.0.borrow().requests.get(&peer)?;
         (of == leader).then_some(sent)
     }
 
@@ -97,7 +113,7 @@ impl Quorum {
 impl Acknowledged {
     fn last_acknowledged(&self, leader: LeaderId, config: &Membership) -> Option<Instant> {
         let now = Instant::now();
-        let last_acknowledged = |peer: &u64| match self.0.get(peer) {
+        let last_acknowledged = |peer: &u64| match self.requests.get(peer) {
             _ if *peer == leader.node_id => Some(now),
             Some((of, sent)) if *of == leader => Some(*sent),
             _ => None,
@@ -122,8 +138,6 @@ fn majority_time(
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use raft::Member;
 

@@ -14,6 +14,7 @@ use crate::api::idempotency_key::KeyGenerator;
 use crate::api::tasks::Tasks;
 use crate::cluster::Cluster;
 use crate::cluster::add_member::MemberChanges;
+use crate::cluster::election::Candidacy;
 use crate::cluster::leader_contact::LeaderContact;
 use crate::cluster::progress::MembersProgress;
 use crate::cluster::raft_config::raft_config;
@@ -272,6 +273,7 @@ impl<'a> Assembly<'a> {
             member_changes,
             addresses: Arc::clone(&self.addresses),
             contact: LeaderContact::default(),
+            candidacy: Candidacy::new(self.slot.options.election_timeout()),
             disk_space: Arc::clone(&self.slot.disk_space),
             progress: MembersProgress::default(),
             transfer_term: AtomicU64::new(0),

@@ -19,6 +19,7 @@ use crate::api::blocking::{blocking, blocking_in_place};
 use crate::api::call::{Call as _, INLINE_BYTES_MAX, Incoming, Kind, Rejection};
 use crate::api::counters::NodeCounter;
 use crate::api::health_report::HealthReport;
+use crate::cluster::election;
 use crate::cluster::progress::{ProgressReport, ProgressRequest};
 use crate::cluster::recent::{SamplesRequest, serve_events};
 use crate::parts::changes::log_page::{LogPage, PageRequest};
@@ -393,8 +394,12 @@ impl PeerHandler {
         // The message does not name the leader that is handing over. Its successor stands in the
         // next term, so a delayed request cannot override the lease of a later term's leader.
         request.leadership_transfer_from = replica.cluster.log.vote().filter(|own| {
-            message.leadership_transfer && own.leader_id.term + 1 == vote.leader_id.term
+            message.leadership_transfer
+                && own.leader_id.term.checked_add(1) == Some(vote.leader_id.term)
         });
+        if request.leadership_transfer_from.is_none() && election::is_leased(&replica.cluster) {
+            return Err(Rejection::declined("the node follows a leader"));
+        }
         let result = if is_pre_vote {
             raft.pre_vote(request).await
         } else {

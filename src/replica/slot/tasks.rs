@@ -8,7 +8,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use crate::api::timers::Timer;
 use crate::cluster::reaping::reap;
 use crate::cluster::{
-    disk_monitor, election, monitor, progress, rebuild_tasks, recent, resignation, scrub,
+    disk_monitor, election, monitor, progress, rebuild_tasks, recent, resignation, scrub, slow_disk,
 };
 use crate::parts::maintenance::purge;
 use crate::parts::{health, holder, restore};
@@ -54,7 +54,7 @@ pub(crate) fn start(replica: &Arc<Replica>, origin: Origin, was_closed: bool) {
     tasks.spawn("expire spools", expire_snapshot_spools(whole()));
     tasks.spawn("watch log", watch_log(whole()));
     tasks.spawn("watch Raft", watch_raft(whole()));
-    tasks.spawn("watch lease", election::watch_lease(cluster()));
+    tasks.spawn("stand for election", election::run(cluster()));
     tasks.spawn("watch leader", monitor::watch_leader(cluster(), users()));
     tasks.spawn("finish member changes", member_changes.finish_changes());
     tasks.spawn("poll members", progress::poll_members(cluster()));
@@ -64,10 +64,16 @@ pub(crate) fn start(replica: &Arc<Replica>, origin: Origin, was_closed: bool) {
     );
     tasks.spawn("watch disk space", disk_monitor::run(cluster()));
     tasks.spawn("resign", resignation::run(cluster()));
+    tasks.spawn("hand over", slow_disk::hand_over(cluster()));
     tasks.spawn("stop Raft", stop_raft_on_failure(whole()));
     if !replica.cluster.options.is_named {
         tasks.spawn("save members", rebuild_tasks::persist_members(cluster()));
         tasks.spawn("watch peers", monitor::watch_peers(cluster(), users()));
+        let (health, log) = (
+            Arc::clone(&replica.cluster.health),
+            replica.cluster.log.clone(),
+        );
+        tasks.spawn("report a slow disk", slow_disk::report(health, log));
         tasks.spawn("reap", reap(cluster()));
         tasks.spawn("connect", keep_connections(whole()));
         let events = || Arc::clone(&replica.authorizer.events);

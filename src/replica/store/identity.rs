@@ -29,6 +29,7 @@ use crate::api::config::DatabaseConfig;
 use crate::api::config::NodeConfig;
 use crate::api::error::{Error, REBUILD};
 use mutants::{self, Bug};
+use pages::{DiskTarget, disk_sync};
 use raft::{Member, Role};
 use transport::DatabaseId;
 use wal::ClusterId;
@@ -206,7 +207,7 @@ pub(crate) fn write_durably(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), 
         options.write(true).create(true).truncate(true).mode(0o600);
         let mut file = options.open(&temporary)?;
         file.write_all(bytes)?;
-        file.sync_all()?;
+        disk_sync(DiskTarget::Directory, 0, || file.sync_all())?;
         fs::rename(&temporary, &path)?;
         File::open(dir)?.sync_all()
     };

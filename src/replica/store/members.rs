@@ -53,6 +53,12 @@ pub(crate) fn membership(raft: &Raft) -> Membership {
     config.membership().clone()
 }
 
+/// Whether `nodes` includes a majority of each voter set.
+pub(crate) fn is_quorum(config: &Membership, nodes: &BTreeSet<u64>) -> bool {
+    let mut sets = config.get_joint_config().iter();
+    sets.all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
+}
+
 /// The voters, or an empty set while a joint configuration is in effect.
 pub(crate) fn stable_voters(config: &Membership) -> BTreeSet<u64> {
     match &config.get_joint_config()[..] {

@@ -236,7 +236,7 @@ impl IncomingPages {
         let finalize = || -> io::Result<()> {
             self.file.write_all_at(&trailer, end)?;
             self.file.set_len(end + trailer.len() as u64)?;
-            self.file.sync_all()?;
+            disk_call(DiskTarget::Temporary, || self.file.sync_all())?;
             fs::rename(&self.path, &installing)?;
             File::open(dir)?.sync_all()
         };

@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use pages::{DiskCalls, DiskTarget};
+use pages::{DiskCalls, DiskTarget, disk_sync};
 use raft::log::{File, Files};
 
 /// A directory or a file of the log.
@@ -76,6 +76,7 @@ impl File for Watched<dyn File> {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.call(File::sync_data)
+        let sync = || disk_sync(DiskTarget::Log, 0, || self.watched.sync_data());
+        self.calls.scope(sync)
     }
 }

@@ -3,9 +3,12 @@
 //! * Whenever a healthy majority exists for 15 s, a write succeeds. A majority is healthy if its
 //!   nodes, their disks and the links between them have no fault, whatever happens to the others.
 //! * Whenever writes fail for 15 s, no node reports its health as `ok`.
+//! * A majority with slow disks gets the time for 20 syncs more; see [`commit_limit`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+use crate::seed::Random;
 
 /// The checker. All times are measured from the start of the run.
 #[derive(Clone, Debug, Default)]
@@ -92,6 +95,30 @@ impl Liveness {
         let healthy = majorities.find(is_healthy)?;
         Some(members(healthy).map(|node| node + 1).collect())
     }
+}
+
+/// Draws a sync delay from 1 ms to 3 s for each node. In some draws, all are equal.
+pub fn draw_sync_delays(nodes: usize, random: &mut Random) -> Vec<Duration> {
+    let are_equal = random.chance(30);
+    let mut draw = || {
+        let most_ms = random.pick(&[10, 300, 1000, 3000, 3000]);
+        Duration::from_millis(1 + random.number_below(most_ms))
+    };
+    let first = draw();
+    (0..nodes)
+        .map(|_| if are_equal { first } else { draw() })
+        .collect()
+}
+
+/// The time in which the fastest majority must commit, given the sync delay of each voter.
+#[must_use]
+pub fn commit_limit(delays: &[Duration], killed: Option<usize>) -> Duration {
+    let mut running = delays.to_vec();
+    if let Some(killed) = killed {
+        running.remove(killed);
+    }
+    running.sort();
+    LIMIT + running[delays.len() / 2] * 20
 }
 
 const LIMIT: Duration = Duration::from_secs(15);

@@ -27,6 +27,7 @@ mod reads;
 mod settings;
 mod shutdown;
 mod simulation;
+mod slow_disks;
 mod smoke;
 mod transactions;
 mod webhook;

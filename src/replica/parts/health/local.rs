@@ -15,6 +15,7 @@ use crate::api::mounts::MountsStatus;
 use crate::api::outcomes::RequestClass;
 use crate::api::timers::Timer;
 use crate::api::{ArchiveStatus, MemberRole};
+use crate::cluster::slow_disk;
 use crate::parts::changes::retention::RetainedLog;
 
 /// Evaluates the checks that need file access or several samples. It also makes sure that changes
@@ -111,6 +112,7 @@ impl HealthMonitor {
         let restores = self.restore.is_own();
         let awaits_peer = !restores && self.restore.cluster_awaits_restore();
         let mismatch = cluster.endpoint.version_mismatch();
+        let sync_latency = cluster.health.disk.calls.sync_latency();
         // These conditions are logged where they arise.
         let derived = [
             (Check::ArchiveLag, unarchived_ms.and_then(archive_lag)),
@@ -121,6 +123,7 @@ impl HealthMonitor {
                 Check::DiskSpace,
                 cluster.disk_space.shortage().as_deref().map(disk_space),
             ),
+            (Check::DiskSlow, slow_disk::problem(sync_latency)),
             (Check::ReplicationLag, snapshot),
             (
                 Check::ProtocolVersion,

@@ -23,7 +23,9 @@ impl Checkpointer<'_> {
     /// Called when no job has arrived within [`Self::step_timeout`].
     pub(in super::super) fn step_when_idle(&mut self, open: &mut Open) {
         if self.step_timeout() == IDLE_CHECKPOINT {
-            if self.is_behind() && open.wal_bytes() > 0 {
+            // On a slow disk, the syncs of this optional checkpoint would hold up the next write.
+            let is_fast = !self.context.health.disk.calls.sync_latency().is_suspect();
+            if is_fast && self.is_behind() && open.wal_bytes() > 0 {
                 self.is_forced = true;
             }
             // A reader may have blocked truncation at the last checkpoint.

@@ -1,0 +1,233 @@
+//! Elections and leadership on disks whose syncs take up to three seconds. All times are simulated.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use host::{DatabaseUuid, Location, Seed};
+use replica::{RequestKind, SqlRequest};
+use wal_tests::checker::liveness::commit_limit;
+use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
+use wal_tests::simulation::threads::DiskSpeed;
+use wal_tests::subprocess::simulated;
+
+const TABLE: &str = "CREATE TABLE t(v)";
+const INSERT: &str = "INSERT INTO t VALUES(randomblob(20000))";
+
+/// Starts a cluster that checkpoints after a few writes. Also returns the leader.
+fn start(nodes: usize) -> (InProcessCluster, usize) {
+    let cluster = InProcessCluster::start(nodes, 0, |options| {
+        options.database.checkpoint_wal_bytes = 256 << 10;
+        options.databases.sleep_after = Duration::from_secs(2);
+    });
+    let leader = cluster.wait_leader();
+    let _ = cluster.commit(leader, &[TABLE]);
+    (cluster, leader)
+}
+
+/// Sets the sync delays, beginning with that of `first`.
+fn delay(cluster: &InProcessCluster, first: usize, delays_ms: &[u64]) -> Vec<Duration> {
+    let delays: Vec<_> = delays_ms
+        .iter()
+        .copied()
+        .map(Duration::from_millis)
+        .collect();
+    for (step, delay) in delays.iter().enumerate() {
+        cluster.set_disk_speed((first + step) % delays.len(), DiskSpeed::Delayed(*delay));
+    }
+    delays
+}
+
+fn assert_rows(cluster: &InProcessCluster, expected: usize) {
+    delay(cluster, 0, &vec![1; cluster.size()]);
+    let count = "SELECT count(*) FROM t";
+    let rows: u32 = cluster
+        .assert_identical()
+        .query_row(count, [], |row| row.get(0))
+        .unwrap();
+    assert_eq!(rows as usize, expected);
+}
+
+/// Waits until each node reports a slow disk on exactly these nodes.
+fn wait_reported(cluster: &InProcessCluster, nodes: &[usize]) {
+    let expected: Vec<_> = nodes
+        .iter()
+        .map(|node| format!("node{}", node + 1))
+        .collect();
+    for observer in cluster.running() {
+        cluster.wait("the check of slow disks", |cluster| {
+            let findings = cluster
+                .node(observer)
+                .monitor()
+                .health()
+                .findings
+                .into_iter();
+            let mut slow: Vec<_> = findings
+                .filter(|it| it.check == "disk_slow")
+                .map(|it| it.node)
+                .collect();
+            slow.sort();
+            (slow == expected).then_some(()).ok_or(format!("{slow:?}"))
+        });
+    }
+}
+
+/// Kills the leader once for each list of delays, which begins with the leader's.
+fn assert_failovers<const NODES: usize>(rounds: &[[u64; NODES]]) {
+    let (mut cluster, _) = start(NODES);
+    for (round, delays_ms) in rounds.iter().enumerate() {
+        let old = cluster.wait_leader();
+        let limit = commit_limit(&delay(&cluster, old, delays_ms), Some(0));
+        cluster.kill(old);
+        let started = Instant::now();
+        let _ = cluster.commit(cluster.wait_leader(), &[INSERT]);
+        println!("{delays_ms:?}: committed after {:?}", started.elapsed());
+        assert!(started.elapsed() < limit);
+        cluster.start_node(old);
+        assert_rows(&cluster, round + 1);
+    }
+}
+
+#[test]
+fn three_nodes_fail_over_at_any_sync_delay() {
+    simulated(|| {
+        assert_failovers(&[
+            [1; 3],
+            [1, 1, 700],
+            [1, 1, 3000],
+            [350; 3],
+            [600; 3],
+            [3000; 3],
+        ]);
+    });
+}
+
+#[test]
+#[ignore = "long: cargo test-all"]
+fn five_nodes_fail_over_at_any_sync_delay() {
+    simulated(|| {
+        assert_failovers(&[
+            [1, 1, 1, 3000, 3000],
+            [1, 1, 400, 1500, 3000],
+            [700; 5],
+            [3000; 5],
+        ]);
+    });
+}
+
+#[test]
+fn slow_leader_hands_over_once_and_is_reported() {
+    simulated(|| {
+        let (cluster, _) = start(3);
+        for delay_ms in [400, 900, 3000] {
+            let old = cluster.wait_leader();
+            let term = cluster.status(old).term;
+            delay(&cluster, old, &[delay_ms, 1, 1]);
+            for _ in 0..15 {
+                let _ = cluster.commit((old + 1) % 3, &[INSERT]);
+            }
+            wait_reported(&cluster, &[old]);
+            let new = cluster.wait_leader();
+            assert_ne!(new, old, "{delay_ms} ms");
+            assert_eq!(cluster.status(new).term, term + 1, "{delay_ms} ms");
+            // The check recovers without a write.
+            delay(&cluster, old, &[1; 3]);
+            wait_reported(&cluster, &[]);
+        }
+        assert_rows(&cluster, 45);
+    });
+}
+
+#[test]
+#[ignore = "long: cargo test-all"]
+fn leader_stays_without_a_clearly_faster_majority() {
+    simulated(|| {
+        let (cluster, leader) = start(3);
+        let term = cluster.status(leader).term;
+        for delays_ms in [[900, 1, 900], [900, 700, 700], [3000; 3]] {
+            delay(&cluster, leader, &delays_ms);
+            for _ in 0..10 {
+                let _ = cluster.commit(leader, &[INSERT]);
+            }
+            assert_eq!(cluster.status(leader).term, term, "{delays_ms:?}");
+        }
+        wait_reported(&cluster, &[0, 1, 2]);
+        assert_rows(&cluster, 30);
+    });
+}
+
+#[test]
+#[ignore = "long: cargo test-all"]
+fn disk_that_is_busy_with_a_large_transaction_causes_no_election() {
+    simulated(|| {
+        let (cluster, leader) = start(3);
+        let (term, before) = (
+            cluster.status(leader).term,
+            cluster.stage(leader, "Committed"),
+        );
+        let large = ["INSERT INTO t VALUES(zeroblob(1000000))"; 70];
+        let pending = cluster.begin(leader, &large, WAIT_TIMEOUT);
+        cluster.wait("the first chunk", |it| {
+            (it.stage(leader, "Committed") > before)
+                .then_some(())
+                .ok_or(String::new())
+        });
+        cluster.set_disk_speed(leader, DiskSpeed::SyncsHang);
+        sleep(Duration::from_secs(7));
+        assert!(!pending.is_finished());
+        cluster.set_disk_speed(leader, DiskSpeed::Fast);
+        let _ = cluster.outcome(pending).unwrap();
+        assert_rows(&cluster, large.len());
+        assert_eq!(cluster.status(leader).term, term);
+    });
+}
+
+/// Writes to a named database, and returns its term.
+fn write(cluster: &InProcessCluster, uuid: DatabaseUuid, sql: &str) -> Result<u64, String> {
+    let host = cluster.host(0);
+    let write = SqlRequest::new(request(&[sql], RequestKind::Execute), WAIT_TIMEOUT);
+    cluster.join(cluster.at(0, |_| async move {
+        let Ok(Location::Here(database)) = host.databases().locate(uuid).await else {
+            return Err("the database has not woken".to_owned());
+        };
+        let response = database
+            .run(write)
+            .await
+            .map_err(|error| error.to_string())?;
+        assert!(response.raft_index.is_some(), "{response:?}");
+        Ok(database.monitor().status().term)
+    }))
+}
+
+#[test]
+#[ignore = "long: cargo test-all"]
+fn database_sleeps_and_wakes_at_any_sync_delay() {
+    simulated(|| {
+        let (cluster, _) = start(3);
+        let host = cluster.host(0);
+        let create = async move {
+            host.databases()
+                .create("a".parse()?, Seed::Empty, None)
+                .await
+        };
+        let uuid = cluster.join(cluster.at(0, |_| create)).unwrap().uuid;
+        let mut term = write(&cluster, uuid, TABLE).unwrap();
+        let mut sleep_time = Duration::from_secs(5);
+        for delays_ms in [[1; 3], [600; 3], [1, 3000, 3000], [3000; 3]] {
+            sleep(sleep_time);
+            let (delays, started) = (delay(&cluster, 0, &delays_ms), Instant::now());
+            let limit = match delays_ms {
+                // No replica waits for the lease of the leader from before the sleep.
+                [1, 1, 1] => Duration::from_millis(500),
+                _ => commit_limit(&delays, None),
+            };
+            let woken = cluster.wait("a write", |it| write(it, uuid, INSERT));
+            println!(
+                "{delays_ms:?}: committed after {:?} in term {woken}",
+                started.elapsed()
+            );
+            assert!(started.elapsed() < limit);
+            assert!(woken > term, "the database has not slept");
+            (term, sleep_time) = (woken, Duration::from_secs(5) + delays[2] * 25);
+        }
+    });
+}
