@@ -3,10 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use replica::{RequestKind, SqlRequest};
+
 use super::cluster::Cluster;
 use super::network::Link;
 use super::threads::{self, DiskSpeed};
+use crate::checker::liveness::{commit_limit, draw_sync_delays};
 use crate::files::Keep;
+use crate::in_process::request;
 use crate::seed::Random;
 
 /// Injects faults into a cluster and heals them. The name comes from Jepsen.
@@ -33,6 +37,7 @@ enum Fault {
     OneWay,
     Pause,
     SlowDisk,
+    DelaySyncs,
     StallDisk,
     StallDisks,
     FailSync,
@@ -42,7 +47,7 @@ enum Fault {
     Drain,
 }
 
-const FAULTS: [Fault; 22] = [
+const FAULTS: &[Fault] = &[
     Fault::CrashAll,
     Fault::CrashOne,
     Fault::CrashOne,
@@ -58,6 +63,8 @@ const FAULTS: [Fault; 22] = [
     Fault::OneWay,
     Fault::Pause,
     Fault::SlowDisk,
+    Fault::DelaySyncs,
+    Fault::DelaySyncs,
     Fault::StallDisk,
     Fault::StallDisk,
     Fault::StallDisks,
@@ -100,7 +107,7 @@ impl Nemesis {
                     self.has_drained |= drains;
                     if drains { Fault::Drain } else { Fault::Wipe }
                 }
-                false => self.random.pick(&FAULTS),
+                false => self.random.pick(FAULTS),
             };
             // Prefer the leader, whose failure has the largest effect.
             let node = match self.leader() {
@@ -189,6 +196,7 @@ impl Nemesis {
             Fault::SlowDisk | Fault::StallDisk | Fault::StallDisks => {
                 self.slow_disks(fault, node, until).await;
             }
+            Fault::DelaySyncs => self.delay_syncs(node).await,
             Fault::FailSync => self.fail_sync(node).await,
             Fault::Wipe => self.wipe(node).await,
             Fault::Drain => self.drain(node, other).await,
@@ -223,6 +231,51 @@ impl Nemesis {
         drop(tokio::time::timeout(left, self.wait(least_ms, most_ms)).await);
         for node in nodes {
             self.cluster.set_disk_speed(node, Fast);
+        }
+    }
+
+    /// Delays the syncs of all nodes, and usually crashes `victim`. Unless another fault is still
+    /// in effect, a write must then commit in time.
+    async fn delay_syncs(&mut self, victim: usize) {
+        let (cluster, nodes) = (Arc::clone(&self.cluster), 0..self.cluster.size());
+        let is_only_fault = nodes.clone().all(|from| {
+            cluster.reports_ok(from) && nodes.clone().all(|to| cluster.is_healthy(from, to))
+        });
+        let delays = draw_sync_delays(cluster.size(), &mut self.random);
+        for node in nodes.clone() {
+            cluster.set_disk_speed(node, DiskSpeed::Delayed(delays[node]));
+        }
+        self.wait(1, 8000).await;
+        let killed = self.random.chance(75).then_some(victim);
+        if killed.is_some() {
+            let keep = self.random.pick(&Keep::ALL);
+            self.crash(victim, keep);
+        }
+        let limit = commit_limit(&delays, killed);
+        if !is_only_fault {
+            self.wait(500, 8000).await;
+        } else if tokio::time::timeout(limit, self.commit(limit))
+            .await
+            .is_err()
+        {
+            let what = format!("no commit within {limit:?} with sync delays {delays:?}");
+            cluster.events.violation(&what);
+        }
+        nodes.for_each(|node| cluster.set_disk_speed(node, DiskSpeed::Fast));
+    }
+
+    /// Writes through the leader until that succeeds. The clients give up too early for slow disks.
+    async fn commit(&mut self, timeout: Duration) {
+        loop {
+            let sql = format!("PRAGMA user_version = {}", self.random.below(1 << 30));
+            let write = SqlRequest::new(request(&[&sql], RequestKind::Execute), timeout);
+            if let Some(leader) = self.leader()
+                && let Some(Ok(response)) = self.cluster.run(leader, None, write).await
+                && response.raft_index.is_some()
+            {
+                return;
+            }
+            self.wait(50, 150).await;
         }
     }
 

@@ -57,6 +57,8 @@ pub enum Fault {
     DiskHungAll,
     /// Delays each sync of a node by up to three seconds.
     DiskSlow,
+    /// Delays the syncs of each node by up to three seconds, and kills the leader.
+    SlowFailover,
     /// Exhausts the memory that a node's limit leaves for SQLite, with concurrent queries.
     MemoryPressure,
     /// Restarts a node with an empty data directory.
@@ -94,7 +96,7 @@ impl Fault {
     ];
 
     /// All faults of the cluster.
-    pub const ALL: [Self; 34] = [
+    pub const ALL: [Self; 35] = [
         Self::Kill,
         Self::KillAll,
         Self::KillLeader,
@@ -122,6 +124,7 @@ impl Fault {
         Self::DiskHungLeader,
         Self::DiskHungAll,
         Self::DiskSlow,
+        Self::SlowFailover,
         Self::MemoryPressure,
         Self::Wipe,
         Self::FlipDatabase,
@@ -155,7 +158,10 @@ impl Fault {
     /// Returns whether the fault takes all nodes down at once.
     #[must_use]
     pub fn affects_all(self) -> bool {
-        matches!(self, Self::KillAll | Self::StopAll | Self::DiskHungAll)
+        matches!(
+            self,
+            Self::KillAll | Self::StopAll | Self::DiskHungAll | Self::SlowFailover
+        )
     }
 
     /// Returns whether a node loses data, which the other nodes must then have.
@@ -172,7 +178,11 @@ impl Fault {
     pub fn stalls_disk(self) -> bool {
         matches!(
             self,
-            Self::DiskHung | Self::DiskHungLeader | Self::DiskHungAll | Self::DiskSlow
+            Self::DiskHung
+                | Self::DiskHungLeader
+                | Self::DiskHungAll
+                | Self::DiskSlow
+                | Self::SlowFailover
         )
     }
 

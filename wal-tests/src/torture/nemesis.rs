@@ -17,8 +17,8 @@ use super::clients::Clients;
 use super::disks::{self, Disks};
 use super::fault::Fault;
 use super::mounts::Mounts;
-use crate::checker::liveness::{Liveness, Observation};
-use crate::client::Client;
+use crate::checker::liveness::{Liveness, Observation, commit_limit, draw_sync_delays};
+use crate::client::{Client, Outcome};
 use crate::cluster::ProcessCluster;
 use crate::databases;
 use crate::links::Rule;
@@ -312,6 +312,7 @@ impl<'a> Nemesis<'a> {
                 let address = self.cluster.address(node);
                 self.client.post(address, "/snapshot", "", b"").is_ok()
             }
+            Fault::SlowFailover => self.links.is_empty() && self.fail_over_slowly(),
             _ if fault.stalls_disk() => self.stall(fault, node),
             _ => self.inject_mount_fault(fault, until),
         };
@@ -328,7 +329,7 @@ impl<'a> Nemesis<'a> {
     fn stall(&mut self, fault: Fault, node: usize) -> bool {
         use Calls::{All, Metadata, Reads, Syncs, Writes};
         let until = Instant::now() + self.plan.schedule.stall_length(&mut self.random);
-        let delay = Duration::from_millis(self.random.pick(&[30, 300, 3000]));
+        let delay = draw_sync_delays(1, &mut self.random)[0];
         let (calls, delay, nodes) = match fault {
             Fault::DiskSlow => (Syncs, Some(delay), node..node + 1),
             Fault::DiskHungAll => (self.random.pick(&[All, Syncs]), None, 0..self.states.len()),
@@ -345,6 +346,41 @@ impl<'a> Nemesis<'a> {
                 .set(Some(Stall { calls, path, delay }));
             self.states[node] = State::Stalled(until);
         }
+        true
+    }
+
+    /// Checks the next commit itself, because the clients give up too early for slow disks.
+    fn fail_over_slowly(&mut self) -> bool {
+        let Some(killed) = self.cluster.leader() else {
+            return false;
+        };
+        let delays = draw_sync_delays(self.states.len(), &mut self.random);
+        for (node, delay) in delays.iter().enumerate() {
+            let (calls, path) = (Calls::Syncs, self.cluster.data_dir(node).to_owned());
+            let delay = Some(*delay);
+            self.cluster
+                .disk(node)
+                .set(Some(Stall { calls, path, delay }));
+            self.states[node] = State::Stalled(Instant::now());
+        }
+        std::thread::sleep(self.plan.schedule.length(&mut self.random));
+        self.kill(killed, Instant::now());
+        self.cluster.disk(killed).set(None);
+        let (started, limit) = (Instant::now(), commit_limit(&delays, Some(killed)));
+        let (client, mut has_committed) = (Client::new(limit), false);
+        let address = self.cluster.address((killed + 1) % delays.len());
+        while !has_committed && started.elapsed() < limit {
+            std::thread::sleep(TICK);
+            let sql = format!("PRAGMA user_version = {}", self.began.elapsed().as_millis());
+            let outcome = client.execute_sql(address, &sql);
+            has_committed = matches!(outcome, Outcome::Completed(it) if it.error().is_none());
+        }
+        if started.elapsed() >= limit {
+            let what = format!("no commit within {limit:?} with sync delays {delays:?}");
+            self.injected.liveness_violations.push(what);
+        }
+        // The checker must see that the nodes were not healthy.
+        self.check_liveness();
         true
     }
 

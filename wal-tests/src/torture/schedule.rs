@@ -7,7 +7,7 @@ use super::fault::Fault::{
     DiskHungLeader, DiskSlow, Duplicate, Flap, FlipDatabase, FlipLog, Halves, Isolate,
     IsolateLeader, IsolateMount, Kill, KillAll, KillLeader, KillMount, KillProgram, Lossy,
     MemoryPressure, Mute, Narrow, Pause, PauseLeader, PauseMount, PauseProgram, Reorder, Replace,
-    Slow, Snapshot, Stop, StopAll, Transfer, Wipe,
+    Slow, SlowFailover, Snapshot, Stop, StopAll, Transfer, Wipe,
 };
 use crate::seed::Random;
 
@@ -190,6 +190,7 @@ const TABLE: [(&str, &[Fault]); 13] = [
             DiskHungLeader,
             DiskHungAll,
             DiskSlow,
+            SlowFailover,
             MemoryPressure,
             Snapshot,
             Transfer,

@@ -61,7 +61,7 @@ fn invariants_hold_under_all_faults() {
     assert!(report.consumers.unwrap().events >= 100, "change events");
 }
 
-/// No kills or partitions, so that the other nodes stay healthy for long enough to check liveness.
+/// Few kills and no partitions, so that the other nodes stay healthy for long enough to check liveness.
 #[test]
 fn writes_continue_while_disks_stall() {
     let plan = Plan {
