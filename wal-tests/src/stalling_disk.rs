@@ -16,8 +16,10 @@ use std::time::Duration;
 /// A class of system calls.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Calls {
-    /// All of the others.
+    /// All of the others except `Closes`.
     All,
+    /// `close`, which waits for the disk only if the file was removed.
+    Closes,
     /// Opening, inspecting, renaming and removing files, and `statfs`.
     Metadata,
     /// Positional reads.

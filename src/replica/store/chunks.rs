@@ -12,6 +12,7 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use tokio::runtime::Handle;
 
 use super::snapshot::PageImage;
 use crate::api::blocking::blocking_in_place;
@@ -97,6 +98,19 @@ impl StagedChunks {
                 Ok(Delta::decode(Bytes::from(encoded))?)
             }
         })
+    }
+}
+
+impl Drop for StagedChunks {
+    /// Closing the spool frees its blocks, which takes seconds on a busy disk. On Raft's worker
+    /// that would stop the heartbeats.
+    fn drop(&mut self) {
+        if !self.spool.is_empty()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let spool = std::mem::take(&mut self.spool);
+            runtime.spawn_blocking(|| drop(spool));
+        }
     }
 }
 

@@ -28,6 +28,7 @@ enum Names {
 }
 
 const FILTERED: &[(c_long, Calls, Names)] = &[
+    (libc::SYS_close, Calls::Closes, Names::Descriptor),
     (libc::SYS_fsync, Calls::Syncs, Names::Descriptor),
     (libc::SYS_fdatasync, Calls::Syncs, Names::Descriptor),
     (libc::SYS_pread64, Calls::Reads, Names::Descriptor),
@@ -167,7 +168,7 @@ fn is_affected(stall: &Stall, call: &libc::seccomp_notif) -> bool {
         Names::Path => read_path(call.pid, first),
         Names::Both => read_path(call.pid, second).or_else(descriptor),
     };
-    [Calls::All, *calls].contains(&stall.calls)
+    (stall.calls == *calls || (stall.calls == Calls::All && *calls != Calls::Closes))
         && file().is_some_and(|file| file.starts_with(&stall.path))
 }
 

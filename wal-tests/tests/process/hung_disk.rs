@@ -306,6 +306,24 @@ fn hung_follower_reports_it_and_does_not_campaign() {
 }
 
 #[test]
+fn freeing_the_spool_of_a_large_transaction_does_not_stop_the_leader() {
+    let Some(mut cluster) = start(3, &["-spool-bytes", "1048576"]) else {
+        return;
+    };
+    let leader = cluster.wait_leader();
+    hang(&cluster, leader, Calls::Closes, "parts.spool (deleted)");
+    let _ = write(
+        &cluster,
+        leader,
+        "INSERT INTO t VALUES(randomblob(6000000))",
+    )
+    .expect_success();
+    insert_eventually(&mut cluster, leader, "next");
+    assert_eq!(count(&mut cluster, leader, "linearizable", "next"), 1);
+    assert_recovers(&mut cluster, leader);
+}
+
+#[test]
 fn long_statement_and_slow_disk_are_not_hung() {
     let Some(cluster) = start(1, &[]) else {
         return;
