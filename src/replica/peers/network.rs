@@ -8,6 +8,7 @@
 //! entries. Both are enforced here, because Raft's core may itself be waiting for the disk.
 
 use std::fmt;
+use std::future::pending;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -267,7 +268,13 @@ impl RaftNetworkV2<TypeConfig> for Link {
             if first.is_some_and(|it| self.health.disk.has_resigned(it.vote.leader_id.term)) {
                 return Err(disk_hung());
             }
-            let opened = open(&self.peer(), &AppendStream).await;
+            // openraft waits for this stream even after it has stopped, and keeps the log open.
+            let peer = self.peer();
+            let opened = self
+                .tasks
+                .adopt("open a stream", open(&peer, &AppendStream));
+            let opened = opened.await.map_err(protocol_error)?;
+            let closed = self.tasks.adopt("await replies", pending::<()>());
             let (writer, reader, _) = opened.map_err(|error| rpc_error(&error))?;
             let (sent, outstanding) = mpsc::unbounded_channel();
             let feed = AppendFeed {
@@ -290,14 +297,13 @@ impl RaftNetworkV2<TypeConfig> for Link {
                 hash_chain: Arc::clone(&self.hash_chain),
                 validator: Arc::clone(&self.validator),
             };
-            let replies: BoxStream<'s, _> =
-                Box::pin(stream::unfold(Some(pipeline), |state| async {
-                    let mut pipeline = state?;
-                    let reply = pipeline.next().await?;
-                    let continues = matches!(reply, Ok(Ok(_)));
-                    Some((reply, continues.then_some(pipeline)))
-                }));
-            Ok(replies)
+            let replies = stream::unfold(Some(pipeline), |state| async {
+                let mut pipeline = state?;
+                let reply = pipeline.next().await?;
+                let continues = matches!(reply, Ok(Ok(_)));
+                Some((reply, continues.then_some(pipeline)))
+            });
+            Ok(replies.take_until(closed).boxed())
         })
     }
 
