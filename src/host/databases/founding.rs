@@ -68,7 +68,8 @@ pub(crate) async fn found(context: &Arc<Context>, plan: Founding) -> Result<u64>
     let lock = context.replicas.lock(key).await;
     let guard = waking::open(context, lock, Purpose::Maintenance, IfBroken::Fail).await?;
     guard.group().initialize(&members).await?;
-    let elected = timeout(waking::LEADER_TIMEOUT, async {
+    let nodes = context.nodes.list();
+    let elected = timeout(nodes.allow_for_syncs(waking::LEADER_TIMEOUT), async {
         while !guard.is_leader() {
             sleep(Duration::from_millis(2)).await;
         }
@@ -83,7 +84,7 @@ pub(crate) async fn found(context: &Arc<Context>, plan: Founding) -> Result<u64>
         let upload = guard.restoring().adopt(file).await?;
         guard
             .restoring()
-            .load(upload, settings, LOAD_TIMEOUT)
+            .load(upload, settings, nodes.allow_for_syncs(LOAD_TIMEOUT))
             .await?;
     }
     if is_catalog {
@@ -92,7 +93,8 @@ pub(crate) async fn found(context: &Arc<Context>, plan: Founding) -> Result<u64>
         guard.restoring().record_event(&text);
     }
     // The group should still be awake when it is published, and when its first client comes.
-    guard.replica.state.lock().next_attempt = Some(tokio::time::Instant::now() + PUBLICATION_TIME);
+    let published_by = tokio::time::Instant::now() + nodes.allow_for_syncs(PUBLICATION_TIME);
+    guard.replica.state.lock().next_attempt = Some(published_by);
     Ok(guard.group().applied_index())
 }
 

@@ -59,7 +59,12 @@ pub(crate) async fn prepare_all(
                 let local = Box::pin(prepare(context, key));
                 context
                     .nodes
-                    .call_or(name, request, PREPARE_TIMEOUT, local)
+                    .call_or(
+                        name,
+                        request,
+                        context.nodes.list().allow_for_syncs(PREPARE_TIMEOUT),
+                        local,
+                    )
                     .await?
             }
         };

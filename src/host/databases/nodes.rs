@@ -45,6 +45,19 @@ impl NodeList {
         self.0.get(name).is_some_and(|it| it.has_slow_disk)
     }
 
+    /// Extends a timeout for opening replicas or electing their leader while any disk is slow.
+    pub(crate) fn allow_for_syncs(&self, timeout: Duration) -> Duration {
+        let is_slow = self
+            .0
+            .values()
+            .any(|it| it.is_reachable && it.has_slow_disk);
+        if is_slow {
+            timeout + SLOW_SYNCS_TIME
+        } else {
+            timeout
+        }
+    }
+
     /// The number of replicas of each database. One wrong flag must not remove any.
     pub(crate) fn replicas(&self) -> usize {
         self.0
@@ -225,3 +238,5 @@ impl Nodes {
 }
 
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Twenty syncs of three seconds.
+const SLOW_SYNCS_TIME: Duration = Duration::from_secs(60);

@@ -256,17 +256,7 @@ async fn try_to_close(context: &Arc<Context>, replica: &Arc<OpenReplica>, reason
 /// Whether the replica is unused, and no leader will tell it to close.
 fn is_orphan(context: &Context, replica: &OpenReplica) -> bool {
     // Closing a replica during a slow election would make the group start over.
-    let is_slow = context
-        .nodes
-        .list()
-        .0
-        .values()
-        .any(|it| it.is_reachable && it.has_slow_disk);
-    let leaderless_max = if is_slow {
-        SLOW_WAKE_TIME
-    } else {
-        LEADER_TIMEOUT / 2
-    };
+    let leaderless_max = context.nodes.list().allow_for_syncs(LEADER_TIMEOUT / 2);
     let led_at = replica.state.lock().led_at;
     led_at.elapsed() > leaderless_max
         && replica
@@ -289,8 +279,6 @@ const NODE_CHECKS: [Check; 10] = [
 ];
 const NO_LEADER_REMEDY: &str = "Check that a majority of its nodes is running, and that they have \
                                 not reached -database-max-open.";
-/// Opening the replicas and electing a leader takes up to 20 syncs.
-const SLOW_WAKE_TIME: Duration = Duration::from_secs(60);
 const INTERVAL: Duration = Duration::from_millis(100);
 const INSPECTION_INTERVAL: Duration = Duration::from_secs(1);
 /// Each close syncs several files on every replica.
