@@ -89,6 +89,11 @@ impl DiskHealth {
         self.calls.sync_latency().is_slow()
     }
 
+    /// Like [`Self::is_stalled`], except that a slow disk, which often looks so, must be hung.
+    pub(crate) fn is_unresponsive(&self) -> bool {
+        self.hung().is_some() || (self.is_stalled() && !self.is_slow())
+    }
+
     /// The time that a timeout should allow for each sync that it includes.
     pub(crate) fn sync_time(&self) -> Duration {
         self.calls.sync_latency().latest().min(SYNC_TIME_MAX)

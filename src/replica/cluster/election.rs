@@ -137,8 +137,9 @@ fn leader_time_left(cluster: &Cluster) -> Duration {
     let left = |limit: Duration, elapsed: Option<Duration>| {
         elapsed.map_or(Duration::ZERO, |elapsed| limit.saturating_sub(elapsed))
     };
-    // The voter with the fastest disk stands first.
-    let silence_max = lease + cluster.health.disk.sync_time().min(lease);
+    // The voter with the fastest disk stands first, but each one within the two leases for which
+    // a leader without a quorum is silent.
+    let silence_max = lease + cluster.health.disk.sync_time().min(lease / 2);
     let transfer_left = left(step_time(cluster), cluster.contact.since_transfer());
     left(silence_max, leader_silence(cluster)).max(transfer_left)
 }

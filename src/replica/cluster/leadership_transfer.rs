@@ -163,9 +163,7 @@ async fn transfer_to(
     timeout: Duration,
 ) -> Result<(), StepDownError> {
     let disk = &cluster.health.disk;
-    // A slow disk often looks stalled, but it lets the in-flight proposal finish.
-    let is_stuck = disk.hung().is_some() || (disk.is_stalled() && !disk.is_slow());
-    let transferred = match is_stuck {
+    let transferred = match disk.is_unresponsive() {
         true => resign(cluster).await,
         false => match transfer(cluster, name.as_deref(), timeout).await {
             // The in-flight proposal is waiting for this node's disk.

@@ -34,7 +34,7 @@ pub(crate) struct ProgressReport {
     hash: u128,
     /// Whether the node's disk is almost full.
     is_low_on_disk: bool,
-    /// Whether a call to the node's disk is overdue.
+    /// Whether a call to the node's disk is overdue, even for a disk that is known to be slow.
     is_disk_stalled: bool,
     /// The disk space that the node has available for transactions.
     offered: Offer,
@@ -130,12 +130,13 @@ impl MembersProgress {
 
     /// Returns whether a member last reported a slow disk.
     pub(crate) fn is_disk_slow(&self, id: u64) -> bool {
-        let mut problems = self
-            .health(id)
-            .report
-            .into_iter()
-            .flat_map(|it| it.problems);
-        problems.any(|(check, _)| check == Check::DiskSlow.name())
+        let health = self.health.lock();
+        let report = health.get(&id).and_then(|it| it.report.as_ref());
+        report.is_some_and(|it| {
+            it.problems
+                .iter()
+                .any(|(name, _)| name == Check::DiskSlow.name())
+        })
     }
 
     /// Returns the other members that replied to the last poll, and whose disks responded.
@@ -201,7 +202,7 @@ impl Cluster {
             data: db_stats.data_index,
             hash: db_stats.hash,
             is_low_on_disk: self.disk_space.low_space_warning().is_some(),
-            is_disk_stalled: self.health.disk.is_stalled(),
+            is_disk_stalled: self.health.disk.is_unresponsive(),
             offered: self.offered(),
         }
     }
