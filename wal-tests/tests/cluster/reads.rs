@@ -1,5 +1,6 @@
 //! Reads on any node: linearizable reads are never stale, and a read waits for its minimum index.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use replica::{
@@ -8,6 +9,7 @@ use replica::{
 };
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
 use wal_tests::links::Rule;
+use wal_tests::simulation::disk::Disk;
 use wal_tests::simulation::threads::DiskSpeed;
 use wal_tests::subprocess::simulated;
 
@@ -23,7 +25,10 @@ fn cell(response: &SqlResponse) -> Cell {
 
 /// Starts a cluster with a one-row table. Also returns the leader and a follower.
 fn start(nodes: usize) -> (InProcessCluster, usize, usize) {
-    let cluster = InProcessCluster::start(nodes, 0, |_| {});
+    let cluster = InProcessCluster::start(nodes, 0, |options| {
+        // This log keeps working while writes to the database hang.
+        options.database.log_files = Some(Arc::new(Disk::new(false)));
+    });
     let leader = cluster.wait_leader();
     let _ = cluster.commit(leader, &["CREATE TABLE counter(n INTEGER)"]);
     let _ = cluster.commit(leader, &["INSERT INTO counter VALUES(0)"]);

@@ -1,12 +1,14 @@
 //! Elections and leadership on disks whose syncs take up to three seconds. All times are simulated.
 
+use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use host::{DatabaseUuid, Location, Seed};
-use replica::{RequestKind, SqlRequest};
+use host::{DatabaseState, DatabaseUuid, Location, Seed};
+use replica::{NodeStatus, RequestKind, SqlRequest};
 use wal_tests::checker::liveness::commit_limit;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
+use wal_tests::simulation::disk::Disk;
 use wal_tests::simulation::threads::DiskSpeed;
 use wal_tests::subprocess::simulated;
 
@@ -45,6 +47,13 @@ fn assert_rows(cluster: &InProcessCluster, expected: usize) {
         .query_row(count, [], |row| row.get(0))
         .unwrap();
     assert_eq!(rows as usize, expected);
+}
+
+fn transfer(cluster: &InProcessCluster, leader: usize, successor: usize) {
+    let to = Some(format!("node{}", successor + 1));
+    cluster.join(cluster.at(leader, |it| async move {
+        it.group().transfer_leadership(to).await
+    }));
 }
 
 /// Waits until each node reports a slow disk on exactly these nodes.
@@ -151,7 +160,16 @@ fn leader_stays_without_a_clearly_faster_majority() {
             assert_eq!(cluster.status(leader).term, term, "{delays_ms:?}");
         }
         wait_reported(&cluster, &[0, 1, 2]);
-        assert_rows(&cluster, 30);
+        // An operator can still move leadership, also in the middle of a sync.
+        let (successor, pending) = (
+            (leader + 1) % 3,
+            cluster.begin(leader, &[INSERT], WAIT_TIMEOUT),
+        );
+        sleep(Duration::from_millis(2900));
+        transfer(&cluster, leader, successor);
+        let _ = cluster.outcome(pending).unwrap();
+        assert_eq!(cluster.wait_leader_other_than(leader), successor);
+        assert_rows(&cluster, 31);
     });
 }
 
@@ -181,8 +199,63 @@ fn disk_that_is_busy_with_a_large_transaction_causes_no_election() {
     });
 }
 
-/// Writes to a named database, and returns its term.
-fn write(cluster: &InProcessCluster, uuid: DatabaseUuid, sql: &str) -> Result<u64, String> {
+#[test]
+#[ignore = "long: cargo test-all"]
+fn followers_that_are_slow_to_apply_keep_their_leader() {
+    simulated(|| {
+        let cluster = InProcessCluster::start(3, 0, |options| {
+            options.database.log_files = Some(Arc::new(Disk::new(false)));
+        });
+        let leader = cluster.wait_leader();
+        let _ = cluster.commit(leader, &[TABLE]);
+        let term = cluster.status(leader).term;
+        for step in [1, 2] {
+            cluster.set_disk_speed((leader + step) % 3, DiskSpeed::WritesHang);
+        }
+        for _ in 0..1100 {
+            let _ = cluster.commit(leader, &["INSERT INTO t VALUES(1)"]);
+        }
+        assert_rows(&cluster, 1100);
+        assert_eq!(cluster.status(leader).term, term);
+    });
+}
+
+#[test]
+fn leader_stands_again_if_its_successor_has_died() {
+    simulated(|| {
+        let (mut cluster, leader) = start(3);
+        let (successor, lagging) = ((leader + 1) % 3, (leader + 2) % 3);
+        cluster.cut_off(lagging);
+        let _ = cluster.commit(leader, &[INSERT]);
+        cluster.kill(successor);
+        transfer(&cluster, leader, successor);
+        cluster.heal();
+        let _ = cluster.commit(leader, &[INSERT]);
+        assert_rows(&cluster, 2);
+    });
+}
+
+/// Creates a named database. On slow disks, the work continues after a request has timed out.
+fn create(cluster: &InProcessCluster) -> DatabaseUuid {
+    let host = cluster.host(0);
+    cluster.join(cluster.at(0, |_| async move {
+        for _ in 0..20 {
+            let created = host
+                .databases()
+                .create("a".parse().unwrap(), Seed::Empty, None)
+                .await;
+            match host.databases().find("a").await {
+                Ok(record) if record.state() != DatabaseState::Creating => return record.uuid,
+                _ => println!("{:?}", created.err()),
+            }
+            tokio::time::sleep(Duration::from_secs(10)).await;
+        }
+        panic!("the database was not created");
+    }))
+}
+
+/// Writes to a named database, and returns its status.
+fn write(cluster: &InProcessCluster, uuid: DatabaseUuid, sql: &str) -> Result<NodeStatus, String> {
     let host = cluster.host(0);
     let write = SqlRequest::new(request(&[sql], RequestKind::Execute), WAIT_TIMEOUT);
     cluster.join(cluster.at(0, |_| async move {
@@ -194,7 +267,7 @@ fn write(cluster: &InProcessCluster, uuid: DatabaseUuid, sql: &str) -> Result<u6
             .await
             .map_err(|error| error.to_string())?;
         assert!(response.raft_index.is_some(), "{response:?}");
-        Ok(database.monitor().status().term)
+        Ok(database.monitor().status())
     }))
 }
 
@@ -203,14 +276,8 @@ fn write(cluster: &InProcessCluster, uuid: DatabaseUuid, sql: &str) -> Result<u6
 fn database_sleeps_and_wakes_at_any_sync_delay() {
     simulated(|| {
         let (cluster, _) = start(3);
-        let host = cluster.host(0);
-        let create = async move {
-            host.databases()
-                .create("a".parse()?, Seed::Empty, None)
-                .await
-        };
-        let uuid = cluster.join(cluster.at(0, |_| create)).unwrap().uuid;
-        let mut term = write(&cluster, uuid, TABLE).unwrap();
+        let uuid = create(&cluster);
+        let mut term = write(&cluster, uuid, TABLE).unwrap().term;
         let mut sleep_time = Duration::from_secs(5);
         for delays_ms in [[1; 3], [600; 3], [1, 3000, 3000], [3000; 3]] {
             sleep(sleep_time);
@@ -220,7 +287,7 @@ fn database_sleeps_and_wakes_at_any_sync_delay() {
                 [1, 1, 1] => Duration::from_millis(500),
                 _ => commit_limit(&delays, None),
             };
-            let woken = cluster.wait("a write", |it| write(it, uuid, INSERT));
+            let woken = cluster.wait("a write", |it| write(it, uuid, INSERT)).term;
             println!(
                 "{delays_ms:?}: committed after {:?} in term {woken}",
                 started.elapsed()
@@ -229,5 +296,37 @@ fn database_sleeps_and_wakes_at_any_sync_delay() {
             assert!(woken > term, "the database has not slept");
             (term, sleep_time) = (woken, Duration::from_secs(5) + delays[2] * 25);
         }
+    });
+}
+
+#[test]
+#[ignore = "long: cargo test-all"]
+fn cluster_forms_and_creates_a_database_on_slow_disks() {
+    simulated(|| {
+        let mut cluster = InProcessCluster::prepare(3, 0, |_| {});
+        for node in 0..3 {
+            cluster.start_node(node);
+            cluster.set_disk_speed(node, DiskSpeed::Delayed(Duration::from_secs(3)));
+        }
+        sleep(WAIT_TIMEOUT);
+        let _ = cluster.commit(cluster.wait_leader(), &[TABLE, INSERT]);
+        write(&cluster, create(&cluster), TABLE).unwrap();
+        assert_rows(&cluster, 1);
+    });
+}
+
+#[test]
+fn unacknowledged_entries_do_not_hold_up_a_sleep() {
+    simulated(|| {
+        let (cluster, _) = start(3);
+        let uuid = create(&cluster);
+        let before = write(&cluster, uuid, TABLE).unwrap();
+        let leads = |name| before.members.iter().any(|it| it.leader && it.name == name);
+        let hung = if leads("node2") { 2 } else { 1 };
+        cluster.set_disk_speed(hung, DiskSpeed::SyncsHang);
+        write(&cluster, uuid, "INSERT INTO t VALUES(randomblob(400000))").unwrap();
+        sleep(Duration::from_secs(20));
+        assert!(write(&cluster, uuid, INSERT).unwrap().term > before.term);
+        cluster.set_disk_speed(hung, DiskSpeed::Fast);
     });
 }
