@@ -35,6 +35,7 @@ mod genesis;
 mod hash_table;
 mod heap;
 mod idle_readers;
+mod image;
 mod info;
 mod inject;
 mod install;
@@ -73,6 +74,7 @@ pub use genesis::{AutoVacuum, create, genesis_page, is_remnant};
 pub use heap::{
     HeapAccount, HeapLimitExemption, heap_bytes, heap_bytes_max, heap_failures, limit_heap,
 };
+pub use image::{DatabaseImage, open_image};
 pub use info::{PRAGMAS_SHOWN, library_version, pragmas};
 pub use inject::{Change, Pages};
 pub use install::Installation;

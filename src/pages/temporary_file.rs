@@ -1,4 +1,5 @@
 //! SQLite's temporary files, implemented by [`SpillFile`] so that they are subject to its budgets.
+//! A [`DatabaseImage`] is also private to its connection, and uses the same methods.
 //!
 //! Version 1 of the methods has no memory mapping, with which SQLite's sorter would make its whole
 //! file resident.
@@ -7,18 +8,48 @@
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
+use std::sync::Arc;
 use std::{io, ptr, slice};
 
 use libsqlite3_sys as sqlite;
 
 use super::callback_panic::catch_callback_panic;
+use super::image::DatabaseImage;
 use super::spill::SpillFile;
 
 /// The object that SQLite allocates for a temporary file.
 #[repr(C)]
 pub(super) struct TemporaryFile {
     base: sqlite::sqlite3_file,
-    content: Box<SpillFile>,
+    content: Box<Content>,
+}
+
+enum Content {
+    Spill(SpillFile),
+    Image(Arc<dyn DatabaseImage>),
+}
+
+impl Content {
+    fn bytes(&self) -> u64 {
+        match self {
+            Self::Spill(file) => file.bytes(),
+            Self::Image(image) => image.bytes(),
+        }
+    }
+
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        match self {
+            Self::Spill(file) => file.read_at(buffer, offset),
+            Self::Image(image) => image.read_at(buffer, offset),
+        }
+    }
+
+    fn writable(&self) -> io::Result<&SpillFile> {
+        match self {
+            Self::Spill(file) => Ok(file),
+            Self::Image(_) => Err(io::ErrorKind::ReadOnlyFilesystem.into()),
+        }
+    }
 }
 
 static METHODS: sqlite::sqlite3_io_methods = sqlite::sqlite3_io_methods {
@@ -54,16 +85,17 @@ pub fn take_temporary_file_error() -> Option<io::Error> {
     LAST_ERROR.take()
 }
 
-/// Opens an empty file.
+/// Opens `image`, or else an empty file.
 ///
 /// # Safety
 ///
 /// `file` must have space for a [`TemporaryFile`], and must not be open.
-pub(super) unsafe fn open(file: *mut sqlite::sqlite3_file) {
+pub(super) unsafe fn open(file: *mut sqlite::sqlite3_file, image: Option<Arc<dyn DatabaseImage>>) {
     let base = sqlite::sqlite3_file {
         pMethods: &raw const METHODS,
     };
-    let content = Box::default();
+    let content =
+        Box::new(image.map_or_else(|| Content::Spill(SpillFile::default()), Content::Image));
     // SAFETY: guaranteed by the caller.
     unsafe {
         file.cast::<TemporaryFile>()
@@ -74,7 +106,7 @@ pub(super) unsafe fn open(file: *mut sqlite::sqlite3_file) {
 /// # Safety
 ///
 /// `file` must have been opened by [`open`], and must stay open for `'a`.
-unsafe fn content<'a>(file: *mut sqlite::sqlite3_file) -> &'a SpillFile {
+unsafe fn content<'a>(file: *mut sqlite::sqlite3_file) -> &'a Content {
     // SAFETY: guaranteed by the caller.
     unsafe { &(*file.cast::<TemporaryFile>()).content }
 }
@@ -128,7 +160,10 @@ unsafe extern "C" fn write(
         // SAFETY: SQLite passes an open file and `count` readable bytes.
         let (content, buffer) =
             unsafe { (content(file), slice::from_raw_parts(bytes.cast(), length)) };
-        match content.write_at(buffer, offset) {
+        match content
+            .writable()
+            .and_then(|it| it.write_at(buffer, offset))
+        {
             Ok(()) => sqlite::SQLITE_OK,
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                 LAST_ERROR.set(Some(error));
@@ -142,7 +177,8 @@ unsafe extern "C" fn write(
 unsafe extern "C" fn truncate(file: *mut sqlite::sqlite3_file, size: i64) -> c_int {
     catch_callback_panic(sqlite::SQLITE_IOERR_TRUNCATE, || {
         // SAFETY: SQLite passes an open file.
-        match unsafe { content(file) }.truncate(u64::try_from(size).unwrap_or(0)) {
+        let content = unsafe { content(file) }.writable();
+        match content.and_then(|it| it.truncate(u64::try_from(size).unwrap_or(0))) {
             Ok(()) => sqlite::SQLITE_OK,
             Err(_) => sqlite::SQLITE_IOERR_TRUNCATE,
         }

@@ -24,6 +24,7 @@ use super::capture::FullReason;
 use super::corruption::CorruptPage;
 use super::error::Error;
 use super::ffi::{self, ResultCode};
+use super::image;
 use super::page_check::PageCheck;
 use super::shim::Shim;
 use super::temporary_file::{self, TemporaryFile};
@@ -217,11 +218,12 @@ unsafe fn open_file(
     flags: c_int,
     flags_out: *mut c_int,
 ) -> c_int {
-    if name.is_null() {
+    let image = image::OPENING.take();
+    if name.is_null() || image.is_some() {
         // SAFETY: `file` has space for a ShimFile, which is larger. The out-pointer is null or
         // valid.
         unsafe {
-            temporary_file::open(file);
+            temporary_file::open(file, image);
             if let Some(flags_out) = NonNull::new(flags_out) {
                 flags_out.write(flags);
             }

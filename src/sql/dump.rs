@@ -6,6 +6,7 @@ mod object;
 
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rusqlite::Connection;
@@ -16,7 +17,7 @@ use super::private::{self, Origin};
 use super::raw::Prepared;
 use super::tokens::{Token, Tokens};
 use literal::{Quoted, literal};
-use pages::{Error, HeapAccount};
+use pages::{DatabaseImage, Error, HeapAccount};
 
 pub(super) use export::{Sink, export};
 pub(super) use object::Object;
@@ -48,16 +49,19 @@ impl From<Failure> for DumpError {
 /// rollback journal mode and not in use. Blocks while `out` blocks. SQLite holds one row at a time,
 /// and the dump fails like any other statement if that is the most in a full heap.
 ///
+/// With an `image`, that is dumped, and `path` must be unused.
+///
 /// # Errors
 ///
 /// See [`DumpError`]. After an error, the output lacks its final COMMIT.
 pub fn dump(
     path: &Path,
+    image: Option<Arc<dyn DatabaseImage>>,
     tables: &[String],
     extensions: &Extensions,
     out: &mut dyn Write,
 ) -> Result<(), DumpError> {
-    let connection = open(path, extensions)?;
+    let connection = open_either(path, image, extensions)?;
     let account = HeapAccount::open();
     account.begin_statement();
     let written = write_dump(&connection, tables, out);
@@ -88,13 +92,14 @@ fn write_dump(
 /// The database cannot be read.
 pub fn missing_table<'a>(
     path: &Path,
+    image: Option<Arc<dyn DatabaseImage>>,
     tables: &'a [String],
     extensions: &Extensions,
 ) -> Result<Option<&'a String>, DumpError> {
     if tables.is_empty() {
         return Ok(None);
     }
-    let objects = Object::all(&open(path, extensions)?)?;
+    let objects = Object::all(&open_either(path, image, extensions)?)?;
     Ok(tables
         .iter()
         .find(|name| !objects.iter().any(|it| it.belongs_to(name))))
@@ -103,6 +108,18 @@ pub fn missing_table<'a>(
 /// Opens the source of an export.
 pub(super) fn open(path: &Path, extensions: &Extensions) -> Result<Connection, Error> {
     private::open(path, Origin::Copied, extensions, TIMEOUT)
+}
+
+fn open_either(
+    path: &Path,
+    image: Option<Arc<dyn DatabaseImage>>,
+    extensions: &Extensions,
+) -> Result<Connection, Error> {
+    let Some(image) = image else {
+        return open(path, extensions);
+    };
+    let connection = pages::open_image(path, image)?;
+    private::configure(connection, Origin::Copied, extensions, TIMEOUT)
 }
 
 /// Writes the statements as text.

@@ -103,7 +103,7 @@ pub use integrity::{IntegrityError, check_integrity};
 pub use limits::Limits;
 pub use normalize::{normalize, normalize_invalid};
 pub use packed_rows::{PackedRows, ValueRef, decode_row};
-pub use private::{JournalMode, compact, set_journal_mode};
+pub use private::{JournalMode, compact};
 pub use program::{Access, Paging, Plan, Program};
 pub use readers::{
     HeldReader, QueueFull, ReadResult, ReaderThreads, Readers, ReadersLoad, ReadersOptions,

@@ -20,7 +20,7 @@ const PROGRESS_INSTRUCTIONS: std::ffi::c_int = 10_000;
 
 /// "File format write version" and "read version" in SQLite's header (SQLite: "Database File
 /// Format", section 1.3).
-const VERSIONS_OFFSET: u64 = 18;
+const VERSIONS_OFFSET: usize = 18;
 
 /// The journal mode recorded in a database header.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -31,15 +31,22 @@ pub enum JournalMode {
     Wal = 2,
 }
 
+impl JournalMode {
+    /// Writes this mode into the first page of a database.
+    pub fn set_in(self, page: &mut [u8]) {
+        page[VERSIONS_OFFSET..][..2].fill(self as u8);
+    }
+}
+
 /// Writes the journal mode into the header of a database that is not open.
 ///
 /// # Errors
 ///
 /// `Io` if the file cannot be opened or written.
-pub fn set_journal_mode(path: &Path, mode: JournalMode) -> Result<(), Error> {
+pub(super) fn set_journal_mode(path: &Path, mode: JournalMode) -> Result<(), Error> {
     let fail = |source| Error::io("write", path, source);
     let file = OpenOptions::new().write(true).open(path).map_err(fail)?;
-    file.write_all_at(&[mode as u8; 2], VERSIONS_OFFSET)
+    file.write_all_at(&[mode as u8; 2], VERSIONS_OFFSET as u64)
         .map_err(fail)
 }
 
@@ -62,7 +69,17 @@ pub(super) fn open(
     timeout: Duration,
 ) -> Result<Connection, Error> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let mut connection = Connection::open_with_flags(path, flags)?;
+    let connection = Connection::open_with_flags(path, flags)?;
+    configure(connection, origin, extensions, timeout)
+}
+
+/// Like [`open`], for a new connection.
+pub(super) fn configure(
+    mut connection: Connection,
+    origin: Origin,
+    extensions: &Extensions,
+    timeout: Duration,
+) -> Result<Connection, Error> {
     for (option, is_on) in [
         (
             DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA,

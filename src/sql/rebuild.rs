@@ -124,7 +124,7 @@ pub(super) fn convert_to_utf8(
         text: Vec::new(),
         skipped: Vec::new(),
     };
-    dump::dump(from, &[], extensions, &mut runner).map_err(from_dump_error)?;
+    dump::dump(from, None, &[], extensions, &mut runner).map_err(from_dump_error)?;
     Ok(runner.skipped)
 }
 

@@ -210,8 +210,8 @@ async fn back_up(database: &Database, path: PathBuf) -> Result<Data> {
     };
     let backup = database.backup(request).await?;
     let settings = database.archiving().applied_state()?.settings;
-    let kept = blocking(move || backup.keep(&path).map(|()| (path, Some(settings))));
-    kept.await.map_err(DatabaseError::unavailable)
+    let kept = blocking(move || backup.keep_for_fork(&path).map(|()| (path, Some(settings))));
+    Ok(kept.await?)
 }
 
 /// Works on a copy, so that the replica remains valid if the recovery is abandoned.

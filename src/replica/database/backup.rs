@@ -4,10 +4,13 @@
 //! its own pages, which are identical to the leader's. The backup therefore contains every write
 //! acknowledged before the request, without using the leader's disk or network.
 //!
-//! The database is frozen only while its pages are copied to a temporary file in the data
-//! directory, so a slow client never delays checkpoints. Format conversions work on that file.
+//! If the disk has the space, the pages are first copied to a temporary file, so that a slow client
+//! does not delay checkpoints. Otherwise they are streamed from a pinned snapshot, and the backup
+//! fails if the WAL reaches its limit meanwhile.
 
-use std::fs::File;
+mod source;
+
+use std::fmt;
 use std::io;
 use std::io::Write;
 use std::path::Path;
@@ -26,9 +29,8 @@ use crate::api::changes::FeedPosition;
 use crate::parts::reads::ReadIndexKey;
 use crate::peers::forward::ReadPurpose;
 use crate::slot::{BACKUPS_MAX, Slot};
-use crate::store::scratch::{Scratch, check_space};
-use crate::store::snapshot::{PinnedSnapshot, SnapshotReader};
-use sql::{Extensions, JournalMode};
+use crate::store::snapshot::SnapshotReader;
+use source::Source;
 
 /// The format of a backup.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -58,15 +60,12 @@ pub struct BackupRequest {
     pub caller: Option<Credentials>,
 }
 
-/// A backup that is ready to be sent. It uses disk space until it is dropped.
-#[derive(Debug)]
+/// A backup that is ready to be sent. It holds disk space or a snapshot until it is dropped.
 pub struct Backup {
-    file: Scratch,
+    source: Source,
     format: BackupFormat,
     is_compressed: bool,
-    bytes: u64,
     position: FeedPosition,
-    extensions: Extensions,
     _permits: Vec<OwnedSemaphorePermit>,
 }
 
@@ -82,7 +81,7 @@ impl Backup {
     #[must_use]
     pub fn bytes(&self) -> Option<u64> {
         let is_file = !matches!(self.format, BackupFormat::Sql(_));
-        (is_file && !self.is_compressed).then_some(self.bytes)
+        (is_file && !self.is_compressed).then_some(self.source.bytes())
     }
 
     /// The exact size of the output. Generates and discards it if necessary, so this blocks.
@@ -103,13 +102,13 @@ impl Backup {
     ///
     /// # Errors
     ///
-    /// Reading the temporary file or writing to `out` failed. The output is then incomplete.
+    /// Reading the database or writing to `out` failed. The output is then incomplete.
     pub fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
         if !self.is_compressed {
-            return self.write_plain(out);
+            return self.source.write(&self.format, out);
         }
         let mut gzip = GzEncoder::new(out, Compression::default());
-        self.write_plain(&mut gzip)?;
+        self.source.write(&self.format, &mut gzip)?;
         gzip.finish().map(|_| ())
     }
 
@@ -117,22 +116,9 @@ impl Backup {
     ///
     /// # Errors
     ///
-    /// The file cannot be renamed.
-    pub fn keep(self, path: &Path) -> io::Result<()> {
-        std::fs::rename(self.file.path(), path)
-    }
-
-    fn write_plain(&self, out: &mut dyn Write) -> io::Result<()> {
-        if let BackupFormat::Sql(tables) = &self.format {
-            return sql::dump(self.file.path(), tables, &self.extensions, out)
-                .map_err(io::Error::other);
-        }
-        let copied = io::copy(&mut File::open(self.file.path())?, out)?;
-        if copied == self.bytes {
-            Ok(())
-        } else {
-            Err(io::ErrorKind::UnexpectedEof.into())
-        }
+    /// `Failed` if the file cannot be written, or the disk lacks the space to load it as well.
+    pub fn keep_for_fork(self, path: &Path) -> Result<(), RequestError> {
+        self.source.keep_for_fork(path)
     }
 }
 
@@ -190,22 +176,18 @@ pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup
     let (cluster, manifest) = cluster.zip(manifest).ok_or_else(missing)?;
     let index = manifest.data.map_or(0, |commit| commit.index);
     let position = FeedPosition::at(cluster, index, manifest.hash);
-    let dir = replica.cluster.options.data_dir.clone();
-    let extensions = replica.cluster.options.extensions.clone();
+    let options = slot.options.clone();
     let BackupRequest {
         format,
         is_compressed,
         ..
     } = request;
     blocking(move || {
-        let (file, bytes) = create_file(&dir, pinned, &format, &extensions)?;
         Ok(Backup {
-            file,
+            source: Source::new(pinned, &format, &options)?,
             format,
             is_compressed,
-            bytes,
             position,
-            extensions,
             _permits: permits,
         })
     })
@@ -226,61 +208,6 @@ pub(super) async fn pin_snapshot(slot: &Slot) -> Result<SnapshotReader, RequestE
     SnapshotReader::new(pinned).ok_or_else(missing)
 }
 
-/// Copies the frozen pages to a file, releases the snapshot, and converts the file to `format`.
-fn create_file(
-    dir: &Path,
-    pinned: PinnedSnapshot,
-    format: &BackupFormat,
-    extensions: &Extensions,
-) -> Result<(Scratch, u64), RequestError> {
-    let failed =
-        |error: &dyn std::fmt::Display| RequestError::Failed(format!("backup failed: {error}"));
-    let manifest = pinned.manifest().ok_or_else(|| failed(&"no database"))?;
-    let page_bytes = manifest.page_size.bytes();
-    let bytes = u64::from(manifest.page_count.0) * u64::from(page_bytes);
-    let copies = if *format == BackupFormat::Vacuumed {
-        2
-    } else {
-        1
-    };
-    check_space(dir, bytes * copies)?;
-    let file = Scratch::name(dir).map_err(|error| failed(&error))?;
-    copy_pages(&pinned, u64::from(manifest.page_count.0), &file).map_err(|error| failed(&error))?;
-    // Releasing the snapshot lets checkpoints run again.
-    drop(pinned);
-    if *format == BackupFormat::Wal {
-        return Ok((file, bytes));
-    }
-    sql::set_journal_mode(file.path(), JournalMode::Delete).map_err(|error| failed(&error))?;
-    if let BackupFormat::Sql(tables) = format {
-        let missing = sql::missing_table(file.path(), tables, extensions);
-        if let Some(name) = missing.map_err(|error| failed(&error))? {
-            return Err(RequestError::InvalidInput(format!("no such table: {name}")));
-        }
-    }
-    if *format != BackupFormat::Vacuumed {
-        return Ok((file, bytes));
-    }
-    let compacted = Scratch::name(dir).map_err(|error| failed(&error))?;
-    // Created here with restrictive permissions, before SQLite writes to it.
-    compacted.create().map_err(|error| failed(&error))?;
-    let (from, into) = (file.path(), compacted.path());
-    sql::compact(from, into, page_bytes, extensions, VACUUM_TIMEOUT)
-        .map_err(|error| failed(&error))?;
-    let metadata = std::fs::metadata(compacted.path()).map_err(|error| failed(&error))?;
-    Ok((compacted, metadata.len()))
+fn failed(error: impl fmt::Display) -> RequestError {
+    RequestError::Failed(format!("backup failed: {error}"))
 }
-
-fn copy_pages(pinned: &PinnedSnapshot, page_count: u64, file: &Scratch) -> io::Result<()> {
-    let mut out = file.create()?;
-    let mut next = 1;
-    while next <= page_count {
-        let run = pinned.run(next)?;
-        next += pinned.pages_in(&run);
-        out.write_all(&run)?;
-    }
-    Ok(())
-}
-
-/// Far longer than the largest database needs.
-const VACUUM_TIMEOUT: Duration = Duration::from_secs(60 * 60);

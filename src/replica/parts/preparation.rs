@@ -134,4 +134,4 @@ const WRITES_SCHEMA: &str = "this SQL writes the schema table, as dumps with ful
      (/db/load?tables=a,b or wallaby import -tables a,b), or replace the whole database \
      (/db/load?replace or wallaby import -replace)";
 /// A load needs disk space for the captured pages, the log, the WAL and the database file.
-const COPIES: u64 = 4;
+pub(crate) const COPIES: u64 = 4;

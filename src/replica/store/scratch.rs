@@ -127,4 +127,4 @@ pub(crate) fn is_scratch_file(name: &str) -> bool {
 
 const PREFIX: &str = "scratch-";
 /// Enough for the node to start one more log segment.
-const SPARE_BYTES: u64 = 64 << 20;
+pub(crate) const SPARE_BYTES: u64 = 64 << 20;

@@ -161,9 +161,13 @@ impl PinnedSnapshot {
     /// The result is empty past the last page. The lock-byte page reads as zeros. Blocks, and waits
     /// briefly for corrupt pages to be repaired.
     pub(crate) fn run(&self, from: u64) -> io::Result<Bytes> {
+        self.pages(from, (RUN_BYTES / self.page_size.len()).max(1) as u64)
+    }
+
+    /// Like [`Self::run`], for at most this number of `pages`.
+    pub(crate) fn pages(&self, from: u64, pages: u64) -> io::Result<Bytes> {
         let size = self.page_size;
         let last = u64::from(self.page_count.0);
-        let pages = (RUN_BYTES / size.len()).max(1) as u64;
         let to = (from + pages - 1).min(last);
         let count = usize::try_from((to + 1).saturating_sub(from)).expect("at most one run");
         let mut bytes = vec![0; count * size.len()];

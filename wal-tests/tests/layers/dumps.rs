@@ -170,7 +170,7 @@ fn dump_round_trips_all_table_kinds() {
         database.close().unwrap();
         let expected = content(&before);
         let (mut script, extensions) = (Vec::new(), Extensions::default());
-        dump(&before, &[], &extensions, &mut script).unwrap();
+        dump(&before, None, &[], &extensions, &mut script).unwrap();
         let script = String::from_utf8(script).unwrap();
         let file = dir.path().join("dump.sql");
         std::fs::write(&file, &script).unwrap();

@@ -4,6 +4,8 @@
 //! These tests mount small file systems over a node's directories, which requires root, and are
 //! skipped otherwise.
 
+mod backups;
+
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -39,6 +41,12 @@ impl Disk {
                 .ok_or(format!("{used} bytes are used"))
         });
         self.resize(bytes);
+    }
+
+    /// Resizes the disk so that `bytes` are free now.
+    fn leave_free(&self, bytes: u64) {
+        let disk = rustix::fs::statvfs(&self.0).unwrap();
+        self.resize((disk.f_blocks - disk.f_bfree) * disk.f_frsize + bytes);
     }
 
     fn resize(&self, bytes: u64) {
@@ -94,6 +102,27 @@ fn rows(cluster: &ProcessCluster, node: usize) -> u64 {
         .query(cluster.address(node), "strong", sql)
         .unwrap();
     rows[0][0].as_u64().unwrap()
+}
+
+/// Inserts `count` rows of 1 MB into the database at `address`. Writes that follow each other
+/// closely on a small disk may have to wait for a purge.
+fn insert_megabytes(cluster: &mut ProcessCluster, address: &str, count: u64) {
+    for _ in 0..count {
+        execute_when_it_fits(
+            cluster,
+            address,
+            "INSERT INTO t(v) VALUES(randomblob(1000000))",
+        );
+    }
+}
+
+fn execute_when_it_fits(cluster: &mut ProcessCluster, address: &str, sql: &str) {
+    cluster.wait(sql, |_| {
+        match Client::new(TIMEOUT).execute_sql(address, sql) {
+            Outcome::Completed(response) if response.error().is_none() => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
 }
 
 /// Creates the table through a node.
@@ -272,8 +301,7 @@ fn awaited_queued_rows_survive_a_full_disk() {
         cluster.start_all(&Formation::Join);
         assert_eq!(cluster.wait_leader(), 0, "the first node leads");
         create(&cluster, 0);
-        let space = rustix::fs::statvfs(cluster.data_dir(0)).unwrap();
-        disk.resize((space.f_blocks - space.f_bfree) * space.f_frsize + (256 << 10));
+        disk.leave_free(256 << 10);
         let (client, address) = (Client::new(TIMEOUT), cluster.address(nodes - 1).to_owned());
         let insert = serde_json::json!(["INSERT INTO t(v) VALUES('row')"]);
         // Write until the leader has reacted, by rejecting a write or by transferring leadership.
@@ -535,10 +563,7 @@ fn full_cluster_purges_its_logs_and_recovers_by_deleting() {
         "DELETE FROM t WHERE id <= 20",
     ];
     for sql in [update; 70].into_iter().chain(deletes) {
-        cluster.wait(sql, |_| match client.execute_sql(&address, sql) {
-            Outcome::Completed(response) if response.error().is_none() => Ok(()),
-            other => Err(format!("{other:?}")),
-        });
+        execute_when_it_fits(&mut cluster, &address, sql);
     }
     insert_rows(&cluster, 1, 10);
     assert_eq!(rows(&cluster, 2), acknowledged - 10);
@@ -580,8 +605,7 @@ fn large_delete_on_a_full_disk_becomes_a_reset() {
         for path in ["/db/changes/enable", "/snapshot?trailing_logs=0"] {
             assert_eq!(client.post(&address, path, "", b"").unwrap().status, 200);
         }
-        let space = rustix::fs::statvfs(&disk.0).unwrap();
-        disk.resize((space.f_blocks - space.f_bfree) * space.f_frsize + (16 << 20));
+        disk.leave_free(16 * MIB);
         let rejected = client.execute_sql(&address, "UPDATE t SET v = randomblob(1000)");
         assert!(format!("{rejected:?}").contains("space"), "{rejected:?}");
         execute("DELETE FROM t WHERE id = 1");

@@ -85,13 +85,16 @@ impl Checkpointer<'_> {
         let (wal_bytes, is_frozen) = (open.wal_bytes(), open.database.is_frozen());
         // If shared memory is unreadable, the next commit reports the error.
         let is_complete = open.database.backfilled().is_ok_and(|now| now.complete);
-        if !is_frozen {
+        // A WAL that was fully copied can restart under a snapshot.
+        if !is_frozen || wal_bytes < self.unpinned_wal_bytes {
             self.unpinned_wal_bytes = wal_bytes;
         }
-        let wal_bytes_max = self.context.disk_space.limits().wal_bytes_max;
-        let is_long = wal_bytes >= self.context.checkpoint_wal_bytes.min(wal_bytes_max);
-        let grown = wal_bytes.saturating_sub(self.unpinned_wal_bytes);
-        if is_long && grown > self.context.snapshot_wal_bytes_max {
+        let limits = self.context.disk_space.limits();
+        let is_long = wal_bytes >= self.context.checkpoint_wal_bytes.min(limits.wal_bytes_max);
+        let grown_max = limits
+            .pinned_wal_bytes_max()
+            .min(self.context.snapshot_wal_bytes_max);
+        if is_long && wal_bytes - self.unpinned_wal_bytes > grown_max {
             self.context.gate_state.pinned_snapshots.revoke();
         }
         if self.has_many_entries() {

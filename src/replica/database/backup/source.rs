@@ -1,0 +1,190 @@
+//! The SQLite file from which a backup is made: a temporary copy, or else a pinned snapshot.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{BackupFormat, failed};
+use crate::api::{DatabaseConfig, RequestError};
+use crate::parts::preparation::COPIES;
+use crate::store::disk_space::reserve;
+use crate::store::scratch::{SPARE_BYTES, Scratch, check_space, check_space_with_reserve};
+use crate::store::snapshot::PinnedSnapshot;
+use pages::DatabaseImage;
+use sql::{Extensions, JournalMode};
+
+pub(super) struct Source {
+    /// The copy, which exists only if there is no `snapshot`.
+    file: Scratch,
+    snapshot: Option<Arc<SnapshotImage>>,
+    bytes: u64,
+    extensions: Extensions,
+}
+
+impl Source {
+    /// Copies and releases the snapshot, if the copy leaves the reserve of the disk intact. Blocks.
+    pub(super) fn new(
+        pinned: PinnedSnapshot,
+        format: &BackupFormat,
+        options: &DatabaseConfig,
+    ) -> Result<Self, RequestError> {
+        let (dir, page_bytes) = (&options.data_dir, pinned.page_size().bytes());
+        let mode = match format {
+            BackupFormat::Wal => JournalMode::Wal,
+            _ => JournalMode::Delete,
+        };
+        let image = SnapshotImage { pinned, mode };
+        let mut source = Self {
+            file: Scratch::name(dir).map_err(failed)?,
+            bytes: image.bytes(),
+            snapshot: Some(Arc::new(image)),
+            extensions: options.extensions.clone(),
+        };
+        if *format == BackupFormat::Vacuumed {
+            return source.compact(dir, page_bytes);
+        }
+        if let Err(error) = source.copy(dir, reserve(options)) {
+            use io::ErrorKind::{QuotaExceeded, StorageFull};
+            if !matches!(error.kind(), StorageFull | QuotaExceeded) {
+                return Err(failed(error));
+            }
+            tracing::debug!(%error, "streaming a backup without a temporary copy");
+        }
+        if let BackupFormat::Sql(tables) = format {
+            let missing = sql::missing_table(
+                source.file.path(),
+                source.image(),
+                tables,
+                &source.extensions,
+            );
+            if let Some(name) = missing.map_err(failed)? {
+                return Err(RequestError::InvalidInput(format!("no such table: {name}")));
+            }
+        }
+        Ok(source)
+    }
+
+    /// The size of the SQLite file.
+    pub(super) const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Writes the uncompressed backup. Blocks.
+    pub(super) fn write(&self, format: &BackupFormat, out: &mut dyn Write) -> io::Result<()> {
+        let path = self.file.path();
+        let written = match (format, &self.snapshot) {
+            (BackupFormat::Sql(tables), _) => {
+                sql::dump(path, self.image(), tables, &self.extensions, out)
+                    .map_err(io::Error::other)
+            }
+            (_, Some(image)) => image.each_run(|run, _| out.write_all(run)),
+            (_, None) => match io::copy(&mut File::open(path)?, out)? == self.bytes {
+                true => Ok(()),
+                false => Err(io::ErrorKind::UnexpectedEof.into()),
+            },
+        };
+        written.map_err(|error| match &self.snapshot {
+            Some(image) if image.pinned.is_revoked() => io::Error::other(REVOKED),
+            _ => error,
+        })
+    }
+
+    /// Moves the file to `path`, if there is also space to load it into a fork. Blocks.
+    pub(super) fn keep_for_fork(mut self, path: &Path) -> Result<(), RequestError> {
+        let dir = path.parent().unwrap_or(path);
+        let copies = COPIES + u64::from(self.snapshot.is_some());
+        check_space(dir, self.bytes * copies).map_err(|error| {
+            RequestError::Failed(format!(
+                "cannot fork the database: {error}; enlarge the disk"
+            ))
+        })?;
+        self.copy(dir, SPARE_BYTES).map_err(failed)?;
+        std::fs::rename(self.file.path(), path).map_err(failed)
+    }
+
+    fn image(&self) -> Option<Arc<dyn DatabaseImage>> {
+        self.snapshot.clone().map(|image| image as _)
+    }
+
+    /// Replaces the snapshot with a copy, which lets checkpoints run again.
+    fn copy(&mut self, dir: &Path, spare_bytes: u64) -> io::Result<()> {
+        let Some(image) = &self.snapshot else {
+            return Ok(());
+        };
+        let file = Scratch::name(dir).map_err(io::Error::other)?;
+        let mut out = file.create()?;
+        image.each_run(|run, left_bytes| {
+            // Writes and other backups take space meanwhile.
+            check_space_with_reserve(dir, left_bytes, spare_bytes)
+                .map_err(|error| io::Error::new(io::ErrorKind::StorageFull, error))?;
+            out.write_all(run)
+        })?;
+        (self.file, self.snapshot) = (file, None);
+        Ok(())
+    }
+
+    fn compact(mut self, dir: &Path, page_bytes: u32) -> Result<Self, RequestError> {
+        check_space(dir, 2 * self.bytes).map_err(|error| {
+            RequestError::Busy(format!(
+                "cannot vacuum the backup: {error}; back up without vacuum, or enlarge the disk"
+            ))
+        })?;
+        self.copy(dir, SPARE_BYTES).map_err(failed)?;
+        let file = Scratch::name(dir).map_err(failed)?;
+        // Created here with restrictive permissions, before SQLite writes to it.
+        file.create().map_err(failed)?;
+        let (from, into) = (self.file.path(), file.path());
+        sql::compact(from, into, page_bytes, &self.extensions, VACUUM_TIMEOUT).map_err(failed)?;
+        self.bytes = std::fs::metadata(into).map_err(failed)?.len();
+        self.file = file;
+        Ok(self)
+    }
+}
+
+/// A snapshot as a file in some journal mode.
+struct SnapshotImage {
+    pinned: PinnedSnapshot,
+    mode: JournalMode,
+}
+
+impl SnapshotImage {
+    /// Passes the whole file to `visit` in runs, each with the bytes from its start to the end.
+    fn each_run(&self, mut visit: impl FnMut(&[u8], u64) -> io::Result<()>) -> io::Result<()> {
+        let mut buffer = vec![0; RUN_BYTES];
+        for offset in (0..self.bytes()).step_by(RUN_BYTES) {
+            let left_bytes = self.bytes() - offset;
+            buffer.truncate(usize::try_from(left_bytes).unwrap_or(RUN_BYTES));
+            self.read_at(&mut buffer, offset)?;
+            visit(&buffer, left_bytes)?;
+        }
+        Ok(())
+    }
+}
+
+impl DatabaseImage for SnapshotImage {
+    fn bytes(&self) -> u64 {
+        self.pinned.page_count().file_bytes(self.pinned.page_size())
+    }
+
+    fn read_at(&self, mut buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        let page_bytes = u64::from(self.pinned.page_size().bytes());
+        let (before, skipped) = (offset / page_bytes, offset % page_bytes);
+        let count = (skipped + buffer.len() as u64).div_ceil(page_bytes);
+        let mut pages = Vec::from(self.pinned.pages(before + 1, count)?);
+        if before == 0 {
+            self.mode.set_in(&mut pages);
+        }
+        let skipped = usize::try_from(skipped).expect("less than a page");
+        buffer
+            .write(pages.get(skipped..).unwrap_or_default())
+            .map(drop)
+    }
+}
+
+const REVOKED: &str = "the backup was streamed for lack of disk space, and the WAL reached its \
+    limit or the database was closed meanwhile; retry with fewer writes, or enlarge the disk";
+const RUN_BYTES: usize = 512 << 10;
+/// Far longer than the largest database needs.
+const VACUUM_TIMEOUT: Duration = Duration::from_secs(60 * 60);
