@@ -7,7 +7,7 @@ use super::status::Monitor;
 use crate::api::checks::{Check, Problem};
 use crate::api::health_report::ClusterHealth;
 use crate::api::reported::Watchdog;
-use crate::parts::health::{add, disk_space};
+use crate::parts::health::add;
 use crate::slot::state::UsedReplica;
 
 impl Monitor<'_> {
@@ -39,8 +39,8 @@ impl Monitor<'_> {
                 let name = &slot.membership.member.name;
                 let mut problems = slot.health.reported.evaluate();
                 problems.insert(Check::Service, problem);
-                if let Some(shortage) = slot.disk_space.shortage() {
-                    problems.insert(Check::DiskSpace, disk_space(&shortage));
+                if let Some(problem) = slot.disk_space.problem() {
+                    problems.insert(Check::DiskSpace, problem);
                 }
                 let mut health = ClusterHealth::default();
                 for (check, problem) in problems {

@@ -31,7 +31,7 @@ use crate::parts::restore::Restore;
 use crate::store::reply_cache::ReplyCache;
 use crate::store::write::WriteQueue;
 
-pub(crate) use local::{disk_space, monitor};
+pub(crate) use local::monitor;
 
 /// Judges the health of this replica, and combines it with the reports of the other members.
 pub(crate) struct HealthMonitor {

@@ -20,13 +20,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::api::budgets::{Budgets, Share};
+use crate::api::checks::Problem;
 use crate::api::config::DatabaseConfig;
 use crate::api::error::Error;
 use crate::api::sampled::Sampled;
 use crate::api::timers::Timer;
 use crate::store::purge_requests::PurgeRequests;
 use crate::store::reservation::{FreeSpace, Reservation, Reservations};
-use crate::store::scratch::free_bytes;
 use pages::{DiskTarget, StartLock, disk_call};
 use raft::Entry;
 use wal::{PageCount, PageSize};
@@ -67,6 +67,8 @@ struct Measurement {
     /// `None` if the log is on the same file system as the data directory.
     log_free: Option<u64>,
     main: u64,
+    /// The free inodes of the data disk and of the log disk, where they are running out.
+    few_inodes: [Option<u64>; 2],
 }
 
 /// The free space at the last poll, and the limits that follow from it.
@@ -162,9 +164,12 @@ impl DiskSpace {
     fn read_disks(&self) -> Measurement {
         let main = self.data_dir.join(StartLock::FILE_NAME);
         let main = disk_call(DiskTarget::Directory, || main.metadata());
+        let (data_free, data_inodes) = free(&self.data_dir);
+        let (log_free, log_inodes) = self.log_dir.as_deref().map(free).unzip();
         Measurement {
-            data_free: free(&self.data_dir),
-            log_free: self.log_dir.as_deref().map(free),
+            data_free,
+            log_free,
+            few_inodes: [data_inodes, log_inodes.flatten()],
             main: main.map_or(0, |found| found.len()),
         }
     }
@@ -194,9 +199,33 @@ impl DiskSpace {
         }
     }
 
+    /// The result of the health check `disk_space`.
+    pub(crate) fn problem(&self) -> Option<Problem> {
+        if let Some((dir, count)) = self.few_inodes() {
+            let dir = dir.display();
+            return Some(Problem::critical(
+                format!("The file system of {dir} has {count} free inodes, too few for new files."),
+                "Delete other files on that file system, or give it more inodes; see `df -i`. The \
+                 node resumes without a restart.",
+            ));
+        }
+        Some(Problem::critical(
+            format!("The disk is almost full: {}.", self.shortage()?),
+            "Free disk space or enlarge the disk. If the database has filled it, delete rows or \
+             drop a table. Writes resume without a restart.",
+        ))
+    }
+
+    /// A directory that is running out of inodes, and how many it has left.
+    fn few_inodes(&self) -> Option<(&PathBuf, u64)> {
+        let [data, log] = self.measured.get().few_inodes;
+        let data = data.map(|count| (&self.data_dir, count));
+        data.or_else(|| self.log_dir.as_ref().zip(log))
+    }
+
     /// Like [`Self::low_space_warning`], but `None` if writes can continue in the database's free
     /// pages. Deleting rows does not shrink the file.
-    pub(crate) fn shortage(&self) -> Option<String> {
+    fn shortage(&self) -> Option<String> {
         let (limits, reusable_bytes) = (self.limits(), self.reusable_bytes.load(Ordering::Relaxed));
         let has_free_pages = self.blocked.lock().is_empty()
             && limits.free_bytes >= limits.working_bytes / 2 + HEADROOM_BYTES
@@ -272,6 +301,7 @@ impl DiskSpace {
         blocked.entry(operation).or_insert_with(|| {
             let (consequence, dir) = (operation.consequence(), self.data_dir.display());
             let space = match bytes.div_ceil(1 << 20) {
+                0 if self.few_inodes().is_some() => "more inodes are".to_owned(),
                 0 => "more disk space is".to_owned(),
                 mib => format!("{mib} MiB of disk space is"),
             };
@@ -434,11 +464,12 @@ impl DiskSpace {
     ///
     /// `Io` with kind `StorageFull`, the same error that the writes would return.
     pub(crate) fn check_start(&self) -> Result<(), Error> {
+        self.measure();
         let dirs = [Some(&self.data_dir), self.log_dir.as_ref()];
         let full = dirs
             .into_iter()
             .flatten()
-            .find(|dir| free(dir) < START_BYTES);
+            .find(|dir| free(dir).0 < START_BYTES);
         full.map_or(Ok(()), |dir| {
             let context = format!("start in {}", dir.display());
             Err(Error::io(context)(io::ErrorKind::StorageFull.into()))
@@ -462,9 +493,16 @@ impl BlockedOperation {
     }
 }
 
-/// Free bytes in `dir`. If the file system cannot be queried, the space is assumed to be unlimited.
-fn free(dir: &Path) -> u64 {
-    free_bytes(dir).unwrap_or(u64::MAX)
+/// The free bytes in `dir`, and its free inodes if they are running out. If the file system cannot
+/// be queried, both are assumed to be unlimited.
+fn free(dir: &Path) -> (u64, Option<u64>) {
+    let Ok(disk) = disk_call(DiskTarget::Directory, || rustix::fs::statvfs(dir)) else {
+        return (u64::MAX, None);
+    };
+    let bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+    // A file system that allocates inodes on demand has no total, or lacks them only when full.
+    let has_few = disk.f_files > 0 && disk.f_favail < INODES_MIN && bytes >= START_BYTES;
+    (bytes, has_few.then_some(disk.f_favail))
 }
 
 /// Bytes to keep free for the Raft log, the WAL and spool files.
@@ -498,6 +536,8 @@ const AGES_MAX: [(u64, Duration); 2] = [
     (2 << 30, Duration::from_millis(250)),
     (256 << 20, Duration::from_millis(10)),
 ];
+/// Checkpoints, log segments and temporary files all need new inodes.
+const INODES_MIN: u64 = 32;
 const PROBE_NAME: &str = "freeze.probe";
 const START_INTERVAL: Duration = Duration::from_secs(1);
 

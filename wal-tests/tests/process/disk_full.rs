@@ -140,6 +140,17 @@ fn wait_low_disk_space(cluster: &mut ProcessCluster, node: usize, text: &str) {
     });
 }
 
+/// Waits until a node's `/status` contains `text`, and returns it.
+fn wait_status(cluster: &mut ProcessCluster, node: usize, text: &str) -> String {
+    cluster.wait(text, |cluster| {
+        let status = cluster
+            .client()
+            .json(cluster.address(node), "/status")?
+            .to_string();
+        status.contains(text).then(|| status.clone()).ok_or(status)
+    })
+}
+
 const CREATE: &str = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
 const QUEUE_AND_WAIT: &str = "/db/execute?queue&wait";
 const ROWS_MAX: u64 = 2000;
@@ -347,6 +358,37 @@ fn startup_waits_for_disk_space() {
     cluster.wait_ready(0);
     assert_eq!(rows(&cluster, 0), 0);
     cluster.assert_healthy_logs();
+}
+
+#[test]
+fn lack_of_inodes_is_reported_as_such() {
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &FLAGS);
+    let Some(disk) = Disk::mount(cluster.data_dir(0), LARGE) else {
+        return;
+    };
+    assert!(run("mount", &["-o", "remount,nr_inodes=200"], &disk.0));
+    cluster.start_all(&Formation::Join);
+    create(&cluster, 0);
+    insert_rows(&cluster, 0, 1);
+    let filler = disk.0.join("filler");
+    std::fs::create_dir(&filler).unwrap();
+    let use_all_inodes = || {
+        for name in 0..200 {
+            drop(std::fs::File::create(filler.join(name.to_string())));
+        }
+    };
+    use_all_inodes();
+    wait_status(&mut cluster, 0, "free inodes");
+    cluster.kill(0);
+    use_all_inodes();
+    cluster.start_node(0);
+    let status = wait_status(&mut cluster, 0, "free inodes");
+    assert!(!status.contains("delete rows"), "{status}");
+    std::fs::remove_dir_all(filler).unwrap();
+    cluster.wait_ready(0);
+    let address = cluster.address(0).to_owned();
+    insert_megabytes(&mut cluster, &address, 1);
+    assert_eq!(rows(&cluster, 0), 2);
 }
 
 #[test]

@@ -119,10 +119,7 @@ impl HealthMonitor {
             (Check::AutoRestore, restores.then(restore_pending)),
             (Check::Service, awaits_peer.then(peer_restore_pending)),
             (Check::Corruption, corruption(&corrupt)),
-            (
-                Check::DiskSpace,
-                cluster.disk_space.shortage().as_deref().map(disk_space),
-            ),
+            (Check::DiskSpace, cluster.disk_space.problem()),
             (Check::DiskSlow, slow_disk::problem(sync_latency)),
             (Check::ReplicationLag, snapshot),
             (
@@ -273,14 +270,6 @@ fn corruption(pages: &[String]) -> Option<Problem> {
         "Keep the other nodes running, so that they can supply the pages. If the problem \
          persists, replace the node's disk or restore a backup.",
     ))
-}
-
-pub(crate) fn disk_space(shortage: &str) -> Problem {
-    Problem::critical(
-        format!("The disk is almost full: {shortage}."),
-        "Free disk space or enlarge the disk. If the database has filled it, delete rows or drop a \
-         table. Writes resume without a restart.",
-    )
 }
 
 fn checkpoint(blocker: &str) -> Problem {
