@@ -126,12 +126,17 @@ impl Slot {
             Arc::new(Health::of_slot(&resources.health)),
             &options.data_dir,
         );
-        let snapshots = SnapshotReceiver::new(dir.clone(), Arc::clone(&resources.counters));
+        let disk_space = Arc::new(DiskSpace::new(&options, &resources.budgets));
+        let snapshots = SnapshotReceiver::new(
+            dir.clone(),
+            Arc::clone(&disk_space),
+            Arc::clone(&resources.counters),
+        );
         Arc::new(Self {
             membership: Membership::new(dir.clone(), identity, member, search),
             gate: JoinAuthorizer::new(Arc::clone(&resources.authorizer)),
             call_ages: Mutex::new(CallAges::of(&options)),
-            disk_space: Arc::new(DiskSpace::new(&options, &resources.budgets)),
+            disk_space,
             active_requests: Arc::default(),
             snapshots: Arc::new(snapshots),
             cell: ReplicaCell::default(),

@@ -4,6 +4,7 @@
 //! slot that holds it fails only if reopening cannot help. Removal from the cluster is no failure.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::watch;
 use tracing::span::{EnteredSpan, Span};
@@ -19,6 +20,8 @@ use super::reported::Reported;
 #[derive(Default)]
 pub(crate) struct Health {
     failure: watch::Sender<Option<String>>,
+    /// Whether `failure` is only the reason of [`Self::reopen`].
+    is_planned: AtomicBool,
     /// `None` for the slot itself.
     slot: Option<Arc<Self>>,
     pub(crate) host: Arc<HostHealth>,
@@ -48,6 +51,7 @@ impl Health {
     pub(crate) fn of_replica(slot: &Arc<Self>) -> Self {
         Self {
             failure: watch::Sender::default(),
+            is_planned: AtomicBool::new(false),
             slot: Some(Arc::clone(slot)),
             host: Arc::clone(&slot.host),
             removal_reason: slot.removal_reason.clone(),
@@ -86,6 +90,20 @@ impl Health {
             }
             (None, _) => {}
         }
+    }
+
+    /// Has an intact replica closed and recovered like a failed one, without reporting an incident.
+    pub(crate) fn reopen(&self, reason: &str) {
+        tracing::info!(reason, "closing the database");
+        self.failure.send_modify(|failure| {
+            self.is_planned.store(failure.is_none(), Ordering::Release);
+            failure.get_or_insert_with(|| reason.to_owned());
+        });
+    }
+
+    /// Whether the replica stopped serving because of [`Self::reopen`].
+    pub(crate) fn is_reopening_planned(&self) -> bool {
+        self.is_planned.load(Ordering::Acquire)
     }
 
     /// Fails the slot as well, because reopening the replica cannot help.

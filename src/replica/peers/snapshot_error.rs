@@ -8,8 +8,8 @@ use openraft::errors::RaftError;
 use super::invalid_message::InvalidMessage;
 use super::snapshot_frame::SnapshotFrameError;
 use crate::api::error::Error;
+use crate::store::disk_space::SnapshotShortage;
 use crate::store::manifest::ManifestError;
-use crate::store::scratch::SpaceError;
 use crate::store::spool::HeaderError;
 use raft::TypeConfig;
 use transport::TransportError;
@@ -83,7 +83,7 @@ pub(crate) enum SnapshotReceiveError {
     #[error("failed to read page {page}: {source}")]
     ReadPage { page: PageNumber, source: io::Error },
     #[error(transparent)]
-    DiskSpace(#[from] SpaceError),
+    DiskSpace(#[from] SnapshotShortage),
     #[error(transparent)]
     Frame(#[from] SnapshotFrameError),
     #[error(transparent)]

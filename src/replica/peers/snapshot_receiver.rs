@@ -9,7 +9,7 @@
 //! read again and checked against its hash, and the sum of the hashes is checked against the
 //! manifest. A local page that fails the check is requested in the next attempt.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -23,19 +23,23 @@ use super::snapshot_frame::{self as frame, Pages, ReceiverFrame, SenderFrame};
 use super::transfers::{Transfer, Transfers};
 use crate::api::blocking::blocking;
 use crate::api::counters::{Counters, NodeCounter};
+use crate::api::error::Error;
+use crate::store::disk_space::{DiskSpace, SnapshotShortage};
 use crate::store::manifest::Manifest;
 use crate::store::received_snapshot::{ReceivedSnapshot, SuspectPages};
 use crate::store::reply_cache::ReplyCache;
-use crate::store::scratch::check_space;
+use crate::store::reservation::Reservation;
 use crate::store::snapshot::PinnedSnapshot;
 use crate::store::spool::{INCOMING, IncomingPages};
 use crate::store::writer_thread::WriterHandle;
+use pages::{DiskTarget, disk_call};
 use transport::{FrameReader, FrameWriter};
 use wal::{DatabaseHash, PageHash, PageNumber};
 
 /// Receives snapshots, one at a time.
 pub(crate) struct SnapshotReceiver {
     dir: PathBuf,
+    disk_space: Arc<DiskSpace>,
     pub(crate) transfers: Arc<Transfers>,
     counters: Arc<Counters<NodeCounter>>,
     /// Guards the spool. Holds the local pages that an earlier attempt found to be corrupt.
@@ -56,9 +60,14 @@ struct ReceiveState {
 }
 
 impl SnapshotReceiver {
-    pub(crate) fn new(dir: PathBuf, counters: Arc<Counters<NodeCounter>>) -> Self {
+    pub(crate) fn new(
+        dir: PathBuf,
+        disk_space: Arc<DiskSpace>,
+        counters: Arc<Counters<NodeCounter>>,
+    ) -> Self {
         Self {
             dir,
+            disk_space,
             transfers: Arc::default(),
             counters,
             suspect_pages: Arc::default(),
@@ -98,6 +107,8 @@ impl SnapshotReceiver {
     ) -> Result<ReceivedSnapshot, SnapshotReceiveError> {
         let suspect_pages = Arc::clone(&self.suspect_pages).lock_owned().await;
         tracing::debug!("snapshot transfer requested by peer");
+        let disk_space = Arc::clone(&self.disk_space);
+        blocking(move || disk_space.check_snapshot_retry()).await?;
         let dir = self.dir.clone();
         let (kept, suspect_pages) =
             blocking(move || (IncomingPages::resume(&dir), suspect_pages)).await;
@@ -155,6 +166,37 @@ impl SnapshotReceiver {
         Ok(verified)
     }
 
+    /// Purges the log if the rest of the transfer and the installation need its space. If they
+    /// still do not fit, deletes the spool, which would keep the disk full for other databases.
+    async fn secure_space(
+        &self,
+        state: &Arc<Mutex<ReceiveState>>,
+    ) -> Result<(), SnapshotReceiveError> {
+        let check = || {
+            let (state, disk_space) = (Arc::clone(state), Arc::clone(&self.disk_space));
+            blocking(move || lock(&state).check_space(&disk_space))
+        };
+        if check().await.is_ok() {
+            return Ok(());
+        }
+        // The snapshot replaces the whole log.
+        self.disk_space.purge_for(u64::MAX).await;
+        let Err(shortage) = check().await else {
+            return Ok(());
+        };
+        self.disk_space.set_snapshot_shortage(shortage);
+        let (state, path) = (Arc::clone(state), self.dir.join(INCOMING));
+        let removed = blocking(move || {
+            // The next transfer must not begin before this, even if the future is dropped.
+            let _state = lock(&state);
+            disk_call(DiskTarget::Temporary, || std::fs::remove_file(path))
+        });
+        removed
+            .await
+            .map_err(Error::io("remove the snapshot spool"))?;
+        Err(shortage.into())
+    }
+
     async fn receive_pages(
         &self,
         (state, reply_cache): (&Arc<Mutex<ReceiveState>>, &Arc<ReplyCache>),
@@ -164,6 +206,7 @@ impl SnapshotReceiver {
     ) -> Result<(), SnapshotReceiveError> {
         let mut acknowledged = 0;
         loop {
+            self.secure_space(state).await?;
             let bytes = match next(frames).await? {
                 SenderFrame::Pages(bytes) => bytes,
                 SenderFrame::CachedReplies(chunk) => {
@@ -187,8 +230,8 @@ impl SnapshotReceiver {
                 SenderFrame::Manifest(_) => return Err(SnapshotReceiveError::DuplicateManifest),
             };
             let length = bytes.len();
-            let (state, dir) = (Arc::clone(state), self.dir.clone());
-            let (last, all, count) = blocking(move || lock(&state).take(&bytes, &dir)).await?;
+            let state = Arc::clone(state);
+            let (last, all, count) = blocking(move || lock(&state).take(&bytes)).await?;
             tracing::trace!(count, last, "snapshot pages written to the spool");
             self.counters.add(NodeCounter::PagesReceived, count);
             self.counters
@@ -253,11 +296,20 @@ impl ReceiveState {
         Ok(ReceiverFrame::Hashes { first, hashes })
     }
 
+    /// Checks the space for the pages that are certain to arrive, because this node has no version
+    /// of them. The headroom of the disk holds one frame of other pages.
+    fn check_space(&self, disk_space: &DiskSpace) -> Result<(), SnapshotShortage> {
+        let (size, all) = (self.manifest.page_size, self.manifest.page_count);
+        let own = self.base.as_ref().map_or(0, |base| base.page_count().0);
+        let bytes_after = |page| Reservation::of(all.0.saturating_sub(page).into(), size).log;
+        let more_bytes = bytes_after(own.max(self.pages.last()))..=bytes_after(self.last);
+        disk_space.check_snapshot(all.file_bytes(size), self.pages.file_bytes(), more_bytes)
+    }
+
     /// Writes a pages frame to the spool. Returns the last page number in the frame, the page count
     /// of the database, and the number of pages in the frame.
-    fn take(&mut self, bytes: &Bytes, dir: &Path) -> Result<(u32, u32, u64), SnapshotReceiveError> {
+    fn take(&mut self, bytes: &Bytes) -> Result<(u32, u32, u64), SnapshotReceiveError> {
         let (size, all) = (self.manifest.page_size, self.manifest.page_count);
-        check_space(dir, bytes.len() as u64)?;
         let mut count = 0;
         for (number, image) in Pages::decode(bytes, size)?.iter() {
             let page = PageNumber::new(number).filter(|page| {

@@ -621,6 +621,8 @@ async fn receive_snapshot(
             // The spool is left over if Raft already had everything that the snapshot contains.
             replica.snapshots.remove_stale_spool(Duration::ZERO).await;
         }
+        // The leader keeps retrying, and the shortage has been logged.
+        Err(SnapshotReceiveError::DiskSpace(_)) => {}
         Err(what) => tracing::warn!(%what, "failed to receive or install a snapshot"),
     }
     let result = ReceiverFrame::Result(to_wire(reply)).encode();
@@ -646,7 +648,14 @@ async fn receive_and_install(
         replies,
         validate,
     );
-    install(&replica.cluster.raft, vote, arriving.await?).await
+    let (received, health) = (arriving.await?, &replica.cluster.health);
+    let was_serving = health.failure().is_none();
+    match install(&replica.cluster.raft, vote, received).await {
+        // This snapshot is durable, and Raft has stopped for its installation. After an error, the
+        // leader would send another one instead of the log.
+        Err(_) if was_serving && health.is_reopening_planned() => Ok(vote.into()),
+        result => result,
+    }
 }
 
 /// Serves a load that another node forwards on behalf of its client.

@@ -25,7 +25,10 @@ pub(super) async fn run(slot: Arc<Slot>, mut opened: Arc<Replica>) {
         let Some(cause) = health.failure() else {
             return;
         };
-        backoff = next_backoff(backoff, since.elapsed(), slot.options.reopen_backoff_max);
+        backoff = match health.is_reopening_planned() {
+            true => Duration::ZERO,
+            false => next_backoff(backoff, since.elapsed(), slot.options.reopen_backoff_max),
+        };
         opened = match reopen(&slot, opened, cause, backoff).await {
             Ok(Some(reopened)) => reopened,
             Ok(None) => return,
@@ -55,6 +58,7 @@ async fn reopen(
     replica.abandon().await;
     replica.wait_released().await;
     let history = *replica.settings.history.lock();
+    let is_planned = replica.cluster.health.is_reopening_planned();
     drop(replica);
     publish(None);
     for operation in [BlockedOperation::Apply, BlockedOperation::Append] {
@@ -81,8 +85,10 @@ async fn reopen(
         }
     };
     *recovered.settings.history.lock() = history;
-    slot.health.incidents.record_reopening(cause);
-    slot.resources.counters.count(NodeCounter::Reopenings);
+    if !is_planned {
+        slot.health.incidents.record_reopening(cause);
+        slot.resources.counters.count(NodeCounter::Reopenings);
+    }
     let reopened = open_replica(slot, Some(recovered)).await?;
     tracing::info!("the database is open again");
     Ok(Some(reopened))

@@ -11,11 +11,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::RangeInclusive;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
@@ -49,6 +50,7 @@ pub(crate) struct DiskSpace {
     low_space_warning: Mutex<Option<String>>,
     /// The operations that are waiting for space, each with a description.
     blocked: Mutex<BTreeMap<BlockedOperation, String>>,
+    snapshot_shortage: Mutex<Option<SnapshotShortage>>,
     reservations: Mutex<Reservations>,
     /// Tells the other databases the sum of `reservations`.
     accepted: Share,
@@ -108,6 +110,20 @@ impl Limits {
     }
 }
 
+/// A snapshot from the leader does not fit on the data disk.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error(
+    "a snapshot from the leader needs up to {} MiB more disk space",
+    .missing_bytes.div_ceil(1 << 20)
+)]
+pub(crate) struct SnapshotShortage {
+    /// With less unclaimed space than this, the same transfer would fail again.
+    retry_bytes: u64,
+    /// The additional space that suffices even if all remaining pages differ.
+    missing_bytes: u64,
+    since: Instant,
+}
+
 /// An operation that can wait for disk space.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum BlockedOperation {
@@ -135,6 +151,7 @@ impl DiskSpace {
             purge_requests: PurgeRequests::default(),
             low_space_warning: Mutex::default(),
             blocked: Mutex::default(),
+            snapshot_shortage: Mutex::default(),
             reservations: Mutex::default(),
             accepted: budgets.accepted_space.share(),
             claimed: budgets.writer_space.share(),
@@ -176,7 +193,8 @@ impl DiskSpace {
 
     /// Describes the operation that is waiting for space, if there is one.
     fn blocked(&self) -> Option<String> {
-        self.blocked.lock().values().next().cloned()
+        let blocked = self.blocked.lock().values().next().cloned();
+        blocked.or_else(|| self.snapshot_shortage.lock().map(|it| it.to_string()))
     }
 
     /// Completes when an operation is waiting for space although a purge has had time to free some.
@@ -209,10 +227,23 @@ impl DiskSpace {
                  node resumes without a restart.",
             ));
         }
+        if let Some(problem) = self.snapshot_problem() {
+            return Some(problem);
+        }
         Some(Problem::critical(
             format!("The disk is almost full: {}.", self.shortage()?),
             "Free disk space or enlarge the disk. If the database has filled it, delete rows or \
              drop a table. Writes resume without a restart.",
+        ))
+    }
+
+    /// The problem of a node that cannot receive the snapshot that it needs.
+    pub(crate) fn snapshot_problem(&self) -> Option<Problem> {
+        let (shortage, dir) = ((*self.snapshot_shortage.lock())?, self.data_dir.display());
+        Some(Problem::critical(
+            format!("The node cannot catch up, because {shortage} in {dir}."),
+            "Enlarge the disk by that amount, or remove other files from it. The node then catches \
+             up without a restart. To size a volume, see: wallaby help limits",
         ))
     }
 
@@ -409,6 +440,53 @@ impl DiskSpace {
         growth == 0 || growth <= self.data_free_bytes()
     }
 
+    /// The free bytes on the data disk that nothing else counts on. Blocks.
+    fn unclaimed_bytes(&self) -> u64 {
+        self.measure();
+        self.data_free_bytes()
+            .saturating_sub(self.others_bytes().saturating_add(UNOFFERED_BYTES))
+    }
+
+    /// Checks that a snapshot of `database_bytes` can be installed if it takes `more_bytes` beside
+    /// its `spooled_bytes` and the main file. Blocks.
+    pub(crate) fn check_snapshot(
+        &self,
+        database_bytes: u64,
+        spooled_bytes: u64,
+        more_bytes: RangeInclusive<u64>,
+    ) -> Result<(), SnapshotShortage> {
+        let (unclaimed, growth) = (self.unclaimed_bytes(), self.growth(database_bytes));
+        if growth + more_bytes.start() < unclaimed {
+            return Ok(());
+        }
+        Err(SnapshotShortage {
+            retry_bytes: spooled_bytes + growth + more_bytes.start(),
+            missing_bytes: growth + more_bytes.end() + UNOFFERED_BYTES - unclaimed,
+            since: Instant::now(),
+        })
+    }
+
+    /// Reports that a transfer was given up, until the node applies a transaction or a snapshot.
+    pub(crate) fn set_snapshot_shortage(&self, shortage: SnapshotShortage) {
+        if self.snapshot_shortage.lock().replace(shortage).is_none() {
+            tracing::warn!(dir = %self.data_dir.display(), "cannot catch up: {shortage}");
+        }
+    }
+
+    /// Rejects a transfer that would only fill the disk again. Blocks.
+    pub(crate) fn check_snapshot_retry(&self) -> Result<(), SnapshotShortage> {
+        let last = *self.snapshot_shortage.lock();
+        let recent = last.filter(|it| it.since.elapsed() < SNAPSHOT_RETRY_INTERVAL);
+        if let Some(shortage) = recent {
+            if self.unclaimed_bytes() <= shortage.retry_bytes {
+                self.purge_requests.request(shortage.retry_bytes);
+                return Err(shortage);
+            }
+            *self.snapshot_shortage.lock() = None;
+        }
+        Ok(())
+    }
+
     /// The free bytes on the disk of the log.
     fn log_free_bytes(&self) -> u64 {
         let measured = self.measured.get();
@@ -436,6 +514,7 @@ impl DiskSpace {
 
     /// Releases the reservations of all entries up to and including `index`.
     pub(crate) fn release(&self, index: u64) {
+        *self.snapshot_shortage.lock() = None;
         let mut reservations = self.reservations.lock();
         reservations.release(index);
         self.accepted.set(reservations.sum.all());
@@ -539,6 +618,8 @@ const AGES_MAX: [(u64, Duration); 2] = [
 /// Checkpoints, log segments and temporary files all need new inodes.
 const INODES_MIN: u64 = 32;
 const PROBE_NAME: &str = "freeze.probe";
+/// The leader's database may have shrunk meanwhile.
+const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_secs(300);
 const START_INTERVAL: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

@@ -216,7 +216,7 @@ impl IncomingPages {
     }
 
     /// The approximate size of the file.
-    fn file_bytes(&self) -> u64 {
+    pub(crate) fn file_bytes(&self) -> u64 {
         self.slots.len() as u64 * u64::from(self.page_size.bytes())
     }
 
@@ -338,6 +338,11 @@ impl Spool {
             ));
         }
         Ok(Some(Self { pages, manifest }))
+    }
+
+    /// The size of the pages as frames of the WAL.
+    pub(crate) fn wal_bytes(&self) -> u64 {
+        self.pages.len() as u64 * wal::format::frame_bytes(self.pages.page_size)
     }
 
     /// Whether the spool has no pages, because the database already matches the snapshot.

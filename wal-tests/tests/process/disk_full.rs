@@ -5,6 +5,7 @@
 //! skipped otherwise.
 
 mod backups;
+mod snapshots;
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};

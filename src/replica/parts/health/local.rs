@@ -135,6 +135,11 @@ impl HealthMonitor {
                 problems.entry(check).or_insert(problem);
             }
         }
+        // The host takes `disk_space` from the default database, which may have enough.
+        if cluster.options.is_named {
+            let problem = cluster.disk_space.snapshot_problem();
+            problems.extend(problem.map(|it| (Check::ReplicationLag, it)));
+        }
         let pending = |on_leader| {
             let checks = background_checks(&cluster.options, on_leader).filter(|check| {
                 !problems.contains_key(check)

@@ -118,6 +118,10 @@ impl<'a> Checkpointer<'a> {
     fn try_step(&mut self, open: &mut Open) -> Result<Next, Error> {
         let state = self.context.gate_state.applied_state.state();
         if !has_disk_space(&self.context.disk_space, &open.database) {
+            // A record frees the spool of an installed snapshot.
+            if open.installed.is_some() {
+                return self.record_wal(open, &state);
+            }
             return Ok(self.retry_later(&CheckpointError::DiskFull, BACK_OFF));
         }
         let (now, reach) = (

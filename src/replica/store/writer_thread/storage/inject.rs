@@ -6,6 +6,7 @@ use crate::api::error::Error;
 use crate::store::chunks::{StagedChunks, all_pages, first_hash, has_patches};
 use crate::store::received_snapshot::ReceivedSnapshot;
 use crate::store::repair::wait_for_repair;
+use crate::store::spool::Spool;
 use crate::store::watches::DurableCheckpoint;
 use pages::{Change, Database, DiskTarget, Installation, disk_call};
 use raft::codec::encode_membership;
@@ -79,6 +80,9 @@ impl Storage<'_> {
     }
 
     /// Installs a snapshot: first makes the spool durable, then writes its pages to the database.
+    ///
+    /// An open database gets the pages through its WAL, so that readers continue. If that third
+    /// copy does not fit, the replica is reopened, and recovery writes them to the main file.
     pub(in super::super) fn install(&mut self, received: ReceivedSnapshot) -> Result<(), Error> {
         let dir = self.context.dir.clone();
         let now = match &self.state {
@@ -89,6 +93,13 @@ impl Storage<'_> {
         tracing::debug!("the received snapshot is ready to install");
         drop(now);
         let manifest = spool.manifest().clone();
+        if self.get().is_some() && !self.fits_in_wal(&spool) {
+            self.context.counters.count(NodeCounter::SnapshotsInstalled);
+            self.context
+                .health
+                .reopen("a snapshot is being installed in place, to save disk space");
+            return Ok(());
+        }
         self.context.gate_state.settings.install_snapshot(&manifest);
         let mut pages = spool.pages();
         if let DatabaseState::Open(open) = &mut self.state {
@@ -130,6 +141,17 @@ impl Storage<'_> {
         });
         self.context.counters.count(NodeCounter::SnapshotsInstalled);
         Ok(())
+    }
+
+    fn fits_in_wal(&self, spool: &Spool) -> bool {
+        let (manifest, bytes) = (spool.manifest(), spool.wal_bytes());
+        let database_bytes = manifest.page_count.file_bytes(manifest.page_size);
+        // The WAL-index and the page hashes grow too.
+        let bytes = bytes + bytes / 16;
+        self.context
+            .disk_space
+            .check_snapshot(database_bytes, 0, bytes..=bytes)
+            .is_ok()
     }
 }
 
