@@ -175,6 +175,8 @@ pub(super) struct Limits {
 pub(super) struct Frames {
     pub(super) page_size: PageSize,
     transaction_bytes_max: u64,
+    /// A temporary limit, beyond which a transaction is `Deferred`.
+    pub(super) deferral_bytes: Option<u64>,
     /// The WAL offset of the first buffered byte.
     begin: u64,
     end: u64,
@@ -189,7 +191,7 @@ pub(super) struct Frames {
 
 /// Why the VFS failed a transaction with `SQLITE_FULL`. The message is meant for the client.
 ///
-/// `NoSpace` and `Rejected` mean that a disk is full, so a retry may succeed.
+/// `Deferred`, `NoSpace` and `Rejected` mean that space is lacking now, so a retry may succeed.
 #[derive(Debug, thiserror::Error)]
 pub enum FullReason {
     /// The transaction exceeds the size limit.
@@ -210,6 +212,9 @@ pub enum FullReason {
         /// The limit.
         bytes_max: u64,
     },
+    /// See [`Database::defer_above`](super::Database::defer_above).
+    #[error("the transaction must wait for a checkpoint")]
+    Deferred,
     /// A local file cannot grow.
     #[error(
         "no space for the {file} on the leader ({cause}): nothing was changed; free disk space \
@@ -249,6 +254,7 @@ impl Frames {
         Self {
             page_size,
             transaction_bytes_max,
+            deferral_bytes: None,
             begin: 0,
             end: 0,
             frame_first: 1,
@@ -295,6 +301,9 @@ impl Frames {
         if end - self.begin > self.transaction_bytes_max {
             let bytes_max = self.transaction_bytes_max;
             return Err(self.reject(FullReason::TooLarge { bytes_max }));
+        }
+        if self.deferral_bytes.is_some_and(|it| end - self.begin > it) {
+            return Err(self.reject(FullReason::Deferred));
         }
         self.track_write(bytes, offset)?;
         self.bytes

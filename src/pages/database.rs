@@ -303,6 +303,13 @@ impl Database {
         self.shim.take_corruption()
     }
 
+    /// Makes a transaction fail as on a full disk once its frames exceed `bytes`, so that the
+    /// caller can run it again after a checkpoint. `None` lifts the limit.
+    pub fn defer_above(&self, bytes: Option<u64>) {
+        self.shim
+            .with_writer(|writer| writer.frames.deferral_bytes = bytes);
+    }
+
     /// Disables or re-enables page verification, for a transaction that replaces every page.
     pub fn set_ignore_corruption(&self, ignore_corruption: bool) {
         self.shim.set_ignore_corruption(ignore_corruption);

@@ -189,6 +189,7 @@ pub struct Writer {
     pragmas: Vec<(String, String)>,
     batch_time_max: Duration,
     ran_out_of_space: bool,
+    expects_space: bool,
     foreign_keys_requested: Option<bool>,
     /// Set while a request runs alone. Its temporary objects outlast each of its transactions.
     keeps_temporary_objects: bool,
@@ -252,6 +253,7 @@ impl Writer {
             pragmas,
             batch_time_max: options.batch_time_max,
             ran_out_of_space: false,
+            expects_space: false,
             foreign_keys_requested: None,
             keeps_temporary_objects: false,
         })
@@ -272,6 +274,12 @@ impl Writer {
     #[must_use]
     pub const fn ran_out_of_space(&self) -> bool {
         self.ran_out_of_space
+    }
+
+    /// Sets whether the caller repeats a request that runs out of space. A large DELETE then keeps
+    /// its rows for the change feed, instead of becoming a reset.
+    pub const fn set_expects_space(&mut self, expects_space: bool) {
+        self.expects_space = expects_space;
     }
 
     /// Takes the schema changes that have reached COMMIT since the previous call. The caller knows
@@ -339,7 +347,8 @@ impl Writer {
 
     fn run_batch(&mut self, connection: &Connection, batch: Batch<'_>) -> BatchResult {
         let end = self.run_attempts(connection, batch);
-        if !self.ran_out_of_space || !self.executor.tracker.is_large_delete() {
+        if !self.ran_out_of_space || self.expects_space || !self.executor.tracker.is_large_delete()
+        {
             return end;
         }
         // Deleting is the way out of a full disk. Without capture it needs no space for the rows,

@@ -115,7 +115,7 @@ impl Preparation {
         Load {
             kind,
             archived: None,
-            _files: (self.upload, files),
+            files: (self.upload, files),
             _permit: permit,
         }
     }

@@ -73,6 +73,8 @@ pub(crate) struct WriteQueue {
 #[derive(Default)]
 struct State {
     lanes: Lanes,
+    /// Large writes that wait for a checkpoint. They keep their share of the capacity.
+    deferred: Vec<Pending>,
     /// When the running batch started, and its waiters.
     running: Option<(Instant, Waiters)>,
     /// Whether a `Job::Writes` is queued or running on the writer thread, or a mount has the turn.
@@ -89,6 +91,8 @@ pub(crate) struct Activity {
     pub(crate) waiting_since: Option<Instant>,
     /// Whether a batch is executing or committing.
     pub(crate) has_batch: bool,
+    /// Whether a large write waits for a checkpoint.
+    pub(crate) has_deferred: bool,
     pub(crate) executing: Option<Executing>,
 }
 
@@ -132,9 +136,10 @@ impl WriteQueue {
         let mut state = self.state.lock();
         state.is_closed = true;
         let (lanes, running) = (std::mem::take(&mut state.lanes), state.running.take());
+        let deferred = std::mem::take(&mut state.deferred);
         drop(state);
         self.batch_ready.notify_one();
-        drop(lanes);
+        drop((lanes, deferred));
         for waiter in running.iter().flat_map(|(_, waiters)| waiters.0.iter()) {
             waiter.cancel_token.cancel();
         }
@@ -255,10 +260,12 @@ impl WriteQueue {
     pub(crate) fn activity(&self) -> Activity {
         let state = self.state.lock();
         let (oldest, running) = (state.lanes.oldest(), state.running.clone());
+        let has_deferred = !state.deferred.is_empty();
         drop(state);
         let mut activity = Activity {
             waiting_since: oldest,
             has_batch: running.is_some(),
+            has_deferred,
             executing: None,
         };
         let Some((since, Waiters(waiters))) = running else {
@@ -498,6 +505,22 @@ impl WriteQueue {
         let waiting = state.lanes.writes();
         state.delay.record_batch(completed, waiting, elapsed);
         self.end_turn(state);
+    }
+
+    /// Sets requests aside until [`Self::resume`].
+    pub(super) fn defer(&self, requests: Vec<Pending>) {
+        let mut state = self.state.lock();
+        if !state.is_closed {
+            state.deferred.extend(requests);
+        }
+    }
+
+    /// Returns the deferred requests to the front of the queue.
+    pub(super) fn resume(self: &Arc<Self>) {
+        let mut state = self.state.lock();
+        let requests = std::mem::take(&mut state.deferred);
+        state.lanes.put_back(requests);
+        self.schedule(state);
     }
 
     /// Charges `client` for a transaction that has had the write lock from `since` until now.

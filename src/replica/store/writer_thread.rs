@@ -65,6 +65,8 @@ pub(crate) enum Job {
     Close { done: oneshot::Sender<()> },
     /// Run the next batch of queued writes, or begin the next interactive transaction.
     Writes(Arc<WriteQueue>),
+    /// Return large writes to their queue.
+    Resume(Arc<WriteQueue>),
     /// Continue the interactive transaction that holds the write lock.
     Steps(Box<TransactionJob>),
     /// Checkpoint as far as possible now.
@@ -217,6 +219,8 @@ struct WriterThread<'a> {
     snapshot_requested_at: Option<Instant>,
     /// The jobs that wait for the end of the transaction that holds the write lock.
     postponed: VecDeque<Job>,
+    /// The large transactions that wait for the checkpoint of a flooded WAL.
+    deferred: Vec<Job>,
 }
 
 impl<'a> WriterThread<'a> {
@@ -228,6 +232,7 @@ impl<'a> WriterThread<'a> {
             write_lock: WriteLock::default(),
             snapshot_requested_at: None,
             postponed: VecDeque::new(),
+            deferred: Vec::new(),
         }
     }
 
@@ -275,6 +280,9 @@ impl<'a> WriterThread<'a> {
     /// Waits for a job that can run now.
     fn next_job(&mut self, queue: &mpsc::Receiver<Job>) -> Result<Job, RecvTimeoutError> {
         if !self.write_lock.is_held() {
+            if !self.checkpointer.is_wal_flooded() {
+                self.postponed.extend(self.deferred.drain(..));
+            }
             let postponed = self.postponed.pop_front();
             return postponed
                 .map_or_else(|| queue.recv_timeout(self.checkpointer.step_timeout()), Ok);
@@ -288,7 +296,9 @@ impl<'a> WriterThread<'a> {
         let blocked = has_waiters.then(|| since.elapsed());
         self.write_lock.supervise(&mut self.storage, blocked);
         match job? {
-            job @ (Job::Steps(_) | Job::PinSnapshot | Job::Close { .. }) => Ok(job),
+            job @ (Job::Steps(_) | Job::Resume(_) | Job::PinSnapshot | Job::Close { .. }) => {
+                Ok(job)
+            }
             job @ (Job::Inject { .. } | Job::Install { .. }) => {
                 self.write_lock
                     .abort(&mut self.storage, lost(LEADER_CHANGED));
@@ -308,15 +318,14 @@ impl<'a> WriterThread<'a> {
     fn work(&mut self, job: Job) {
         match job {
             Job::Writes(queue) => {
-                match queue.next_turn() {
-                    Some(Turn::Batch(batch)) => batches::run(&mut self.storage, &queue, batch),
-                    Some(Turn::Begin(leader, begin)) => {
-                        self.write_lock
-                            .begin(&mut self.storage, queue, leader, *begin);
-                    }
-                    None => {}
-                }
+                self.take_turn(queue);
                 self.checkpoint_when_due();
+            }
+            Job::Resume(queue) => queue.resume(),
+            Job::Load { ref load, .. }
+                if self.checkpointer.is_wal_flooded() && load.files.0.bytes() > LARGE_BYTES =>
+            {
+                self.defer(job);
             }
             Job::Steps(job) => {
                 self.write_lock.run_steps(&mut self.storage, *job);
@@ -363,6 +372,29 @@ impl<'a> WriterThread<'a> {
             }
             Job::Close { .. } => unreachable!("`serve` handles `Job::Close`"),
         }
+    }
+
+    fn take_turn(&mut self, queue: Arc<WriteQueue>) {
+        match queue.next_turn() {
+            Some(Turn::Batch(batch)) => {
+                let is_flooded = self.checkpointer.is_wal_flooded();
+                let large = batches::run(&mut self.storage, &queue, batch, is_flooded);
+                if !large.is_empty() {
+                    queue.defer(large);
+                    self.defer(Job::Resume(queue));
+                }
+            }
+            Some(Turn::Begin(leader, begin)) => {
+                self.write_lock
+                    .begin(&mut self.storage, queue, leader, *begin);
+            }
+            None => {}
+        }
+    }
+
+    fn defer(&mut self, job: Job) {
+        tracing::info!("a large transaction waits for the checkpoint");
+        self.deferred.push(job);
     }
 
     fn install(&mut self, received: ReceivedSnapshot) -> Result<(), Error> {
@@ -425,6 +457,8 @@ impl<'a> WriterThread<'a> {
     }
 }
 
+/// A transaction that changes more waits while the WAL is flooded.
+const LARGE_BYTES: u64 = 8 << 20;
 const CLOSED: &str = "this node is closing its database";
 /// How soon the thread notices that an idle transaction was cancelled or has exceeded a limit.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -67,7 +67,7 @@ pub(super) fn is_writer_busy(monitor: &HealthMonitor) -> bool {
     let mut starts = [statement, transaction, activity.waiting_since]
         .into_iter()
         .flatten();
-    starts.any(|since| since.elapsed() >= BUSY_AFTER)
+    activity.has_deferred || starts.any(|since| since.elapsed() >= BUSY_AFTER)
 }
 
 /// Says what the writer is doing, and what to do about it. It omits SQL, because reading the status

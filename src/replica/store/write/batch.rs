@@ -147,6 +147,15 @@ impl Batch {
         ready
     }
 
+    /// Removes the first request and those that must commit after it.
+    pub(crate) fn take_pipeline(&mut self) -> Vec<Pending> {
+        let mut pipelines = self
+            .requests
+            .chunk_by(|a, b| a.waiter.is_pipelined_with(&b.waiter));
+        let count = pipelines.next().map_or(0, <[_]>::len);
+        self.requests.drain(..count).collect()
+    }
+
     /// Removes the first `count` requests, and returns their waiters.
     pub(super) fn take(&mut self, count: usize) -> Waiters {
         Waiters(self.requests.drain(..count).map(|it| it.waiter).collect())

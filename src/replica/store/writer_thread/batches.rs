@@ -3,8 +3,8 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
-use super::audit;
 use super::storage::{Open, Storage};
+use super::{LARGE_BYTES, audit};
 use crate::api::{LeaderError, RequestError};
 use crate::store::gate::{BatchOutcome, GateState};
 use crate::store::in_flight::Discard;
@@ -19,19 +19,45 @@ use sql::{BatchResult, Member, Reply, SqlCommit};
 /// The error is a corrupt page that a transaction has read before it proposed anything.
 pub(super) type Attempt = Result<Executed, CorruptPage>;
 
-/// Runs a batch that was taken from `queue`.
-pub(super) fn run(storage: &mut Storage<'_>, queue: &Arc<WriteQueue>, mut batch: Batch) {
-    let gate_state = &storage.context.gate_state;
+/// Runs a batch that was taken from `queue`. While the WAL `is_flooded`, a request that turns out
+/// to be large is rolled back. Such requests are returned, to run again after the checkpoint.
+pub(super) fn run(
+    storage: &mut Storage<'_>,
+    queue: &Arc<WriteQueue>,
+    mut batch: Batch,
+    is_flooded: bool,
+) -> Vec<Pending> {
+    let (gate_state, mut deferred) = (&storage.context.gate_state, Vec::new());
+    defer_large(storage, is_flooded);
     while let ready @ 1.. = batch.reply_from_cache(&storage.context.reply_cache) {
+        // A request with a VACUUM commits in several steps, so it cannot be tried first.
+        if is_flooded && batch.requests[0].runs_alone {
+            deferred.extend(batch.take_pipeline());
+            continue;
+        }
         let executed = with_repairs(storage, ready, |open, count| {
             let requests = &batch.requests[..count];
             let ticket = queue.ticket(batch.leader, waiters_of(requests));
             attempt(gate_state, open, ticket, requests)
         });
         storage.publish_stats();
-        queue.conclude(&mut batch, executed);
+        match executed.outcome {
+            Outcome::NotCommitted(LeaderError::Rejected(RequestError::Busy(_))) if is_flooded => {
+                deferred.extend(batch.take_pipeline());
+            }
+            _ => queue.conclude(&mut batch, executed),
+        }
     }
+    defer_large(storage, false);
     queue.end_batch(&batch);
+    deferred
+}
+
+fn defer_large(storage: &mut Storage<'_>, defers: bool) {
+    if let Some(open) = storage.get_mut() {
+        open.database.defer_above(defers.then_some(LARGE_BYTES));
+        open.writer.set_expects_space(defers);
+    }
 }
 
 /// Calls `attempt` for the first `count` requests, and again after each corrupt page that they

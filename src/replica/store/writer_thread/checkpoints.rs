@@ -8,6 +8,9 @@
 //! 2. The writer thread copies (backfills) those frames in chunks until few are left.
 //! 3. The final step saves a record for the remaining frames, runs SQLite's own checkpoint, and
 //!    records that the main file is complete.
+//!
+//! A very long WAL is *flooded*. Large transactions then wait for the checkpoint, and each other
+//! one is followed by steps in proportion to its own size, so that the checkpoint catches up.
 
 mod schedule;
 
@@ -42,6 +45,10 @@ pub(super) struct Checkpointer<'a> {
     applied: Option<Position>,
     /// The number of WAL frames at the last backfill step.
     frames_seen: u32,
+    /// The size of the WAL after the last job, if it was flooded.
+    flooded_bytes: Option<u64>,
+    /// When a step last ended without being blocked.
+    progressed_at: Option<Instant>,
     /// Bytes copied to the main file for which no sync has been requested.
     unflushed_bytes: u64,
     /// Whether to checkpoint even though the WAL is small.
@@ -81,6 +88,8 @@ impl<'a> Checkpointer<'a> {
             unpinned_wal_bytes: 0,
             applied: None,
             frames_seen: 0,
+            flooded_bytes: None,
+            progressed_at: None,
             unflushed_bytes: 0,
             is_forced: false,
             requesters: Vec::new(),
@@ -106,6 +115,13 @@ impl<'a> Checkpointer<'a> {
             .pinned_snapshots
             .record_checkpoint_time(started.elapsed());
         self.next = result.unwrap_or_else(|error| self.fail(&error));
+        if self.is_running() {
+            self.progressed_at = Some(Instant::now());
+        }
+    }
+
+    const fn is_running(&self) -> bool {
+        matches!(self.next, Next::Now | Next::Soon)
     }
 
     fn fail(&mut self, error: &Error) -> Next {
@@ -133,7 +149,7 @@ impl<'a> Checkpointer<'a> {
             if reach > now.backfilled {
                 return self.backfill_chunks(open, now, reach);
             }
-            if reach == 0 || now.left() > final_frames_max(open, size) {
+            if reach == 0 || now.left() > FINAL_STEP_BYTES_MAX / size.bytes() {
                 return self.record_wal(open, &state);
             }
         }
@@ -193,7 +209,10 @@ impl<'a> Checkpointer<'a> {
         now: Backfill,
         reach: u32,
     ) -> Result<Next, Error> {
-        let is_wal_flooded = is_wal_flooded(open);
+        // The syncs of the log would queue behind a large backlog of unwritten pages.
+        if self.unflushed_bytes >= 4 * FLUSH_BYTES && self.recorder.is_flushing() {
+            return Ok(Next::Soon);
+        }
         let size = open.database.page_size();
         // Copy twice as much as was added since the last step, so that the backlog shrinks.
         let grown = now.wal_frames.saturating_sub(self.frames_seen);
@@ -212,7 +231,7 @@ impl<'a> Checkpointer<'a> {
             }
             self.context.counters.count(NodeCounter::CheckpointChunks);
             self.unflushed_bytes += u64::from(moved) * u64::from(size.bytes());
-            let is_late = started.elapsed() > STEP_TIME_MAX && !is_wal_flooded;
+            let is_late = started.elapsed() > STEP_TIME_MAX;
             if at.backfilled >= goal.min(reach) || is_late {
                 break;
             }
@@ -418,25 +437,6 @@ impl PendingRequest {
     }
 }
 
-/// The maximum number of frames for the final step.
-///
-/// Under back-to-back large transactions, more than one chunk is always left. The final step
-/// must still run, because a WAL that is never fully backfilled cannot restart and grows
-/// without bound.
-fn final_frames_max(open: &Open, page_size: PageSize) -> u32 {
-    if is_wal_flooded(open) {
-        u32::MAX
-    } else {
-        FINAL_STEP_BYTES_MAX / page_size.bytes()
-    }
-}
-
-/// Whether huge transactions add frames faster than bounded steps can copy them. Steps are then
-/// unbounded, but still much shorter than those transactions.
-fn is_wal_flooded(open: &Open) -> bool {
-    open.wal_bytes() > FLOOD_BYTES
-}
-
 /// Whether there is enough space for the main file to hold all pages.
 fn has_disk_space(disk_space: &DiskSpace, database: &Database) -> bool {
     disk_space.can_grow_to(database.page_count(), database.page_size())
@@ -462,8 +462,6 @@ const CHUNK_FRAMES_MAX: u32 = 256;
 const STEP_TIME_MAX: Duration = Duration::from_millis(20);
 /// Size limit of the final step under continuous writes. It takes some tens of milliseconds.
 const FINAL_STEP_BYTES_MAX: u32 = 16 << 20;
-/// WAL size above which checkpoint steps are unbounded.
-const FLOOD_BYTES: u64 = 1 << 30;
 /// Smaller WAL files are not truncated, because overwriting is cheaper than growing a file.
 const WAL_FILE_BYTES_MAX: u64 = 64 << 20;
 /// Bytes copied to the main file between two syncs.

@@ -25,7 +25,7 @@ pub(crate) struct Load {
     /// The settings of the archive that the data comes from.
     pub(crate) archived: Option<Settings>,
     /// The files that it reads. They are deleted when it is dropped.
-    pub(crate) _files: (Arc<Upload>, Vec<Scratch>),
+    pub(crate) files: (Arc<Upload>, Vec<Scratch>),
     /// Keeps other loads out until this one has ended, even if its client has disconnected.
     pub(crate) _permit: OwnedSemaphorePermit,
 }

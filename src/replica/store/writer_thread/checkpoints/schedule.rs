@@ -48,21 +48,63 @@ impl Checkpointer<'_> {
             self.next = Next::Later;
         } else {
             self.step(open);
-            self.hurry_for_disk_space(open);
+            self.hurry(open);
         }
+        // Large transactions must not wait for a checkpoint that a long reader blocks.
+        let is_advancing = self.next != Next::Idle
+            && self
+                .progressed_at
+                .is_some_and(|at| at.elapsed() < BLOCKED_TIME_MAX);
+        self.flooded_bytes = is_advancing
+            .then(|| open.wal_bytes())
+            .filter(|bytes| *bytes > self.flood_bytes());
     }
 
-    /// Continues the checkpoint without yielding to jobs if the WAL takes much of the remaining
-    /// disk space. The next transaction may need that space, and cannot checkpoint in its COMMIT.
-    fn hurry_for_disk_space(&mut self, open: &mut Open) {
-        let bytes_max = self.context.disk_space.limits().wal_bytes_max;
-        if open.wal_bytes() < bytes_max {
+    /// Whether large transactions should wait for the running checkpoint.
+    pub(in super::super) const fn is_wal_flooded(&self) -> bool {
+        self.flooded_bytes.is_some()
+    }
+
+    /// The size above which the WAL is flooded.
+    fn flood_bytes(&self) -> u64 {
+        let by_flag = self
+            .context
+            .checkpoint_wal_bytes
+            .saturating_mul(FLOOD_FACTOR);
+        let by_space = self.context.disk_space.limits().wal_bytes_max;
+        by_flag
+            .min(by_space)
+            .clamp(FLOOD_BYTES_MIN, FLOOD_BYTES_MAX)
+    }
+
+    /// Continues the checkpoint without yielding to jobs, if the WAL must stop growing.
+    fn hurry(&mut self, open: &mut Open) {
+        let (wal_bytes, bytes_max) = (
+            open.wal_bytes(),
+            self.context.disk_space.limits().wal_bytes_max,
+        );
+        let (bytes, time_max) = if wal_bytes >= bytes_max && bytes_max < FLOOD_BYTES_MIN {
+            // The disk is almost full. The next transaction may need the space of the WAL, and
+            // cannot checkpoint in its COMMIT.
+            (u64::MAX, HURRY_TIME_MAX)
+        } else if let Some(before) = self.flooded_bytes {
+            let grown = wal_bytes.saturating_sub(before);
+            (
+                2 * grown,
+                Duration::from_micros(grown / FLOOD_BYTES_PER_MICROSECOND),
+            )
+        } else {
             return;
-        }
-        let started = Instant::now();
-        while matches!(self.next, Next::Now | Next::Soon)
+        };
+        let copied_bytes = |open: &Open| {
+            let frames = open.database.backfilled().map_or(0, |now| now.backfilled);
+            u64::from(frames) * u64::from(open.database.page_size().bytes())
+        };
+        let (started, goal) = (Instant::now(), copied_bytes(open).saturating_add(bytes));
+        while self.is_running()
             && self.context.health.failure().is_none()
-            && started.elapsed() < HURRY_TIME_MAX
+            && started.elapsed() < time_max
+            && copied_bytes(open) < goal
         {
             std::thread::sleep(self.step_timeout());
             self.step(open);
@@ -77,8 +119,7 @@ impl Checkpointer<'_> {
 
     /// Whether a checkpoint is copying frames. Pinning a snapshot now would block it.
     pub(in super::super) fn is_backfilling(&self, open: &Open) -> bool {
-        let is_running = matches!(self.next, Next::Now | Next::Soon);
-        is_running && open.database.backfilled().is_ok_and(|now| !now.complete)
+        self.is_running() && open.database.backfilled().is_ok_and(|now| !now.complete)
     }
 
     fn is_due(&mut self, open: &Open) -> bool {
@@ -179,4 +220,12 @@ impl Checkpointer<'_> {
 const IDLE_CHECKPOINT: Duration = Duration::from_secs(2);
 /// Writes wait meanwhile.
 const HURRY_TIME_MAX: Duration = Duration::from_secs(2);
+/// The WAL is flooded at this multiple of the size that starts a checkpoint, within these limits.
+const FLOOD_FACTOR: u64 = 32;
+const FLOOD_BYTES_MIN: u64 = 32 << 20;
+const FLOOD_BYTES_MAX: u64 = 1 << 30;
+/// A checkpoint that waits for the disk slows the growth of a flooded WAL to no less than this.
+const FLOOD_BYTES_PER_MICROSECOND: u64 = 10;
+/// Longer than the pause before a blocked step is retried.
+const BLOCKED_TIME_MAX: Duration = Duration::from_secs(3);
 const SOON: Duration = Duration::from_millis(1);
