@@ -330,7 +330,12 @@ impl CheckpointRecord {
             return Err(corrupt("not a checkpoint record", 0));
         }
         let version = rest.try_get_u32_le().map_err(|_| short())?;
-        if version != VERSION {
+        // If the checksum is right for this version, then the version field itself is corrupt.
+        let is_current = |(fields, checksum): (&[u8], &[u8; CHECKSUM_BYTES])| {
+            let summed = [&MAGIC[..], &VERSION.to_le_bytes(), fields].concat();
+            crc32fast::hash(&summed).to_le_bytes() == *checksum
+        };
+        if version != VERSION && !rest.split_last_chunk().is_some_and(is_current) {
             return Err(Error::Unsupported {
                 file: PathBuf::from(path),
                 version,

@@ -202,13 +202,15 @@ impl SegmentHeader {
         }
         // Check the version first: it determines the remaining layout, including the CRC's offset.
         let version = fields.u32().map_err(|_| corrupt(8))?;
-        if version != VERSION {
-            return Err(SegmentHeaderError::Unsupported { version });
-        }
         let stored = crc
             .iter()
             .rev()
             .fold(0_u32, |crc, byte| crc << 8 | u32::from(*byte));
+        // If the CRC is right for this version, then the version field itself is corrupt.
+        let as_current = || [&MAGIC[..], &VERSION.to_le_bytes(), &covered[12..]].concat();
+        if version != VERSION && crc32fast::hash(&as_current()) != stored {
+            return Err(SegmentHeaderError::Unsupported { version });
+        }
         if crc32fast::hash(covered) != stored {
             return Err(corrupt(0));
         }

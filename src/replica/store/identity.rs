@@ -147,14 +147,16 @@ impl Identity {
         }
         let mut fields = &bytes[8..];
         let version = fields.get_u32_le();
-        if !(1..=VERSION).contains(&version) {
+        let (body, crc) = bytes.split_at(bytes.len() - 4);
+        // If the checksum is right for this version, then the version field itself is corrupt.
+        let as_current = [&MAGIC[..], &VERSION.to_le_bytes(), &body[12..]].concat();
+        if !(1..=VERSION).contains(&version) && crc32fast::hash(&as_current).to_le_bytes() != crc {
             return Err(Error::Configuration(format!(
                 "{} has unsupported format version {version} (expected {VERSION}); use the \
                  Wallaby release that wrote it",
                 file.display()
             )));
         }
-        let (body, crc) = bytes.split_at(bytes.len() - 4);
         if crc32fast::hash(body).to_le_bytes() != crc {
             return Err(corrupt("checksum mismatch"));
         }

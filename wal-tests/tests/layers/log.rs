@@ -260,13 +260,6 @@ fn flip_bits(random: &mut Random, rejected: &mut u32, harmless: &mut u32) {
                         "{context}: the error names offset {offset}"
                     );
                 }
-                // The version is checked before the checksum.
-                Err(LogError::Unsupported { file, .. }) => {
-                    assert!(
-                        file.ends_with(&name) && (64..96).contains(&bit),
-                        "{context}"
-                    );
-                }
                 Err(error) => panic!("{context}: {error}"),
             }
         }
@@ -387,6 +380,9 @@ fn newer_version_is_unsupported() {
     Session::open(&files, SMALL).unwrap().log.close();
     let name = files.image().into_keys().next().unwrap();
     files.corrupt(&name, |bytes| bytes[8] = 2);
+    let error = Session::open(&files, SMALL).err().unwrap();
+    assert!(matches!(error, LogError::Corrupt { .. }), "{error}");
+    files.corrupt(&name, |bytes| bytes[508..512].fill(0));
     let error = Session::open(&files, SMALL).err().unwrap();
     assert!(
         matches!(error, LogError::Unsupported { version: 2, .. }),

@@ -135,11 +135,15 @@ fn corrupt_checkpoint_record_is_rejected() {
     for bit in 0..bytes.len() * 8 {
         let mut corrupted = bytes.clone();
         corrupted[bit / 8] ^= 1 << (bit % 8);
-        assert!(load(&corrupted).is_err(), "bit {bit}");
+        assert!(
+            matches!(load(&corrupted), Err(Error::Corrupt { .. })),
+            "bit {bit}"
+        );
     }
     assert!(load(&[bytes.as_slice(), b"more"].concat()).is_err());
     let mut newer = bytes.clone();
     newer[4] += 1;
+    newer.push(0);
     assert!(matches!(
         load(&newer),
         Err(Error::Unsupported { version: 3, .. })

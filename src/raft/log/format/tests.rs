@@ -144,6 +144,7 @@ fn corrupt_or_newer_segment_header_is_rejected() {
     }
     let mut newer = golden;
     newer[8] = 2;
+    newer[508..].fill(0);
     assert_eq!(
         SegmentHeader::decode(&newer),
         Err(SegmentHeaderError::Unsupported { version: 2 })
