@@ -240,11 +240,11 @@ pub(crate) struct ServeFlags {
     /// Size of a Raft log segment file. The log is purged in whole segments.
     #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = parse_size::<u64>)]
     pub(crate) log_segment: u64,
-    /// Bytes per second that the background scrub reads from the database file to detect
+    /// Bytes per second that the background scrub reads from the database and the log to detect
     /// corruption; 0 disables scrubbing.
     #[arg(long, value_name = "SIZE", default_value = "8MiB", value_parser = parse_size::<u64>)]
     pub(crate) scrub_rate: u64,
-    /// Interval between full scrubs of the database file.
+    /// Interval between full scrubs of the database file and the Raft log.
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_duration)]
     pub(crate) scrub_interval: Duration,
     /// Log level: error, warn, info, debug or trace. RUST_LOG overrides it.

@@ -108,11 +108,13 @@ pub enum Bug {
     DatabaseUuidReused,
     /// A database that slept while one of its nodes was down is not woken when that node returns.
     LaggingReplicaForgotten,
+    /// A corrupt prefix of the log is discarded although the checkpoint record does not cover it.
+    NeededPrefixDiscarded,
 }
 
 impl Bug {
     /// Every bug, in declaration order.
-    pub const ALL: [Self; 43] = [
+    pub const ALL: [Self; 44] = [
         Self::AckBeforeSync,
         Self::AckBeforeWrite,
         Self::VoteNotSynced,
@@ -156,6 +158,7 @@ impl Bug {
         Self::MissingReplicaRecreated,
         Self::DatabaseUuidReused,
         Self::LaggingReplicaForgotten,
+        Self::NeededPrefixDiscarded,
     ];
 
     /// Returns the test that detects this bug: the test binary and a substring of the test name.
@@ -210,6 +213,7 @@ impl Bug {
             Self::MissingReplicaRecreated => ("process", "missing_replica_does_not_vote"),
             Self::DatabaseUuidReused => ("process", "reused_name_is_another_database"),
             Self::LaggingReplicaForgotten => ("process", "returning_node_catches_up_unasked"),
+            Self::NeededPrefixDiscarded => ("layers", "prefix_after_checkpoint_is_kept"),
         }
     }
 

@@ -12,6 +12,7 @@
 //! | `segment` | creating, preallocating, appending to and reading one segment file |
 //! | `table` | in-memory index of entry locations and commit times, and cache of recent entries |
 //! | `recover`, `replay` | crash recovery: the decision table, and replay of the segments |
+//! | `corruption` | finding and discarding corrupt segments before the last one |
 //! | `queue` | submissions that are not yet written |
 //! | `writer`, `sync_times` | the log writer thread, and the timing of its recent batches |
 //! | `store` | openraft's storage interface |
@@ -21,6 +22,7 @@
 //! fail, and nothing is retried. A retried sync that succeeds proves nothing, because the kernel
 //! may have dropped the dirty pages after the first failure.
 
+mod corruption;
 mod error;
 mod files;
 mod format;
@@ -46,6 +48,7 @@ use crate::{Entry, Vote, log_id_of, position_of};
 use queue::LogQueue;
 use writer::WriterHandle;
 
+pub use corruption::{CorruptPrefix, CorruptSegment, LogScrub};
 pub use error::{Corruption, LogError};
 pub use files::{File, Files, RealFiles};
 pub use format::{SegmentHeaderError, VERSION};
@@ -131,12 +134,31 @@ impl Log {
         identity: LogIdentity,
         options: LogOptions,
     ) -> Result<Self, LogError> {
-        let recovered = recover::recover(&files, identity, &options)?;
-        let (shared, writer) = writer::start(&files, options, recovered)?;
-        Ok(Self {
-            shared,
-            writer: Arc::new(writer),
-        })
+        match recover::recover(&files, identity, &options)? {
+            (recovered, None) => Self::start(&files, options, recovered),
+            (_, Some(prefix)) => Err(prefix.into_error()),
+        }
+    }
+
+    /// Like [`Self::open`], but skips corrupt segments before the last one, and all older ones.
+    /// The caller must discard the resulting prefix before it writes to the log.
+    pub fn open_intact_suffix(
+        files: &Arc<dyn Files>,
+        identity: LogIdentity,
+        options: LogOptions,
+    ) -> Result<(Self, Option<CorruptPrefix>), LogError> {
+        let (recovered, prefix) = recover::recover(files, identity, &options)?;
+        Ok((Self::start(files, options, recovered)?, prefix))
+    }
+
+    fn start(
+        files: &Arc<dyn Files>,
+        options: LogOptions,
+        recovered: recover::Recovered,
+    ) -> Result<Self, LogError> {
+        let (shared, writer) = writer::start(files, options, recovered)?;
+        let writer = Arc::new(writer);
+        Ok(Self { shared, writer })
     }
 
     /// Subscribes to the durable watermark, which is published after every sync.
@@ -243,7 +265,7 @@ impl Log {
             state.check_usable()?;
             state.table.plan(from_index, end, bytes_max)
         };
-        plan.read()
+        plan.read(&self.shared)
     }
 
     /// Returns the first index of the longest suffix of the log that fits in `bytes`. Purging below
@@ -277,9 +299,27 @@ impl Log {
         self.shared
             .is_space_wanted
             .store(true, std::sync::atomic::Ordering::Release);
+        self.wait_deleted().await
+    }
+
+    /// Waits until the purged segments before the last one are deleted.
+    pub async fn wait_deleted(&self) -> Result<(), LogError> {
         // The writer maintains the segments after it has acknowledged a batch.
         self.barrier().await?;
         self.barrier().await
+    }
+
+    /// Starts a new segment, for which 1 MiB must be free. The log then no longer depends on the
+    /// earlier segments for its vote. Fails if the log is latched or closed.
+    pub async fn seal(&self) -> Result<(), LogError> {
+        let is_wanted = &self.shared.is_seal_wanted;
+        is_wanted.store(true, std::sync::atomic::Ordering::Release);
+        self.wait_deleted().await
+    }
+
+    /// Returns the used bytes of the last segment.
+    pub fn unsealed_bytes(&self) -> u64 {
+        self.shared.segments.lock().back().map_or(0, |it| it.end)
     }
 
     /// Waits until all earlier submissions are durable.

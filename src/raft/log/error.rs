@@ -132,6 +132,27 @@ pub enum Corruption {
 }
 
 impl LogError {
+    /// Whether stored data is wrong or lost, as in a bad sector or a truncated file.
+    pub(super) fn is_corruption(&self) -> bool {
+        const EIO: i32 = 5;
+        match self {
+            Self::Io { source, .. } => {
+                source.raw_os_error() == Some(EIO) || source.kind() == io::ErrorKind::UnexpectedEof
+            }
+            other => matches!(other, Self::Corrupt { .. }),
+        }
+    }
+
+    /// The message without the advice to rebuild the node.
+    pub(super) fn finding(&self) -> String {
+        match self {
+            Self::Corrupt { what, file, offset } => {
+                format!("{what} in {} at offset {offset}", file.display())
+            }
+            other => other.to_string(),
+        }
+    }
+
     /// Wraps the error for openraft's storage interface, which uses `io::Error`.
     pub(super) fn into_io(self) -> io::Error {
         io::Error::other(self)

@@ -411,11 +411,12 @@ pub(super) struct BatchHeader {
 impl BatchHeader {
     /// Decodes the batch header at `offset`, or returns `None` if there is no valid one.
     pub(super) fn decode(segment: &[u8], offset: usize, segment_id: SegmentId) -> Option<Self> {
-        let header: &[u8; BATCH_HEADER_BYTES] = segment
-            .get(offset..)?
-            .get(..BATCH_HEADER_BYTES)?
-            .try_into()
-            .ok()?;
+        Self::decode_at(segment.get(offset..)?, offset as u64, segment_id)
+    }
+
+    /// Like [`Self::decode`], for `bytes` that were read from `offset`.
+    pub(super) fn decode_at(bytes: &[u8], offset: u64, segment_id: SegmentId) -> Option<Self> {
+        let header: &[u8; BATCH_HEADER_BYTES] = bytes.first_chunk()?;
         // Recovery probes every 8-byte offset after a corrupt record, so do the cheap check first.
         if header[0..4] != BATCH_MAGIC {
             return None;
@@ -424,12 +425,27 @@ impl BatchHeader {
         let (bytes, records) = (fields.u32().ok()? as usize, fields.u32().ok()?);
         let crc = fields.u32().ok()?;
         let durable = (fields.u64().ok()?, fields.u64().ok()?);
-        let valid = crc == segment_id.batch_crc(header, offset as u64);
+        let valid = crc == segment_id.batch_crc(header, offset);
         valid.then_some(Self {
             bytes,
             records,
             durable,
         })
+    }
+
+    /// Verifies the batch's records, with which `bytes` starts. Returns the end of the CRC chain.
+    pub(super) fn verify(
+        &self,
+        bytes: &[u8],
+        segment_id: SegmentId,
+        mut chain: u32,
+    ) -> Option<u32> {
+        let mut rest = bytes.get(..self.bytes)?;
+        for _ in 0..self.records {
+            let record = RawRecord::decode(rest, segment_id, chain)?;
+            (chain, rest) = (record.chain, rest.get(record.bytes..)?);
+        }
+        rest.is_empty().then_some(chain)
     }
 }
 

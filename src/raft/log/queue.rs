@@ -11,6 +11,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::sync::{oneshot, watch};
 
 use super::format::{BATCH_HEADER_BYTES, HEADER_BYTES, Record};
+use super::segment::Segment;
 use super::sync_times::SyncTimes;
 use super::table::Table;
 use super::{DurableWatermark, LogError, LogOptions};
@@ -64,6 +65,12 @@ pub(super) struct LogQueue {
     pub(super) bytes: AtomicU64,
     /// Whether a caller waits in `Log::release_space`.
     pub(super) is_space_wanted: AtomicBool,
+    /// Whether a caller waits in `Log::seal`.
+    pub(super) is_seal_wanted: AtomicBool,
+    /// A copy of the writer thread's segments, as of its last batch.
+    pub(super) segments: Mutex<VecDeque<Segment>>,
+    /// The number of the newest segment in which corruption was found, and the finding.
+    pub(super) corrupt: watch::Sender<Option<(u64, String)>>,
     /// Bytes written to segments since the log was opened.
     pub(super) written: AtomicU64,
     /// Entries truncated since the log was opened.
@@ -161,6 +168,9 @@ impl LogQueue {
             failed: watch::Sender::new(None),
             bytes: AtomicU64::new(0),
             is_space_wanted: AtomicBool::new(false),
+            is_seal_wanted: AtomicBool::new(false),
+            segments: Mutex::default(),
+            corrupt: watch::Sender::new(None),
             written: AtomicU64::new(0),
             // Buckets from 0.1 ms to about 3 s.
             sync_seconds: Histogram::new(exponential_buckets(1e-4, 2.0, 16)),

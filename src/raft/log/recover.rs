@@ -16,7 +16,7 @@ use super::format::{LogMetadata, SegmentHeader};
 use super::replay::{OpenedSegment, Replay};
 use super::segment::{Segment, SegmentName, TEMPORARY_NAME, remove_purged};
 use super::table::Table;
-use super::{Corruption, LogError, LogIdentity, LogOptions};
+use super::{CorruptPrefix, Corruption, LogError, LogIdentity, LogOptions};
 
 /// The content at the offset where the next batch would start.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -146,35 +146,71 @@ pub(super) struct Recovered {
     pub(super) segments: VecDeque<Segment>,
 }
 
-/// Opens or creates the log in a directory. Idempotent.
+/// Opens or creates the log in a directory, from the segments after any corrupt ones. Idempotent.
 pub(super) fn recover(
     files: &Arc<dyn Files>,
     identity: LogIdentity,
     options: &LogOptions,
-) -> Result<Recovered, LogError> {
+) -> Result<(Recovered, Option<CorruptPrefix>), LogError> {
     let names = list(files.as_ref())?;
     // A listed name may not be durable yet if the previous process died before syncing it.
     let synced = files.sync_dir();
     synced.map_err(|source| directory("sync", files.as_ref(), source))?;
-    let mut found = Vec::new();
-    for name in names {
-        found.push(OpenedSegment::open(files, name, identity)?);
+    if names.is_empty() {
+        return Ok((create(files, identity, options)?, None));
     }
-    if found.is_empty() {
-        return create(files, identity, options);
+    let (mut skipped, mut cause) = (0, None);
+    let (mut replay, first) = loop {
+        match replay_from(files, &names, skipped, identity, options) {
+            Ok(replayed) => break replayed,
+            Err((position, error)) if error.is_corruption() && position + 1 < names.len() => {
+                (skipped, cause) = (position + 1, Some(error));
+            }
+            Err((_, error)) => return Err(error),
+        }
+    };
+    let cause = cause.or_else(|| replay.check_first_segment(&first).err());
+    let prefix = cause
+        .map(|cause| CorruptPrefix::new(files, &names[..skipped], replay.last_missing(), cause));
+    if prefix.is_none() {
+        let purged = replay.table.metadata.purged;
+        remove_purged(files.as_ref(), &mut replay.segments, purged)?;
+    }
+    let (table, segments) = (replay.table, replay.segments);
+    Ok((Recovered { table, segments }, prefix))
+}
+
+/// Replays `names[start..]`, and returns the first of those segments too. An error comes with the
+/// position in `names` of the last segment that it makes unusable.
+fn replay_from(
+    files: &Arc<dyn Files>,
+    names: &[SegmentName],
+    start: usize,
+    identity: LogIdentity,
+    options: &LogOptions,
+) -> Result<(Replay, OpenedSegment), (usize, LogError)> {
+    let mut found = Vec::new();
+    for (position, name) in names.iter().enumerate().skip(start) {
+        // Segments are created and removed one at a time with a directory sync in between, so a
+        // crash cannot leave a gap.
+        if position > start && names[position - 1].number + 1 != name.number {
+            let (what, file, offset) = (Corruption::SegmentSequence, files.path(&name.text()), 0);
+            // Of two segments with one number, neither can be trusted.
+            let is_gap = names[position - 1].number < name.number;
+            return Err((
+                position - usize::from(is_gap),
+                LogError::Corrupt { what, file, offset },
+            ));
+        }
+        found.push(OpenedSegment::open(files, *name, identity).map_err(|it| (position, it))?);
     }
     let mut replay = Replay::new(&found[0], options);
-    for position in 0..found.len() {
-        let next = found.get(position + 1).map(|next| next.header.clone());
-        replay.segment(&found[position], next.as_ref(), options)?;
+    for (step, segment) in found.iter().enumerate() {
+        let next = found.get(step + 1).map(|next| &next.header);
+        let replayed = replay.segment(segment, next, options);
+        replayed.map_err(|error| (start + step, error))?;
     }
-    replay.check_first_segment(&found[0])?;
-    let purged = replay.table.metadata.purged;
-    remove_purged(files.as_ref(), &mut replay.segments, purged)?;
-    Ok(Recovered {
-        table: replay.table,
-        segments: replay.segments,
-    })
+    Ok((replay, found.swap_remove(0)))
 }
 
 fn create(
@@ -215,23 +251,14 @@ fn list(files: &dyn Files) -> Result<Vec<SegmentName>, LogError> {
         let removed = files.remove(TEMPORARY_NAME);
         removed.map_err(|source| directory("remove a temporary file in", files, source))?;
     }
-    for pair in names.windows(2) {
-        // Segments are created and removed one at a time with a directory sync in between, so a
-        // crash cannot leave a gap.
-        if pair[0].number.checked_add(1) != Some(pair[1].number) {
-            let file = files.path(&pair[1].text());
-            let what = Corruption::SegmentSequence;
-            return Err(LogError::Corrupt {
-                what,
-                file,
-                offset: 0,
-            });
-        }
-    }
     Ok(names)
 }
 
-fn directory(action: &'static str, files: &dyn Files, source: std::io::Error) -> LogError {
+pub(super) fn directory(
+    action: &'static str,
+    files: &dyn Files,
+    source: std::io::Error,
+) -> LogError {
     LogError::Io {
         action,
         file: files.path(""),

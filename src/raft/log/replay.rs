@@ -14,6 +14,7 @@ use super::recover::{Content, Durability, NextSegment, RecoveryAction, recovery_
 use super::segment::{Segment, SegmentFile, SegmentName};
 use super::table::{Location, Table};
 use super::{Corruption, LogError, LogIdentity, LogOptions};
+use crate::LogId;
 use crate::codec::ENTRY_HEADER_BYTES;
 
 /// An open segment file whose header has been validated.
@@ -95,6 +96,8 @@ impl OpenedSegment {
 pub(super) struct Replay {
     pub(super) table: Table,
     pub(super) segments: VecDeque<Segment>,
+    /// The entry before the table's first one, unless a purge has passed it.
+    before_first: Option<LogId>,
 }
 
 impl Replay {
@@ -103,6 +106,7 @@ impl Replay {
         Self {
             table,
             segments: VecDeque::new(),
+            before_first: None,
         }
     }
 
@@ -204,6 +208,9 @@ impl Replay {
                         chain: segment.chain,
                     };
                     let payload = record.body.get(ENTRY_HEADER_BYTES..).unwrap_or_default();
+                    if self.table.first_index().is_none() {
+                        self.before_first = self.table.metadata.last;
+                    }
                     self.table.recover(log_id, body_bytes, payload, location);
                     segment.highest_index = segment.highest_index.max(Some(log_id.index));
                 }
@@ -216,6 +223,20 @@ impl Replay {
             offset += record.bytes;
         }
         Ok(())
+    }
+
+    /// The last entry that is neither purged nor in one of the replayed segments.
+    pub(super) fn last_missing(&self) -> Option<LogId> {
+        let metadata = &self.table.metadata;
+        let before = self
+            .table
+            .first_index()
+            .map_or(metadata.last, |_| self.before_first);
+        before.filter(|before| {
+            metadata
+                .purged
+                .is_none_or(|purged| purged.index < before.index)
+        })
     }
 
     /// Checks that any segments missing before `first` contained only purged entries.
@@ -262,20 +283,11 @@ pub(super) fn read_batch(
     bytes: &[u8],
     start: usize,
     segment_id: SegmentId,
-    mut chain: u32,
+    chain: u32,
 ) -> Option<BatchHeader> {
     let header = BatchHeader::decode(bytes, start, segment_id)?;
-    let mut offset = start.checked_add(BATCH_HEADER_BYTES)?;
-    let end = offset.checked_add(header.bytes)?;
-    if header.durable != (segment_id.number, start as u64) || end > bytes.len() {
-        return None;
-    }
-    for _ in 0..header.records {
-        let record = RawRecord::decode(bytes.get(offset..end)?, segment_id, chain)?;
-        chain = record.chain;
-        offset += record.bytes;
-    }
-    (offset == end).then_some(header)
+    header.verify(bytes.get(start + BATCH_HEADER_BYTES..)?, segment_id, chain)?;
+    (header.durable == (segment_id.number, start as u64)).then_some(header)
 }
 
 /// Whether a batch header after `end` proves that data beyond `end` was durable.

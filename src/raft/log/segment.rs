@@ -85,10 +85,8 @@ impl SegmentFile {
         chain: u32,
         log_id: LogId,
     ) -> Result<Entry, LogError> {
-        let mut bytes = vec![0; (RECORD_HEADER_BYTES + body_bytes as usize).next_multiple_of(8)];
-        let read = self.file.read_exact_at(&mut bytes, offset);
-        read.map_err(|source| self.io("read", source))?;
-        let bytes = Bytes::from(bytes);
+        let length = (RECORD_HEADER_BYTES + body_bytes as usize).next_multiple_of(8);
+        let bytes = Bytes::from(self.read(offset, length)?);
         let record = RawRecord::decode(&bytes, self.segment_id, chain);
         let Some(body) = record.and_then(|record| record.entry()) else {
             return Err(self.corrupt(Corruption::RecordChecksum, offset));
@@ -97,6 +95,13 @@ impl SegmentFile {
             Ok(entry) if entry.log_id == log_id => Ok(entry),
             _ => Err(self.corrupt(Corruption::UnexpectedEntry, offset)),
         }
+    }
+
+    pub(super) fn read(&self, offset: u64, length: usize) -> Result<Vec<u8>, LogError> {
+        let mut bytes = vec![0; length];
+        let read = self.file.read_exact_at(&mut bytes, offset);
+        read.map_err(|source| self.io("read", source))?;
+        Ok(bytes)
     }
 
     pub(super) fn io(&self, action: &'static str, source: io::Error) -> LogError {
@@ -117,6 +122,7 @@ impl SegmentFile {
 }
 
 /// The writer thread's state for one segment.
+#[derive(Clone)]
 pub(super) struct Segment {
     pub(super) shared: Arc<SegmentFile>,
     /// Offset of the next batch.

@@ -3,7 +3,9 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds, RangeInclusive};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
 use mutants::Bug;
@@ -19,6 +21,7 @@ use crate::{Entry, LogId, TypeConfig, Vote};
 
 /// Maximum bytes of entries per read for replication or apply.
 const READ_BYTES_MAX: usize = 2 << 20;
+const CORRUPT_READ_PAUSE: Duration = Duration::from_millis(100);
 
 impl Log {
     /// Runs `submit` under the state lock and wakes the writer thread.
@@ -45,15 +48,24 @@ impl Log {
         synced.map_err(LogError::into_io)
     }
 
+    pub(super) fn submit_purge(&self, log_id: LogId) -> io::Result<()> {
+        self.submit(|state| {
+            state.table.purge(log_id);
+            state.submit(Some(Record::Purge(log_id)), Completion::None);
+            Ok(())
+        })
+    }
+
     /// Reads entries. Uses the blocking thread pool if any entry is not cached.
     async fn read(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let plan = self.shared.lock().table.plan(start, end, bytes_max);
         let entries = if plan.from_disk {
-            tokio::task::spawn_blocking(|| plan.read())
+            let shared = Arc::clone(&self.shared);
+            tokio::task::spawn_blocking(move || plan.read(&shared))
                 .await
                 .map_err(io::Error::other)?
         } else {
-            plan.read()
+            plan.read(&self.shared)
         };
         entries.map_err(LogError::into_io)
     }
@@ -165,7 +177,14 @@ impl RaftLogReader<TypeConfig> for Log {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
-        self.read(start, end, READ_BYTES_MAX).await
+        let read = self.read(start, end, READ_BYTES_MAX).await;
+        // Only replication calls this. An error would stop Raft, whereas no entries make it retry
+        // until the corrupt segment is purged, and then send a snapshot.
+        if read.is_err() && self.corrupt_segment().is_some() {
+            tokio::time::sleep(CORRUPT_READ_PAUSE).await;
+            return Ok(Vec::new());
+        }
+        read
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
@@ -262,10 +281,6 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        self.submit(|state| {
-            state.table.purge(log_id);
-            state.submit(Some(Record::Purge(log_id)), Completion::None);
-            Ok(())
-        })
+        self.submit_purge(log_id)
     }
 }

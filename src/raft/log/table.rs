@@ -12,6 +12,7 @@ use wal::{CommitTime, DeltaHeader, Position};
 
 use super::LogError;
 use super::format::LogMetadata;
+use super::queue::LogQueue;
 use super::segment::SegmentFile;
 use crate::{Entry, LeaderId, LogId, position_of};
 
@@ -366,7 +367,7 @@ pub(super) struct ReadPlan {
 }
 
 impl ReadPlan {
-    pub(super) fn read(self) -> Result<Vec<Entry>, LogError> {
+    pub(super) fn read(self, log: &LogQueue) -> Result<Vec<Entry>, LogError> {
         let mut entries = Vec::with_capacity(self.reads.len());
         for read in self.reads {
             entries.push(match read {
@@ -377,7 +378,8 @@ impl ReadPlan {
                     log_id,
                 } => location
                     .segment
-                    .read_entry(location.offset, bytes, location.chain, log_id)?,
+                    .read_entry(location.offset, bytes, location.chain, log_id)
+                    .inspect_err(|error| log.report(&location.segment, error))?,
             });
         }
         Ok(entries)

@@ -55,7 +55,7 @@ pub(super) fn start(
         buffer: Vec::new(),
         is_stopped: false,
     };
-    writer.count_bytes();
+    writer.publish_segments();
     let span = tracing::Span::current();
     let thread = thread::Builder::new()
         .name("log writer".to_owned())
@@ -239,29 +239,36 @@ impl Writer {
 
     /// Deletes purged segments and preallocates space. Runs after the batch is acknowledged.
     fn maintain(&mut self, records: &[(Record, u64)]) -> Result<(), LogError> {
-        if records
-            .iter()
-            .any(|(record, _)| matches!(record, Record::Purge(_)))
-        {
+        let is_purge = |(record, _): &(Record, u64)| matches!(record, Record::Purge(_));
+        // A corrupt segment may have been purged while it was still the last one.
+        if records.iter().any(is_purge) || self.shared.corrupt.borrow().is_some() {
             remove_purged(self.files.as_ref(), &mut self.segments, self.written.purged)?;
         }
         let preallocate_bytes = self.options.preallocate_bytes;
         // Replacing a smaller segment would free little more than its successor preallocates.
-        if self.shared.is_space_wanted.swap(false, Ordering::AcqRel)
+        let frees_space = self.shared.is_space_wanted.swap(false, Ordering::AcqRel)
             && self.segments.len() == 1
-            && self.current().end >= 2 * preallocate_bytes
-        {
+            && self.current().end >= 2 * preallocate_bytes;
+        if self.shared.is_seal_wanted.swap(false, Ordering::AcqRel) || frees_space {
             self.roll(0)?;
             remove_purged(self.files.as_ref(), &mut self.segments, self.written.purged)?;
         }
         self.current().grow(preallocate_bytes)?;
-        self.count_bytes();
+        self.publish_segments();
         Ok(())
     }
 
-    fn count_bytes(&self) {
+    fn publish_segments(&self) {
         let bytes = self.segments.iter().map(|segment| segment.length).sum();
         self.shared.bytes.store(bytes, Ordering::Relaxed);
+        let mut published = self.shared.segments.lock();
+        // Only the last segment changes. Closing a deleted file can block, so unlock first.
+        let replaced = published.pop_back();
+        let purged = published.partition_point(|it| it.number() < self.segments[0].number());
+        let purged: Vec<_> = published.drain(..purged).collect();
+        let unchanged = published.len();
+        published.extend(self.segments.range(unchanged..).cloned());
+        drop((published, replaced, purged));
     }
 
     /// Appends an empty batch, which proves that everything before it is durable. Corruption in the
@@ -281,6 +288,8 @@ impl Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
+        // The segments hold the directory's lock, which a remaining handle must not keep.
+        self.shared.segments.lock().clear();
         // `is_stopped` is false only after a panic. Fail the waiters so that they do not hang.
         if !self.is_stopped {
             self.shared.fail(LogError::WriterPanicked, Vec::new());

@@ -53,7 +53,7 @@ checks! {
     Divergence = "divergence",
     /// Another running cluster has a member at the node's address.
     SplitBrain = "split_brain",
-    /// Database pages are corrupt and not repaired yet.
+    /// Database pages are corrupt and not repaired yet, or the Raft log was found corrupt.
     Corruption = "corruption",
     /// The disk is almost full.
     DiskSpace = "disk_space",

@@ -6,10 +6,11 @@ use parking_lot::Mutex;
 
 use super::checks::Problem;
 
-/// The last reopening of a database.
+/// The last reopening of a database, and the last corruption that was discarded from its log.
 #[derive(Default)]
 pub(crate) struct Incidents {
     reopening: Mutex<Option<(Instant, String)>>,
+    log_discard: Mutex<Option<(Instant, String)>>,
 }
 
 impl Incidents {
@@ -17,10 +18,25 @@ impl Incidents {
         *self.reopening.lock() = Some((Instant::now(), cause));
     }
 
+    pub(crate) fn record_log_discard(&self, finding: String) {
+        *self.log_discard.lock() = Some((Instant::now(), finding));
+    }
+
+    /// The warning about a corrupt part of the log that was recently discarded.
+    pub(crate) fn log_discard(&self) -> Option<Problem> {
+        let (at, finding) = self.log_discard.lock().clone()?;
+        (at.elapsed() < SHOWN_FOR).then(|| {
+            Problem::warning(
+                format!("A corrupt part of the Raft log was discarded: {finding}."),
+                "The database is intact. Check the disk. This warning ends after 10 minutes.",
+            )
+        })
+    }
+
     /// The warning about a recent reopening.
     pub(crate) fn reopening(&self) -> Option<Problem> {
         let (at, cause) = self.reopening.lock().clone()?;
-        (at.elapsed() < REOPENING_SHOWN).then(|| {
+        (at.elapsed() < SHOWN_FOR).then(|| {
             Problem::warning(
                 format!("The database was reopened after a failure: {cause}."),
                 "Check the node's log and its disk. This warning ends after 10 minutes.",
@@ -29,4 +45,4 @@ impl Incidents {
     }
 }
 
-const REOPENING_SHOWN: Duration = Duration::from_secs(600);
+const SHOWN_FOR: Duration = Duration::from_secs(600);

@@ -1,4 +1,4 @@
-//! The scrub: a rate-limited background read that verifies every page of the main database file.
+//! The scrub: a rate-limited background read that verifies the Raft log and the main database file.
 //!
 //! It detects corruption in rarely read pages while other nodes still have intact copies.
 
@@ -9,8 +9,9 @@ use super::Cluster;
 use crate::api::blocking::blocking;
 use crate::store::repair::ScrubState;
 use pages::{PageCheck, ScrubProgress};
+use raft::log::Log;
 
-/// Scrubs the database file periodically. After an unclean shutdown, which may have lost writes,
+/// Scrubs both periodically. After an unclean shutdown, which may have lost writes,
 /// the first pass starts immediately.
 pub(crate) async fn run(cluster: Arc<Cluster>, was_closed: bool) {
     let (rate, interval) = (cluster.options.scrub_rate, cluster.options.scrub_interval);
@@ -42,6 +43,28 @@ pub(crate) async fn once(cluster: &Cluster) {
         (cluster.repairs.page_check(), cluster.options.scrub_rate)
     {
         pass(cluster, page_check, rate).await;
+        log_pass(&cluster.log, rate).await;
+    }
+}
+
+/// Verifies every page as fast as the disk allows, even if scrubbing is disabled.
+pub(crate) async fn verify_pages(cluster: &Cluster) {
+    if let Some(page_check) = cluster.repairs.page_check() {
+        pass(cluster, page_check, u64::MAX).await;
+    }
+}
+
+async fn log_pass(log: &Log, rate: u64) {
+    let mut scrub = log.scrub();
+    loop {
+        let started = Instant::now();
+        let step = move || Some((scrub.step(SLICE_BYTES as u64)?, scrub));
+        let Some((bytes, rest)) = blocking(step).await else {
+            return;
+        };
+        scrub = rest;
+        let time = Duration::from_secs_f64(bytes as f64 / rate as f64);
+        tokio::time::sleep(time.saturating_sub(started.elapsed())).await;
     }
 }
 

@@ -76,7 +76,12 @@ impl Archiving<'_> {
             .cluster
             .log
             .read_blocking(index + 1, upto, bytes_max);
-        let read = read.map_err(|error| RequestError::Failed(error.to_string()))?;
+        let read = read.map_err(|error| {
+            RequestError::Failed(match replica.cluster.log.corrupt_segment() {
+                Some(it) => format!("{}; a snapshot will replace this log segment", it.finding),
+                None => error.to_string(),
+            })
+        })?;
         if read.first().map(|entry| entry.log_id.index) != Some(index + 1) {
             return Ok(None);
         }

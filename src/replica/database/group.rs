@@ -217,7 +217,7 @@ impl<'a> Group<'a> {
         })
     }
 
-    /// Verifies every page of this replica once, unless scrubbing is disabled.
+    /// Verifies the log and every page of this replica once, unless scrubbing is disabled.
     pub fn scrub(self) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             if let Some(replica) = self.slot.cell.get() {

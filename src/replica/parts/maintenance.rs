@@ -1,5 +1,6 @@
 //! Checkpoints on request, and purging the log. Both affect only this node's files.
 
+pub(crate) mod corrupt_log;
 pub(crate) mod purge;
 
 use std::sync::Arc;
@@ -109,7 +110,12 @@ impl Maintenance {
         recorded: u64,
         upto: u64,
     ) -> Result<bool, MaintenanceError> {
-        let upto = upto.min(purge_limit(self));
+        self.force_purge(recorded, upto.min(purge_limit(self)))
+            .await
+    }
+
+    /// Like [`Self::purge_to`], without regard for the readers of the log.
+    async fn force_purge(&self, recorded: u64, upto: u64) -> Result<bool, MaintenanceError> {
         let purged = self.cluster.log.purged().map_or(0, |purged| purged.index);
         if upto <= purged {
             return Ok(false);

@@ -17,6 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use super::append_frame;
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::health::Health;
+use raft::log::Log;
 use raft::{LeaderId, LogId, TypeConfig};
 use transport::FrameWriter;
 
@@ -56,6 +57,7 @@ pub(crate) struct AppendFeed {
     pub(crate) counters: Arc<Counters<NodeCounter>>,
     pub(crate) awaited: AwaitedIndex,
     pub(crate) health: Arc<Health>,
+    pub(crate) log: Log,
 }
 
 impl AppendFeed {
@@ -94,6 +96,7 @@ impl AppendFeed {
             };
             if self.sent.send(in_flight).is_err()
                 || self.health.disk.has_resigned(request.vote.leader_id.term)
+                || self.is_stuck(&request)
                 || self.writer.send(&head, &payloads).await.is_err()
             {
                 return;
@@ -101,6 +104,13 @@ impl AppendFeed {
         }
         // If the peer has already disconnected, the receiving half reports the error.
         self.writer.finish();
+    }
+
+    /// Whether the peer's next entries are corrupt. Raft purges them only once the stream fails.
+    fn is_stuck(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
+        let sent = request.prev_log_id.map(|id| id.index);
+        request.entries.is_empty()
+            && (self.log.corrupt_segment()).is_some_and(|it| sent < Some(it.last_index))
     }
 }
 

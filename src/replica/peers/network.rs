@@ -42,6 +42,7 @@ use crate::api::health::Health;
 use crate::api::tasks::Tasks;
 use crate::store::apply::SnapshotData;
 use crate::store::hash_chain::{HashChain, HashConflict};
+use raft::log::Log;
 use raft::{LeaderId, LogId, Member, Snapshot, TypeConfig, Vote, position_of};
 use transport::{Endpoint, FrameReader, Peer, TransportError};
 
@@ -70,6 +71,7 @@ pub(crate) struct Network {
     pub(crate) lease: Duration,
     pub(crate) commit_notices: Arc<CommitNotices>,
     pub(crate) window_bytes: usize,
+    pub(crate) log: Log,
     /// The highest index that a follower is waiting for.
     pub(crate) awaited: AwaitedIndex,
     /// The latest acknowledgement from each peer.
@@ -91,6 +93,7 @@ impl Network {
             lease: self.lease,
             commit_notices: Arc::clone(&self.commit_notices),
             window_bytes: self.window_bytes,
+            log: self.log.clone(),
             heartbeats: Heartbeats::new(self.heartbeat_interval, self.lease),
             awaited: self.awaited.clone(),
             quorum: self.quorum.clone(),
@@ -134,6 +137,7 @@ pub(crate) struct Link {
     lease: Duration,
     commit_notices: Arc<CommitNotices>,
     window_bytes: usize,
+    log: Log,
     heartbeats: Heartbeats,
     awaited: AwaitedIndex,
     quorum: Quorum,
@@ -279,6 +283,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             let (sent, outstanding) = mpsc::unbounded_channel();
             let feed = AppendFeed {
                 window_bytes: self.window_bytes,
+                log: self.log.clone(),
                 writer,
                 sent,
                 counters: Arc::clone(&self.snapshots.counters),

@@ -17,13 +17,14 @@ use tokio::time::{sleep, timeout, timeout_at};
 
 use crate::api::blocking::blocking;
 use crate::cluster::leadership_transfer::transfer_leadership_on_shutdown;
-use crate::parts::maintenance::purge;
+use crate::parts::maintenance::{corrupt_log, purge};
 use crate::replica::Replica;
 use crate::store::transaction::lost;
 use crate::store::writer_thread::Job;
 
 impl Replica {
     pub(crate) async fn close(self: &Arc<Self>, deadline: Instant) {
+        corrupt_log::seal_before_close(&self.cluster).await;
         self.cluster.is_closing.store(true, Ordering::Release);
         // The in-flight batch completes if the quorum replies in time. Otherwise its outcome is
         // unknown.

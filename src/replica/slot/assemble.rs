@@ -409,6 +409,7 @@ impl<'a> Assembly<'a> {
         machine: StateMachine,
     ) -> Result<Raft, Error> {
         let network = Network {
+            log: log.clone(),
             endpoint: self.slot.endpoint.clone(),
             addresses: Arc::clone(&self.addresses),
             hash_chain: Arc::clone(&self.hash_chain),

@@ -90,6 +90,9 @@ pub(super) async fn open_replica(
         Some(recovered) => recovered,
         None => recover_files(slot, id).await?,
     };
+    if let Some(finding) = &recovered.discarded {
+        slot.health.incidents.record_log_discard(finding.clone());
+    }
     endpoint.assign(id)?;
     let last = recovered.log.last().map_or(0, |last| last.index);
     relocation::check_up_to_date(&slot.node, options, membership.raft_id(), endpoint, last).await?;

@@ -10,7 +10,7 @@ use crate::cluster::reaping::reap;
 use crate::cluster::{
     disk_monitor, election, monitor, progress, rebuild_tasks, recent, resignation, scrub, slow_disk,
 };
-use crate::parts::maintenance::purge;
+use crate::parts::maintenance::{corrupt_log, purge};
 use crate::parts::{health, holder, restore};
 use crate::peers::snapshot_receiver::SPOOL_RETENTION;
 use crate::replica::{Replica, flags};
@@ -51,6 +51,8 @@ pub(crate) fn start(replica: &Arc<Replica>, origin: Origin, was_closed: bool) {
         holder::expire_transactions(cluster(), Arc::clone(&replica.router)),
     );
     tasks.spawn("purge", purge::run(Arc::clone(&replica.maintenance)));
+    let maintenance = Arc::clone(&replica.maintenance);
+    tasks.spawn("discard corrupt log", corrupt_log::run(maintenance));
     tasks.spawn("expire spools", expire_snapshot_spools(whole()));
     tasks.spawn("watch log", watch_log(whole()));
     tasks.spawn("watch Raft", watch_raft(whole()));

@@ -488,7 +488,7 @@ impl DiskSpace {
     }
 
     /// The free bytes on the disk of the log.
-    fn log_free_bytes(&self) -> u64 {
+    pub(crate) fn log_free_bytes(&self) -> u64 {
         let measured = self.measured.get();
         measured.log_free.unwrap_or(measured.data_free)
     }

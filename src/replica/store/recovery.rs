@@ -51,25 +51,15 @@ pub(crate) struct Recovered {
     pub(crate) corrupted: Vec<PageNumber>,
     /// Whether the database was last closed cleanly, or never existed.
     pub(crate) was_closed: bool,
+    /// The corruption for which a prefix of the log was discarded.
+    pub(crate) discarded: Option<String>,
 }
 
-fn open_log(
-    options: &DatabaseConfig,
-    identity: LogIdentity,
-    reopened: Option<Arc<dyn Files>>,
-) -> Result<(Log, Arc<dyn Files>), Error> {
-    let is_first = reopened.is_none();
-    let files = match (reopened, options.log_files.clone()) {
-        (Some(watched), _) => watched,
-        (None, Some(files)) => Watched::files(files),
-        (None, None) => Watched::files(real_files(&options.data_dir.join("log"))?),
-    };
-    let log = Log::open(Arc::clone(&files), identity, options.log_options())?;
-    // Uploads and backups outlive a replica. The log's lock shows that no other process has any.
-    if is_first {
-        super::spool::remove_scratch_files(&options.data_dir)?;
-    }
-    Ok((log, files))
+fn log_files(options: &DatabaseConfig) -> Result<Arc<dyn Files>, Error> {
+    Ok(Watched::files(match options.log_files.clone() {
+        Some(files) => files,
+        None => real_files(&options.data_dir.join("log"))?,
+    }))
 }
 
 /// Returns the spool of an interrupted snapshot installation, unless the checkpoint record already
@@ -95,19 +85,51 @@ pub(crate) fn recover(
     node: u64,
     reopened: Option<Arc<dyn Files>>,
 ) -> Result<Recovered, Error> {
-    let dir = &options.data_dir;
-    let (log, log_files) = open_log(options, LogIdentity { cluster, node }, reopened)?;
+    let (dir, is_first) = (&options.data_dir, reopened.is_none());
+    let files = reopened.map_or_else(|| log_files(options), Ok)?;
+    let identity = LogIdentity { cluster, node };
+    let (log, prefix) = Log::open_intact_suffix(&files, identity, options.log_options())?;
+    // Uploads and backups outlive a replica. The log's lock shows that no other process has any.
+    if is_first {
+        super::spool::remove_scratch_files(dir)?;
+    }
     sync_names(dir)?;
+    let record = CheckpointRecord::load(dir)?;
+    let recorded = record.as_ref().map(|record| record.applied);
+    let prefix = prefix.map(|it| it.covered_by(recorded)).transpose()?;
+    let mut recovered = recover_database(options, log, files, record, prefix.is_some())?;
+    if let Some(prefix) = prefix {
+        // The prefix may have the only intact copy of a corrupt page.
+        if !recovered.corrupted.is_empty() {
+            return Err(prefix.into_error().into());
+        }
+        let finding = prefix.discard(&recovered.log)?;
+        tracing::warn!(
+            finding,
+            "discarded a corrupt part of the Raft log; the database is intact"
+        );
+        recovered.discarded = Some(finding);
+    }
+    Ok(recovered)
+}
+
+fn recover_database(
+    options: &DatabaseConfig,
+    log: Log,
+    log_files: Arc<dyn Files>,
+    record: Option<CheckpointRecord>,
+    verifies_pages: bool,
+) -> Result<Recovered, Error> {
+    let dir = &options.data_dir;
     let reply_cache = Arc::new(ReplyCache::of(options)?);
     let settings = Arc::new(SettingsStore::open(options)?);
-    let record = CheckpointRecord::load(dir)?;
     let pending = pending_spool(dir, record.as_ref())?;
     let mut lock = StartLock::acquire(dir, options.open_timeout)?;
     let was_closed = record.as_ref().is_none_or(|record| record.is_closed);
     // Verify every page if this may be the last copy of the data. Also do so after an interrupted
     // installation, which relies on the local pages that were not sent.
     let last_copy = options.recovery.is_some() || options.is_salvaged;
-    let force_verify = last_copy || pending.is_some();
+    let force_verify = verifies_pages || last_copy || pending.is_some();
     let record = match (pending, record) {
         (Some(spool), record) => {
             lock = install(lock, &spool, record.as_ref(), &settings)?;
@@ -160,6 +182,7 @@ pub(crate) fn recover(
         recorded: Some(applied),
         corrupted,
         was_closed,
+        discarded: None,
     })
 }
 
@@ -299,6 +322,7 @@ fn without_database(
         recorded: None,
         corrupted: Vec::new(),
         was_closed: true,
+        discarded: None,
     })
 }
 

@@ -23,6 +23,7 @@ mod inject;
 mod integrity;
 mod limits;
 mod log;
+mod log_corruption;
 mod log_crash;
 mod log_model;
 mod log_suite;

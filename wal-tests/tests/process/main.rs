@@ -48,6 +48,7 @@ mod leadership;
 mod load;
 mod load_cluster;
 mod loads;
+mod log_corruption;
 mod logging;
 mod maintenance;
 mod membership;

@@ -14,6 +14,8 @@ use super::Changes;
 use crate::api::RequestError;
 use crate::api::blocking::blocking;
 use crate::api::call::{call, request};
+use raft::Entry;
+use raft::log::{Log, LogError};
 
 request!(LogPage, Bulk, PageRequest => LogPage);
 
@@ -47,7 +49,7 @@ impl Changes {
         // Right after a snapshot is installed, the log may still end with uncommitted entries.
         let is_current = log.last() >= applied.applied;
         let entries = match first <= upto && is_current {
-            true => log.read_blocking(first, upto, PAGE_BYTES),
+            true => read_intact(log, first, upto),
             false => Ok(Vec::new()),
         };
         let entries = entries.map_err(|error| RequestError::Failed(error.to_string()))?;
@@ -112,6 +114,17 @@ impl Changes {
             unreachable,
             ..best
         })
+    }
+}
+
+/// Reads entries as if a corrupt segment had already been purged.
+fn read_intact(log: &Log, mut first: u64, upto: u64) -> Result<Vec<Entry>, LogError> {
+    loop {
+        let read = log.read_blocking(first, upto, PAGE_BYTES);
+        match log.corrupt_segment() {
+            Some(it) if read.is_err() && first <= it.last_index => first = it.last_index + 1,
+            _ => return read,
+        }
     }
 }
 

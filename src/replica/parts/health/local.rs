@@ -120,6 +120,8 @@ impl HealthMonitor {
             (Check::Service, awaits_peer.then(peer_restore_pending)),
             (Check::Corruption, corruption(&corrupt)),
             (Check::DiskSpace, cluster.disk_space.problem()),
+            (Check::Corruption, log_corruption(&cluster.log)),
+            (Check::Corruption, cluster.health.incidents.log_discard()),
             (Check::DiskSlow, slow_disk::problem(sync_latency)),
             (Check::ReplicationLag, snapshot),
             (
@@ -274,6 +276,17 @@ fn corruption(pages: &[String]) -> Option<Problem> {
         ),
         "Keep the other nodes running, so that they can supply the pages. If the problem \
          persists, replace the node's disk or restore a backup.",
+    ))
+}
+
+fn log_corruption(log: &raft::log::Log) -> Option<Problem> {
+    Some(Problem::warning(
+        format!(
+            "The Raft log is corrupt: {}.",
+            log.corrupt_segment()?.finding
+        ),
+        "Keep the node running until it has discarded that part, which needs a checkpoint and 3 \
+         MiB of free space. Then check the disk.",
     ))
 }
 

@@ -14,7 +14,7 @@ use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
 
-use super::Maintenance;
+use super::{Maintenance, corrupt_log};
 use crate::api::timers::Timer;
 use crate::parts::changes::retention::{RetainedLog, TAIL_ENTRIES_MAX};
 use mutants::Bug;
@@ -48,6 +48,7 @@ pub(crate) async fn run(maintenance: Arc<Maintenance>) {
             (Some(upto), excess_bytes) => purge_for_space(&maintenance, upto, excess_bytes).await,
         }
         drop(request);
+        corrupt_log::seal_if_idle(cluster, upto).await;
         tokio::select! {
             biased;
             changed = recorded.changed() => if changed.is_err() { return },
@@ -211,7 +212,7 @@ const ACK_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// A reader that is behind by less is merely keeping up, and is served however full the disk is.
 const LAG_BYTES_MIN: i128 = 4 << 20;
 /// What a new segment preallocates, with a margin.
-const NEW_SEGMENT_BYTES: u64 = 3 << 20;
+pub(super) const NEW_SEGMENT_BYTES: u64 = 3 << 20;
 /// A shorter log is not worth the four syncs that replace it.
 const SLEEPING_BYTES_MAX: u64 = 128 << 10;
 const CHECKPOINT_WAIT: Duration = Duration::from_secs(2);

@@ -1,0 +1,189 @@
+//! Corruption in segments that the node may be able to do without.
+//!
+//! Each segment header repeats the vote and the other metadata, so the log is complete without its
+//! oldest segments, except for their entries. The log's owner decides whether it needs those.
+//! Opening the log yields a [`CorruptPrefix`] to discard. In an open log, a read or a [`LogScrub`]
+//! yields a [`CorruptSegment`], which an ordinary purge removes.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use mutants::Bug;
+use wal::Position;
+
+use super::format::{BATCH_HEADER_BYTES, BatchHeader, HEADER_BYTES, SegmentHeader};
+use super::queue::LogQueue;
+use super::recover::directory;
+use super::segment::{Segment, SegmentFile, SegmentName};
+use super::{Corruption, Files, Log, LogError};
+use crate::{LogId, position_of};
+
+/// The segments that recovery has skipped, up to the last one that is corrupt or missing.
+pub struct CorruptPrefix {
+    files: Arc<dyn Files>,
+    names: Vec<SegmentName>,
+    /// The last entry that the log lacks without these segments.
+    last: Option<LogId>,
+    cause: LogError,
+}
+
+impl CorruptPrefix {
+    pub(super) fn new(
+        files: &Arc<dyn Files>,
+        names: &[SegmentName],
+        last: Option<LogId>,
+        cause: LogError,
+    ) -> Self {
+        Self {
+            files: Arc::clone(files),
+            names: names.to_vec(),
+            last,
+            cause,
+        }
+    }
+
+    /// Fails with the corruption, unless a checkpoint at `recorded` covers all skipped entries.
+    pub fn covered_by(self, recorded: Option<Position>) -> Result<Self, LogError> {
+        let is_covered = self.last.is_none_or(|last| {
+            recorded.is_some_and(|it| last.index < it.index || position_of(&last) == it)
+        });
+        match is_covered || mutants::is(Bug::NeededPrefixDiscarded) {
+            true => Ok(self),
+            false => Err(self.cause),
+        }
+    }
+
+    /// The error for a node that cannot do without the segments.
+    pub fn into_error(self) -> LogError {
+        self.cause
+    }
+
+    /// Deletes the segments, purges their entries, and returns what was wrong. After a crash before
+    /// the purge is durable, the deleted segments count as a corrupt prefix again. Blocks.
+    pub fn discard(self, log: &Log) -> Result<String, LogError> {
+        let files = self.files.as_ref();
+        for name in &self.names {
+            let removed = files.remove(&name.text()).and_then(|()| files.sync_dir());
+            removed.map_err(|source| directory("remove a corrupt segment in", files, source))?;
+        }
+        if let Some(last) = self.last {
+            let purged = log.submit_purge(last);
+            purged.map_err(|source| directory("purge", files, source))?;
+        }
+        Ok(self.cause.finding())
+    }
+}
+
+/// The newest segment of an open log that is known to be corrupt.
+#[derive(Clone, Debug)]
+pub struct CorruptSegment {
+    /// What is wrong, and where.
+    pub finding: String,
+    /// A purge up to this index deletes the segment.
+    pub last_index: u64,
+    /// Whether the log still appends to the segment, until [`Log::seal`] is called.
+    pub is_last: bool,
+}
+
+impl LogQueue {
+    /// Remembers an error from reading `segment`, if the error means corruption.
+    pub(super) fn report(&self, segment: &SegmentFile, error: &LogError) {
+        let number = segment.segment_id.number;
+        self.corrupt.send_if_modified(|known| {
+            let is_new = error.is_corruption() && known.as_ref().is_none_or(|it| it.0 < number);
+            if is_new {
+                *known = Some((number, error.finding()));
+            }
+            is_new
+        });
+    }
+}
+
+impl Log {
+    /// Returns the corruption that a read or a scrub has found, until its segment is deleted.
+    pub fn corrupt_segment(&self) -> Option<CorruptSegment> {
+        let (number, finding) = self.shared.corrupt.borrow().clone()?;
+        let last_index = self.last().map_or(0, |last| last.index);
+        let segments = self.shared.segments.lock();
+        let prefix = segments.iter().take_while(|it| it.number() <= number);
+        let highest_index = prefix.map(|it| it.highest_index).max()?;
+        Some(CorruptSegment {
+            finding,
+            last_index: last_index.min(highest_index.unwrap_or(0)),
+            is_last: segments.back()?.number() <= number,
+        })
+    }
+
+    /// Waits until there is a [`Self::corrupt_segment`].
+    pub async fn wait_corrupt_segment(&self) -> CorruptSegment {
+        let mut found = self.shared.corrupt.subscribe();
+        loop {
+            if let Some(segment) = self.corrupt_segment() {
+                return segment;
+            }
+            // The log owns the sender, so the channel cannot close.
+            drop(found.changed().await);
+        }
+    }
+
+    /// Starts to verify everything that has been written so far.
+    pub fn scrub(&self) -> LogScrub {
+        let segments = self.shared.segments.lock();
+        LogScrub {
+            shared: Arc::clone(&self.shared),
+            numbers: segments.iter().map(Segment::number).collect(),
+            offset: 0,
+            chain: 0,
+        }
+    }
+}
+
+/// One pass over the checksums of a log. It keeps no purged file open between its steps.
+pub struct LogScrub {
+    shared: Arc<LogQueue>,
+    /// The remaining segments.
+    numbers: VecDeque<u64>,
+    offset: u64,
+    chain: u32,
+}
+
+impl LogScrub {
+    /// Verifies about `bytes`, and returns their exact number, or `None` at the end. Blocks.
+    pub fn step(&mut self, bytes: u64) -> Option<u64> {
+        let (number, start) = (*self.numbers.front()?, self.offset);
+        let is_next = |it: &&Segment| it.number() == number;
+        let segment = self.shared.segments.lock().iter().find(is_next).cloned();
+        while let Some(segment) = segment.as_ref().filter(|it| self.offset < it.end) {
+            if self.offset - start > bytes {
+                return Some(self.offset - start);
+            }
+            if let Err(error) = self.verify_next(segment) {
+                self.shared.report(&segment.shared, &error);
+                break;
+            }
+        }
+        self.numbers.pop_front();
+        Some(std::mem::take(&mut self.offset) - start)
+    }
+
+    /// Verifies the segment's header, or its next batch.
+    fn verify_next(&mut self, segment: &Segment) -> Result<(), LogError> {
+        let (file, offset) = (&segment.shared, self.offset);
+        if offset == 0 {
+            let header = SegmentHeader::decode(&file.read(0, HEADER_BYTES)?);
+            let (_, chain) = header.map_err(|_| file.corrupt(Corruption::SegmentHeader, 0))?;
+            (self.offset, self.chain) = (HEADER_BYTES as u64, chain);
+            return Ok(());
+        }
+        let corrupt = || file.corrupt(Corruption::DurableBatch, offset);
+        let start = offset + BATCH_HEADER_BYTES as u64;
+        let header = file.read(offset, BATCH_HEADER_BYTES)?;
+        let header = BatchHeader::decode_at(&header, offset, file.segment_id)
+            .filter(|it| start + it.bytes as u64 <= segment.end)
+            .ok_or_else(corrupt)?;
+        let records = file.read(start, header.bytes)?;
+        let chain = header.verify(&records, file.segment_id, self.chain);
+        (self.offset, self.chain) = (start + header.bytes as u64, chain.ok_or_else(corrupt)?);
+        Ok(())
+    }
+}
