@@ -304,10 +304,11 @@ pub(super) fn load(dir: &Path, name: &str) -> Result<Option<String>, Error> {
 
 pub(super) const PLAN_FILE: &str = "rebuild";
 /// The durable state that a rebuild moves aside.
-const QUARANTINED_FILES: [&str; 8] = [
+const QUARANTINED_FILES: [&str; 9] = [
     "log",
     "checkpoint",
     "pages.hash",
+    crate::store::reply_cache::DIRECTORY,
     "db.sqlite",
     "db.sqlite-wal",
     "db.sqlite-shm",

@@ -212,6 +212,24 @@ fn corrupt_checkpoint_record_triggers_rebuild() {
 }
 
 #[test]
+fn corrupt_reply_cache_triggers_rebuild() {
+    let mut cluster = filled(3);
+    let node = (cluster.wait_leader() + 1) % 3;
+    let old = raft_id(&cluster, node);
+    // A forwarded write has an idempotency key.
+    write(&cluster, node, 3);
+    cluster.wait_converged();
+    let _ = cluster.stop(node);
+    let journals = cluster.data_dir(node).join("receipts").read_dir().unwrap();
+    let largest = journals
+        .flatten()
+        .max_by_key(|it| it.metadata().unwrap().len());
+    flip(&mut Random::new(seed()), &largest.unwrap().path(), 0, 20);
+    cluster.start_node(node);
+    assert_rebuilt(&mut cluster, node, &old);
+}
+
+#[test]
 fn single_node_with_corrupt_log_fails_to_start() {
     let mut random = Random::new(seed());
     let mut cluster = filled(1);
