@@ -1,5 +1,6 @@
 //! Flips bits in the files of stopped nodes.
 
+use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -24,7 +25,44 @@ pub fn flip(random: &mut Random, file: &Path, from: usize, to: usize) {
     opened
         .write_all_at(&byte, offset)
         .expect("failed to write the file");
-    println!("flipped a bit of {} at {offset}", file.display());
+    eprintln!("flipped a bit of {} at {offset}", file.display());
+}
+
+/// Flips a bit in the used part of a file below a data directory, and returns the file. Each kind of
+/// file is equally likely. Set `has_crashed` to spare the logs, whose tail would then look torn.
+///
+/// # Panics
+///
+/// If a file cannot be read or written.
+pub fn flip_any(random: &mut Random, dir: &Path, has_crashed: bool) -> PathBuf {
+    let mut kinds: BTreeMap<String, Vec<(PathBuf, usize)>> = BTreeMap::new();
+    let mut pending = vec![dir.to_owned()];
+    while let Some(path) = pending.pop() {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        if name.starts_with("corrupt-") || name == "lock" || (has_crashed && name == "log") {
+            continue;
+        }
+        if let Ok(entries) = path.read_dir() {
+            pending.extend(entries.flatten().map(|entry| entry.path()));
+            pending.sort();
+            continue;
+        }
+        let bytes = std::fs::read(&path).expect("failed to read the file");
+        if let Some(last) = bytes.iter().rposition(|byte| *byte != 0) {
+            let kind = name.replace(|it: char| it.is_ascii_hexdigit(), "");
+            // Checksums differ between simulations with one seed, so only a log's zeros count.
+            let used = if kind == "-.log" {
+                last + 1
+            } else {
+                bytes.len()
+            };
+            kinds.entry(kind).or_default().push((path, used));
+        }
+    }
+    let files = random.pick(&kinds.values().collect::<Vec<_>>());
+    let (file, used) = &files[random.below(files.len())];
+    flip(random, file, 0, *used);
+    file.clone()
 }
 
 /// Returns the first segment of a node's Raft log and the number of bytes in use.

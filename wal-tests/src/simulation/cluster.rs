@@ -21,6 +21,7 @@ use super::threads::{self, DiskSpeed};
 use crate::consumers::Restores;
 use crate::files::Keep;
 use crate::in_process::{DatabaseSnapshot, read_snapshot, stage_count};
+use crate::seed::Random;
 
 /// A command to a node's thread. It takes the place of the HTTP interface.
 enum Command {
@@ -52,6 +53,7 @@ struct Slot {
     dir: PathBuf,
     disk: Disk,
     was_wiped: bool,
+    was_flipped: bool,
     incarnation: Option<Incarnation>,
 }
 
@@ -112,6 +114,7 @@ impl Cluster {
                 dir: dir.join(format!("node{}-0", node + 1)),
                 disk: Disk::new(disks_lie),
                 was_wiped: false,
+                was_flipped: false,
                 incarnation: None,
             })
         };
@@ -187,6 +190,7 @@ impl Cluster {
         options.database.changes.retention = replica::Retention::Bytes(256 << 10);
         options.database.is_archived = self.is_archived;
         options.database.checkpoint_wal_bytes = 128 << 10;
+        options.database.scrub_interval = Duration::from_secs(3);
         options.database.checkpoint_entries = 200;
         options.database.checkpoint_interval = Duration::from_secs(2);
         options.database.transactions.idle_timeout = super::transactions::IDLE_TIMEOUT;
@@ -220,12 +224,20 @@ impl Cluster {
         };
         slot.incarnation = Some(incarnation);
         let options = self.options(node, &slot);
+        let flipped = slot.was_flipped.then(|| slot.disk.clone());
         let archive_url = self.archive().map(|archive| archive.url());
         let events = Arc::clone(&self.events);
         let thread = std::thread::Builder::new().name(format!("incarnation {group}"));
         let started = thread.spawn(move || {
             threads::enter(group);
-            run_node(node, options, archive_url, asked, &shared, &events);
+            run_node(
+                node,
+                open(options, flipped),
+                archive_url,
+                asked,
+                &shared,
+                &events,
+            );
         });
         drop(started.expect("failed to spawn a thread"));
         lock(&self.counts).starts += 1;
@@ -276,6 +288,26 @@ impl Cluster {
         std::fs::remove_dir_all(&slot.dir).expect("failed to remove the data directory");
         (slot.disk, slot.was_wiped) = (Disk::new(false), true);
         lock(&self.counts).wipes += 1;
+    }
+
+    /// Flips a bit in the log of a node's default database.
+    pub fn flip_log(&self, node: usize, random: &mut Random) {
+        let mut slot = self.slot(node);
+        slot.was_flipped = true;
+        slot.disk.flip(random);
+    }
+
+    /// Flips a bit in any other file of a node that is down.
+    pub fn flip_file(&self, node: usize, random: &mut Random, has_crashed: bool) {
+        let mut slot = self.slot(node);
+        slot.was_flipped = true;
+        crate::corruption::flip_any(random, &slot.dir, has_crashed);
+    }
+
+    /// Whether a bit has ever been flipped on a node.
+    #[must_use]
+    pub fn was_flipped(&self, node: usize) -> bool {
+        self.slot(node).was_flipped
     }
 
     /// Shuts a node down gracefully.
@@ -339,7 +371,7 @@ impl Cluster {
             return self.network.is_good(from, to);
         }
         let was_wiped = self.slot(from).was_wiped;
-        if was_wiped && !self.is_voter(from) {
+        if (was_wiped || self.was_flipped(from)) && !self.is_voter(from) {
             return false;
         }
         self.incarnation(from).is_some_and(|it| {
@@ -352,8 +384,13 @@ impl Cluster {
     #[must_use]
     pub fn reports_ok(&self, node: usize) -> bool {
         let health = self.host(node).map(|it| it.database().monitor().health());
-        // The warning about an earlier reopening must not excuse a later outage.
-        health.is_some_and(|health| health.findings.iter().all(|it| it.check == "reopened"))
+        // The warning about an earlier incident must not excuse a later outage.
+        health.is_some_and(|health| {
+            health
+                .findings
+                .iter()
+                .all(|it| ["reopened", "corruption"].contains(&&*it.check))
+        })
     }
 
     /// Returns whether a node has aborted.
@@ -532,7 +569,9 @@ impl Cluster {
         Ok(())
     }
 
-    fn is_voter(&self, node: usize) -> bool {
+    /// Whether a node runs, and knows itself as a voter.
+    #[must_use]
+    pub fn is_voter(&self, node: usize) -> bool {
         self.status(node).is_some_and(|status| {
             let mut members = status.members.iter();
             members.any(|it| it.raft_id == status.raft_id && it.voter)
@@ -546,10 +585,26 @@ impl Cluster {
     }
 }
 
+/// Opens a node. `flipped` is its disk if it may have corrupt files.
+async fn open(options: HostConfig, flipped: Option<Disk>) -> Result<Host, replica::Error> {
+    use replica::Error::{Corrupt, Log};
+    match (Host::open(options.clone()).await, flipped) {
+        // A rebuild moves the log's directory aside, but the simulated disk is not in it.
+        (Err(Log(raft::log::LogError::IdentityMismatch { .. })), Some(disk)) => disk.clear(),
+        // A node that does not know its cluster asks the operator for an empty directory.
+        (Err(Corrupt { file, .. }), Some(disk)) if file.ends_with("identity") => {
+            disk.clear();
+            std::fs::remove_dir_all(&options.database.data_dir).expect("failed to wipe the node");
+        }
+        (opened, _) => return opened,
+    }
+    Host::open(options).await
+}
+
 /// The main thread of one incarnation.
 fn run_node(
     number: usize,
-    options: HostConfig,
+    opening: impl Future<Output = Result<Host, replica::Error>>,
     archive_url: Option<String>,
     mut asked: mpsc::UnboundedReceiver<Command>,
     shared: &OnceLock<Host>,
@@ -560,7 +615,7 @@ fn run_node(
         .build();
     let runtime = runtime.expect("failed to start the runtime");
     runtime.block_on(async move {
-        let host = match Host::open(options).await {
+        let host = match opening.await {
             Ok(host) => host,
             Err(error) => {
                 let what = format!("node {} failed to open: {error}", number + 1);

@@ -10,6 +10,7 @@ use raft::log::{File, Files};
 
 use super::threads;
 use crate::files::{FaultyFiles, Keep};
+use crate::seed::Random;
 
 /// The Raft log files of one node, across restarts. Clones share the disk.
 #[derive(Clone, Default)]
@@ -44,6 +45,22 @@ impl Disk {
     /// Sets whether the next sync of a file fails.
     pub fn fail_next_sync(&self, fails: bool) {
         self.fails_next_sync.store(fails, Ordering::Relaxed);
+    }
+
+    /// Flips a bit in the used part of a segment.
+    pub fn flip(&self, random: &mut Random) {
+        let names: Vec<String> = self.files.image().into_keys().collect();
+        self.files
+            .corrupt(&names[random.below(names.len())], |bytes| {
+                if let Some(last) = bytes.iter().rposition(|byte| *byte != 0) {
+                    bytes[random.below(last + 1)] ^= 1 << random.below(8);
+                }
+            });
+    }
+
+    /// Removes all files.
+    pub fn clear(&self) {
+        self.files.image().keys().for_each(|it| self.files.lose(it));
     }
 
     fn file(&self, file: Arc<dyn File>) -> Arc<dyn File> {

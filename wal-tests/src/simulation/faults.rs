@@ -43,6 +43,7 @@ enum Fault {
     FailSync,
     Idle,
     Stop,
+    Flip,
     Wipe,
     Drain,
 }
@@ -72,6 +73,8 @@ const FAULTS: &[Fault] = &[
     Fault::FailSync,
     Fault::Idle,
     Fault::Stop,
+    Fault::Flip,
+    Fault::Flip,
 ];
 
 impl Nemesis {
@@ -198,7 +201,8 @@ impl Nemesis {
             }
             Fault::DelaySyncs => self.delay_syncs(node).await,
             Fault::FailSync => self.fail_sync(node).await,
-            Fault::Wipe => self.wipe(node).await,
+            Fault::Flip => self.flip(self.victim(node)).await,
+            Fault::Wipe => self.wipe(self.victim(node)).await,
             Fault::Drain => self.drain(node, other).await,
             Fault::Idle => self.wait(500, 4000).await,
             Fault::Stop => {
@@ -276,6 +280,42 @@ impl Nemesis {
                 return;
             }
             self.wait(50, 150).await;
+        }
+    }
+
+    /// The node that may lose data. A flipped bit can stay unnoticed, so no second node may.
+    fn victim(&self, node: usize) -> usize {
+        let flipped = (0..self.cluster.size()).find(|it| self.cluster.was_flipped(*it));
+        flipped.unwrap_or(node)
+    }
+
+    /// Flips a bit in the log of a running node, or in any file of one that is down.
+    async fn flip(&mut self, node: usize) {
+        self.heal();
+        self.wait(1000, 2000).await;
+        let cluster = Arc::clone(&self.cluster);
+        let is_settled = (0..cluster.size()).all(|it| cluster.is_voter(it))
+            && (!cluster.has_databases || cluster.check_settled().is_ok());
+        match self.random.below(4) {
+            _ if !is_settled => {}
+            0 => {
+                cluster.flip_log(node, &mut self.random);
+                self.wait(1000, 8000).await;
+                // After a crash, a corrupt last batch would look torn.
+                cluster.stop(node).await;
+            }
+            1 => {
+                cluster.stop(node).await;
+                cluster.flip_log(node, &mut self.random);
+            }
+            2 => {
+                cluster.stop(node).await;
+                cluster.flip_file(node, &mut self.random, false);
+            }
+            _ => {
+                self.crash(node, Keep::Process);
+                cluster.flip_file(node, &mut self.random, true);
+            }
         }
     }
 

@@ -347,7 +347,7 @@ async fn watch(cluster: Arc<Cluster>) {
                     cluster.events.violation(&what);
                 }
             }
-            if !status.repair.corrupt_pages.is_empty() {
+            if !status.repair.corrupt_pages.is_empty() && !cluster.was_flipped(node) {
                 let what = format!("node {}: {:?}", node + 1, status.repair.corrupt_pages);
                 cluster.events.violation(&what);
             }

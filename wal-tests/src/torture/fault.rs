@@ -67,6 +67,8 @@ pub enum Fault {
     FlipDatabase,
     /// Stops a node and flips a bit in its Raft log.
     FlipLog,
+    /// Stops or kills a node, and flips a bit in any of its files.
+    FlipFile,
     /// Transfers leadership to a node.
     Transfer,
     /// Removes a node from the cluster and rejoins it with an empty data directory.
@@ -96,7 +98,7 @@ impl Fault {
     ];
 
     /// All faults of the cluster.
-    pub const ALL: [Self; 35] = [
+    pub const ALL: [Self; 36] = [
         Self::Kill,
         Self::KillAll,
         Self::KillLeader,
@@ -129,6 +131,7 @@ impl Fault {
         Self::Wipe,
         Self::FlipDatabase,
         Self::FlipLog,
+        Self::FlipFile,
         Self::Transfer,
         Self::Replace,
         Self::Snapshot,
@@ -169,7 +172,7 @@ impl Fault {
     pub fn loses_data(self) -> bool {
         matches!(
             self,
-            Self::Wipe | Self::FlipDatabase | Self::FlipLog | Self::Replace
+            Self::Wipe | Self::FlipDatabase | Self::FlipLog | Self::FlipFile | Self::Replace
         )
     }
 

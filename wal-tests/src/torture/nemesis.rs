@@ -305,6 +305,7 @@ impl<'a> Nemesis<'a> {
                 let dir = self.cluster.data_dir(node);
                 stopped && matches!(disks::flip_log(dir, &mut self.random), Ok(Some(_)))
             }
+            Fault::FlipFile => self.flip_file(node, until),
             Fault::MemoryPressure => self.exhaust_memory(node),
             Fault::Transfer => self.transfer(node),
             Fault::Replace => self.replace(node, until),
@@ -445,6 +446,22 @@ impl<'a> Nemesis<'a> {
         self.next_incarnation(node);
         self.cluster.stop(node);
         self.states[node] = State::Down(until);
+        true
+    }
+
+    fn flip_file(&mut self, node: usize, until: Instant) -> bool {
+        // Only a crash leaves a WAL.
+        let crashes = self.random.chance(50) || !self.stop(node, until);
+        if crashes {
+            self.kill(node, until);
+        }
+        let dir = self.cluster.data_dir(node);
+        if crate::corruption::flip_any(&mut self.random, dir, crashes) == dir.join("identity") {
+            // A node that does not know its cluster asks the operator for an empty directory.
+            self.cluster.start_node(node);
+            assert!(!self.cluster.wait_end(node).success());
+            self.wipe(node);
+        }
         true
     }
 

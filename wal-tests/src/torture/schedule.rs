@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::fault::Fault::{
     self, Bridge, ClientsCut, ClientsLossy, Corrupt, Deaf, DiskFull, DiskHung, DiskHungAll,
-    DiskHungLeader, DiskSlow, Duplicate, Flap, FlipDatabase, FlipLog, Halves, Isolate,
+    DiskHungLeader, DiskSlow, Duplicate, Flap, FlipDatabase, FlipFile, FlipLog, Halves, Isolate,
     IsolateLeader, IsolateMount, Kill, KillAll, KillLeader, KillMount, KillProgram, Lossy,
     MemoryPressure, Mute, Narrow, Pause, PauseLeader, PauseMount, PauseProgram, Reorder, Replace,
     Slow, SlowFailover, Snapshot, Stop, StopAll, Transfer, Wipe,
@@ -177,6 +177,8 @@ const TABLE: [(&str, &[Fault]); 13] = [
             Wipe,
             FlipDatabase,
             FlipLog,
+            FlipFile,
+            FlipFile,
             Snapshot,
             KillLeader,
             KillAll,
