@@ -101,7 +101,20 @@ pub enum Error {
     },
 }
 
+/// The cause of an [`Error::Store`] from a store that cannot create objects conditionally.
+#[derive(Debug, thiserror::Error)]
+#[error("the store rejects conditional writes with status 501; set AWS_CONDITIONAL_PUT=disabled")]
+pub(crate) struct NoConditionalPut;
+
 impl Error {
+    /// Whether the store has rejected a write because it does not implement conditions.
+    #[must_use]
+    pub fn lacks_conditional_put(&self) -> bool {
+        let first = std::error::Error::source(self);
+        std::iter::successors(first, |it| it.source())
+            .any(<dyn std::error::Error>::is::<NoConditionalPut>)
+    }
+
     /// Whether one object is unusable. Other objects may substitute for it, but a retry cannot
     /// help.
     #[must_use]

@@ -8,7 +8,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::stream;
-use http::{Method, response};
+use http::header::IF_NONE_MATCH;
+use http::{Method, StatusCode, response};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use object_store::ClientOptions;
@@ -20,6 +21,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_blocking;
 use ureq::Agent;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
+
+use crate::error::NoConditionalPut;
 
 /// Creates the HTTP clients of an object store.
 #[derive(Debug)]
@@ -77,6 +80,8 @@ type ChunkSender = mpsc::Sender<Result<Bytes, HttpError>>;
 impl HttpService for Client {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (parts, body) = request.into_parts();
+        let is_conditional =
+            parts.method == Method::PUT && parts.headers.contains_key(IF_NONE_MATCH);
         let body = body.collect().await?.to_bytes();
         let request = http::Request::from_parts(parts, body);
         let (head, head_receiver) = oneshot::channel();
@@ -90,6 +95,10 @@ impl HttpService for Client {
         let parts = match response {
             // This kind is not retried. Ten retries would hide a hung store for five minutes.
             Err(error) if is_hung => Err(HttpError::new(HttpErrorKind::Unknown, error)),
+            // The errors of `object_store` do not expose the status.
+            Ok(parts) if is_conditional && parts.status == StatusCode::NOT_IMPLEMENTED => {
+                Err(HttpError::new(HttpErrorKind::Unknown, NoConditionalPut))
+            }
             response => response,
         }?;
         let body = stream::poll_fn(move |context| {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{env, fs};
 
-use object_store::aws::AmazonS3Builder;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::{BackoffConfig, RetryConfig};
@@ -96,6 +96,9 @@ fn with_profile(
     let region = variable("AWS_REGION").or_else(|| variable("AWS_DEFAULT_REGION"));
     if let Some(region) = region.or_else(|| take("region")) {
         builder = builder.with_region(region);
+    }
+    if let Some(mode) = variable("AWS_CONDITIONAL_PUT") {
+        builder = builder.with_config(AmazonS3ConfigKey::ConditionalPut, mode);
     }
     let endpoint = variable("AWS_ENDPOINT_URL").or_else(|| take("endpoint_url"));
     if let Some(endpoint) = endpoint {

@@ -526,6 +526,19 @@ impl ProcessCluster {
         });
     }
 
+    /// Waits until a node reports a failure of `check` whose JSON contains all of `texts`.
+    #[track_caller]
+    pub fn wait_problem(&mut self, node: usize, check: &str, texts: &[&str]) {
+        self.wait(&format!("{check} to report {texts:?}"), |cluster| {
+            let path = "/status?key=health.problems";
+            let problems = cluster.client().json(cluster.address(node), path)?;
+            let is_reported = problems.as_array().into_iter().flatten().any(|it| {
+                it["check"] == check && texts.iter().all(|text| it.to_string().contains(text))
+            });
+            is_reported.then_some(()).ok_or(problems.to_string())
+        });
+    }
+
     /// Asserts that no node logged a panic or lost its writer thread while applying the log.
     #[track_caller]
     pub fn assert_healthy_logs(&self) {

@@ -260,7 +260,8 @@ impl Writer {
         if error.is_some() {
             database.counters().count(NodeCounter::ArchiveFailures);
         }
-        let remedy = match error {
+        let remedy = match &error {
+            Some(ArchiveError::Store(error)) if error.lacks_conditional_put() => CONDITION_REMEDY,
             Some(ArchiveError::Store(archive::Error::Key { .. })) => KEY_REMEDY,
             Some(ArchiveError::Store(archive::Error::OtherCluster { .. })) => NAME_REMEDY,
             Some(ArchiveError::Node(_) | ArchiveError::Staging(_)) => NODE_REMEDY,
@@ -352,6 +353,8 @@ const FOLLOWER_IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 const HANG_TIMEOUT: Duration = Duration::from_secs(40);
 const STORE_REMEDY: &str = "Check the archive URL, the credentials, the bucket's permissions and \
                             the network. Archiving resumes automatically.";
+const CONDITION_REMEDY: &str = "Restart the nodes with AWS_CONDITIONAL_PUT=disabled in their \
+                                environment, and let no other cluster write to this URL.";
 const KEY_REMEDY: &str = "Start the node with the archive's -archive-key. Turning encryption on or \
                           off requires a new -archive URL.";
 const NAME_REMEDY: &str = "Give each cluster its own -archive URL. If the archive is this \

@@ -3,6 +3,7 @@
 use std::net::TcpListener;
 
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::nginx::Nginx;
 use wal_tests::ports;
 use wal_tests::process::run;
 use wal_tests::third_party::NO_PROXIES;
@@ -62,6 +63,41 @@ fn hanging_store_is_reported() {
     wait_problem(&mut archiving, "archive_lag", "");
     wait_problem(&mut archiving, "archive", "no progress");
     wait_problem(&mut restoring, "auto_restore", "no progress");
+}
+
+#[test]
+fn store_without_conditional_writes_names_the_setting() {
+    if !Nginx::is_installed() {
+        return;
+    }
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &[]);
+    // An empty bucket. Status 403 shows that a write has come without the condition.
+    let store = Nginx::start_with(&mut cluster, |address| {
+        format!(
+            "server {{ listen {address};
+               if ($http_if_none_match) {{ return 501; }}
+               if ($request_method = PUT) {{ return 403; }}
+               if ($args ~ list-type) {{ return 200 '<ListBucketResult/>'; }}
+               return 404; }}"
+        )
+    });
+    let port = store.address().rsplit(':').next().unwrap().parse().unwrap();
+    cluster
+        .arguments(0)
+        .insert(0, format!("-archive={}", url(port)));
+    for (name, value) in NO_PROXIES {
+        cluster.set_variable(name, value);
+    }
+    cluster.start_node(0);
+    cluster.wait_problem(
+        0,
+        "archive",
+        &["501", "Restart the nodes with AWS_CONDITIONAL_PUT=disabled"],
+    );
+    cluster.kill(0);
+    cluster.set_variable("AWS_CONDITIONAL_PUT", "disabled");
+    cluster.start_node(0);
+    cluster.wait_problem(0, "archive", &["403 Forbidden", "the credentials"]);
 }
 
 #[test]
