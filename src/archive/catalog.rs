@@ -8,12 +8,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use wal::{RestoredFrom, Settings};
+
 use crate::error::{Error, catch_defect};
 use crate::log;
 use crate::name::TimelineId;
 use crate::store::Store;
 use crate::tag::{Tag, TagKind};
-use crate::timeline::{RECORD_SUFFIX, Record, Timeline};
+use crate::timeline::{Branch, RECORD_SUFFIX, Record, Timeline};
 
 /// The timelines of an archive, as of the last [`Catalog::refresh`].
 pub struct Catalog {
@@ -131,6 +133,31 @@ impl Catalog {
                 tips.iter().map(ToString::to_string).collect(),
             )),
         }
+    }
+
+    /// Notes in the settings of a restored database that it continues the default timeline.
+    #[must_use]
+    pub fn with_origin(&self, settings: Option<Settings>) -> Settings {
+        let restored_from = self.choose(None).ok().and_then(|timeline| {
+            let commit = Some((timeline.id().0, last_commit(timeline)));
+            let cluster = timeline.head?.state?.cluster;
+            Some(RestoredFrom { cluster, commit })
+        });
+        Settings {
+            restored_from,
+            ..settings.unwrap_or_default()
+        }
+    }
+
+    /// The branch point of a restored database, unless its data came from another archive.
+    #[must_use]
+    pub fn branch_of(&self, origin: RestoredFrom) -> Option<Branch> {
+        let (id, index) = origin.commit.unzip();
+        let parent = self.choose(id.map(TimelineId)).ok()?;
+        (parent.head?.state?.cluster == origin.cluster).then(|| Branch {
+            timeline: parent.id(),
+            index: index.unwrap_or_else(|| last_commit(parent)),
+        })
     }
 
     /// Whether the archive shows no sign of ever having held data.

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::time::Duration;
 
-use archive::{BackupStore, Catalog, ClusterName, Restored, Store, Tag, TagKind, Target};
+use archive::{BackupStore, Catalog, ClusterName, Store, Tag, TagKind, Target};
 use host::DatabaseUuid;
 use tokio::runtime::Handle;
 use wal::{CatalogLocation, ClusterId, Settings};
@@ -126,9 +126,9 @@ impl Task {
             RestoreSource::File(path) => self.load(File::open(path)?, None, watchdog)?,
             RestoreSource::BackupStore(store) => self.load(store.get()?, None, watchdog)?,
             RestoreSource::Archive(store) => {
-                let (file, restored) =
+                let (file, settings) =
                     self.download(&Catalog::load(&store.cached())?, &watchdog)?;
-                self.load(file, Some(&restored), watchdog)?;
+                self.load(file, Some(settings), watchdog)?;
             }
             RestoreSource::OwnArchive(store) => {
                 let catalog = Catalog::load(&store.cached())?;
@@ -137,9 +137,9 @@ impl Task {
                     // The load tells the other nodes that the restore is over.
                     return self.load(&*replica::Archiving::empty_database(), None, watchdog);
                 }
-                let (file, restored) = self.download(&catalog, &watchdog)?;
+                let (file, settings) = self.download(&catalog, &watchdog)?;
                 self.record_branch_point(&catalog)?;
-                self.load(file, Some(&restored), watchdog)?;
+                self.load(file, Some(settings), watchdog)?;
             }
         }
         let restoring = self.database.restoring();
@@ -173,7 +173,7 @@ impl Task {
         &self,
         catalog: &Catalog,
         watchdog: &Watchdog,
-    ) -> Result<(File, Restored), AutoRestoreError> {
+    ) -> Result<(File, Settings), AutoRestoreError> {
         let path = self.database.config().data_dir.join(SCRATCH);
         let restored = archive::restore(catalog, None, Target::Newest, &path, &mut |_| {
             watchdog.reset();
@@ -185,7 +185,7 @@ impl Task {
         }
         let (timeline, last_commit) = (restored.timeline, archive::timestamp::text(restored.time));
         tracing::info!(%timeline, last_commit, "downloaded the archived database");
-        Ok((file?, restored))
+        Ok((file?, catalog.with_origin(restored.settings)))
     }
 
     /// Tells the leader that starts this cluster's timeline, possibly another node, its parent.
@@ -193,7 +193,7 @@ impl Task {
         let parent = catalog.choose(None)?;
         let index = parent.head.map_or(0, |head| head.data_index());
         let kind = TagKind::Restored(self.database.archiving().applied_state()?.cluster);
-        // A read-only store must not prevent recovery. The timelines will show a conflict instead.
+        // A read-only store must not prevent recovery. The settings name the parent too.
         if let Err(error) = Tag::create(&parent.store, index, kind) {
             tracing::warn!(%error, "cannot record the restore in the archive");
         }
@@ -220,7 +220,7 @@ impl Task {
     fn load(
         &self,
         mut backup: impl Read,
-        restored: Option<&Restored>,
+        archived: Option<Settings>,
         watchdog: Watchdog,
     ) -> Result<(), AutoRestoreError> {
         let mut upload = self.runtime.block_on(self.database.upload())?;
@@ -239,7 +239,7 @@ impl Task {
         if upload.content()? == Content::Empty {
             return Err(AutoRestoreError::Empty);
         }
-        let settings = self.with_catalog(restored.and_then(|it| it.settings))?;
+        let settings = self.with_catalog(archived)?;
         let reply = self
             .runtime
             .block_on(

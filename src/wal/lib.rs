@@ -45,5 +45,7 @@ pub use index::IndexHeader;
 pub use leb128::VarintError;
 pub use page::{PageCount, PageNumber, PageSize};
 pub use position::{ClusterId, CommitTime, Position};
-pub use settings::{CatalogLocation, MountLease, SessionSecret, Settings, SettingsError};
+pub use settings::{
+    CatalogLocation, MountLease, RestoredFrom, SessionSecret, Settings, SettingsError,
+};
 pub use walker::{End, Stop, Transaction, TransactionFrame, Transactions, Walker};

@@ -18,6 +18,7 @@
 //! | 9 | 8 | `mount_lease.epoch` |
 //! | 10 | 8 | `mount_lease.holder` |
 //! | 11 | 32 | `catalog.cluster`, `catalog.group` |
+//! | 12 | 16 or 28 | `restored_from.cluster`, and any `restored_from.commit` |
 //!
 //! A later release adds tags. The decoder skips those that it does not know, and the next change by
 //! such a leader drops them. A release may therefore rely on a tag only if all members know it.
@@ -53,6 +54,41 @@ pub struct Settings {
     pub mount_lease: MountLease,
     /// In the default database: the catalog of the named databases, once there is one.
     pub catalog: Option<CatalogLocation>,
+    /// Where the initial data came from. The archive gets the same information as a tag, but only
+    /// if it is writable at the time. Version 0.3.0 knows only the tag.
+    pub restored_from: Option<RestoredFrom>,
+}
+
+/// The history that a restored or recovered database continues.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct RestoredFrom {
+    /// The cluster or group that wrote the history.
+    pub cluster: ClusterId,
+    /// The archive's timeline, and the index of the restored commit in it. `None` if the data came
+    /// from a surviving replica.
+    pub commit: Option<(u32, u64)>,
+}
+
+impl RestoredFrom {
+    fn encode(self) -> Vec<u8> {
+        let mut bytes = self.cluster.0.to_le_bytes().to_vec();
+        if let Some((timeline, index)) = self.commit {
+            bytes.extend(timeline.to_le_bytes());
+            bytes.extend(index.to_le_bytes());
+        }
+        bytes
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (cluster, rest) = bytes.split_first_chunk()?;
+        let (cluster, mut commit) = (ClusterId(u128::from_le_bytes(*cluster)), None);
+        if !rest.is_empty() {
+            let (timeline, index) = rest.split_first_chunk()?;
+            let index = u64::from_le_bytes(index.try_into().ok()?);
+            commit = Some((u32::from_le_bytes(*timeline), index));
+        }
+        Some(Self { cluster, commit })
+    }
 }
 
 /// Identifies the Raft group that holds the catalog.
@@ -132,6 +168,7 @@ impl Settings {
             (9, number(Some(self.mount_lease.epoch).filter(|it| *it > 0))),
             (10, number(self.mount_lease.holder)),
             (11, self.catalog.map(ids)),
+            (12, self.restored_from.map(RestoredFrom::encode)),
         ];
         let mut bytes = Vec::new();
         for (tag, value) in fields {
@@ -176,6 +213,9 @@ impl Settings {
                     let (cluster, group) = value.split_at(value.len() / 2);
                     let (cluster, group) = (ClusterId(id(cluster)?), ClusterId(id(group)?));
                     settings.catalog = Some(CatalogLocation { cluster, group });
+                }
+                (12, _) => {
+                    settings.restored_from = Some(RestoredFrom::decode(value).ok_or(invalid)?);
                 }
                 (1 | 7, _) => return Err(invalid),
                 _ => {}

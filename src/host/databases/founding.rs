@@ -23,7 +23,7 @@ use crate::error::{DatabaseError, Result};
 use crate::operations::Download;
 use crate::record::{DatabaseRecord, DatabaseUuid, GroupKey, Source};
 use replica::{BackupFormat, BackupRequest, Database, blocking};
-use wal::Settings;
+use wal::{ClusterId, RestoredFrom, Settings};
 
 /// A directory for initial data, which is deleted with this value.
 struct Scratch(PathBuf, Handle);
@@ -191,7 +191,7 @@ async fn fork(context: &Arc<Context>, request: Download) -> Result<Option<Data>>
         (Some((guard, _)), None) => Some(back_up(guard, request.path).await?),
         (None, None) => Some(back_up(&context.default, request.path).await?),
     };
-    // A fork has no consumers of changes, and no catalog.
+    // A fork has no consumers of changes, no catalog, and no timeline to continue.
     let inherited = |it: Settings| Settings {
         foreign_keys: it.foreign_keys,
         ..Settings::default()
@@ -226,7 +226,12 @@ async fn salvage(context: &Context, old: GroupKey, dir: &Path) -> Result<Data> {
         };
         copy_all(&original, &config.data_dir).map_err(|error| failed(&error))?;
         drop(lock);
-        let (file, settings) = replica::salvage(config, old.id).map_err(|error| failed(&error))?;
+        let (file, mut settings) =
+            replica::salvage(config, old.id).map_err(|error| failed(&error))?;
+        settings.restored_from = Some(RestoredFrom {
+            cluster: ClusterId(old.id.0),
+            commit: None,
+        });
         Ok((file, Some(settings)))
     })
     .await

@@ -101,7 +101,10 @@ fn start_timeline(
         named.create_label(&context.store)?;
     }
     let (.., started_empty) = context.database.archiving().provenance()?;
-    let (mut reason, parent, starts_ahead) = match (common, restored_from(catalog, &state)) {
+    let settings = context.database.archiving().applied_state()?.settings;
+    let restored =
+        restored_from(catalog, &state).or_else(|| catalog.branch_of(settings.restored_from?));
+    let (mut reason, parent, starts_ahead) = match (common, restored) {
         (Some(common), _) => branch(context, &common, &state, previous)?,
         // The group may have been seeded from a survivor, whose data differs from the parent's.
         (None, Some(parent)) if context.named.is_some() => (Reason::Restore, Some(parent), true),

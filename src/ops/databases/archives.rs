@@ -180,7 +180,7 @@ fn restore(catalog: Option<&Catalog>, request: &Download) -> Result<Option<Downl
         ?warnings,
         "downloaded an archived database"
     );
-    let settings = restored.settings;
+    let settings = Some(catalog.with_origin(restored.settings));
     Ok(Some(Downloaded { settings }))
 }
 
@@ -195,7 +195,7 @@ fn restorable(catalog: &Catalog) -> Result<Option<TimelineId>, Error> {
 }
 
 /// Makes the timeline of `group` a child of the default one. The tag has no effect if the group
-/// never archives. A failure must not prevent recovery; the timelines then show a conflict.
+/// never archives. A failure must not prevent recovery; the group's settings name the parent too.
 fn record_successor(catalog: Result<Option<Catalog>, Error>, group: DatabaseId) {
     let tag = |catalog: Catalog| {
         let parent = catalog.choose(None)?;

@@ -30,7 +30,7 @@ use crate::api::config::DatabaseConfig;
 use crate::api::error::{Error, REBUILD};
 use pages::{CheckpointRecord, DiskTarget, disk_call};
 use sql::{Capture, CaptureLimits};
-use wal::{CatalogLocation, CommitTime, Delta, MountLease, SessionSecret, Settings};
+use wal::{CatalogLocation, CommitTime, Delta, MountLease, RestoredFrom, SessionSecret, Settings};
 
 /// A change to the settings.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -60,6 +60,7 @@ pub(crate) enum Change {
         foreign_keys: bool,
         capture: bool,
         catalog: Option<CatalogLocation>,
+        restored_from: Option<RestoredFrom>,
     },
 }
 
@@ -71,6 +72,7 @@ impl Change {
             foreign_keys: archived.foreign_keys == Some(true),
             capture: archived.capture_index.is_some(),
             catalog: archived.catalog,
+            restored_from: archived.restored_from,
         }
     }
 
@@ -101,7 +103,9 @@ impl Change {
                 foreign_keys,
                 capture,
                 catalog,
+                restored_from,
             } => {
+                it.restored_from = it.restored_from.or(restored_from);
                 it.catalog = it.catalog.or(catalog);
                 (it.created_by, it.awaits_restore) = (None, false);
                 it.foreign_keys = foreign_keys.then_some(true).or(it.foreign_keys);

@@ -5,6 +5,7 @@
 use std::fs;
 use std::mem::MaybeUninit;
 use std::path::PathBuf;
+use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -13,8 +14,8 @@ use serde_json::{Value, json};
 use wal_tests::client::Outcome;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::databases::{self, api, at, create, delete, record, wait_asleep, wait_settled};
-use wal_tests::process::run;
-use wal_tests::third_party::copy;
+use wal_tests::process::{binary, run};
+use wal_tests::third_party::{are_installed, copy};
 
 use super::fixture::{self, Archive, assert_contains, now, printed, start, wipe_all};
 
@@ -206,6 +207,49 @@ fn copy_restores_from_another_archive_also_after_a_restart() {
 }
 
 #[test]
+fn restore_from_a_read_only_archive_continues_its_timelines() {
+    let is_root = rustix::process::geteuid().is_root();
+    if is_root && !are_installed(&["setpriv"]) {
+        return;
+    }
+    let archive = Archive::new();
+    let chmod = |mode, name| {
+        let mut command = Command::new("chmod");
+        command.args(["-R", mode]).arg(archive.path(name));
+        assert!(command.status().unwrap().success());
+    };
+    let mut cluster = archive.start(1, &[]);
+    archive.extend(&mut cluster, 1);
+    create_archived(&archive, &mut cluster, "acme", 1);
+    wait_catalog(&archive, &mut cluster, &[], "marker");
+    wipe_all(&mut cluster);
+
+    chmod("a-w", "archive");
+    if is_root {
+        let restrict = "setpriv --bounding-set=-dac_override --inh-caps=-all";
+        let script = format!("#!/bin/sh\nexec {restrict} '{}' \"$@\"", binary().display());
+        fs::write(archive.path("restricted"), script).unwrap();
+        chmod("u+x", "restricted");
+        cluster.use_binary(&archive.path("restricted"));
+    }
+    cluster.start_node(0);
+    fixture::insert(&mut cluster, 2);
+    insert(&mut cluster, "acme", 2);
+    fixture::wait_problem(&mut cluster, "archive", "Permission denied");
+    cluster.stop(0);
+
+    chmod("u+w", "archive");
+    cluster.start_node(0);
+    archive.wait_rows(&mut cluster, &[], &[1, 2]);
+    archive.wait_rows(&mut cluster, &["-database", "acme"], &[1, 2]);
+    fixture::wait_healthy(&mut cluster);
+    assert_contains(
+        &archive.run(&["verify"]).unwrap(),
+        "after a restore, branched from timeline 1",
+    );
+}
+
+#[test]
 fn fork_and_restore_return_to_a_time() {
     let archive = Archive::new();
     let mut cluster = archive.start(1, &["-cluster-name", "production"]);
@@ -371,12 +415,16 @@ fn recovered_databases_continue_their_archives() {
     cluster.start_node(0);
     cluster.wait_ready(0);
     for name in names {
+        // A survivor needs no archive, which then cannot learn of the recovery.
+        let toggle_outage = || (name == "survivor").then(|| archive.toggle_outage());
+        toggle_outage();
         cluster.wait("the recovery", |it| {
             let path = format!("/{name}/recover");
             let response = api(it.address(0), "POST", &path, &json!({ "from": name }));
             (response.status == 200).then_some(()).ok_or(response.body)
         });
         expect_rows(&mut cluster, name, &[1]);
+        toggle_outage();
         insert(&mut cluster, name, 2);
         archive.wait_rows(&mut cluster, &["-database", name], &[1, 2]);
     }

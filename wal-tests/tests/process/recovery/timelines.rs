@@ -102,6 +102,25 @@ fn stale_clone_gets_own_timeline_and_reports_conflict() {
 }
 
 #[test]
+fn restored_copy_that_archives_later_hides_no_commit() {
+    let archive = Archive::new();
+    let mut production = archive.start(1, &[]);
+    archive.extend(&mut production, 1);
+    let mut copy = ProcessCluster::start(1, &Formation::Join, &["-auto-restore", &archive.url]);
+    insert(&mut copy, 100);
+    archive.extend(&mut production, 2);
+    copy.kill(0);
+    copy.arguments(0)
+        .insert(0, format!("-archive={}", archive.url));
+    start(&mut copy);
+    copy.wait_problem(
+        0,
+        "archive_timeline",
+        &["diverge", "branched from timeline 1"],
+    );
+}
+
+#[test]
 fn health_is_never_ok_before_a_conflict_is_found() {
     let archive = Archive::new();
     let (mut production, mut staging) = production_and_clone(&archive);
