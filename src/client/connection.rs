@@ -161,8 +161,14 @@ fn rejection<T>(response: Response<Body>) -> Attempt<T> {
 
 /// Decides whether a request that failed with `error` can have reached the node.
 fn classify<T>(error: ureq::Error) -> Attempt<T> {
-    if is_certificate_error(&error) {
-        Attempt::NotSent(ConnectionError::Certificate(error.into()))
+    if let Some(rustls::Error::InvalidCertificate(defect)) = tls_error(&error) {
+        use rustls::CertificateError::{ExpiredContext, NotValidYetContext};
+        Attempt::NotSent(match defect {
+            ExpiredContext { .. } | NotValidYetContext { .. } => {
+                ConnectionError::CertificateDates(error.into())
+            }
+            _ => ConnectionError::Certificate(error.into()),
+        })
     } else if is_connect_error(&error) {
         Attempt::NotSent(ConnectionError::Http(error.into()))
     } else if matches!(error, ureq::Error::Protocol(_)) {
@@ -172,14 +178,13 @@ fn classify<T>(error: ureq::Error) -> Attempt<T> {
     }
 }
 
-fn is_certificate_error(error: &ureq::Error) -> bool {
-    let tls_error: Option<&rustls::Error> = match error {
+fn tls_error(error: &ureq::Error) -> Option<&rustls::Error> {
+    match error {
         ureq::Error::Rustls(error) => Some(error),
         // rustls wraps handshake failures in an I/O error.
         ureq::Error::Io(error) => error.get_ref().and_then(|inner| inner.downcast_ref()),
         _ => None,
-    };
-    matches!(tls_error, Some(rustls::Error::InvalidCertificate(_)))
+    }
 }
 
 fn is_connect_error(error: &ureq::Error) -> bool {

@@ -158,6 +158,9 @@ pub enum ConnectionError {
     /// The node's TLS certificate failed verification.
     #[error("{0}; specify the CA that issued it with -ca-cert FILE")]
     Certificate(Box<ureq::Error>),
+    /// The node's TLS certificate has expired, or is not valid yet.
+    #[error("{0}; renew the node's -http-cert, unless this machine's clock is wrong")]
+    CertificateDates(Box<ureq::Error>),
     /// A streamed response ended before its last line.
     #[error("the response ended early")]
     Closed,

@@ -97,6 +97,12 @@ impl Host {
         &self.resources.authorizer
     }
 
+    /// When the certificates for connections between nodes are valid.
+    #[must_use]
+    pub fn certificates(&self) -> Vec<transport::pem::Validity> {
+        self.resources.endpoint.certificates()
+    }
+
     /// The default database. Every node has it, and its Raft group defines the cluster.
     #[must_use]
     pub const fn database(&self) -> &Database {

@@ -1,5 +1,6 @@
 //! Status, health, metrics and traces.
 
+pub(crate) mod certificates;
 pub(crate) mod changes;
 pub(crate) mod counters;
 pub(crate) mod databases;

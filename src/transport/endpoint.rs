@@ -19,9 +19,10 @@ use super::client::{Link, Peer};
 use super::error::CloseCode;
 use super::hello::DialerRole;
 use super::misdirected::MisdirectedDial;
+use super::pem::Validity;
 use super::pki::CertificateOptions;
 use super::rejection_log::RejectionLog;
-use super::reload::{CertificateReloader, Expiry};
+use super::reload::CertificateReloader;
 use super::server::{self, Handler};
 use super::sockets::{Resolver, Sockets, SystemSockets};
 use super::stream_header::{DatabaseId, StreamHeader};
@@ -259,6 +260,15 @@ impl Endpoint {
         self.inner.has_strays.load(Ordering::Relaxed)
     }
 
+    /// When the operator's certificates that are in use are valid.
+    #[must_use]
+    pub fn certificates(&self) -> Vec<Validity> {
+        let trust = self.inner.trust.read();
+        trust
+            .as_ref()
+            .map_or_else(Vec::new, |it| it.validity.clone())
+    }
+
     /// The bound address, including the selected port.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
@@ -350,12 +360,10 @@ impl EndpointState {
         let (tls, reload) = match &options.security {
             Security::Certificates(files) => {
                 let file_watcher = files.watch();
-                let (tls, expires_at) = Tls::from_files(files, options.node)?;
+                let tls = Tls::from_files(files, options.node)?;
                 let reload = CertificateReloader {
                     options: files.clone(),
                     file_watcher,
-                    expires_at,
-                    reported: Expiry::default(),
                 };
                 (tls, Some(reload))
             }

@@ -5,6 +5,7 @@ use std::path::Path;
 use rustls::RootCertStore;
 use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use x509_parser::certificate::X509Certificate;
 
 /// An error loading a PEM file. The message does not include the file name.
 #[derive(Debug, thiserror::Error)]
@@ -70,9 +71,59 @@ pub fn has_common_name(certificate: &CertificateDer<'_>, wanted: &str) -> bool {
     first == Some(wanted) && names.next().is_none()
 }
 
-/// The certificate's expiry time in Unix seconds, or `None` if it cannot be parsed.
-#[must_use]
-pub fn expires_at(certificate: &CertificateDer<'_>) -> Option<i64> {
-    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
-    Some(parsed.validity().not_after.timestamp())
+/// The period in which a certificate file that the node has loaded is valid.
+#[derive(Clone, Copy, Debug)]
+pub struct Validity {
+    /// The flag that names the file, without the leading dash.
+    pub flag: &'static str,
+    /// The start in Unix seconds.
+    pub not_before: i64,
+    /// The end in Unix seconds.
+    pub not_after: i64,
+    /// Whether handshakes fail outside the period. rustls ignores the dates of a trusted CA.
+    pub is_enforced: bool,
+}
+
+impl Validity {
+    /// The period in which every certificate of a chain is valid.
+    #[must_use]
+    pub fn of_chain(
+        flag: &'static str,
+        chain: &[CertificateDer<'_>],
+        is_enforced: bool,
+    ) -> Option<Self> {
+        let periods = || parsed(chain).map(|it| it.validity().clone());
+        Some(Self {
+            flag,
+            not_before: periods().map(|it| it.not_before.timestamp()).max()?,
+            not_after: periods().map(|it| it.not_after.timestamp()).min()?,
+            is_enforced,
+        })
+    }
+
+    /// The period of the CA that has issued `chain`, or else of the one that lasts longest. A
+    /// bundle may keep CAs that are no longer used.
+    #[must_use]
+    pub fn of_ca(
+        flag: &'static str,
+        bundle: &[CertificateDer<'_>],
+        chain: &[CertificateDer<'_>],
+    ) -> Option<Self> {
+        let ca = parsed(bundle).max_by_key(|ca| {
+            let is_issuer = parsed(chain).any(|it| it.issuer().as_raw() == ca.subject().as_raw());
+            (is_issuer, ca.validity().not_after.timestamp())
+        })?;
+        Some(Self {
+            flag,
+            not_before: ca.validity().not_before.timestamp(),
+            not_after: ca.validity().not_after.timestamp(),
+            is_enforced: false,
+        })
+    }
+}
+
+fn parsed<'a>(certificates: &'a [CertificateDer<'a>]) -> impl Iterator<Item = X509Certificate<'a>> {
+    certificates
+        .iter()
+        .filter_map(|it| Some(x509_parser::parse_x509_certificate(it).ok()?.1))
 }

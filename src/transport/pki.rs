@@ -7,7 +7,6 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
@@ -18,6 +17,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
 use super::file_watcher::FileWatcher;
+use super::pem::Validity;
 use super::tls::TLS_VERSIONS;
 use super::trust::Trust;
 use super::verifiers::{CommonNameClientVerifier, CommonNameServerVerifier, NoServerVerification};
@@ -119,6 +119,7 @@ impl Loaded {
         let trust = Trust {
             server: server_verifier,
             client: client_verifier,
+            validity: self.validity(options),
         };
         Ok((client, server, trust))
     }
@@ -167,10 +168,13 @@ impl Loaded {
         self.key.secret_der()
     }
 
-    /// The expiry time of the node's own certificate.
-    pub(super) fn expires_at(&self) -> SystemTime {
-        let seconds = self.chain.first().and_then(pem::expires_at).unwrap_or(0);
-        UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
+    /// When the node's certificate and its CA are valid. Reads the CA file.
+    fn validity(&self, options: &CertificateOptions) -> Vec<Validity> {
+        let is_verified = options.verify_server || options.verify_client;
+        let own = Validity::of_chain("node-cert", &self.chain, is_verified);
+        let bundle = options.ca_file.as_deref().map(pem::certificates);
+        let ca = bundle.and_then(|it| Validity::of_ca("node-ca-cert", &it.ok()?, &self.chain));
+        own.into_iter().chain(ca).collect()
     }
 }
 

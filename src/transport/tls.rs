@@ -1,7 +1,6 @@
 //! TLS 1.3 client and server configuration for each security mode.
 
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::RootCertStore;
@@ -30,7 +29,7 @@ impl Tls {
     /// loopback modes accept any peer.
     pub(super) fn new(security: &Security, node: u64) -> Result<Self, BoxError> {
         match security {
-            Security::Certificates(options) => Ok(Self::from_files(options, node)?.0),
+            Security::Certificates(options) => Self::from_files(options, node),
             Security::Key(key) => {
                 let secret = key.derive(&reset_purpose(&node.to_le_bytes()));
                 Self::mutual(&ClusterCa::derive(key)?, node, secret)
@@ -39,19 +38,15 @@ impl Tls {
         }
     }
 
-    /// Loads the operator's certificate files. Also returns when this node's certificate expires.
-    pub(super) fn from_files(
-        options: &CertificateOptions,
-        node: u64,
-    ) -> Result<(Self, SystemTime), BoxError> {
+    /// Loads the operator's certificate files.
+    pub(super) fn from_files(options: &CertificateOptions, node: u64) -> Result<Self, BoxError> {
         let loaded = options.load()?;
         let (client, server, trust) = loaded.configs(options)?;
         let secret = key::derive(loaded.secret(), &reset_purpose(&node.to_le_bytes()));
-        let tls = Self {
+        Ok(Self {
             trust: Some(trust),
             ..Self::over_quic(client, server, secret)?
-        };
-        Ok((tls, loaded.expires_at()))
+        })
     }
 
     fn mutual(ca: &ClusterCa, node: u64, secret: [u8; 32]) -> Result<Self, BoxError> {

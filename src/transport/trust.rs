@@ -11,6 +11,7 @@ use rustls::pki_types::{CertificateDer, InvalidDnsNameError, ServerName, UnixTim
 use rustls::server::danger::ClientCertVerifier;
 
 use super::alert;
+use super::pem::Validity;
 
 /// The reason a connected peer is no longer trusted.
 #[derive(Debug, thiserror::Error)]
@@ -33,6 +34,8 @@ pub(super) struct Trust {
     pub(super) server: Arc<dyn ServerCertVerifier>,
     /// Verifies nodes that dial this node. `None` if no client certificate is required.
     pub(super) client: Option<Arc<dyn ClientCertVerifier>>,
+    /// When the files that were loaded with the verifiers are valid.
+    pub(super) validity: Vec<Validity>,
 }
 
 /// Which side of a connection the peer is on.

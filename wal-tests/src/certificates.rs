@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustls::pki_types::pem::PemObject;
@@ -37,13 +38,20 @@ impl CertificatePair {
 
 impl CertificateAuthority {
     /// Creates a CA with the given common name.
+    #[must_use]
+    pub fn new(name: &str) -> Self {
+        Self::new_as(name, |_| ())
+    }
+
+    /// Like [`Self::new`], but lets `change` modify the certificate parameters first.
     ///
     /// # Panics
     ///
     /// If key or certificate generation fails.
     #[must_use]
-    pub fn new(name: &str) -> Self {
+    pub fn new_as(name: &str, change: impl FnOnce(&mut CertificateParams)) -> Self {
         let mut params = CertificateParams::default();
+        change(&mut params);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, name);
         let key = KeyPair::generate().expect(WELL_FORMED);
@@ -242,6 +250,15 @@ impl Files {
             "-http-key",
             text(&self.key),
         ]
+    }
+}
+
+/// Makes a certificate expire in this many days, which may be negative.
+pub fn expires_in(days: i32) -> impl FnOnce(&mut CertificateParams) {
+    move |params| {
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let seconds = now.saturating_add_signed(i64::from(days) * 86_400);
+        params.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
     }
 }
 

@@ -20,6 +20,7 @@ use crate::server::options::HttpOptions;
 use crate::server::shares::Shares;
 use crate::server::state::{Server, ServerResources};
 use crate::server::tunnel::{self, TUNNELS_MAX};
+use crate::telemetry::certificates;
 use crate::telemetry::history::{self, History};
 use crate::telemetry::latency::RequestLatency;
 use crate::telemetry::otlp::{Exporter, RequestTracer};
@@ -80,6 +81,7 @@ async fn serve_until(
     rustix::net::listen(&listener, LISTEN_BACKLOG)?;
     let server = Arc::new(new_server(host, options, bound));
     let (shutdown, signal) = watch::channel(None);
+    certificates::report(&server);
     let refreshing = tokio::spawn(refresh(Arc::clone(&server)));
     let sampling = tokio::spawn(sample_history(Arc::clone(&server)));
     let exporter = Exporter::start(&server);
@@ -197,9 +199,10 @@ async fn sample_history(server: Arc<Server>) {
     }
 }
 
-/// Reloads users and certificates when their files change.
+/// Reloads users and certificates when their files change, and watches the certificates expire.
 async fn refresh(server: Arc<Server>) {
-    if server.options.users.is_none() && server.options.tls.is_none() {
+    let has_certificates = server.options.tls.is_some() || !server.host.certificates().is_empty();
+    if server.options.users.is_none() && !has_certificates {
         return;
     }
     let (mut are_users_valid, mut is_certificate_valid) = (true, true);
@@ -213,6 +216,7 @@ async fn refresh(server: Arc<Server>) {
             )
         };
         let (users, certificate) = blocking(reload).await;
+        certificates::report(&server);
         are_users_valid = users.unwrap_or(are_users_valid);
         is_certificate_valid = certificate.unwrap_or(is_certificate_valid);
         let cause = match (are_users_valid, is_certificate_valid) {

@@ -14,6 +14,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 
+use replica::pem::Validity;
 use replica::{CommonNameClientVerifier, FileWatcher, pem};
 
 /// The certificate files and the requirements for client certificates.
@@ -60,7 +61,7 @@ impl TlsError {
 /// The TLS configuration of the HTTP server, reloaded when its files change.
 pub struct Tls {
     options: TlsOptions,
-    config: RwLock<Arc<ServerConfig>>,
+    config: RwLock<(Arc<ServerConfig>, Vec<Validity>)>,
     watched: Mutex<FileWatcher>,
 }
 
@@ -79,7 +80,7 @@ impl Tls {
         let config = server_config(&options)?;
         Ok(Arc::new(Self {
             options,
-            config: RwLock::new(Arc::new(config)),
+            config: RwLock::new(config),
             watched: Mutex::new(watched),
         }))
     }
@@ -97,7 +98,12 @@ impl Tls {
 
     /// The current configuration, for a new connection.
     pub(crate) fn config(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.config.read())
+        Arc::clone(&self.config.read().0)
+    }
+
+    /// When the certificates in use are valid.
+    pub(crate) fn certificates(&self) -> Vec<Validity> {
+        self.config.read().1.clone()
     }
 
     /// Reloads the files if they have changed. On failure the current configuration is kept,
@@ -113,7 +119,7 @@ impl Tls {
             Ok(config) => {
                 tracing::info!("reloaded the HTTP certificate");
                 let mut current = self.config.write();
-                *current = Arc::new(config);
+                *current = config;
                 Some(true)
             }
             Err(error) => {
@@ -132,7 +138,7 @@ impl fmt::Debug for Tls {
     }
 }
 
-fn server_config(options: &TlsOptions) -> Result<ServerConfig, TlsError> {
+fn server_config(options: &TlsOptions) -> Result<(Arc<ServerConfig>, Vec<Validity>), TlsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let chain = pem::certificates(&options.certificate)
         .map_err(TlsError::of_file("http-cert", &options.certificate))?;
@@ -141,9 +147,12 @@ fn server_config(options: &TlsOptions) -> Result<ServerConfig, TlsError> {
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
         .map_err(TlsError::Settings)?;
+    let mut validity = Vec::from_iter(Validity::of_chain("http-cert", &chain, true));
     let builder = match (&options.client_ca, options.verify_client) {
         (Some(file), true) => {
             let verifier = client_verifier(options, file, provider)?;
+            let bundle = pem::certificates(file).unwrap_or_default();
+            validity.extend(Validity::of_ca("http-ca-cert", &bundle, &chain));
             builder.with_client_cert_verifier(verifier)
         }
         _ => builder.with_no_client_auth(),
@@ -152,7 +161,7 @@ fn server_config(options: &TlsOptions) -> Result<ServerConfig, TlsError> {
         .with_single_cert(chain, key)
         .map_err(TlsError::Settings)?;
     config.alpn_protocols = vec![H2.to_vec(), HTTP_1_1.to_vec()];
-    Ok(config)
+    Ok((Arc::new(config), validity))
 }
 
 fn client_verifier(

@@ -17,7 +17,7 @@ use replica::{ArchiveVerification, MemberStatus, NodeStatus, TransactionStats};
 
 use crate::server::body::{self, Body};
 use crate::server::state::Server;
-use crate::telemetry::{changes, databases, health, mounts};
+use crate::telemetry::{certificates, changes, databases, health, mounts};
 
 #[derive(Clone, Debug, EncodeLabelSet, Eq, Hash, PartialEq)]
 struct Member {
@@ -115,6 +115,7 @@ fn registry(server: &Server, status: &NodeStatus) -> Registry {
     }
     let health = server.database.monitor().health();
     health::register(&mut registry, &health);
+    certificates::register(&mut registry, server);
     if let Some(status) = &health.mounts {
         mounts::register(&mut registry, status);
     }

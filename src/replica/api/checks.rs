@@ -85,6 +85,10 @@ checks! {
     AutoBackup = "auto_backup",
     /// The users file or the HTTP certificate has changed, and cannot be loaded.
     Credentials = "credentials",
+    /// The certificate for connections between nodes, or its CA, expires soon or is not valid.
+    NodeCertificate = "node_certificate",
+    /// The HTTP certificate, or the CA for clients, expires soon or is not valid.
+    HttpCertificate = "http_certificate",
     /// Log lines are being dropped.
     LogOutput = "log_output",
     /// The wall clock is wrong.

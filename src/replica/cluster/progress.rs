@@ -17,13 +17,14 @@ use super::Cluster;
 use crate::api::MemberStatus;
 use crate::api::Progress;
 use crate::api::blocking::blocking;
-use crate::api::call::{call, request};
+use crate::api::call::{CallError, call, request};
 use crate::api::checks::Check;
 use crate::api::health_report::HealthReport;
 use crate::api::timers::Timer;
 use crate::store::disk_space::PURGE_TIMEOUT;
 use crate::store::reservation::{Offer, Reservation};
 use raft::Entry;
+use transport::TransportError;
 
 /// A node's report of its own progress.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
@@ -52,6 +53,8 @@ pub(crate) struct MembersProgress {
 pub(crate) struct PeerHealth {
     /// Whether the last poll failed.
     pub(crate) is_unreachable: bool,
+    /// The error of the last poll, if it came from the transport.
+    pub(crate) error: Option<TransportError>,
     /// The last report; `None` before the first one.
     pub(crate) report: Option<HealthReport>,
 }
@@ -78,8 +81,8 @@ impl MembersProgress {
     /// Records a member's report.
     fn record(&self, id: u64, progress: ProgressReport, report: HealthReport, committed: u64) {
         let health = PeerHealth {
-            is_unreachable: false,
             report: Some(report),
+            ..PeerHealth::default()
         };
         self.health.lock().insert(id, health);
         let at = SystemTime::now();
@@ -93,8 +96,15 @@ impl MembersProgress {
     }
 
     /// Records that a member did not reply.
-    fn record_failure(&self, id: u64) {
-        self.health.lock().entry(id).or_default().is_unreachable = true;
+    fn record_failure(&self, id: u64, error: CallError) {
+        let mut health = self.health.lock();
+        let peer = health.entry(id).or_default();
+        peer.is_unreachable = true;
+        peer.error = match error {
+            CallError::Transport(error) => Some(error),
+            _ => None,
+        };
+        drop(health);
         if let Some(polled) = self.polled.lock().get_mut(&id) {
             polled.unreachable_since.get_or_insert_with(SystemTime::now);
         }
@@ -269,7 +279,7 @@ impl Cluster {
         match call(&peer, &ProgressRequest { purge_bytes }, timeout).await {
             Ok((progress, health)) => self.progress.record(id, progress, health, committed),
             // This includes a node that responds but has not started Raft, and so cannot vote.
-            Err(_) => self.progress.record_failure(id),
+            Err(error) => self.progress.record_failure(id, error),
         }
     }
 

@@ -19,6 +19,7 @@ mod write_wait;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::api::MemberStatus;
 use crate::api::active_requests::ActiveRequests;
 use crate::api::checks::{Check, Problem};
 use crate::api::health_report::{ClusterHealth, Finding, PendingCheck};
@@ -89,7 +90,12 @@ impl HealthMonitor {
         members.sort_by_key(|member| !member.leader);
         let own_id = cluster.membership.raft_id();
         let has_quorum = self.reaches_majority();
-        if let Some(problem) = observed::leader(&members, own_id, has_quorum) {
+        let rejected =
+            |it: &MemberStatus| observed::rejected(it, &cluster.progress.health(it.raft_id));
+        if let Some(mut problem) = observed::leader(&members, own_id, has_quorum) {
+            if let Some(obstacle) = members.iter().find_map(rejected).filter(|_| !has_quorum) {
+                problem.remedy = obstacle.remedy;
+            }
             add(&mut health, Check::Leader, &cluster.member().name, problem);
         }
         let leader = members.iter().find(|member| member.leader);
@@ -110,7 +116,9 @@ impl HealthMonitor {
             backups.push(report.backups);
             if peer.is_unreachable {
                 // The member's last report is out of date.
-                let problem = observed::unreachable(member, progress.as_ref(), has_quorum);
+                let problem = rejected(member).unwrap_or_else(|| {
+                    observed::unreachable(member, progress.as_ref(), has_quorum)
+                });
                 add(&mut health, Check::Unreachable, &member.name, problem);
                 continue;
             }

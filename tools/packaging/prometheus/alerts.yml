@@ -44,6 +44,13 @@ groups:
         labels: { severity: page }
         annotations:
           summary: The disk of {{ $labels.instance }} is more than 95% full.
+      # The health warning opens a ticket 14 days ahead. An expired -http-cert also stops the scrapes.
+      - alert: WallabyCertificateExpiring
+        expr: wallaby_certificate_expiry_timestamp_seconds - time() < 2 * 86400
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: The -{{ $labels.flag }} of {{ $labels.instance }} has less than two days left.
       - alert: WallabyManyElections
         expr: increase(wallaby_raft_term[15m]) > 5
         labels: { severity: ticket }

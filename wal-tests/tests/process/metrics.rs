@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 use serde_json::{Value, json};
+use wal_tests::certificates::{CertificateAuthority, Files, expires_in};
 use wal_tests::client::Client;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::ports;
@@ -74,7 +75,8 @@ fn published(name: &str) -> PathBuf {
 fn metrics_of_each_role(setup: &Setup) -> Vec<String> {
     let archive = format!("file://{}", setup.path("archive").display());
     let flags = format!("-archive={archive} -archive-verify=1s -cdc-config=stdout");
-    let flags: Vec<&str> = flags.split(' ').collect();
+    let files = Files::new(&CertificateAuthority::new("authority"));
+    let flags: Vec<&str> = flags.split(' ').chain(files.node_flags()).collect();
     let mut cluster = ProcessCluster::prepare(2, &Formation::Expect, &flags);
     let scrape = |cluster: &mut ProcessCluster, node, name| {
         cluster.wait(name, |cluster| {
@@ -226,6 +228,9 @@ fn alerts_fire_on_faults_but_not_on_restarts() {
         return;
     }
     let flags = ["-raft-snap-wal-size", "65536", "-log-segment", "1048576"];
+    let authority = CertificateAuthority::new("authority");
+    let files = Files::new(&authority);
+    let flags = [&flags[..], &files.node_flags()].concat();
     let mut cluster = ProcessCluster::prepare(3, &Formation::Join, &flags);
     let Some(disk) = Disk::mount(cluster.data_dir(2), 48 << 20) else {
         return;
@@ -265,6 +270,7 @@ fn alerts_fire_on_faults_but_not_on_restarts() {
                 .ok_or(format!("{firing:?}"))
         });
     };
+    files.put(&authority.issue_as("node", expires_in(1)));
     let reader = Connection::open(cluster.data_dir(0).join("db.sqlite")).unwrap();
     reader.execute_batch("BEGIN; SELECT * FROM t;").unwrap();
     let insert = "INSERT INTO t VALUES(randomblob(50000))";
@@ -275,6 +281,8 @@ fn alerts_fire_on_faults_but_not_on_restarts() {
             .expect_success();
     }
     fires(&mut cluster, "WallabyHealthWarning checkpoint node1");
+    fires(&mut cluster, "WallabyHealthWarning node_certificate node1");
+    fires(&mut cluster, "WallabyCertificateExpiring");
     drop(reader);
     // Space that the node's own writes have used would return when it purges its log.
     std::fs::write(cluster.data_dir(2).join("filler"), vec![1; 32 << 20]).unwrap();

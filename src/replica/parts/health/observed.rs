@@ -2,6 +2,8 @@
 
 use crate::api::checks::{Check, Problem};
 use crate::api::{MemberStatus, Progress};
+use crate::cluster::progress::PeerHealth;
+use transport::TransportError;
 
 /// Whether the voters that respond to this node are a majority.
 pub(super) fn has_quorum(members: &[MemberStatus], is_unreachable: impl Fn(u64) -> bool) -> bool {
@@ -27,6 +29,19 @@ pub(super) fn leader(members: &[MemberStatus], own_id: u64, has_quorum: bool) ->
             "{quorum} of the {voters} voters must run and reach each other at their Raft \
              addresses. If they are lost permanently, see: wallaby help cluster"
         ),
+    ))
+}
+
+/// The problem of a member whose poll has failed although the network works.
+pub(super) fn rejected(member: &MemberStatus, peer: &PeerHealth) -> Option<Problem> {
+    let name = &member.name;
+    let Some(TransportError::Security { reason, .. }) = &peer.error else {
+        return None;
+    };
+    Some(Problem::warning(
+        format!("Node {name} is running, but the TLS handshake with it fails: {reason}."),
+        "Renew or correct the certificates or the cluster key of the nodes, and check their \
+         clocks. A node loads new certificates without a restart.",
     ))
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rcgen::date_time_ymd;
 use serde_json::Value;
-use wal_tests::certificates::{CertificateAuthority, CertificatePair, Files};
+use wal_tests::certificates::{CertificateAuthority, CertificatePair, Files, expires_in};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process;
 use wal_tests::scratch;
@@ -292,6 +292,51 @@ fn write_somewhere(cluster: &mut ProcessCluster, not: usize) {
 }
 
 #[test]
+fn expiry_is_announced_and_then_blamed() {
+    let authority = CertificateAuthority::new_as("authority", expires_in(13));
+    let successor = CertificateAuthority::new("successor");
+    let files = files(&authority, &authority.issue_as("node", expires_in(13)));
+    fs::write(
+        &files.authority,
+        [authority.pem(), successor.pem()].concat(),
+    )
+    .unwrap();
+    let mut cluster = ProcessCluster::start(2, &Formation::Expect, &files.node_flags());
+    let warning = [
+        "node2",
+        "warning",
+        "-node-cert expires",
+        "-node-ca-cert expires",
+    ];
+    cluster.wait_problem(0, "node_certificate", &warning);
+    cluster.wait_log(0, "-node-cert expires at");
+
+    files.put(&authority.issue_as("node", expires_in(-1)));
+    for node in 0..2 {
+        cluster.wait_problem(
+            node,
+            "node_certificate",
+            &["critical", "-node-cert expired"],
+        );
+        cluster.wait_problem(node, "unreachable", &["is running", "has expired"]);
+        cluster.wait_problem(node, "leader", &["Renew"]);
+    }
+
+    // The old CA stays in the bundle, but is no longer used.
+    files.put(&successor.issue_as("node", expires_in(15)));
+    cluster.wait("a healthy cluster", |it| {
+        let health = it.client().json(it.address(0), "/status?key=health")?;
+        (health["status"] == "ok")
+            .then_some(())
+            .ok_or(health.to_string())
+    });
+    let _ = cluster
+        .client()
+        .execute_sql(cluster.address(0), CREATE)
+        .expect_success();
+}
+
+#[test]
 fn expired_certificate_is_logged_and_reloadable() {
     let authority = CertificateAuthority::new("authority");
     let files = Files::new(&authority);
@@ -300,7 +345,7 @@ fn expired_certificate_is_logged_and_reloadable() {
         params.not_after = date_time_ymd(2001, 1, 1);
     }));
     cluster.start_node(0);
-    cluster.wait_log(0, "this node's certificate has expired");
+    cluster.wait_log(0, "-node-cert expired at 2001-01-01");
     replace(&mut cluster, 1, || files.put(&authority.issue("node")));
     // A certificate without its matching key is not loaded.
     fs::write(&files.certificate, authority.issue("node").certificate).unwrap();

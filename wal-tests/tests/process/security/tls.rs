@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rustls::ClientConfig;
 use serde_json::Value;
-use wal_tests::certificates::{CertificateAuthority, CertificatePair, Files};
+use wal_tests::certificates::{CertificateAuthority, CertificatePair, Files, expires_in};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process;
 use wal_tests::scratch;
@@ -70,6 +70,39 @@ fn serves_both_tls_and_http_versions() {
     assert!(get(address, &untrusting, "/status").is_err());
     assert_eq!(get(address, &client, "/readyz").unwrap().status, 200);
     cluster.assert_healthy_logs();
+}
+
+#[test]
+fn expiry_shows_in_the_log_and_the_metrics() {
+    let authority = CertificateAuthority::new("authority");
+    let files = Files::new(&authority);
+    // The end of a chain expires first.
+    let mut pair = authority.issue("server");
+    pair.certificate += CertificateAuthority::new_as("intermediate", expires_in(13)).pem();
+    files.put(&pair);
+    let client = authority.client(&[], None);
+    let mut cluster = node(&files.flags(), &client);
+    cluster.wait_log(0, "-http-cert expires at");
+    let metrics = get(cluster.address(0), &client, "/metrics").unwrap().body;
+    let metrics = String::from_utf8(metrics).unwrap();
+    for sample in [
+        r#"wallaby_certificate_expiry_timestamp_seconds{flag="http-cert"}"#,
+        r#"{check="http_certificate",member="node1",severity="warning"} 1"#,
+    ] {
+        assert!(metrics.contains(sample), "{metrics}");
+    }
+    files.put(&authority.issue_as("server", expires_in(-1)));
+    cluster.wait_log(0, "-http-cert expired at");
+    let (url, ca) = (
+        format!("https://{}", cluster.address(0)),
+        files.authority.to_str().unwrap(),
+    );
+    let error = process::run(&["status", "-host", &url, "-ca-cert", ca]).stderr;
+    let error = String::from_utf8(error).unwrap();
+    assert!(error.contains("renew the node's -http-cert"), "{error}");
+    files.put(&authority.issue("server"));
+    cluster.wait_log(0, r#"health check recovered check="http_certificate""#);
+    wait_ready(&mut cluster, 0, &client);
 }
 
 /// HTTP/2's frame types, and the flags of a frame that ends its header block and its stream.

@@ -1,0 +1,80 @@
+//! The health checks and the metric for the expiry of this node's certificates.
+//!
+//! TLS checks the dates only in a handshake, so established connections hide an expired certificate
+//! until the next network fault or restart.
+
+use std::time::UNIX_EPOCH;
+
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+
+use crate::encoding::date::from_unix;
+use crate::server::state::Server;
+use replica::pem::Validity;
+use replica::{Check, Problem};
+
+const WARNING_SECONDS: i64 = 14 * 24 * 60 * 60;
+
+/// The certificates in use, with their check and with the parties that verify them.
+fn in_use(server: &Server) -> [(Check, &'static str, Vec<Validity>); 2] {
+    let http = server.options.tls.as_ref().map(|tls| tls.certificates());
+    [
+        (
+            Check::NodeCertificate,
+            "Other nodes",
+            server.host.certificates(),
+        ),
+        (Check::HttpCertificate, "Clients", http.unwrap_or_default()),
+    ]
+}
+
+/// Evaluates both checks.
+pub(crate) fn report(server: &Server) {
+    let now = UNIX_EPOCH
+        .elapsed()
+        .unwrap_or_default()
+        .as_secs()
+        .cast_signed();
+    for (check, verifiers, files) in in_use(server) {
+        let problems = files.iter().filter_map(|it| problem(it, verifiers, now));
+        let merged = problems.reduce(|first, second| Problem {
+            severity: first.severity.max(second.severity),
+            cause: format!("{} {}", first.cause, second.cause),
+            ..first
+        });
+        server.database.monitor().report(check, merged);
+    }
+}
+
+fn problem(file: &Validity, verifiers: &str, now: i64) -> Option<Problem> {
+    let (event, time, is_valid) = if now > file.not_after {
+        ("expired at", file.not_after, false)
+    } else if now < file.not_before {
+        ("is not valid until", file.not_before, false)
+    } else if file.not_after - now < WARNING_SECONDS {
+        ("expires at", file.not_after, true)
+    } else {
+        return None;
+    };
+    let (flag, time) = (file.flag, from_unix(time, 0));
+    let cause = format!("A certificate in -{flag} {event} {time}.");
+    let remedy = "Renew the certificate, unless the node's clock is wrong. The node loads the new \
+                  files without a restart.";
+    Some(match is_valid || !file.is_enforced {
+        true => Problem::warning(cause, remedy),
+        false => Problem::critical(format!("{cause} {verifiers} cannot connect."), remedy),
+    })
+}
+
+/// Adds the expiry time of each certificate file.
+pub(crate) fn register(registry: &mut Registry, server: &Server) {
+    let times = Family::<[(&str, &str); 1], Gauge>::default();
+    for file in in_use(server).into_iter().flat_map(|(.., files)| files) {
+        times
+            .get_or_create(&[("flag", file.flag)])
+            .set(file.not_after);
+    }
+    let help = "Unix time at which the certificate that a flag names expires";
+    registry.register("certificate_expiry_timestamp_seconds", help, times);
+}
