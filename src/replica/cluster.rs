@@ -12,6 +12,7 @@
 //! | `election` | standing for election |
 //! | `resignation`, `slow_disk` | giving up leadership while the disk hangs or is slow |
 //! | `error` | errors of membership changes and leadership transfer |
+//! | `lost_quorum` | recognizing that a majority has lost its data |
 //! | `recover_cluster`, `rebuild_tasks` | recovery from the loss of quorum or of local data |
 //! | `validation` | validation of incoming Raft messages |
 //! | `leader_contact`, `monitor`, `rounds` | leader contact, leader changes, ReadIndex |
@@ -28,6 +29,7 @@ pub(crate) mod join;
 pub(crate) mod join_auth;
 pub(crate) mod leader_contact;
 pub(crate) mod leadership_transfer;
+pub(crate) mod lost_quorum;
 pub(crate) mod member_status;
 pub(crate) mod membership;
 pub(crate) mod monitor;

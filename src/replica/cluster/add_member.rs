@@ -67,6 +67,11 @@ impl MemberChanges {
         if let Some(elsewhere) = self.redirect_to_leader() {
             return elsewhere;
         }
+        // Raft keeps a leader that has lost its quorum, and its change would never commit.
+        let confirm = || rounds::confirmed(&self.raft, &self.quorum, CONFIRM_TIMEOUT);
+        if !request.is_returning && confirm().await.is_err() {
+            return JoinReply::NotLeader(None);
+        }
         let (raft, tasks) = (self.raft.clone(), self.tasks.clone());
         let id = request.raft_id;
         let raft_handle = raft.clone();
@@ -89,6 +94,9 @@ impl MemberChanges {
             Ok(Ok(joined)) => joined,
             Ok(Err(_)) if !raft_handle.is_leader() => {
                 JoinReply::NotLeader(leader_addr(&raft_handle))
+            }
+            Ok(Err(MemberChangeError::Propose(error))) if error.forward_to_leader().is_some() => {
+                JoinReply::NotLeader(None)
             }
             Ok(Err(error)) => JoinReply::Rejected(error.to_string()),
             Err(error) => JoinReply::Rejected(error.to_string()),

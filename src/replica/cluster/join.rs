@@ -25,7 +25,7 @@ use openraft::async_runtime::WatchReceiver as _;
 
 use super::Cluster;
 use super::relocation::duplicate_message;
-use super::split_brain;
+use super::{lost_quorum, split_brain};
 use crate::api::DiscoveryResult;
 use crate::api::call::{CallError, call};
 use crate::api::timers::Timer;
@@ -286,6 +286,7 @@ async fn send_join_request(
         match call(&peer, &request, JOIN_TIMEOUT).await {
             Ok(JoinReply::NotLeader(leader)) => {
                 failure = JoinFailure::NoLeader;
+                lost_quorum::ask(cluster, &peer).await;
                 next.extend(leader);
             }
             Ok(JoinReply::Unauthorized(reason)) => {

@@ -13,7 +13,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::Cluster;
+use super::{Cluster, lost_quorum};
 use crate::api::MemberStatus;
 use crate::api::Progress;
 use crate::api::blocking::blocking;
@@ -55,6 +55,8 @@ pub(crate) struct PeerHealth {
     pub(crate) is_unreachable: bool,
     /// The error of the last poll, if it came from the transport.
     pub(crate) error: Option<TransportError>,
+    /// Whether a node without the member's data has used its name since its last report.
+    pub(crate) is_wiped: bool,
     /// The last report; `None` before the first one.
     pub(crate) report: Option<HealthReport>,
 }
@@ -107,6 +109,13 @@ impl MembersProgress {
         drop(health);
         if let Some(polled) = self.polled.lock().get_mut(&id) {
             polled.unreachable_since.get_or_insert_with(SystemTime::now);
+        }
+    }
+
+    /// Records that another node has the name of a member, unless that member responds.
+    pub(super) fn record_wiped(&self, id: u64) {
+        if let Some(peer) = self.health.lock().get_mut(&id) {
+            peer.is_wiped = peer.is_unreachable;
         }
     }
 
@@ -199,6 +208,7 @@ pub(crate) async fn poll_members(cluster: Arc<Cluster>) {
             cluster.poll_all_progress(POLL_TIMEOUT),
             Timer::Progress.wait()
         );
+        lost_quorum::check(&cluster).await;
     }
 }
 

@@ -45,8 +45,9 @@ pub(super) fn replacement_message(dial: &MisdirectedDial) -> String {
     format!(
         "this node has no data, but the running cluster {cluster} has a member at its address, so \
          it does not start a second cluster. To replace that member, start the node with -join \
-         {addr}. To start a new cluster, first stop all nodes of the old one, then empty this \
-         node's data directory"
+         {addr}. If a majority of the voters has no data, the quorum is lost, and the others need \
+         a peers.json (wallaby help cluster). To start a new cluster, first stop all nodes of the \
+         old one, then empty this node's data directory"
     )
 }
 

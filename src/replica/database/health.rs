@@ -35,9 +35,12 @@ impl Monitor<'_> {
         let slot = self.slot;
         let mut health = match self.as_member() {
             Ok(replica) => replica.monitor.cluster_health(),
-            Err(problem) => {
+            Err(mut problem) => {
                 let name = &slot.membership.member.name;
                 let mut problems = slot.health.reported.evaluate();
+                if let Some(lost_quorum) = problems.get(&Check::Leader) {
+                    problem.remedy.clone_from(&lost_quorum.remedy);
+                }
                 problems.insert(Check::Service, problem);
                 if let Some(problem) = slot.disk_space.problem() {
                     problems.insert(Check::DiskSpace, problem);

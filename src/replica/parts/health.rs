@@ -23,7 +23,7 @@ use crate::api::MemberStatus;
 use crate::api::active_requests::ActiveRequests;
 use crate::api::checks::{Check, Problem};
 use crate::api::health_report::{ClusterHealth, Finding, PendingCheck};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, lost_quorum};
 use crate::parts::backup_flags::BackupFlag;
 use crate::parts::loads::Loads;
 use crate::parts::maintenance::Maintenance;
@@ -96,6 +96,7 @@ impl HealthMonitor {
             if let Some(obstacle) = members.iter().find_map(rejected).filter(|_| !has_quorum) {
                 problem.remedy = obstacle.remedy;
             }
+            let problem = lost_quorum::problem(cluster).unwrap_or(problem);
             add(&mut health, Check::Leader, &cluster.member().name, problem);
         }
         let leader = members.iter().find(|member| member.leader);

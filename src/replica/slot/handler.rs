@@ -20,6 +20,7 @@ use crate::api::call::{Call as _, INLINE_BYTES_MAX, Incoming, Kind, Rejection};
 use crate::api::counters::NodeCounter;
 use crate::api::health_report::HealthReport;
 use crate::cluster::election;
+use crate::cluster::lost_quorum;
 use crate::cluster::progress::{ProgressReport, ProgressRequest};
 use crate::cluster::recent::{SamplesRequest, serve_events};
 use crate::parts::changes::log_page::{LogPage, PageRequest};
@@ -343,6 +344,9 @@ impl PeerHandler {
         let Ok(replica) = self.replica() else {
             return JoinReply::NotLeader(None);
         };
+        if !joining.is_returning {
+            lost_quorum::note_node(&replica.cluster, joining.raft_id, &joining.member.name);
+        }
         let member_changes = &replica.cluster.member_changes;
         if let Some(addr) = member_changes.find_original(&joining).await {
             // Only the leader's membership is current enough to stop a node.

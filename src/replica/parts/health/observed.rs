@@ -27,7 +27,8 @@ pub(super) fn leader(members: &[MemberStatus], own_id: u64, has_quorum: bool) ->
         message,
         format!(
             "{quorum} of the {voters} voters must run and reach each other at their Raft \
-             addresses. If they are lost permanently, see: wallaby help cluster"
+             addresses. If a majority is lost permanently, recover with peers.json; see: wallaby \
+             help cluster"
         ),
     ))
 }
@@ -35,6 +36,14 @@ pub(super) fn leader(members: &[MemberStatus], own_id: u64, has_quorum: bool) ->
 /// The problem of a member whose poll has failed although the network works.
 pub(super) fn rejected(member: &MemberStatus, peer: &PeerHealth) -> Option<Problem> {
     let name = &member.name;
+    if peer.is_wiped {
+        return Some(Problem::warning(
+            format!("Node {name} has restarted without its data, and has not rejoined yet."),
+            "A node with -join rejoins once the cluster has a leader, for which a majority of the \
+             voters must run with their data. If that is impossible, recover with peers.json; \
+             see: wallaby help cluster",
+        ));
+    }
     let Some(TransportError::Security { reason, .. }) = &peer.error else {
         return None;
     };

@@ -6,7 +6,7 @@ use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::scratch;
 
-use crate::membership::{add, raft_addr, wait_roles, write};
+use crate::membership::{add, name, raft_addr, status, wait_roles, write};
 
 const ALL: [(&str, &str); 3] = [("node1", "voter"), ("node2", "voter"), ("node3", "voter")];
 
@@ -119,4 +119,57 @@ fn wiped_leader_waits_for_peers_that_are_still_connected_to_its_predecessor() {
     assert_eq!(cluster.wait_end(0).code(), Some(1));
     let log = cluster.log_text(0);
     assert_eq!(log.matches("starting a new cluster").count(), 1, "{log}");
+}
+
+/// Wipes two of three nodes, and then follows the remedy.
+fn assert_lost_quorum_is_named(survivor_leads: bool) {
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &["-join-interval=500ms"]);
+    write(&cluster, cluster.address(0), "CREATE TABLE t AS VALUES(1)");
+    cluster.wait_converged();
+    let survivor = (cluster.wait_leader() + usize::from(!survivor_leads)) % 3;
+    let wiped = [(survivor + 1) % 3, (survivor + 2) % 3];
+    let wipe = |cluster: &mut ProcessCluster| {
+        for node in wiped {
+            cluster.kill(node);
+            fs::remove_dir_all(cluster.data_dir(node)).unwrap();
+        }
+    };
+    wipe(&mut cluster);
+    cluster.move_node(wiped[0]);
+    cluster.start_node(wiped[0]);
+    // The node that is down may still have its data.
+    cluster.wait_problem(survivor, "unreachable", &["without its data"]);
+    cluster.wait_problem(survivor, "leader", &["has no leader"]);
+    cluster.start_node(wiped[1]);
+    for node in 0..3 {
+        cluster.wait_problem(node, "leader", &["The quorum is lost", "peers.json"]);
+        cluster.wait_log(node, "The quorum is lost");
+        let health = status(&cluster, node, "health").to_string();
+        for wrong in ["Start the node", "rejected the join", "are running"] {
+            assert!(!health.contains(wrong), "{health}");
+        }
+    }
+    wipe(&mut cluster);
+    cluster.stop(survivor);
+    let peers = json!([{"id": name(survivor), "address": raft_addr(&mut cluster, survivor)}]);
+    let file = cluster.data_dir(survivor).join("raft/peers.json");
+    fs::write(file, peers.to_string()).unwrap();
+    for node in [survivor, wiped[0], wiped[1]] {
+        cluster.start_node(node);
+        cluster.wait_ready(node);
+        let rows = cluster
+            .client()
+            .query(cluster.address(node), "none", "SELECT * FROM t");
+        assert_eq!(rows.unwrap(), [[json!(1)]]);
+    }
+}
+
+#[test]
+fn all_nodes_name_the_lost_quorum_if_the_leader_survives() {
+    assert_lost_quorum_is_named(true);
+}
+
+#[test]
+fn all_nodes_name_the_lost_quorum_if_a_follower_survives() {
+    assert_lost_quorum_is_named(false);
 }
