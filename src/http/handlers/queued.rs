@@ -55,7 +55,7 @@ pub(crate) async fn handle(
     mut envelope: Envelope,
 ) -> Response<Body> {
     let started = Instant::now();
-    if !parameters.flag("noleader") && server.database.monitor().leader().is_none() {
+    if !parameters.flag("noleader") && !server.database.monitor().has_leader_soon().await {
         return respond::error(&RequestError::LeaderNotFound, &envelope);
     }
     if let Err(error) = server.database.restoring().check_restored() {

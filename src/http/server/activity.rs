@@ -24,7 +24,8 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::{Request, Response};
+use http::header::CONNECTION;
+use http::{HeaderValue, Request, Response};
 use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
@@ -40,6 +41,9 @@ use crate::telemetry::otlp::TracedRequest;
 
 /// Becomes `Some` at shutdown, with the deadline for active requests.
 pub(crate) type ShutdownSignal = tokio::sync::watch::Receiver<Option<tokio::time::Instant>>;
+
+/// Longer than the `keepalive_timeout` in `manual/proxy.md`.
+const DRAIN_IDLE_TIME: Duration = Duration::from_secs(1);
 
 /// The timeout that a connection has exceeded.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
@@ -193,6 +197,24 @@ impl Activity {
         let until = shutdown.wait_for(Option::is_some).await;
         let until = until.ok().and_then(|until| *until);
         until.unwrap_or_else(tokio::time::Instant::now)
+    }
+
+    /// Whether the connection must close after the response that is about to be sent.
+    fn is_draining(&self) -> bool {
+        self.shutdown.borrow().is_some() && !self.is_h2()
+    }
+
+    /// Completes when shutdown may close the connection. Unlike HTTP/2, HTTP/1 can announce that
+    /// only in a response, and a request that crosses an unannounced close has an unknown outcome.
+    /// A connection that was just in use therefore gets time for one more request.
+    pub(crate) async fn drained(&self) {
+        self.shutdown_deadline().await;
+        let idle = match &*self.state.lock() {
+            state if state.is_h2 => return,
+            state if state.requests > 0 => Duration::ZERO,
+            state => state.idle_since.elapsed(),
+        };
+        tokio::time::sleep(DRAIN_IDLE_TIME.saturating_sub(idle)).await;
     }
 
     /// Starts a request, which stays active until the returned guard is dropped.
@@ -417,7 +439,11 @@ impl RequestGuard {
     }
 
     /// Moves the guard into the response body, so the request stays active while it is sent.
-    pub(crate) fn until_sent(mut self, response: Response<Body>) -> Response<Body> {
+    pub(crate) fn until_sent(mut self, mut response: Response<Body>) -> Response<Body> {
+        if self.context.activity.is_draining() {
+            let close = HeaderValue::from_static("close");
+            response.headers_mut().insert(CONNECTION, close);
+        }
         self.is_responding = true;
         // The handler has finished, so eviction can no longer interrupt a write.
         let was_evictable = self.context.is_evictable.swap(true, Ordering::Relaxed);

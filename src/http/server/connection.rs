@@ -221,10 +221,7 @@ impl Connections {
         // `FuturesUnordered` polls each signal only when it is woken, not on every received byte.
         let mut close_signals = FuturesUnordered::from_iter([
             self.timed_out(activity).boxed(),
-            activity
-                .shutdown_deadline()
-                .map(|_| Close::Graceful)
-                .boxed(),
+            activity.drained().map(|()| Close::Graceful).boxed(),
             Self::evicted(activity).boxed(),
         ]);
         let result = loop {

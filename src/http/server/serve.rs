@@ -2,11 +2,12 @@
 //! that reload users and certificates and sample the history.
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::{BoxFuture, join_all};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
@@ -79,6 +80,8 @@ async fn serve_until(
     let bound = listener.local_addr()?;
     // Calling `listen` again on a listening socket only changes the backlog.
     rustix::net::listen(&listener, LISTEN_BACKLOG)?;
+    // Clients wait in the backlog meanwhile, as they have during recovery.
+    host.database().monitor().await_first_leader().await;
     let server = Arc::new(new_server(host, options, bound));
     let (shutdown, signal) = watch::channel(None);
     certificates::report(&server);
@@ -114,7 +117,10 @@ async fn serve_until(
     }
     refreshing.abort();
     sampling.abort();
-    drop((listener, tunnels));
+    for (stream, client) in close_listener(listener) {
+        connections.spawn(Arc::clone(&serving).serve(stream, client, signal.clone()));
+    }
+    drop(tunnels);
     endpoint.close().await;
     // Requests get 80% of the timeout, their last responses 10%, and queued writes the rest.
     let (started, timeout) = (Instant::now(), server.options.shutdown_timeout);
@@ -131,6 +137,20 @@ async fn serve_until(
     unblocking.abort();
     server.host.users().flush_audit_log();
     Ok(())
+}
+
+/// Returns the connections in the backlog, which closing would reset. Their clients may have sent
+/// a write, whereas a client whose connection is refused can safely try another node.
+fn close_listener(listener: TcpListener) -> Vec<(TcpStream, IpAddr)> {
+    let Ok(listener) = listener.into_std() else {
+        return Vec::new();
+    };
+    let waiting = (0..LISTEN_BACKLOG).map_while(|_| listener.accept().ok());
+    let streams = waiting.filter_map(|(stream, client)| {
+        stream.set_nonblocking(true).ok()?;
+        Some((TcpStream::from_std(stream).ok()?, client.ip()))
+    });
+    streams.collect()
 }
 
 fn new_server(host: Host, options: HttpOptions, bound: std::net::SocketAddr) -> Server {

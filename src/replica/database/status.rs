@@ -10,9 +10,13 @@ use crate::api::changes::ChangeStatus;
 use crate::api::session::TransactionStats;
 use crate::api::{MemberRole, MemberStatus, NodeStatus, RequestError};
 use crate::parts::changes::retention::RetainedLog;
+use crate::replica::Replica;
 use crate::slot::Slot;
 use crate::store::traced::TracedStage;
 use pages::StartLock;
+
+/// A leader dials a missing member several times per second.
+const LEADER_WAIT: Duration = Duration::from_secs(2);
 
 /// Why the leader could not be confirmed as reachable.
 #[derive(Debug, thiserror::Error)]
@@ -167,6 +171,34 @@ impl Monitor<'_> {
     #[must_use]
     pub fn leader(self) -> Option<MemberStatus> {
         self.slot.replica().ok()?.cluster.leader()
+    }
+
+    /// Gives a member that has just restarted the time to hear from its leader. Until then it would
+    /// reject requests although the cluster is available.
+    pub async fn await_first_leader(self) {
+        self.await_leader(|replica| replica.cluster.log.last().is_some())
+            .await;
+    }
+
+    /// Whether there is a leader, after any leadership transfer or waking that is in progress.
+    pub async fn has_leader_soon(self) -> bool {
+        self.await_leader(|it| it.cluster.options.is_named || it.router.expects_leader())
+            .await
+    }
+
+    async fn await_leader(self, is_expected: fn(&Replica) -> bool) -> bool {
+        let started = Instant::now();
+        while let Ok(replica) = self.slot.replica() {
+            if replica.cluster.leader().is_some() {
+                return true;
+            }
+            let left = LEADER_WAIT.saturating_sub(started.elapsed());
+            if left.is_zero() || !is_expected(&replica) {
+                break;
+            }
+            Box::pin(replica.router.wait_before_retry(left)).await;
+        }
+        false
     }
 
     /// The leader, if it is another node; `None` if it is this one.

@@ -2,14 +2,18 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread::{self, JoinHandle};
 
+use serde_json::json;
 use wal_tests::certificates::{CertificateAuthority, Files};
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::marked;
 use wal_tests::nginx::Nginx;
 use wal_tests::process::run;
 use wal_tests::subprocess::with_private_network;
 use wal_tests::third_party::{NO_PROXIES, Setup, command};
+use wal_tests::{databases, marked};
 
 use crate::console::browser::Browser;
 
@@ -139,6 +143,94 @@ fn documented_configuration_serves_the_api() {
                 .run(proxy.curl("/db/execute", &insert))
                 .contains("last_insert_id")
         );
+    }
+}
+
+/// Repeats a request without retries, and counts the responses, until `served` has no other owner.
+fn repeat(
+    proxy: &Deployment,
+    path: &str,
+    body: &str,
+    served: Arc<AtomicUsize>,
+) -> JoinHandle<usize> {
+    let mut curl = proxy.curl(
+        &format!("{path}#[1-10]"),
+        &["--no-fail", "-d", body, "-w", " %{http_code}\n"],
+    );
+    thread::spawn(move || {
+        while Arc::strong_count(&served) > 1 {
+            let text = String::from_utf8(curl.output().unwrap().stdout).unwrap();
+            let is_served = text.matches(" 200\n").count() == 10 && !text.contains("error");
+            assert!(is_served, "{curl:?}: {text}");
+            served.fetch_add(10, Ordering::Relaxed);
+        }
+        served.load(Ordering::Relaxed)
+    })
+}
+
+/// Runs the commands of the upgrade guide for one node. The test stands in for apt and systemd.
+fn upgrade(setup: &Setup, cluster: &mut ProcessCluster, node: usize) {
+    let page = String::from_utf8(run(&["help", "upgrade"]).stdout).unwrap();
+    let (_, block) = page.split_once("```bash\napt install").unwrap();
+    for line in block.split("```").next().unwrap().lines().skip(1) {
+        if line == "systemctl restart wallaby" {
+            assert!(cluster.stop(node).success());
+            cluster.start_node(node);
+        } else {
+            let line = line.replace("localhost:4001", cluster.address(node));
+            let mut shell = command(&["timeout", "60", "sh", "-ec", &line]);
+            shell.envs(NO_PROXIES);
+            setup.run(shell);
+        }
+    }
+}
+
+#[test]
+fn documented_rolling_upgrade_fails_no_request() {
+    let setup = Setup::new("the upgrade guide behind a reverse proxy");
+    if !has_nginx(&setup) {
+        return;
+    }
+    let mut proxy = Deployment::start();
+    let address = proxy.cluster.address(0).to_owned();
+    databases::create(&address, "acme");
+    let insert = r#"["INSERT INTO t VALUES(1)"]"#;
+    let pipeline = r#"{"requests":[{"type":"execute","stmt":{"sql":"INSERT INTO t VALUES(1)"}}]}"#;
+    let requests = [
+        ("db/execute", insert, 1),
+        ("db/execute?queue&wait", insert, 1),
+        ("v2/pipeline", pipeline, 1),
+        ("db/query", r#"["SELECT count(*) FROM t"]"#, 0),
+    ];
+    let (mut counters, mut clients) = (Vec::new(), Vec::new());
+    for name in ["default", "acme"] {
+        databases::execute(&address, name, "CREATE TABLE t(v)");
+        let threads = requests.map(|(path, body, rows)| {
+            let served = Arc::default();
+            counters.push(Arc::clone(&served));
+            (
+                repeat(&proxy, &format!("/d/{name}/{path}"), body, served),
+                rows,
+            )
+        });
+        clients.push((name, threads));
+    }
+    proxy.cluster.wait("every client to be served", |_| {
+        let have_begun = counters.iter().all(|it| it.load(Ordering::Relaxed) > 0);
+        have_begun.then_some(()).ok_or(format!("{counters:?}"))
+    });
+    let leader = proxy.cluster.wait_leader();
+    for node in [(leader + 1) % 3, (leader + 2) % 3, leader] {
+        let before = proxy.cluster.process_id(node);
+        upgrade(&setup, &mut proxy.cluster, node);
+        assert_ne!(proxy.cluster.process_id(node), before);
+    }
+    drop(counters);
+    for (name, threads) in clients {
+        let written = threads.map(|(thread, rows)| thread.join().unwrap() * rows);
+        let (client, url) = (proxy.cluster.client(), databases::at(&address, name));
+        let found = client.query(&url, "linearizable", "SELECT count(*) FROM t");
+        assert_eq!(found.unwrap(), [[json!(written.iter().sum::<usize>())]]);
     }
 }
 

@@ -1,5 +1,5 @@
-//! Rolling restarts under load. No request may fail for a client that retries once on
-//! another node.
+//! Rolling restarts under load. No request may fail for a client that tries another node if its
+//! connection is refused.
 //!
 //! `WAL_ROUNDS=10 cargo test --workspace --test process rolling_restart -- --nocapture` sets the number of
 //! rounds (default 1).
@@ -41,6 +41,9 @@ impl Clients {
                 number += 1;
                 let first = random.below(addresses.len());
                 if let Err(error) = request(&client, &addresses[first], number) {
+                    if !error.contains("Connection refused") {
+                        return Err(format!("{number}: node {}: {error}", first + 1));
+                    }
                     clients.retried.fetch_add(1, Ordering::Relaxed);
                     let other = (first + 1 + random.below(addresses.len() - 1)) % addresses.len();
                     request(&client, &addresses[other], number).map_err(|again| {
