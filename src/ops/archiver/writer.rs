@@ -330,7 +330,8 @@ fn timeline_problem(catalog: &Catalog, own: &Timeline) -> Option<Problem> {
     Some(Problem::critical(
         format!("this cluster archives to timeline {id}, but {cause}"),
         format!(
-            "Give each cluster its own -archive URL. If this cluster has the right data, run \
+            "Give each cluster its own -archive URL, and a staging copy a new one at each refresh. \
+             If this cluster has the right data, run \
              `wallaby archive select '{url}' --timeline {id}`. Otherwise select the right \
              timeline, and restart this cluster with empty data directories and -auto-restore."
         ),

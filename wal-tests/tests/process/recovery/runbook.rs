@@ -50,12 +50,7 @@ impl<'a> Drill<'a> {
             sections: sections
                 .map(|(title, text)| (title.to_owned(), text.to_owned()))
                 .collect(),
-            variables: [
-                ("ARCHIVE", url("production")),
-                ("STAGING_ARCHIVE", url("staging")),
-                ("PATH", path),
-            ]
-            .into(),
+            variables: [("ARCHIVE", url("production")), ("PATH", path)].into(),
             addresses: addresses.collect(),
             nodes: BTreeMap::new(),
             rows: 0,
@@ -109,12 +104,17 @@ impl<'a> Drill<'a> {
         assert_eq!(found, title);
         for block in text.split("```bash\n").skip(1) {
             for line in block.split("```").next().unwrap().lines() {
-                match line.strip_prefix("INDEX=") {
-                    Some(value) => {
+                match line.split_once('=') {
+                    Some(("STAGING_ARCHIVE", value)) => {
+                        let url = self.sh(&format!("echo \"{value}?${{ARCHIVE#*\\?}}\""));
+                        self.variables
+                            .insert("STAGING_ARCHIVE", url.trim().to_owned());
+                    }
+                    Some(("INDEX", value)) => {
                         let index = self.sh(&format!("echo {value}")).trim().to_owned();
                         self.variables.insert("INDEX", index);
                     }
-                    None => drop(self.sh(line)),
+                    _ => drop(self.sh(line)),
                 }
             }
         }
@@ -157,6 +157,22 @@ impl<'a> Drill<'a> {
             self.nodes.remove(*dir).unwrap();
             fs::remove_dir_all(self.setup.path(dir)).unwrap();
         }
+    }
+}
+
+/// A refresh discards what staging has written, and ends healthy.
+fn clone_and_refresh(drill: &mut Drill<'_>) {
+    drill.sections.insert(0, drill.sections[0].clone());
+    for rows in ["1005", "1006"] {
+        drill.nodes.remove("staging");
+        drill.follow("Cloning production for staging");
+        assert_contains(
+            &drill.sql("localhost:4031", "SELECT 1000 + count(*) FROM orders"),
+            rows,
+        );
+        drill.sql("localhost:4031", "DELETE FROM orders");
+        drill.sh("until wallaby verify \"$STAGING_ARCHIVE\"; do sleep 0.5; done");
+        drill.sh("until wallaby status -wait -host localhost:4031; do sleep 0.5; done");
     }
 }
 
@@ -219,12 +235,7 @@ fn runbook_works_against_s3() {
     drill.destroy(&["data1", "data2", "data3"]);
     drill.follow("The cluster is lost");
 
-    drill.follow("Cloning production for staging");
-    assert_contains(
-        &drill.sql("localhost:4031", "SELECT 1000 + count(*) FROM orders"),
-        "1005",
-    );
-
+    clone_and_refresh(&mut drill);
     drill.destroy(&["staging"]);
     drill.sh("wallaby serve -http-addr localhost:4031 -raft-addr localhost:4032 -archive \"$ARCHIVE\" -auto-restore \"$ARCHIVE\" staging &");
     drill.sql("localhost:4031", "DELETE FROM orders");
