@@ -326,7 +326,7 @@ fn purge_log(cluster: &ProcessCluster, node: usize) {
 }
 
 /// Transfers the leadership to `node`.
-fn make_leader(cluster: &mut ProcessCluster, node: usize) {
+pub(super) fn make_leader(cluster: &mut ProcessCluster, node: usize) {
     cluster.wait("the node to become leader", |cluster| {
         let body = format!("{{\"id\":\"node{}\"}}", node + 1);
         let transfer = cluster.client().post(

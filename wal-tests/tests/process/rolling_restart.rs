@@ -4,15 +4,18 @@
 //! `WAL_ROUNDS=10 cargo test --workspace --test process rolling_restart -- --nocapture` sets the number of
 //! rounds (default 1).
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use serde_json::json;
-use wal_tests::client::{Client, Outcome};
+use wal_tests::client::{Client, Outcome, Snapshot};
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::mount::Mount;
 use wal_tests::seed::{Random, seed};
+use wal_tests::{databases, process};
 
 /// State shared by the client threads.
 #[derive(Default)]
@@ -97,8 +100,7 @@ fn rolling_restart_fails_no_request() {
     let rounds = std::env::var("WAL_ROUNDS").map_or(1, |rounds| rounds.parse().unwrap());
     let mut random = Random::new(seed());
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
-    let table = "CREATE TABLE t(writer, number, PRIMARY KEY(writer, number))";
-    let created = cluster.client().execute_sql(cluster.address(0), table);
+    let created = cluster.client().execute_sql(cluster.address(0), TABLE);
     let _ = created.expect_success();
     let clients = Arc::new(Clients::default());
     let addresses = cluster.addresses();
@@ -137,6 +139,127 @@ fn rolling_restart_fails_no_request() {
     assert_no_warnings(&cluster);
 }
 
+/// Upgrades a cluster from `WAL_PREVIOUS_BINARY` and downgrades it again; see `README.md`.
+#[test]
+#[ignore = "needs WAL_PREVIOUS_BINARY"]
+fn upgrade_and_downgrade_lose_no_write_by_hand() {
+    let previous = std::env::var_os("WAL_PREVIOUS_BINARY").expect("set WAL_PREVIOUS_BINARY");
+    let (previous, mut random) = (PathBuf::from(previous), Random::new(seed()));
+    assert!(Mount::is_available());
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &["-database-sleep-after=1s"]);
+    cluster.use_binary(&previous);
+    cluster.start_all(&Formation::Expect);
+    let (addresses, clients) = (cluster.addresses(), Arc::new(Clients::default()));
+    let create = |address: &str, name: &str| {
+        databases::create(address, name);
+        databases::execute(address, name, TABLE);
+    };
+    databases::execute(&addresses[0], "default", TABLE);
+    for name in ["busy", "sleepy", "mounted"] {
+        create(&addresses[0], name);
+    }
+    let writers = ["default", "busy"].map(|name| {
+        let addresses: Vec<_> = addresses.iter().map(|it| databases::at(it, name)).collect();
+        (name, clients.start(&addresses, random.fork(), write(0)))
+    });
+    let reader = clients.start(&addresses, random.fork(), read("linearizable"));
+    let sleepy = databases::record(&addresses[0], "sleepy");
+    let mut mount = Mount::prepare_with(&previous, &addresses, &["-database", "mounted"], &[]);
+    let (mut steps, mut mounted_rows) = (0, 0);
+    for (round, binary) in [process::binary(), &previous].into_iter().enumerate() {
+        // The mount keeps the version that the nodes are leaving, and then follows with its cache.
+        mount.spawn();
+        mount.wait_ready();
+        let program = Arc::new(Clients::default());
+        let writer = program.start(&addresses, random.fork(), write_through(&mount, round));
+        cluster.use_binary(binary);
+        for (node, address) in addresses.iter().enumerate() {
+            databases::wait_asleep(&mut cluster, &sleepy);
+            replace_and_lead(&mut cluster, node);
+            clients.wait_progress(&mut cluster, &[&writers[0].1, &writers[1].1, &reader]);
+            program.wait_progress(&mut cluster, &[&writer]);
+            steps += 1;
+            create(address, &format!("step{steps}"));
+            let insert = format!("INSERT INTO t VALUES(0, {steps})");
+            databases::execute(address, "sleepy", &insert);
+        }
+        program.stop.store(true, Ordering::Relaxed);
+        mounted_rows += writer.join().unwrap().unwrap();
+        assert!(mount.stop().success());
+        mount.command_line[0] = binary.display().to_string();
+    }
+    clients.stop.store(true, Ordering::Relaxed);
+    reader.join().unwrap().unwrap();
+    for (name, writer) in writers {
+        assert_rows(&mut cluster, name, writer.join().unwrap().unwrap());
+    }
+    assert_rows(&mut cluster, "sleepy", steps);
+    for step in 1..=steps {
+        assert_rows(&mut cluster, &format!("step{step}"), 0);
+    }
+    mount.spawn();
+    mount.wait_ready();
+    mount.assert_identical(&assert_rows(&mut cluster, "mounted", mounted_rows));
+    databases::wait_settled(&mut cluster);
+    cluster.assert_healthy_logs();
+    // A rebuild would hide that one version cannot read the files of the other.
+    assert!((0..3).all(|node| !cluster.log_text(node).contains("new Raft ID")));
+}
+
+/// Restarts a node, which has to catch up from a snapshot, and makes it the leader.
+fn replace_and_lead(cluster: &mut ProcessCluster, node: usize) {
+    assert!(cluster.stop(node).success());
+    let index = cluster.wait_leader_other_than(node);
+    let leader = cluster.address(index).to_owned();
+    let missed = cluster.client().snapshot(&leader).unwrap().data_index;
+    cluster.wait("a purge", |cluster| {
+        let client = cluster.client();
+        drop(client.post(&leader, "/snapshot?trailing_logs=0", "", b""));
+        let purged = client.json(&leader, "/status?key=wallaby.purged_index")?;
+        (purged.as_u64() > Some(missed))
+            .then_some(())
+            .ok_or(purged.to_string())
+    });
+    cluster.start_node(node);
+    cluster.wait_ready(node);
+    super::rebuild::make_leader(cluster, node);
+}
+
+/// Like [`write`], for a program on a mount.
+fn write_through(
+    mount: &Mount,
+    writer: usize,
+) -> impl Fn(&Client, &str, i64) -> Result<(), String> + use<> {
+    let connection = mount.connect();
+    move |_, _, number| {
+        let written =
+            connection.execute_batch(&format!("REPLACE INTO t VALUES({writer}, {number})"));
+        written.map_err(|error| error.to_string())
+    }
+}
+
+/// Asserts that all nodes have the same pages of a database, with this many rows.
+fn assert_rows(cluster: &mut ProcessCluster, name: &str, expected: i64) -> Snapshot {
+    let snapshot = cluster.wait(&format!("{name} to converge"), |cluster| {
+        let fetch = |node| {
+            cluster
+                .client()
+                .snapshot(&databases::at(cluster.address(node), name))
+        };
+        let [first, second, third] = [fetch(0)?, fetch(1)?, fetch(2)?];
+        let is_same = first.bytes == second.bytes && first.bytes == third.bytes;
+        is_same
+            .then_some(first)
+            .ok_or("the pages differ".to_owned())
+    });
+    let rows = cluster
+        .open(&snapshot)
+        .query_row("SELECT count(*) FROM t", [], |row| row.get(0));
+    assert_eq!(rows, Ok(expected), "{name}");
+    println!("{name} has all {expected} rows");
+    snapshot
+}
+
 fn assert_no_warnings(cluster: &ProcessCluster) {
     cluster.assert_healthy_logs();
     for node in 0..3 {
@@ -150,4 +273,5 @@ fn assert_no_warnings(cluster: &ProcessCluster) {
     }
 }
 
+const TABLE: &str = "CREATE TABLE t(writer, number, PRIMARY KEY(writer, number))";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
