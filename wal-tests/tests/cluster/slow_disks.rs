@@ -52,7 +52,7 @@ fn assert_rows(cluster: &InProcessCluster, expected: usize) {
 fn transfer(cluster: &InProcessCluster, leader: usize, successor: usize) {
     let to = Some(format!("node{}", successor + 1));
     cluster.join(cluster.at(leader, |it| async move {
-        it.group().transfer_leadership(to).await
+        it.group().transfer_leadership(to).await;
     }));
 }
 
