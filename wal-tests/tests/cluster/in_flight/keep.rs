@@ -3,6 +3,7 @@
 use replica::Level;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
+use wal_tests::simulation::threads::DiskSpeed;
 use wal_tests::subprocess::simulated;
 
 use crate::in_flight::fixture::{count, no_elections, others, texts};
@@ -22,6 +23,7 @@ fn proposal_survives_strong_read_and_join() {
         let mut cluster = InProcessCluster::start(3, 1, no_elections);
         let leader = cluster.wait_leader();
         let _ = cluster.commit(leader, &["CREATE TABLE t(id INTEGER PRIMARY KEY, v TEXT)"]);
+        cluster.wait_converged();
         let (before, term) = {
             let status = cluster.status(leader);
             (status.last_log_index, status.term)
@@ -34,7 +36,10 @@ fn proposal_survives_strong_read_and_join() {
                     .ok_or_else(|| format!("{found} of {end}"))
             });
         };
-        without_quorum(cluster.links(), leader, Rule::Cut);
+        // The followers commit nothing, but still confirm the leader, which a join requires.
+        for other in others(leader) {
+            cluster.set_disk_speed(other, DiskSpeed::SyncsHang);
+        }
         // Two entries precede the batch and are applied while it waits. One entry follows it.
         let sql = "SELECT count(*) || '' FROM t";
         let first = cluster.begin_query(leader, Level::Strong, sql, WAIT_TIMEOUT);
@@ -48,9 +53,8 @@ fn proposal_survives_strong_read_and_join() {
         for pending in [&first, &in_flight, &last] {
             assert!(!pending.is_finished());
         }
-        // Heal only the leader's links, so that the followers cannot hold an election.
         for other in others(leader) {
-            cluster.links().set_pair(leader, other, Rule::Open);
+            cluster.set_disk_speed(other, DiskSpeed::Fast);
         }
         let response = cluster.outcome(in_flight).unwrap();
         assert_eq!(response.raft_index, Some(before + 3));
@@ -61,7 +65,6 @@ fn proposal_survives_strong_read_and_join() {
             ["1"],
             "the read follows the batch in the log"
         );
-        cluster.heal();
         cluster.wait("the fourth node to become a voter", |cluster| {
             let members = cluster.status(leader).members;
             let voters = members.iter().filter(|member| member.voter).count();
