@@ -145,6 +145,7 @@ fn leader_time_left(cluster: &Cluster) -> Duration {
 }
 
 /// Runs openraft's timer while a transfer is overdue. Nothing else makes a leader stand again.
+/// The leader wants to leave, so the other voters first get the time for an election of their own.
 fn watch_transfer(cluster: &Cluster) {
     let transfer_term = cluster.transfer_term.load(Ordering::Acquire);
     let is_overdue = cluster.raft.is_leader()
@@ -152,7 +153,7 @@ fn watch_transfer(cluster: &Cluster) {
             .log
             .vote()
             .is_some_and(|it| it.leader_id.term == transfer_term)
-        && cluster.contact.since_transfer() > Some(step_time(cluster));
+        && cluster.contact.since_transfer() > Some(step_time(cluster) * 3);
     let switches = cluster.raft.runtime_config();
     if switches.is_elect_enabled() != is_overdue {
         switches.elect(is_overdue);
