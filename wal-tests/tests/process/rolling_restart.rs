@@ -23,12 +23,22 @@ struct Clients {
     stop: AtomicBool,
     served: AtomicUsize,
     retried: AtomicUsize,
+    /// Whether any error is retried once, and not only a refused connection.
+    retries_all: bool,
 }
 
 /// A client thread. Returns its request count, or the errors of a request that failed twice.
 type Running = JoinHandle<Result<i64, String>>;
 
 impl Clients {
+    /// A node of 0.3.0 rejects requests for a moment after its start.
+    fn for_previous_release() -> Arc<Self> {
+        Arc::new(Self {
+            retries_all: true,
+            ..Self::default()
+        })
+    }
+
     /// Starts a thread that sends requests, numbered from 1, to random nodes until `stop` is set.
     fn start(
         self: &Arc<Self>,
@@ -44,7 +54,7 @@ impl Clients {
                 number += 1;
                 let first = random.below(addresses.len());
                 if let Err(error) = request(&client, &addresses[first], number) {
-                    if !error.contains("Connection refused") {
+                    if !clients.retries_all && !error.contains("Connection refused") {
                         return Err(format!("{number}: node {}: {error}", first + 1));
                     }
                     clients.retried.fetch_add(1, Ordering::Relaxed);
@@ -149,7 +159,7 @@ fn upgrade_and_downgrade_lose_no_write_by_hand() {
     let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &["-database-sleep-after=1s"]);
     cluster.use_binary(&previous);
     cluster.start_all(&Formation::Expect);
-    let (addresses, clients) = (cluster.addresses(), Arc::new(Clients::default()));
+    let (addresses, clients) = (cluster.addresses(), Clients::for_previous_release());
     let create = |address: &str, name: &str| {
         databases::create(address, name);
         databases::execute(address, name, TABLE);
@@ -170,7 +180,7 @@ fn upgrade_and_downgrade_lose_no_write_by_hand() {
         // The mount keeps the version that the nodes are leaving, and then follows with its cache.
         mount.spawn();
         mount.wait_ready();
-        let program = Arc::new(Clients::default());
+        let program = Clients::for_previous_release();
         let writer = program.start(&addresses, random.fork(), write_through(&mount, round));
         cluster.use_binary(binary);
         for (node, address) in addresses.iter().enumerate() {
