@@ -4,7 +4,7 @@
 //! Each thread has a counter that changes whenever a call begins or ends. Recording a call reads no
 //! clock and takes no lock. Only time inside a call counts, so a long statement never looks like a
 //! hung disk, and neither does a slow disk whose calls keep returning. Calls may be nested, and an
-//! inner call counts as progress of the outer one.
+//! inner call counts as progress of the outer one. Only [`disk_sync`] also measures its duration.
 
 use std::cell::RefCell;
 use std::fmt;

@@ -1,6 +1,6 @@
 //! Tracks the last contact with the leader and bounds the staleness of the local database.
 //!
-//! Every append and heartbeat carries the leader's commit index. Once that index is applied
+//! A leader with a quorum sends its commit index in every message. Once that index is applied
 //! locally, the database contains everything that was committed when the message arrived. The
 //! staleness bound therefore uses only the local clock: it compares no clocks between nodes and
 //! needs no additional messages.

@@ -13,7 +13,7 @@ pub(crate) fn raft_config(options: &DatabaseConfig) -> Result<Config, Error> {
     let config = Config {
         cluster_name: "wallaby".to_owned(),
         heartbeat_interval: ms(options.heartbeat()),
-        // The minimum limits a leadership transfer, and the maximum is the lease.
+        // The minimum limits pre-votes and leadership transfers, and the maximum is the lease.
         election_timeout_min: ms(options.election_timeout() * 7 / 8),
         election_timeout_max: ms(options.election_timeout()),
         // The module `election` starts the elections.

@@ -1,7 +1,7 @@
 //! Confirms a leadership by asking the nearest majority for its current votes.
 //!
-//! A round of heartbeats involves every member, passes through Raft's core on each, and waits for
-//! their disks. A read needs less. A later leader must have the votes of a majority, so there is
+//! A round of heartbeats involves every member, and passes through Raft's core on each.
+//! A read needs less. A later leader must have the votes of a majority, so there is
 //! none yet if a majority still holds this leader's vote. That takes no clock, and a peer replies
 //! from memory. It promises nothing for the future, so a probe does not extend the lease.
 
