@@ -172,7 +172,7 @@ impl SnapshotSender {
         // The snapshot was frozen earlier, so the cache has the replies to all of its writes.
         let reply_cache = Arc::clone(&self.reply_cache);
         let chunks = blocking(move || reply_cache.export_chunks());
-        for chunk in chunks.await? {
+        for chunk in chunks.await {
             outgoing.send(frame::cached_replies(&chunk).into()).await?;
         }
         Ok(outgoing.sent)

@@ -158,10 +158,8 @@ impl ReplyCache {
     }
 
     /// Exports the whole cache for a snapshot, in chunks that each fit into a frame. Blocks.
-    pub(crate) fn export_chunks(&self) -> Result<Vec<Bytes>, Error> {
-        let mut chunks = self.named.export_chunks()?;
-        chunks.extend(self.generated.export_chunks()?);
-        Ok(chunks)
+    pub(crate) fn export_chunks(&self) -> Vec<Bytes> {
+        [self.named.export_chunks(), self.generated.export_chunks()].concat()
     }
 
     /// Imports a chunk that a peer produced with [`Self::export_chunks`].

@@ -17,8 +17,6 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
-
 use crate::api::error::Error;
 use pages::{DiskTarget, disk_call};
 
@@ -115,23 +113,6 @@ pub(super) fn read(bytes: &[u8], mut each: impl FnMut(u64, &[u8])) -> usize {
         rest = remaining;
     }
     bytes.len() - rest.len()
-}
-
-/// Splits a journal at frame boundaries into chunks of about `chunk_bytes`.
-pub(super) fn chunks(mut bytes: Bytes, chunk_bytes: usize) -> Vec<Bytes> {
-    let mut chunks = Vec::new();
-    loop {
-        let mut length = 0;
-        while length < chunk_bytes
-            && let Some((_, _, remaining)) = first(&bytes[length..])
-        {
-            length = bytes.len() - remaining.len();
-        }
-        if length == 0 {
-            return chunks;
-        }
-        chunks.push(bytes.split_to(length));
-    }
 }
 
 fn first(bytes: &[u8]) -> Option<(u64, &[u8], &[u8])> {

@@ -19,7 +19,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::journal::{self, Journal};
 use super::{CachedReply, MetadataReader};
@@ -145,12 +145,7 @@ impl TtlCache {
     }
 
     pub(super) fn find(&self, key: IdempotencyKey) -> Found {
-        let state = self.state.lock();
-        let generations = [&state.young, &state.old];
-        let mut entry = generations
-            .iter()
-            .filter_map(|generation| generation.entries.get(&key.id));
-        match entry.next() {
+        match self.state.lock().get(key.id) {
             None => Found::Miss,
             Some(entry) if entry.content != key.content => Found::KeyReused,
             Some(entry) => Found::Hit {
@@ -252,19 +247,28 @@ impl TtlCache {
         Ok(())
     }
 
-    /// Returns the frames of both generations in chunks. Blocks.
-    pub(super) fn export_chunks(&self) -> Result<Vec<Bytes>, Error> {
-        let journals = self.journals.lock();
+    /// Returns the replies of both generations as chunks of frames. They come from memory, because
+    /// a journal may have become corrupt since it was read.
+    pub(super) fn export_chunks(&self) -> Vec<Bytes> {
+        let mut ids: Vec<u128> = {
+            let state = self.state.lock();
+            let ids = state.old.entries.keys().chain(state.young.entries.keys());
+            ids.copied().collect()
+        };
         let mut chunks = Vec::new();
-        for (number, unwritten) in self.unwritten() {
-            if let Some(path) = journals.get(&number).map(Journal::path) {
-                let written = disk_call(DiskTarget::Checkpoint, || fs::read(path));
-                let written = written.map_err(Error::io(format!("read {}", path.display())))?;
-                chunks.extend(journal::chunks(written.into(), CHUNK_BYTES));
+        while !ids.is_empty() {
+            // Commits need the lock, so they get a turn after each chunk.
+            let state = self.state.lock();
+            let mut chunk = Vec::new();
+            while chunk.len() < CHUNK_BYTES
+                && let Some(id) = ids.pop()
+            {
+                chunk.extend(state.get(id).map_or(Vec::new(), |entry| entry.frame(id)));
             }
-            chunks.extend(journal::chunks(unwritten.into(), CHUNK_BYTES));
+            MutexGuard::unlock_fair(state);
+            chunks.push(chunk.into());
         }
-        Ok(chunks)
+        chunks
     }
 
     /// Copies the unwritten frames of each generation, by its number.
@@ -274,6 +278,25 @@ impl TtlCache {
         // Before the first expiry, the empty old generation has the number of the young one.
         unwritten.insert(state.young.number, state.young.unwritten.clone());
         unwritten
+    }
+}
+
+impl Generations {
+    fn get(&self, id: u128) -> Option<&CacheEntry> {
+        (self.young.entries.get(&id)).or_else(|| self.old.entries.get(&id))
+    }
+}
+
+impl CacheEntry {
+    fn frame(&self, id: u128) -> Vec<u8> {
+        let key = IdempotencyKey {
+            id,
+            content: self.content,
+        };
+        let reply = Some(&*self.reply).filter(|reply| !reply.is_empty());
+        let mut metadata = Vec::new();
+        super::put(&mut metadata, key, reply);
+        journal::frame(self.index, &metadata)
     }
 }
 
@@ -423,6 +446,30 @@ mod tests {
         ));
     }
 
+    /// Caches a reply, and flips a bit in its journal.
+    fn with_corrupt_journal(dir: &Path) -> (ReplyCache, PathBuf) {
+        let reply_cache = ReplyCache::open(dir).unwrap();
+        insert(&reply_cache, 1);
+        reply_cache.sync().unwrap();
+        let journal = path(&dir.join(DIRECTORY), "named", 0);
+        let mut bytes = fs::read(&journal).unwrap();
+        bytes[30] ^= 1;
+        fs::write(&journal, bytes).unwrap();
+        (reply_cache, journal)
+    }
+
+    #[test]
+    fn export_is_complete_despite_corrupt_journal() {
+        let [dir, copy] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let (reply_cache, _) = with_corrupt_journal(dir.path());
+        (2..20_000).for_each(|name| insert(&reply_cache, name));
+        let copied = ReplyCache::open(copy.path()).unwrap();
+        for chunk in reply_cache.export_chunks() {
+            copied.import_chunk(&chunk);
+        }
+        assert!((1..20_000).all(|name| is_done(&copied, name)));
+    }
+
     #[test]
     fn replies_survive_restart_and_expire_after_two_generations() {
         let dir = tempfile::tempdir().unwrap();
@@ -437,12 +484,6 @@ mod tests {
             CacheLookup::Rejected(RequestError::KeyReused)
         ));
         reply_cache.sync().unwrap();
-        let copy = tempfile::tempdir().unwrap();
-        let copied = ReplyCache::open(copy.path()).unwrap();
-        for chunk in reply_cache.export_chunks().unwrap() {
-            copied.import_chunk(&chunk);
-        }
-        assert!(is_done(&copied, 2_000_000_000));
         drop(reply_cache);
         let reply_cache = ReplyCache::open(dir.path()).unwrap();
         for age in 0..3 {
