@@ -80,11 +80,18 @@ impl TtlCache {
                 number,
                 ..Generation::default()
             };
-            recover(&path, |index, metadata| {
+            let recovered = recover(&path, |index, metadata| {
                 for cached in MetadataReader(metadata) {
                     generation.put(index, cached);
                 }
-            })?;
+            });
+            // An idle database keeps its journals long after their replies have expired.
+            if matches!(recovered, Err(Error::Corrupt { .. })) && age(&path) > Some(2 * ttl) {
+                tracing::warn!(file = %path.display(), "discarded corrupt, expired cached replies");
+                fs::remove_file(&path).map_err(Error::io(format!("remove {}", path.display())))?;
+                continue;
+            }
+            recovered?;
             journals.insert(number, Journal::open(path)?);
             generations.push(generation);
         }
@@ -344,6 +351,11 @@ pub(super) fn numbers(dir: &Path, name: &str) -> Result<Vec<u64>, Error> {
     Ok(numbers)
 }
 
+/// The time since a file was last written.
+fn age(path: &Path) -> Option<Duration> {
+    fs::metadata(path).ok()?.modified().ok()?.elapsed().ok()
+}
+
 fn unix_seconds() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs())
 }
@@ -468,6 +480,22 @@ mod tests {
             copied.import_chunk(&chunk);
         }
         assert!((1..20_000).all(|name| is_done(&copied, name)));
+    }
+
+    #[test]
+    fn corrupt_journal_is_discarded_only_after_it_has_expired() {
+        let dir = tempfile::tempdir().unwrap();
+        let (_, journal) = with_corrupt_journal(dir.path());
+        assert!(matches!(
+            ReplyCache::open(dir.path()),
+            Err(Error::Corrupt { .. })
+        ));
+        fs::File::open(&journal)
+            .unwrap()
+            .set_modified(UNIX_EPOCH)
+            .unwrap();
+        assert!(!is_done(&ReplyCache::open(dir.path()).unwrap(), 1));
+        assert!(!journal.exists());
     }
 
     #[test]
