@@ -150,6 +150,12 @@ impl Membership {
         self.assign_cluster(cluster, false)
     }
 
+    /// See [`Identity::repair`]. Blocks.
+    pub(super) fn repair_identity(&self) -> Result<(), Error> {
+        let identity = self.identity.lock().clone();
+        identity.repair(&self.dir)
+    }
+
     fn assign_cluster(&self, cluster: u128, is_bootstrapper: bool) -> Result<(), AdoptError> {
         if cluster == 0 {
             return Err(AdoptError::ZeroId);

@@ -44,6 +44,12 @@ pub(crate) async fn once(cluster: &Cluster) {
     {
         pass(cluster, page_check, rate).await;
         log_pass(&cluster.log, rate).await;
+        let membership = Arc::clone(&cluster.membership);
+        if let Err(error) = blocking(move || membership.repair_identity()).await {
+            cluster
+                .health
+                .fail(format!("cannot repair the identity: {error}"));
+        }
     }
 }
 

@@ -114,6 +114,16 @@ impl Identity {
         write_durably(dir, FILE, &self.encode())
     }
 
+    /// Writes the identity again if its file has become corrupt, which would fail the next start.
+    pub(crate) fn repair(&self, dir: &Path) -> Result<(), Error> {
+        let path = dir.join(FILE);
+        if fs::read(&path).is_ok_and(|bytes| Self::decode(&bytes, &path).is_err()) {
+            self.save(dir)?;
+            tracing::warn!(file = %path.display(), "repaired a corrupt file; check the disk");
+        }
+        Ok(())
+    }
+
     fn encode(&self) -> Vec<u8> {
         let name = self.name.as_bytes();
         let mut bytes = Vec::with_capacity(HEAD_BYTES + name.len() + 4);

@@ -353,7 +353,10 @@ impl SettingsStore {
     /// covers, so this must precede the saving of one. Blocks.
     pub(super) fn sync(&self) -> Result<(), Error> {
         let (mut saved, settings) = (self.saved.lock(), self.export(u64::MAX));
-        if *saved != Some(settings) {
+        // The file of an idle database is old enough to have rotted.
+        let is_corrupt =
+            || disk_call(DiskTarget::Checkpoint, || read(&self.dir.join(FILE))).is_err();
+        if *saved != Some(settings) || is_corrupt() {
             let mut bytes = [&MAGIC[..], &settings.encode()].concat();
             bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
             disk_call(DiskTarget::Checkpoint, || {

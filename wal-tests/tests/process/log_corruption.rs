@@ -152,6 +152,24 @@ fn scrub_replaces_corrupt_last_segment() {
 }
 
 #[test]
+fn running_node_repairs_identity_and_settings() {
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &["-scrub-interval=1s"]);
+    fill(&mut cluster, "default");
+    restart(&mut cluster, 0);
+    for name in ["identity", "settings"] {
+        flip(
+            &mut Random::new(seed()),
+            &cluster.data_dir(0).join(name),
+            0,
+            20,
+        );
+    }
+    cluster.wait_log(0, "repaired a corrupt file");
+    restart(&mut cluster, 0);
+    assert_intact(&mut cluster);
+}
+
+#[test]
 fn feed_reports_gap() {
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &["-scrub-rate=0"]);
     let address = cluster.address(0).to_owned();
