@@ -317,6 +317,14 @@ impl Log {
         self.wait_deleted().await
     }
 
+    /// Writes and syncs without changing the log, so that an idle disk can be measured. Fails if
+    /// the log is latched or closed.
+    pub async fn probe_disk(&self) -> Result<(), LogError> {
+        let is_wanted = &self.shared.is_probe_wanted;
+        is_wanted.store(true, std::sync::atomic::Ordering::Release);
+        self.barrier().await
+    }
+
     /// Returns the used bytes of the last segment.
     pub fn unsealed_bytes(&self) -> u64 {
         self.shared.segments.lock().back().map_or(0, |it| it.end)

@@ -67,6 +67,8 @@ pub(super) struct LogQueue {
     pub(super) is_space_wanted: AtomicBool,
     /// Whether a caller waits in `Log::seal`.
     pub(super) is_seal_wanted: AtomicBool,
+    /// Whether a caller waits in `Log::probe_disk`.
+    pub(super) is_probe_wanted: AtomicBool,
     /// A copy of the writer thread's segments, as of its last batch.
     pub(super) segments: Mutex<VecDeque<Segment>>,
     /// The number of the newest segment in which corruption was found, and the finding.
@@ -169,6 +171,7 @@ impl LogQueue {
             bytes: AtomicU64::new(0),
             is_space_wanted: AtomicBool::new(false),
             is_seal_wanted: AtomicBool::new(false),
+            is_probe_wanted: AtomicBool::new(false),
             segments: Mutex::default(),
             corrupt: watch::Sender::new(None),
             written: AtomicU64::new(0),

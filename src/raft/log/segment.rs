@@ -224,6 +224,17 @@ impl Segment {
         Ok(())
     }
 
+    /// Writes the last preallocated zero again and syncs, which takes as long as a small append.
+    pub(super) fn probe(&self) -> Result<(), LogError> {
+        let file = &self.shared.file;
+        if self.end < self.length {
+            let written = file.write_all_at(&[0], self.length - 1);
+            written.map_err(|source| self.shared.io("write", source))?;
+        }
+        file.sync_data()
+            .map_err(|source| self.shared.io("sync", source))
+    }
+
     /// Preallocates more space if little is left. Called after the batch is acknowledged, to keep
     /// the extra sync out of that batch's latency.
     pub(super) fn grow(&mut self, step_min: u64) -> Result<(), LogError> {

@@ -36,18 +36,6 @@ impl Log {
         submitted.map_err(LogError::into_io)
     }
 
-    /// Has an idle log write its vote again, which changes nothing but measures the disk.
-    pub async fn probe_disk(&self) -> io::Result<()> {
-        let (sender, synced) = oneshot::channel();
-        self.submit(|state| {
-            let record = state.table.metadata.vote.map(Record::Vote);
-            state.submit(record, Completion::Caller(sender));
-            Ok(())
-        })?;
-        let synced = synced.await.unwrap_or(Err(LogError::Closed));
-        synced.map_err(LogError::into_io)
-    }
-
     pub(super) fn submit_purge(&self, log_id: LogId) -> io::Result<()> {
         self.submit(|state| {
             state.table.purge(log_id);

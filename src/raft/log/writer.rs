@@ -133,6 +133,9 @@ impl Writer {
             waiting.push(submission.completion);
         }
         records.extend(committed.map(|log_id| (Record::Committed(log_id), sequence)));
+        if self.shared.is_probe_wanted.swap(false, Ordering::AcqRel) && records.is_empty() {
+            self.current().probe()?;
+        }
         let locations = self.append(&records, bytes)?;
         {
             let mut state = self.shared.lock();

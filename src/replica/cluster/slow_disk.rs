@@ -15,19 +15,26 @@ use super::leadership_transfer::step_down;
 use crate::api::checks::{Check, Problem};
 use crate::api::health::Health;
 use crate::api::timers::Timer;
+use crate::store::disk_space::DiskSpace;
 use crate::store::members::{is_quorum, membership};
 use pages::SyncLatency;
 use raft::log::Log;
 
 /// Logs and measures a slow disk for the whole host. Runs until the log closes or fails.
-pub(crate) async fn report(health: Arc<Health>, log: Log) {
+pub(crate) async fn report(health: Arc<Health>, log: Log, disk_space: Arc<DiskSpace>) {
     loop {
         let latency = health.disk.calls.sync_latency();
         health.reported.set(Check::DiskSlow, problem(latency));
-        // Without writes, nothing else would confirm or clear the suspicion. The pause keeps the
-        // probe from delaying the next step of an election or a commit.
-        let is_idle = latency.age() > health.disk.sync_time() * 2;
-        if latency.is_suspect() && is_idle && log.probe_disk().await.is_err() {
+        // Without writes, nothing else would raise, confirm or clear a suspicion. The pause keeps
+        // the probe from delaying the next step of an election or a commit.
+        let pause = if latency.is_suspect() {
+            health.disk.sync_time() * 2
+        } else {
+            PROBE_INTERVAL
+        };
+        // A copy-on-write file system needs space even to overwrite, and a failure latches the log.
+        let has_space = || disk_space.log_free_bytes() >= PROBE_FREE_BYTES_MIN;
+        if latency.age() > pause && has_space() && log.probe_disk().await.is_err() {
             return;
         }
         Timer::Health.wait().await;
@@ -99,5 +106,7 @@ pub(super) fn is_clearly_faster(cluster: &Cluster, peer: u64) -> bool {
     })
 }
 
+const PROBE_INTERVAL: Duration = Duration::from_secs(4);
+const PROBE_FREE_BYTES_MIN: u64 = 1 << 20;
 const SLOW_COMMITS_MIN: u32 = 2;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15);

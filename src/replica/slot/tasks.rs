@@ -75,7 +75,10 @@ pub(crate) fn start(replica: &Arc<Replica>, origin: Origin, was_closed: bool) {
             Arc::clone(&replica.cluster.health),
             replica.cluster.log.clone(),
         );
-        tasks.spawn("report a slow disk", slow_disk::report(health, log));
+        tasks.spawn(
+            "report a slow disk",
+            slow_disk::report(health, log, Arc::clone(&replica.cluster.disk_space)),
+        );
         tasks.spawn("reap", reap(cluster()));
         tasks.spawn("connect", keep_connections(whole()));
         let events = || Arc::clone(&replica.authorizer.events);

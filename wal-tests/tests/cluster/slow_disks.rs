@@ -56,14 +56,14 @@ fn transfer(cluster: &InProcessCluster, leader: usize, successor: usize) {
     }));
 }
 
-/// Waits until each node reports a slow disk on exactly these nodes.
-fn wait_reported(cluster: &InProcessCluster, nodes: &[usize]) {
+/// Waits until each node reports that `check` fails on exactly these nodes.
+fn wait_reported(cluster: &InProcessCluster, check: &str, nodes: &[usize]) {
     let expected: Vec<_> = nodes
         .iter()
         .map(|node| format!("node{}", node + 1))
         .collect();
     for observer in cluster.running() {
-        cluster.wait("the check of slow disks", |cluster| {
+        cluster.wait(check, |cluster| {
             let findings = cluster
                 .node(observer)
                 .monitor()
@@ -71,7 +71,7 @@ fn wait_reported(cluster: &InProcessCluster, nodes: &[usize]) {
                 .findings
                 .into_iter();
             let mut slow: Vec<_> = findings
-                .filter(|it| it.check == "disk_slow")
+                .filter(|it| it.check == check)
                 .map(|it| it.node)
                 .collect();
             slow.sort();
@@ -124,6 +124,23 @@ fn five_nodes_fail_over_at_any_sync_delay() {
 }
 
 #[test]
+fn idle_disk_is_reported_when_slow_or_hung() {
+    simulated(|| {
+        let (cluster, leader) = start(3);
+        let follower = (leader + 1) % 3;
+        let slow = DiskSpeed::Delayed(Duration::from_millis(900));
+        for (check, speed) in [("disk_slow", slow), ("disk_hung", DiskSpeed::SyncsHang)] {
+            sleep(Duration::from_secs(20));
+            cluster.set_disk_speed(follower, speed);
+            wait_reported(&cluster, check, &[follower]);
+            cluster.set_disk_speed(follower, DiskSpeed::Fast);
+            wait_reported(&cluster, check, &[]);
+        }
+        assert_rows(&cluster, 0);
+    });
+}
+
+#[test]
 fn slow_leader_hands_over_once_and_is_reported() {
     simulated(|| {
         let (cluster, _) = start(3);
@@ -134,13 +151,13 @@ fn slow_leader_hands_over_once_and_is_reported() {
             for _ in 0..15 {
                 let _ = cluster.commit((old + 1) % 3, &[INSERT]);
             }
-            wait_reported(&cluster, &[old]);
+            wait_reported(&cluster, "disk_slow", &[old]);
             let new = cluster.wait_leader();
             assert_ne!(new, old, "{delay_ms} ms");
             assert_eq!(cluster.status(new).term, term + 1, "{delay_ms} ms");
             // The check recovers without a write.
             delay(&cluster, old, &[1; 3]);
-            wait_reported(&cluster, &[]);
+            wait_reported(&cluster, "disk_slow", &[]);
         }
         assert_rows(&cluster, 45);
     });
@@ -159,7 +176,7 @@ fn leader_stays_without_a_clearly_faster_majority() {
             }
             assert_eq!(cluster.status(leader).term, term, "{delays_ms:?}");
         }
-        wait_reported(&cluster, &[0, 1, 2]);
+        wait_reported(&cluster, "disk_slow", &[0, 1, 2]);
         // An operator can still move leadership, also in the middle of a sync.
         let (successor, pending) = (
             (leader + 1) % 3,
