@@ -22,6 +22,8 @@ pub(crate) struct CallAges {
     /// How long committed entries have waited for the local log, minus the time in which none has.
     /// A quorum already has such an entry, so this stays small if all disks are equally slow.
     log_delay: Duration,
+    /// The overdue call that was last reported, and whether it counted as hung.
+    reported: Option<(DiskTarget, bool)>,
 }
 
 impl CallAges {
@@ -31,6 +33,7 @@ impl CallAges {
             ages: BTreeMap::new(),
             awaited_index: None,
             log_delay: Duration::ZERO,
+            reported: None,
         }
     }
 
@@ -41,7 +44,8 @@ impl CallAges {
     /// Looks at the pending calls, and publishes the verdict. Reads memory only.
     pub(crate) fn observe(&mut self, health: &Health) {
         let was_hung = health.disk.hung();
-        let (is_stalled, mut hung) = self.advance(health.disk.calls.pending());
+        let (is_stalled, overdue) = self.advance(health.disk.calls.pending());
+        let mut hung = overdue;
         let mut is_writer_late = self.observe_writer(&health.disk, is_stalled);
         // Any call may queue behind a large transaction, and would do so on the next leader too.
         if was_hung.is_none() && health.host.is_writing_back() {
@@ -53,8 +57,10 @@ impl CallAges {
             is_writer_late,
         };
         health.disk.set(is_stalled, verdict);
-        if hung != was_hung {
-            health.reported.set(Check::DiskHung, hung.map(problem));
+        let finding = overdue.map(|target| (target, hung.is_some()));
+        if std::mem::replace(&mut self.reported, finding) != finding {
+            let problem = hung.map(hung_problem).or(overdue.map(busy_problem));
+            health.reported.set(Check::DiskHung, problem);
         }
     }
 
@@ -109,7 +115,17 @@ pub(super) fn write_back_time(bytes: u64) -> Duration {
     WRITE_BACK_TIME_MAX.min(sync_time(bytes) * 4)
 }
 
-fn problem(target: DiskTarget) -> Problem {
+fn busy_problem(target: DiskTarget) -> Problem {
+    Problem::warning(
+        format!(
+            "An operation on {target} has not returned for several seconds. The disk is busy with \
+             a large transaction, or hung."
+        ),
+        "Stop no other node meanwhile. The disk counts as hung if this lasts for 30 seconds.",
+    )
+}
+
+fn hung_problem(target: DiskTarget) -> Problem {
     Problem::critical(
         format!(
             "The disk is hung: an operation on {target} has not returned for several seconds. The \

@@ -209,6 +209,11 @@ fn disk_that_is_busy_with_a_large_transaction_causes_no_election() {
         cluster.set_disk_speed(leader, DiskSpeed::SyncsHang);
         sleep(Duration::from_secs(7));
         assert!(!pending.is_finished());
+        let findings = cluster.node(leader).monitor().health().findings;
+        assert!(
+            findings.iter().any(|finding| finding.check == "disk_hung"),
+            "{findings:?}"
+        );
         cluster.set_disk_speed(leader, DiskSpeed::Fast);
         let _ = cluster.outcome(pending).unwrap();
         assert_rows(&cluster, large.len());
