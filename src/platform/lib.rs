@@ -133,6 +133,16 @@ pub fn limit_unsent_bytes(socket: BorrowedFd<'_>, bytes_max: u32) -> io::Result<
     system::limit_unsent_bytes(socket, bytes_max)
 }
 
+/// Makes a listening TCP socket ignore new handshakes, while those that have begun still complete.
+/// A client repeats an ignored one after a second. Does nothing on macOS.
+///
+/// # Errors
+///
+/// Fails if the kernel does not allow a filter on the socket.
+pub fn ignore_new_connections(listener: BorrowedFd<'_>) -> io::Result<()> {
+    system::ignore_new_connections(listener)
+}
+
 /// The resident memory of this process in bytes.
 #[must_use]
 pub fn resident_bytes() -> Option<u64> {

@@ -15,6 +15,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 use rustix::process::{Signal, set_parent_process_death_signal, setpriority_process};
 use sd_notify::NotifyState;
+use socket2::SockFilter;
 
 use crate::ServiceState;
 
@@ -51,6 +52,21 @@ pub(crate) const fn open_files_max() -> Option<u64> {
 
 pub(crate) fn limit_unsent_bytes(socket: BorrowedFd<'_>, bytes_max: u32) -> io::Result<()> {
     socket2::SockRef::from(&socket).set_tcp_notsent_lowat(bytes_max)
+}
+
+pub(crate) fn ignore_new_connections(listener: BorrowedFd<'_>) -> io::Result<()> {
+    // These are instructions of classic BPF, whose input begins with the TCP header.
+    const LOAD_BYTE: u16 = 0x30;
+    const JUMP_IF_SET: u16 = 0x45;
+    const KEEP_BYTES: u16 = 0x06;
+    const FLAGS_OFFSET: u32 = 13;
+    const SYN: u32 = 0x02;
+    socket2::SockRef::from(&listener).attach_filter(&[
+        SockFilter::new(LOAD_BYTE, 0, 0, FLAGS_OFFSET),
+        SockFilter::new(JUMP_IF_SET, 0, 1, SYN),
+        SockFilter::new(KEEP_BYTES, 0, 0, 0),
+        SockFilter::new(KEEP_BYTES, 0, 0, u32::MAX),
+    ])
 }
 
 pub(crate) fn cpu_time() -> Option<Duration> {

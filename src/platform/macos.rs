@@ -112,6 +112,10 @@ pub(crate) fn limit_unsent_bytes(_: std::os::fd::BorrowedFd<'_>, _: u32) -> io::
     Ok(())
 }
 
+pub(crate) fn ignore_new_connections(_: std::os::fd::BorrowedFd<'_>) -> io::Result<()> {
+    Ok(())
+}
+
 pub(crate) fn cpu_time() -> Option<Duration> {
     // SAFETY: the structure consists of integers.
     let mut time: libc::timespec = unsafe { mem::zeroed() };

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::net::IpAddr;
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -35,6 +36,9 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The listen backlog, which the kernel may cap. All clients of a busy node may connect at once,
 /// and a client that finds the backlog full retries only after seconds.
 const LISTEN_BACKLOG: i32 = 4096;
+
+/// The time in which a TCP handshake from a proxy in the same region completes.
+const HANDSHAKE_TIME: Duration = Duration::from_millis(5);
 
 /// How often suppressed audit events are reported.
 const AUDIT_FLUSH_INTERVAL: Duration = Duration::from_secs(5);
@@ -117,7 +121,7 @@ async fn serve_until(
     }
     refreshing.abort();
     sampling.abort();
-    for (stream, client) in close_listener(listener) {
+    for (stream, client) in close_listener(listener).await {
         connections.spawn(Arc::clone(&serving).serve(stream, client, signal.clone()));
     }
     drop(tunnels);
@@ -141,7 +145,11 @@ async fn serve_until(
 
 /// Returns the connections in the backlog, which closing would reset. Their clients may have sent
 /// a write, whereas a client whose connection is refused can safely try another node.
-fn close_listener(listener: TcpListener) -> Vec<(TcpStream, IpAddr)> {
+async fn close_listener(listener: TcpListener) -> Vec<(TcpStream, IpAddr)> {
+    match platform::ignore_new_connections(listener.as_fd()) {
+        Ok(()) => sleep(HANDSHAKE_TIME).await,
+        Err(error) => tracing::debug!(%error, "a connection that arrives now may be reset"),
+    }
     let Ok(listener) = listener.into_std() else {
         return Vec::new();
     };
@@ -254,5 +262,24 @@ async fn refresh(server: Arc<Server>) {
             .database
             .monitor()
             .report(Check::Credentials, problem);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn closing_listener_returns_every_established_connection() {
+        if platform::GO_OS_NAME != "linux" {
+            return;
+        }
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let _early = TcpStream::connect(address).await.unwrap();
+        let (waiting, late) =
+            tokio::join!(biased; close_listener(listener), TcpStream::connect(address));
+        assert_eq!(waiting.len(), 1);
+        assert_eq!(late.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
     }
 }

@@ -1,5 +1,5 @@
 //! Rolling restarts under load. No request may fail for a client that tries another node if its
-//! connection is refused or reset.
+//! connection is refused.
 //!
 //! `WAL_ROUNDS=10 cargo test --workspace --test process rolling_restart -- --nocapture` sets the number of
 //! rounds (default 1).
@@ -23,7 +23,7 @@ struct Clients {
     stop: AtomicBool,
     served: AtomicUsize,
     retried: AtomicUsize,
-    /// Whether any error is retried once, and not only a failed connection.
+    /// Whether any error is retried once, and not only a refused connection.
     retries_all: bool,
 }
 
@@ -54,10 +54,7 @@ impl Clients {
                 number += 1;
                 let first = random.below(addresses.len());
                 if let Err(error) = request(&client, &addresses[first], number) {
-                    // The kernel resets a connection that arrives while the listener closes.
-                    let is_down =
-                        error.contains("Connection refused") || error.contains("Connection reset");
-                    if !clients.retries_all && !is_down {
+                    if !clients.retries_all && !error.contains("Connection refused") {
                         return Err(format!("{number}: node {}: {error}", first + 1));
                     }
                     clients.retried.fetch_add(1, Ordering::Relaxed);
