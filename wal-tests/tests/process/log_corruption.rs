@@ -92,6 +92,27 @@ fn all_nodes_start_with_corrupt_prefix() {
 }
 
 #[test]
+fn idle_node_seals_its_segment_before_a_crash() {
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &["-log-segment=4MiB"]);
+    fill(&mut cluster, "default");
+    raw::send(cluster.address(0), "POST /snapshot", "", "");
+    wal_tests::mount::wait("a second segment", || {
+        let mut files = cluster.data_dir(0).join("log").read_dir().unwrap();
+        files.any(|file| {
+            file.unwrap()
+                .file_name()
+                .to_string_lossy()
+                .starts_with("0000000000000002")
+        })
+    });
+    cluster.kill(0);
+    corrupt(cluster.data_dir(0));
+    cluster.start_node(0);
+    assert_intact(&mut cluster);
+    cluster.wait_log(0, DISCARDED);
+}
+
+#[test]
 fn prefix_is_kept_unless_database_verifies() {
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     fill(&mut cluster, "default");

@@ -108,6 +108,7 @@ fn only_large_transactions_wait_for_a_flooded_wal() {
         let large = [
             scope.spawn(|| drop(client.execute(address, &request).expect_success())),
             scope.spawn(|| post("/db/load", &script)),
+            scope.spawn(|| write(&cluster, "VACUUM")),
         ];
         while cluster
             .log_text(0)
