@@ -11,9 +11,10 @@ pub(crate) fn escape(text: &str) -> Cow<'_, str> {
     }
     let mut escaped = String::new();
     for c in text.chars() {
-        match is_unsafe(c) {
-            true => escaped.extend(c.escape_default()),
-            false => escaped.push(c),
+        if is_unsafe(c) {
+            escaped.extend(c.escape_default())
+        } else {
+            escaped.push(c)
         }
     }
     escaped.into()

@@ -117,9 +117,10 @@ fn render(reply: &Value, shows_database: bool, width: usize) -> Vec<String> {
     let indent = numbers.lines().map(str::len).max().unwrap_or(0) + 2;
     let texts = statements.iter().map(|statement| {
         let [database, sql] = ["database", "sql"].map(|it| statement[it].as_str().unwrap_or(""));
-        match shows_database {
-            true => format!("{database}: {sql}"),
-            false => sql.to_owned(),
+        if shows_database {
+            format!("{database}: {sql}")
+        } else {
+            sql.to_owned()
         }
     });
     let texts = std::iter::once("STATEMENT".to_owned()).chain(texts);

@@ -147,9 +147,12 @@ pub(crate) async fn open_or_rebuild<T, F: Future<Output = Result<T, Error>>>(
         Err(error) => error,
     };
     let (node, config) = (node.clone(), config.clone());
-    let set_aside = move || match ClaimedDirectory::set_aside(&node, &config, &error)? {
-        true => Ok(()),
-        false => Err(error),
+    let set_aside = move || {
+        if ClaimedDirectory::set_aside(&node, &config, &error)? {
+            Ok(())
+        } else {
+            Err(error)
+        }
     };
     blocking(set_aside).await?;
     open().await

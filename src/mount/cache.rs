@@ -92,9 +92,10 @@ impl Cache {
         self.read_unverified(page, at, image)?;
         let hash = self.hash(page, at)?;
         let is_hole = || hash.0 == 0 && image.iter().all(|it| *it == 0);
-        match hash == PageHash::of(page, image) || is_hole() {
-            true => Ok(hash),
-            false => Err(CacheError::Corrupt(page)),
+        if hash == PageHash::of(page, image) || is_hole() {
+            Ok(hash)
+        } else {
+            Err(CacheError::Corrupt(page))
         }
     }
 

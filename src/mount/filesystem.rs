@@ -180,9 +180,10 @@ impl MountedDatabase {
             (byte, true) if !READERS.contains(&byte) => false,
             _ => locks.lock().lock(holder, bytes, is_exclusive),
         };
-        match is_granted {
-            true => request.reply.ok(),
-            false => request.reply.error(Errno::EAGAIN),
+        if is_granted {
+            request.reply.ok()
+        } else {
+            request.reply.error(Errno::EAGAIN)
         }
     }
 

@@ -82,9 +82,10 @@ impl Follower {
 
     pub(crate) fn on_following(&mut self) {
         // A program that began to write now would interrupt the repair.
-        self.stream = match self.needs_repair {
-            true => Stream::Snapshot(Snapshot::default()),
-            false => Stream::Idle,
+        self.stream = if self.needs_repair {
+            Stream::Snapshot(Snapshot::default())
+        } else {
+            Stream::Idle
         };
     }
 

@@ -170,9 +170,12 @@ fn spawn_engine(
             Err(error) => return drop(end.send(Err(MountError::io("start a runtime")(error)))),
         };
         let result = runtime.block_on(serve(&setup, position, &name, ready));
-        drop(end.send(result.map_err(|error| match is_named {
-            true => MountError::Database(name, error.into()),
-            false => error,
+        drop(end.send(result.map_err(|error| {
+            if is_named {
+                MountError::Database(name, error.into())
+            } else {
+                error
+            }
         })));
     })?;
     Ok(ended)

@@ -241,9 +241,10 @@ impl Writer {
             self.stalled_since = None;
         }
         let is_queued = matches!(self.lock, ClusterLock::Queued);
-        let deadline = match is_queued {
-            true => waiter.since + QUEUE_TIMEOUT,
-            false => *self.stalled_since.get_or_insert(waiter.since) + STALL_TIMEOUT,
+        let deadline = if is_queued {
+            waiter.since + QUEUE_TIMEOUT
+        } else {
+            *self.stalled_since.get_or_insert(waiter.since) + STALL_TIMEOUT
         };
         if Instant::now() < deadline {
             self.waiter = Some(waiter);

@@ -95,9 +95,10 @@ impl Task {
             let is_due = Instant::now() >= due;
             let has_new_role = std::mem::replace(&mut was_leader, is_leader) != is_leader;
             pause = POLL_INTERVAL.min(interval);
-            follower_pause = match is_leader {
-                true => pause,
-                false => PROBE_INTERVAL.min(interval),
+            follower_pause = if is_leader {
+                pause
+            } else {
+                PROBE_INTERVAL.min(interval)
             };
             if !probes.is_due(&self.database) && !is_due && !has_new_role {
                 continue;
@@ -120,12 +121,12 @@ impl Task {
             let problem = result.map_or_else(Some, |conflict| failed_upload.clone().or(conflict));
             probes.finish(problem.is_none());
             let problem = problem.or_else(|| self.uncovered().filter(|_| is_leader));
-            match is_leader {
-                true => self.database.monitor().report(Check::AutoBackup, problem),
-                false => self
-                    .database
+            if is_leader {
+                self.database.monitor().report(Check::AutoBackup, problem)
+            } else {
+                self.database
                     .monitor()
-                    .report_as_follower(Check::AutoBackup, problem),
+                    .report_as_follower(Check::AutoBackup, problem)
             }
         }
     }

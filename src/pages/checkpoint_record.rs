@@ -247,9 +247,10 @@ impl CheckpointRecord {
     /// have died before syncing the directory, or that sync may have failed.
     pub(super) fn make_durable(&self, lock: &StartLock) -> Result<(), Error> {
         // The predecessor of a record with this mark describes the same state.
-        match self.is_closed {
-            true => Ok(()),
-            false => self.write(lock.dir()),
+        if self.is_closed {
+            Ok(())
+        } else {
+            self.write(lock.dir())
         }
     }
 

@@ -566,9 +566,10 @@ impl Database {
     }
 
     fn ensure_not_latched(&self) -> Result<(), Error> {
-        match self.shim.is_latched() {
-            true => Err(Error::Latched),
-            false => Ok(()),
+        if self.shim.is_latched() {
+            Err(Error::Latched)
+        } else {
+            Ok(())
         }
     }
 

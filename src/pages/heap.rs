@@ -223,9 +223,10 @@ impl Account {
     /// The size by which accounts are compared, if this one held `more` bytes.
     fn rank(&self, more: u64) -> u64 {
         let bytes = self.bytes.load(Relaxed) + more;
-        match self.is_writer.load(Relaxed) {
-            true => bytes / WRITER_WEIGHT,
-            false => bytes,
+        if self.is_writer.load(Relaxed) {
+            bytes / WRITER_WEIGHT
+        } else {
+            bytes
         }
     }
 }

@@ -80,9 +80,10 @@ impl SpooledBytes {
     ///
     /// The file cannot be written. The content is unchanged.
     pub fn spill_excess(&mut self) -> io::Result<()> {
-        match self.fits_in_memory(self.len()) {
-            true => Ok(()),
-            false => self.spill(),
+        if self.fits_in_memory(self.len()) {
+            Ok(())
+        } else {
+            self.spill()
         }
     }
 

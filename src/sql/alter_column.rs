@@ -75,9 +75,10 @@ impl<'s> AlterColumn<'s> {
         })?;
         let has_rows_in = |internal: &str, column: &str| -> Result<_, Failure> {
             let exists = "SELECT 1 FROM main.sqlite_schema WHERE name = ?1";
-            match strings(connection, exists, &[internal])?.is_empty() {
-                true => Ok(None),
-                false => Ok(query(&format!("SELECT {column} = ?1"))?.pop()),
+            if strings(connection, exists, &[internal])?.is_empty() {
+                Ok(None)
+            } else {
+                Ok(query(&format!("SELECT {column} = ?1"))?.pop())
             }
         };
         let sequence = has_rows_in(
@@ -238,9 +239,10 @@ fn check_keys(connection: &Connection, table: &str) -> Result<(), Failure> {
         ));
     }
     let (old, new) = of_both("SELECT 1 FROM pragma_index_list(?1, ?2) WHERE origin = 'u'")?;
-    match new.len() < old.len() {
-        true => Err(unsupported("UNIQUE cannot be removed")),
-        false => Ok(()),
+    if new.len() < old.len() {
+        Err(unsupported("UNIQUE cannot be removed"))
+    } else {
+        Ok(())
     }
 }
 

@@ -148,12 +148,13 @@ impl RowsLayout {
             StepOutcome::Executed(it) => it.last_insert_id.is_none() && !it.columns.is_empty(),
             _ => false,
         };
-        let error = match executed.iter().all(is_query) {
-            true => StepError::new(ErrorCode::TooLarge, reason),
-            false => StepError::new(
+        let error = if executed.iter().all(is_query) {
+            StepError::new(ErrorCode::TooLarge, reason)
+        } else {
+            StepError::new(
                 ErrorCode::OutcomeUnknown,
                 format!("the statement and the rest of its request have run, but: {reason}"),
-            ),
+            )
         };
         let mut detached = self.0.iter().map(|layout| layout.number).peekable();
         for (number, outcome) in executed.into_iter().enumerate() {

@@ -140,12 +140,13 @@ impl DeferredKeys {
                 group.rows.retain(|hash, _| was_violated(*hash));
             }
         }
-        match uncommitted(found, connection, page_check)?.0.is_empty() {
-            true => Ok(()),
-            false => Err(Failure::new(
+        if uncommitted(found, connection, page_check)?.0.is_empty() {
+            Ok(())
+        } else {
+            Err(Failure::new(
                 ffi::SQLITE_CONSTRAINT_FOREIGNKEY,
                 "FOREIGN KEY constraint failed",
-            )),
+            ))
         }
     }
 }

@@ -64,9 +64,10 @@ pub(crate) fn with_columns(sql: &str, is_column: &dyn Fn(&str) -> bool) -> Strin
     }
     text.truncate(text.trim_end_matches([';', ' ']).len());
     // A name can contain line breaks and a terminal's escape sequences.
-    match text.contains(char::is_control) {
-        true => text.replace(char::is_control, " "),
-        false => text,
+    if text.contains(char::is_control) {
+        text.replace(char::is_control, " ")
+    } else {
+        text
     }
 }
 
@@ -148,9 +149,10 @@ impl<'a> Normalizer<'a> {
         }
         let is_constant = is_any(word, &["FALSE", "NULL", "TRUE"]) && !is_any(last, &["IS", "NOT"]);
         // ORMs number their savepoints.
-        match is_constant || word.starts_with('$') || is_any(last, &["SAVEPOINT"]) {
-            true => "?",
-            false => word,
+        if is_constant || word.starts_with('$') || is_any(last, &["SAVEPOINT"]) {
+            "?"
+        } else {
+            word
         }
     }
 

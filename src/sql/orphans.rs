@@ -53,9 +53,10 @@ impl ForeignKey {
             let sql = format!("SELECT lower(name) FROM pragma_table_xinfo(?1, 'main') {filter}");
             strings(connection, &sql, &[&self.parent])
         };
-        let parent_columns = match self.parent_columns.is_empty() {
-            true => of_parent("WHERE pk ORDER BY pk")?,
-            false => self.parent_columns.clone(),
+        let parent_columns = if self.parent_columns.is_empty() {
+            of_parent("WHERE pk ORDER BY pk")?
+        } else {
+            self.parent_columns.clone()
         };
         let existing = of_parent("")?;
         let has_key = parent_columns.len() == self.child_columns.len()

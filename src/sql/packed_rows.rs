@@ -239,9 +239,10 @@ impl FromIterator<Vec<Value>> for PackedRows {
 
 impl PartialEq for PackedRows {
     fn eq(&self, other: &Self) -> bool {
-        match self.is_spilled() || other.is_spilled() {
-            true => self.to_vec() == other.to_vec(),
-            false => self.inline == other.inline,
+        if self.is_spilled() || other.is_spilled() {
+            self.to_vec() == other.to_vec()
+        } else {
+            self.inline == other.inline
         }
     }
 }

@@ -111,9 +111,10 @@ impl Reader {
 
     /// Adds the last program to the statement statistics, unless it will run again.
     pub(crate) fn end_program(&mut self, will_rerun: bool) {
-        match will_rerun {
-            true => self.executor.meter.rewind(0),
-            false => self.executor.meter.publish(),
+        if will_rerun {
+            self.executor.meter.rewind(0)
+        } else {
+            self.executor.meter.publish()
         }
     }
 
@@ -190,9 +191,12 @@ impl Reader {
             return reply;
         }
         let begin_result = self.executor.reset_request(&self.connection);
-        let begin_result = begin_result.and_then(|()| match request.transaction {
-            true => self.executor.control.begin_deferred(),
-            false => Ok(()),
+        let begin_result = begin_result.and_then(|()| {
+            if request.transaction {
+                self.executor.control.begin_deferred()
+            } else {
+                Ok(())
+            }
         });
         if let Err(failure) = begin_result {
             return Reply::failed(failure);

@@ -151,9 +151,10 @@ fn column_name(prepared: &Prepared, column: usize, qualify: bool) -> String {
 
 fn declared_type(prepared: &Prepared, column: usize, format: RowFormat) -> String {
     let declared = prepared.column_declared_type(column).unwrap_or_default();
-    match format.is_session() {
-        true => declared,
-        false => declared.to_lowercase(),
+    if format.is_session() {
+        declared
+    } else {
+        declared.to_lowercase()
     }
 }
 

@@ -35,9 +35,10 @@ pub(crate) fn check(connection: &Connection) -> Result<(), SchemaTooLarge> {
     // SQLite parses the schema when a statement first needs it.
     let parsed = prepare(connection, "SELECT 0 FROM sqlite_schema");
     let lacks_memory = parsed.is_err_and(|failure| failure.code == ffi::SQLITE_NOMEM);
-    match lacks_memory || raw::schema_bytes(connection) > schema_bytes_max() {
-        true => Err(SchemaTooLarge),
-        false => Ok(()),
+    if lacks_memory || raw::schema_bytes(connection) > schema_bytes_max() {
+        Err(SchemaTooLarge)
+    } else {
+        Ok(())
     }
 }
 

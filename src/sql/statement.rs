@@ -322,9 +322,10 @@ impl Executor {
             };
             let result =
                 self.run_metered(connection, &mut prepared, single, (statement, scope), space);
-            match prepared.is_suspended() {
-                true => self.suspended = Some(prepared),
-                false => self.cache.put(sql, (keyword, prepared, shape)),
+            if prepared.is_suspended() {
+                self.suspended = Some(prepared)
+            } else {
+                self.cache.put(sql, (keyword, prepared, shape))
             }
             result
         } else {
@@ -517,9 +518,10 @@ impl Executor {
         let run = |prepared: &mut Prepared, rows: RowFormat, space: &mut ResultSpace| {
             self.counters.publish(connection);
             let mut run = || result_rows::run(prepared, rows, space);
-            let result = match single.compares_polygons {
-                true => functions::with_polygons(connection, run),
-                false => run(),
+            let result = if single.compares_polygons {
+                functions::with_polygons(connection, run)
+            } else {
+                run()
             };
             if result.is_err() || !prepared.is_suspended() {
                 prepared.reset();
@@ -611,9 +613,10 @@ impl Executor {
         let is_too_large = result
             .as_ref()
             .is_err_and(|failure| failure.code == RESULT_TOO_LARGE);
-        let foreign_keys = match checks_foreign_keys {
-            true => self.settings.check_foreign_keys(connection),
-            false => Ok(()),
+        let foreign_keys = if checks_foreign_keys {
+            self.settings.check_foreign_keys(connection)
+        } else {
+            Ok(())
         };
         if is_too_large || foreign_keys.is_err() {
             self.control.undo_savepoint()?;
@@ -665,9 +668,10 @@ fn bind(
     single: SubStatement,
     (statement, scope): (&Statement, Scope),
 ) -> Result<(), Failure> {
-    let bound = match scope.rows.is_session() {
-        true => parameters::bind_exactly(prepared, &statement.parameters),
-        false => parameters::bind(prepared, &statement.parameters, single.first_parameter),
+    let bound = if scope.rows.is_session() {
+        parameters::bind_exactly(prepared, &statement.parameters)
+    } else {
+        parameters::bind(prepared, &statement.parameters, single.first_parameter)
     };
     bound.inspect_err(|_| prepared.reset())
 }
@@ -688,12 +692,13 @@ fn many_statements() -> Failure {
 
 fn out_of_memory(is_read: bool) -> Failure {
     // If undoing a failed statement runs out of memory, SQLite discards the original error.
-    let (or_undo, less) = match is_read {
-        true => ("", "use shorter values"),
-        false => (
+    let (or_undo, less) = if is_read {
+        ("", "use shorter values")
+    } else {
+        (
             ", or undoing it after an error,",
             "change less data at a time",
-        ),
+        )
     };
     let message = format!(
         "out of memory: the statement{or_undo} needs more than the node can give it now; {less}, \

@@ -215,9 +215,10 @@ impl Endpoint {
     /// # Errors
     /// [`TransportError::Rejected`] if the node already belongs to another cluster.
     pub fn assign(&self, cluster: ClusterId) -> Result<(), TransportError> {
-        match self.is_default() {
-            true => self.inner.assign(cluster),
-            false => Ok(()),
+        if self.is_default() {
+            self.inner.assign(cluster)
+        } else {
+            Ok(())
         }
     }
 

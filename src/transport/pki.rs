@@ -95,9 +95,10 @@ impl Loaded {
         };
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let server_verifier = self.server_verifier(options, &provider)?;
-        let client_verifier = match options.verify_client {
-            true => Some(self.client_verifier(options, Arc::clone(&provider))?),
-            false => None,
+        let client_verifier = if options.verify_client {
+            Some(self.client_verifier(options, Arc::clone(&provider))?)
+        } else {
+            None
         };
         let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(TLS_VERSIONS)

@@ -29,9 +29,10 @@ impl Mount {
     pub fn is_available() -> bool {
         let device = File::options().read(true).write(true).open("/dev/fuse");
         // In a container, even root may lack the right to mount.
-        let probe: &[&str] = match rustix::process::geteuid().is_root() {
-            true => &["unshare", "--mount", "true"],
-            false => &["fusermount3", "--version"],
+        let probe: &[&str] = if rustix::process::geteuid().is_root() {
+            &["unshare", "--mount", "true"]
+        } else {
+            &["fusermount3", "--version"]
         };
         let is_available = device.is_ok() && succeeds(probe);
         if !is_available {

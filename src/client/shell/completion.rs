@@ -49,9 +49,12 @@ impl Completion {
         if !word.is_empty() && table.is_none() {
             let is_lowercase = word.starts_with(|c: char| c.is_ascii_lowercase());
             let keywords = KEYWORDS.iter().filter(|keyword| has_prefix(keyword));
-            words.extend(keywords.map(|keyword| match is_lowercase {
-                true => keyword.to_ascii_lowercase(),
-                false => (*keyword).to_owned(),
+            words.extend(keywords.map(|keyword| {
+                if is_lowercase {
+                    keyword.to_ascii_lowercase()
+                } else {
+                    (*keyword).to_owned()
+                }
             }));
         }
         words.sort_unstable();

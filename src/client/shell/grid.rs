@@ -35,14 +35,17 @@ pub(super) fn draw(
     let widths = fit.map_or_else(|| table.column_max_content_widths(), |it| it.widths.clone());
     let headers = headers.zip(header_widths.iter().zip(&widths));
     let headers: Vec<String> = headers
-        .map(|(header, (own, column))| match is_underlined {
-            true => format!("{header}\n{:-<1$}", "", usize::from(*column)),
-            // Centered, rounding to the left as sqlite3 does.
-            false => format!(
-                "{:1$}{header}",
-                "",
-                usize::from(column.saturating_sub(*own) / 2)
-            ),
+        .map(|(header, (own, column))| {
+            if is_underlined {
+                format!("{header}\n{:-<1$}", "", usize::from(*column))
+            } else {
+                // Centered, rounding to the left as sqlite3 does.
+                format!(
+                    "{:1$}{header}",
+                    "",
+                    usize::from(column.saturating_sub(*own) / 2)
+                )
+            }
         })
         .collect();
     if show_headers {

@@ -145,18 +145,22 @@ impl Output {
 
     /// Draws `text` for as long as `take` returns true for its lines.
     fn each_line(&self, text: &dyn Display, mut take: impl FnMut(&str) -> bool) {
-        let mut lines = Lines(|line: &str| match self.is_terminal {
-            true => take(&escape(line)),
-            false => take(line),
+        let mut lines = Lines(|line: &str| {
+            if self.is_terminal {
+                take(&escape(line))
+            } else {
+                take(line)
+            }
         });
         // The only error is the request to stop.
         let _ = fmt::write(&mut lines, format_args!("{text}"));
     }
 
     fn check_cancelled(&self) -> Result<(), ClientError> {
-        match self.cancel_flag.swap(false, Ordering::Relaxed) {
-            true => Err(ShellError::OutputCancelled.into()),
-            false => Ok(()),
+        if self.cancel_flag.swap(false, Ordering::Relaxed) {
+            Err(ShellError::OutputCancelled.into())
+        } else {
+            Ok(())
         }
     }
 }

@@ -22,9 +22,10 @@ impl Display for Plan<'_> {
         for step in self.steps {
             let (id, parent) = (&step[0], &step[1]);
             let indent = indents.get(parent).map_or("", String::as_str);
-            let [branch, below] = match last_child[parent] == id {
-                true => ["`--", "   "],
-                false => ["|--", "|  "],
+            let [branch, below] = if last_child[parent] == id {
+                ["`--", "   "]
+            } else {
+                ["|--", "|  "]
             }
             .map(|lines| format!("{indent}{lines}"));
             let detail = visible(step[3].as_str().unwrap_or_default());

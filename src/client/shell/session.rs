@@ -269,9 +269,10 @@ impl Session {
     /// who is denied gets a second attempt at the endpoint for this kind of statement.
     fn autocommit(&self, query: &str, statements: Vec<Value>) -> Result<Value, ClientError> {
         let is_read = |it: &Value| it.as_str().is_some_and(statement::is_read);
-        let endpoint = match statements.iter().all(is_read) {
-            true => "query",
-            false => "execute",
+        let endpoint = if statements.iter().all(is_read) {
+            "query"
+        } else {
+            "execute"
         };
         let statements = statements.into();
         match self.cluster.request(query, &statements) {
@@ -369,9 +370,10 @@ impl Session {
     /// # Errors
     /// See [`Output::write`].
     pub(super) fn show(&mut self, text: &dyn Display) -> Result<(), ClientError> {
-        match self.is_script() || self.state() == State::Open {
-            true => self.output.write(text),
-            false => self.output.page(text),
+        if self.is_script() || self.state() == State::Open {
+            self.output.write(text)
+        } else {
+            self.output.page(text)
         }
     }
 

@@ -89,9 +89,10 @@ async fn found_unless_present(context: &Arc<Context>, is_recovery: bool) -> Resu
 
 /// Serves [`Request::Discard`].
 pub(crate) async fn discard(context: &Context, key: GroupKey) -> Result<()> {
-    match key.uuid == DatabaseUuid::CATALOG && !context.is_published(key) {
-        true => context.replicas.remove(key, true).await,
-        false => Ok(()),
+    if key.uuid == DatabaseUuid::CATALOG && !context.is_published(key) {
+        context.replicas.remove(key, true).await
+    } else {
+        Ok(())
     }
 }
 
@@ -202,9 +203,10 @@ async fn change_members(context: &Arc<Context>) -> Result<()> {
             .filter(|it| it.name == *name)
             .max_by_key(|it| it.voter);
         let votes = node.member.voter && !nodes.is_draining(name);
-        match nodes.is_healthy(name) {
-            true => Some((name, node.report.catalog_raft_id, votes)),
-            false => known.map(|it| (name, Some(it.raft_id), it.voter && votes)),
+        if nodes.is_healthy(name) {
+            Some((name, node.report.catalog_raft_id, votes))
+        } else {
+            known.map(|it| (name, Some(it.raft_id), it.voter && votes))
         }
     });
     let wanted: BTreeSet<_> = wanted.collect();

@@ -158,9 +158,10 @@ pub(crate) async fn complete(context: &Arc<Context>, uuid: DatabaseUuid) -> Resu
         record.target.clone_from(&record.nodes);
     }
     record.failure = None;
-    match context.store.put(&record).await? {
-        true => Ok(None),
-        false => leader(),
+    if context.store.put(&record).await? {
+        Ok(None)
+    } else {
+        leader()
     }
 }
 

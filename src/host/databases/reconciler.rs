@@ -70,10 +70,7 @@ async fn lead(context: &Arc<Context>) {
         tokio::select! {
             Some((uuid, is_done)) = steps.next() => {
                 searches = schedule.running.remove(&uuid) == Some(false);
-                match is_done {
-                    true => drop(schedule.backoffs.remove(&uuid)),
-                    false => schedule.backoffs.entry(uuid).or_default().fail(),
-                }
+                if is_done  { drop(schedule.backoffs.remove(&uuid)) } else { schedule.backoffs.entry(uuid).or_default().fail() }
             }
             _ = changes.changed() => schedule.idle = None,
             _ = ticks.tick() => searches = true,

@@ -161,9 +161,10 @@ fn missing_replica(
         return None;
     }
     let node = *others.next()?;
-    let remedy = match nodes.is_reachable(node) {
-        true => format!("Repair the disk of node {node} or free space on it, or add a voter."),
-        false => format!("Start node {node}, or add a voter."),
+    let remedy = if nodes.is_reachable(node) {
+        format!("Repair the disk of node {node} or free space on it, or add a voter.")
+    } else {
+        format!("Start node {node}, or add a voter.")
     };
     Some(DatabaseProblem {
         database: record.name.to_string(),

@@ -505,10 +505,11 @@ impl Grant {
 
     /// The permissions on the database with this name.
     fn on(&self, name: &str) -> Permissions {
-        match self.databases.contains(name) {
-            true => self.permissions,
+        if self.databases.contains(name) {
+            self.permissions
+        } else {
             // The console's files belong to no database.
-            false => Permissions(self.permissions.0 & Permissions::of(&[Permission::Ui]).0),
+            Permissions(self.permissions.0 & Permissions::of(&[Permission::Ui]).0)
         }
     }
 }

@@ -41,9 +41,10 @@ pub(crate) async fn handle(
     let Ok(limit @ 1..=1000) = parameters.text("limit").unwrap_or("50").parse::<usize>() else {
         return invalid("limit must be a number from 1 to 1000");
     };
-    let action = match method == Method::GET {
-        true => StatisticsAction::List(order),
-        false => StatisticsAction::Reset,
+    let action = if method == Method::GET {
+        StatisticsAction::List(order)
+    } else {
+        StatisticsAction::Reset
     };
     let timeout = match parameters.text("timeout") {
         Some(_) => parameters.timeout.min(MEMBER_TIMEOUT_MAX),

@@ -280,13 +280,14 @@ fn unavailable(
     cause: &RequestError,
 ) -> Response<Body> {
     // The request may repeat a COMMIT that has succeeded.
-    let code = match pipeline
+    let code = if pipeline
         .baton
         .as_deref()
         .is_some_and(Stream::claims_write_lock)
     {
-        true => ErrorCode::OutcomeUnknown,
-        false => ErrorCode::BUSY,
+        ErrorCode::OutcomeUnknown
+    } else {
+        ErrorCode::BUSY
     };
     if let Some(trace) = &context.traced {
         trace.failed(error::code_name(code));

@@ -57,9 +57,10 @@ pub(crate) async fn render<T: Send + 'static>(
     results: usize,
     render: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    match results <= INLINE_RESULTS_MAX {
-        true => render(),
-        false => blocking(render).await,
+    if results <= INLINE_RESULTS_MAX {
+        render()
+    } else {
+        blocking(render).await
     }
 }
 

@@ -76,9 +76,10 @@ pub(crate) async fn unless_here(
             }
         };
         let lost = lost_response(route, &request);
-        let (sent, copy) = match routes::is_read_only(&request) {
-            true => duplicate(server, request).await?,
-            false => (request, None),
+        let (sent, copy) = if routes::is_read_only(&request) {
+            duplicate(server, request).await?
+        } else {
+            (request, None)
         };
         attempts += 1;
         match (exchange(tunnel, route, sent).await, copy) {

@@ -61,9 +61,10 @@ fn problem(file: &Validity, verifiers: &str, now: i64) -> Option<Problem> {
     let cause = format!("A certificate in -{flag} {event} {time}.");
     let remedy = "Renew the certificate, unless the node's clock is wrong. The node loads the new \
                   files without a restart.";
-    Some(match is_valid || !file.is_enforced {
-        true => Problem::warning(cause, remedy),
-        false => Problem::critical(format!("{cause} {verifiers} cannot connect."), remedy),
+    Some(if is_valid || !file.is_enforced {
+        Problem::warning(cause, remedy)
+    } else {
+        Problem::critical(format!("{cause} {verifiers} cannot connect."), remedy)
     })
 }
 

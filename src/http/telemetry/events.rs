@@ -27,9 +27,10 @@ pub(crate) async fn handle(server: &Server, client: &Client) -> Response<Body> {
         (may_read && record.deleted_at.is_none()).then(|| record.name.to_string())
     };
     let visible = events.iter().filter_map(|event| {
-        let database = match event.kind.is_of_database() {
-            true => Some(readable_name(event)?),
-            false => None,
+        let database = if event.kind.is_of_database() {
+            Some(readable_name(event)?)
+        } else {
+            None
         };
         Some(json!({
             "at": timestamp(UNIX_EPOCH + Duration::from_nanos(event.at_ns)),

@@ -21,9 +21,10 @@ pub(crate) fn section(status: &MountsStatus) -> Value {
 }
 
 fn mount(mount: &MountStatus) -> Value {
-    let lease = match mount.has_lease {
-        true => Some("holder"),
-        false => mount.wants_lease.then_some("waiting"),
+    let lease = if mount.has_lease {
+        Some("holder")
+    } else {
+        mount.wants_lease.then_some("waiting")
     };
     let rejection = mount.rejection.as_ref();
     let rejection =

@@ -42,9 +42,10 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
             Some(commit) => samples[SAMPLES_MAX - 1].0 = commit.index,
             None => samples.clear(),
         }
-        (pause, follower_pause) = match samples.is_empty() && progress.is_none() {
-            true => (SAMPLE_INTERVAL, CLOCK_INTERVAL),
-            false => (SAMPLE_INTERVAL, SAMPLE_INTERVAL),
+        (pause, follower_pause) = if samples.is_empty() && progress.is_none() {
+            (SAMPLE_INTERVAL, CLOCK_INTERVAL)
+        } else {
+            (SAMPLE_INTERVAL, SAMPLE_INTERVAL)
         };
         let archived = progress.map(|progress| progress.state);
         samples.retain(|(index, _)| archived.is_none_or(|state| *index > state.index));

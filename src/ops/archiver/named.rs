@@ -122,9 +122,10 @@ impl NamedArchiver {
         let finish = async {
             self.drain().await;
             let has_conflict = self.writer.lock().await.has_conflict;
-            let text = match has_conflict || self.is_suspect.load(Ordering::Relaxed) {
-                true => SUSPECT.to_owned(),
-                false => format!("{}\n{}\n", self.context.store.url(), self.raise_index(0)),
+            let text = if has_conflict || self.is_suspect.load(Ordering::Relaxed) {
+                SUSPECT.to_owned()
+            } else {
+                format!("{}\n{}\n", self.context.store.url(), self.raise_index(0))
             };
             if text != self.load().await {
                 let path = self.context.database.config().data_dir.join(FILE);

@@ -170,9 +170,10 @@ impl Store for Consul {
     }
 
     fn set(&self, entry: &Entry) -> Result<(), StoreError> {
-        match self.put("flags=0", entry)? {
-            true => Ok(()),
-            false => Err(StoreError::NotWritten),
+        if self.put("flags=0", entry)? {
+            Ok(())
+        } else {
+            Err(StoreError::NotWritten)
         }
     }
 }

@@ -75,9 +75,10 @@ impl Etcd {
         };
         let url = |endpoint: &String| {
             let endpoint = endpoint.trim_end_matches('/');
-            match endpoint.contains("://") {
-                true => endpoint.to_owned(),
-                false => format!("{scheme}://{endpoint}"),
+            if endpoint.contains("://") {
+                endpoint.to_owned()
+            } else {
+                format!("{scheme}://{endpoint}")
             }
         };
         let credentials = config.auth.or_else(|| {

@@ -138,13 +138,12 @@ impl Registry {
             }
             None if may_bootstrap => {
                 self.claim()?;
-                match self.store.create(&self.own)? {
-                    true => {
-                        tracing::info!(key = ?self.own, "created the leader key");
-                        Ok(DiscoveryResult::Bootstrap)
-                    }
+                if self.store.create(&self.own)? {
+                    tracing::info!(key = ?self.own, "created the leader key");
+                    Ok(DiscoveryResult::Bootstrap)
+                } else {
                     // Another node won the race. The next lookup returns its address.
-                    false => Ok(DiscoveryResult::Nodes(Vec::new())),
+                    Ok(DiscoveryResult::Nodes(Vec::new()))
                 }
             }
             None => {

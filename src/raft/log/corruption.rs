@@ -47,9 +47,10 @@ impl CorruptPrefix {
         let is_covered = self.last.is_none_or(|last| {
             recorded.is_some_and(|it| last.index < it.index || position_of(&last) == it)
         });
-        match is_covered || mutants::is(Bug::NeededPrefixDiscarded) {
-            true => Ok(self),
-            false => Err(self.cause),
+        if is_covered || mutants::is(Bug::NeededPrefixDiscarded) {
+            Ok(self)
+        } else {
+            Err(self.cause)
         }
     }
 

@@ -214,19 +214,20 @@ impl DatabaseConfig {
 
     /// The sizes of the Raft log.
     pub(crate) fn log_options(&self) -> LogOptions {
-        match self.is_named {
+        if self.is_named {
             // Opening the log reads a whole segment into memory.
-            true => LogOptions {
+            LogOptions {
                 segment_bytes: self.log_segment_bytes.min(8 << 20),
                 batch_bytes_max: 256 << 10,
                 cache_bytes_max: 256 << 10,
                 preallocate_bytes: 32 << 10,
-            },
-            false => LogOptions {
+            }
+        } else {
+            LogOptions {
                 segment_bytes: self.log_segment_bytes,
                 cache_bytes_max: self.memory.log_cache_bytes(),
                 ..LogOptions::default()
-            },
+            }
         }
     }
 

@@ -352,9 +352,10 @@ impl State {
         let lane = self.lanes.get_mut(&key)?;
         lane.took_newest = !lane.took_newest;
         let is_next = |it: &(Key, oneshot::Sender<Turn>)| it.0 == key && !it.1.is_closed();
-        let next = match lane.took_newest {
-            true => self.waiting.iter().rposition(is_next),
-            false => self.waiting.iter().position(is_next),
+        let next = if lane.took_newest {
+            self.waiting.iter().rposition(is_next)
+        } else {
+            self.waiting.iter().position(is_next)
         };
         lane.is_busy = next.is_some();
         self.waiting.remove(next?).map(|(_, sender)| sender)

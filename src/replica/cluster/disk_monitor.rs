@@ -23,9 +23,10 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
             }
         }
         let is_ample = cluster.disk_space.limits().free_bytes > AMPLE_BYTES;
-        match cluster.options.is_named && is_ample {
-            true => Timer::NamedDiskSpace.wait().await,
-            false => Timer::DiskSpace.wait().await,
+        if cluster.options.is_named && is_ample {
+            Timer::NamedDiskSpace.wait().await
+        } else {
+            Timer::DiskSpace.wait().await
         }
     }
 }

@@ -163,13 +163,14 @@ async fn transfer_to(
     timeout: Duration,
 ) -> Result<(), StepDownError> {
     let disk = &cluster.health.disk;
-    let transferred = match disk.is_unresponsive() {
-        true => resign(cluster).await,
-        false => match transfer(cluster, name.as_deref(), timeout).await {
+    let transferred = if disk.is_unresponsive() {
+        resign(cluster).await
+    } else {
+        match transfer(cluster, name.as_deref(), timeout).await {
             // The in-flight proposal is waiting for this node's disk.
             Err(StepDownError::CatchUpTimeout) if disk.is_stalled() => resign(cluster).await,
             transferred => transferred,
-        },
+        }
     };
     match transferred? {
         leader if leader == cluster.membership.raft_id() => Err(StepDownError::Reelected),

@@ -28,9 +28,12 @@ pub(super) async fn listen_for_old_peers(
         WAIT_BEFORE_BOOTSTRAP
     };
     // Peers of the previous process dial again only when their connections have timed out.
-    let wait = || match endpoint.has_stray_packets() {
-        true => election_timeout + WAIT_AFTER_TIMEOUT,
-        false => wait,
+    let wait = || {
+        if endpoint.has_stray_packets() {
+            election_timeout + WAIT_AFTER_TIMEOUT
+        } else {
+            wait
+        }
     };
     let started = Instant::now();
     while endpoint.last_misdirected_dial().is_none() && started.elapsed() < wait() {

@@ -109,9 +109,10 @@ async fn confirm_feed(
 fn check_permission(replica: &Replica, consumer: &Consumer) -> Result<(), RequestError> {
     let is_denied = matches!(consumer, Consumer::Client(caller)
         if !replica.authorizer.permits(caller.as_ref(), &[Permission::Changes]));
-    match is_denied {
-        true => Err(RequestError::NotPermitted("changes".to_owned())),
-        false => Ok(()),
+    if is_denied {
+        Err(RequestError::NotPermitted("changes".to_owned()))
+    } else {
+        Ok(())
     }
 }
 

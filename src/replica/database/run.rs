@@ -33,9 +33,10 @@ impl Database {
                 RequestKind::Unified => request.program.has_write_keyword(),
             };
             let mut attempt = self.outcomes().begin(RequestClass::Read, request.timeout);
-            match is_write {
-                true => attempt.mark_as_write(),
-                false => attempt.may_wait = request.index_min > 0,
+            if is_write {
+                attempt.mark_as_write()
+            } else {
+                attempt.may_wait = request.index_min > 0
             }
             let is_local = match request.level {
                 Level::None => true,
@@ -43,9 +44,10 @@ impl Database {
                 Level::Linearizable => self.slot.health.disk.hung().is_none(),
                 Level::Strong | Level::Weak => false,
             };
-            let result = match is_local && !is_write {
-                true => self.run_here(request).await,
-                false => self.run_routed(&request).await,
+            let result = if is_local && !is_write {
+                self.run_here(request).await
+            } else {
+                self.run_routed(&request).await
             };
             attempt.finish(&result);
             result

@@ -349,11 +349,12 @@ impl Runner {
     /// Fails the remaining steps after a user has cancelled the request.
     fn cancel(&mut self, may_have_committed: bool) {
         self.fail(
-            match self.may_commit && (may_have_committed || !self.is_autocommit()) {
-                true => self.step_error(&RequestError::Unknown(
+            if self.may_commit && (may_have_committed || !self.is_autocommit()) {
+                self.step_error(&RequestError::Unknown(
                     "the request was cancelled".to_owned(),
-                )),
-                false => StepError::new(ErrorCode::CANCELLED, "the request was cancelled"),
+                ))
+            } else {
+                StepError::new(ErrorCode::CANCELLED, "the request was cancelled")
             },
         );
         self.complete_locally();

@@ -128,9 +128,12 @@ impl WriteForwarder {
         let body = Bytes::from(request.encode(version));
         // A large write would delay the others on the shared stream.
         let (response, version) = if body.len() > BODY_BYTES_MAX {
-            let body = |used| match used == version {
-                true => body,
-                false => request.encode(used).into(),
+            let body = |used| {
+                if used == version {
+                    body
+                } else {
+                    request.encode(used).into()
+                }
             };
             peer.request_with(C::KIND as u8, C::PRIORITY, body, timeout)
                 .await?

@@ -197,9 +197,10 @@ impl SettingsLeader {
         let reports = join_all(voters.map(|it| self.report_of(it))).await;
         let have_restarted = 2 * reports.iter().flatten().count() > reports.len()
             && !reports.iter().flatten().any(|it| it.has_seen_pragma);
-        match have_restarted {
-            true => self.commit(change, WRITE_TIMEOUT).await,
-            false => Ok(()),
+        if have_restarted {
+            self.commit(change, WRITE_TIMEOUT).await
+        } else {
+            Ok(())
         }
     }
 

@@ -23,13 +23,15 @@ pub(crate) async fn follow_flags(replica: Arc<Replica>) {
     loop {
         // An empty commit would make the archive treat an unused cluster as a conflicting timeline.
         // With an archive, the first write or the first consumer enables capture instead.
-        let started = match options.is_archived {
-            true => Ok(()),
-            false => request_webhook_start(&replica).await,
+        let started = if options.is_archived {
+            Ok(())
+        } else {
+            request_webhook_start(&replica).await
         };
-        let restored = match replica.settings_leader.awaits_foreign_keys() {
-            true => ask_leader(&replica, SettingsRequest::RestoreForeignKeys).await,
-            false => Ok(()),
+        let restored = if replica.settings_leader.awaits_foreign_keys() {
+            ask_leader(&replica, SettingsRequest::RestoreForeignKeys).await
+        } else {
+            Ok(())
         };
         let not_captured = match &started {
             Err(LeaderError::Rejected(error @ RequestError::NotCommitted(_))) => {

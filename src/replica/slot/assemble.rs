@@ -422,9 +422,10 @@ impl<'a> Assembly<'a> {
                 counters: Arc::clone(&self.slot.resources.counters),
             },
             heartbeat_interval: self.slot.options.heartbeat(),
-            window_bytes: match self.slot.options.is_named {
-                true => NAMED_WINDOW_BYTES,
-                false => WINDOW_BYTES,
+            window_bytes: if self.slot.options.is_named {
+                NAMED_WINDOW_BYTES
+            } else {
+                WINDOW_BYTES
             },
             lease: self.slot.options.election_timeout(),
             commit_notices: CommitNotices::new(
@@ -453,10 +454,11 @@ impl<'a> Assembly<'a> {
 
 fn sql_limits(options: &DatabaseConfig) -> Limits {
     let heap_bytes = heap_bytes_max().unwrap_or(u64::MAX);
-    let cache_bytes = match options.is_named {
+    let cache_bytes = if options.is_named {
         // The four caches of each open database take up to half of the heap.
-        true => (heap_bytes / 8 / options.memory.open_databases() as u64).min(2 << 20),
-        false => heap_bytes / CACHES_PER_HEAP,
+        (heap_bytes / 8 / options.memory.open_databases() as u64).min(2 << 20)
+    } else {
+        heap_bytes / CACHES_PER_HEAP
     };
     Limits {
         result_bytes_max: options.result_bytes_max,

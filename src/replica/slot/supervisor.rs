@@ -25,9 +25,10 @@ pub(super) async fn run(slot: Arc<Slot>, mut opened: Arc<Replica>) {
         let Some(cause) = health.failure() else {
             return;
         };
-        backoff = match health.is_reopening_planned() {
-            true => Duration::ZERO,
-            false => next_backoff(backoff, since.elapsed(), slot.options.reopen_backoff_max),
+        backoff = if health.is_reopening_planned() {
+            Duration::ZERO
+        } else {
+            next_backoff(backoff, since.elapsed(), slot.options.reopen_backoff_max)
         };
         opened = match reopen(&slot, opened, cause, backoff).await {
             Ok(Some(reopened)) => reopened,
@@ -97,9 +98,10 @@ async fn reopen(
 /// The pause doubles while the replica keeps failing. It soon exceeds the election timeout, so a
 /// leader with a bad disk is replaced.
 fn next_backoff(last: Duration, open_for: Duration, max: Duration) -> Duration {
-    match open_for < STABLE_AFTER {
-        true => (last * 2).max(BACKOFF_MIN).min(max),
-        false => BACKOFF_MIN.min(max),
+    if open_for < STABLE_AFTER {
+        (last * 2).max(BACKOFF_MIN).min(max)
+    } else {
+        BACKOFF_MIN.min(max)
     }
 }
 

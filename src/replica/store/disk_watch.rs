@@ -71,15 +71,17 @@ impl CallAges {
         let step = *disk.checkpoint_step.lock();
         let previous = std::mem::replace(&mut self.awaited_index, disk.awaited_index());
         if step.is_none() {
-            self.log_delay = match previous.is_some() && previous == self.awaited_index {
-                true => limit.min(self.log_delay + DISK_WATCH_INTERVAL),
-                false => self.log_delay.saturating_sub(DISK_WATCH_INTERVAL),
+            self.log_delay = if previous.is_some() && previous == self.awaited_index {
+                limit.min(self.log_delay + DISK_WATCH_INTERVAL)
+            } else {
+                self.log_delay.saturating_sub(DISK_WATCH_INTERVAL)
             };
         }
         // Earlier waits are not held against a disk that has recovered.
-        let log_delay = match is_stalled {
-            true => self.log_delay,
-            false => Duration::ZERO,
+        let log_delay = if is_stalled {
+            self.log_delay
+        } else {
+            Duration::ZERO
         };
         step.map_or(log_delay >= limit, |(started, wal_bytes)| {
             log_delay + started.elapsed() > limit + sync_time(wal_bytes)

@@ -85,13 +85,13 @@ pub(crate) fn describe_changes(old: &Membership, new: &Membership) -> Vec<String
         Some(format!("node {name} became a {role}"))
     });
     let gone = old.nodes().filter(|(id, _)| new.get_node(id).is_none());
-    let gone =
-        gone.map(
-            |(_, Member { name, .. })| match new.nodes().any(|(_, it)| it.name == *name) {
-                true => format!("node {name} was replaced by a new node of that name"),
-                false => format!("node {name} was removed"),
-            },
-        );
+    let gone = gone.map(|(_, Member { name, .. })| {
+        if new.nodes().any(|(_, it)| it.name == *name) {
+            format!("node {name} was replaced by a new node of that name")
+        } else {
+            format!("node {name} was removed")
+        }
+    });
     changed.chain(gone).collect()
 }
 

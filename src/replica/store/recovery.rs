@@ -165,9 +165,10 @@ fn recover_database(
     reply_cache.sync()?;
     settings.sync()?;
     let is_wake = options.is_named && !force_verify && applied == record.applied;
-    let (lock, hashes) = match is_wake && redo.is_recorded_by(&record)? {
-        true => redo.finish_unchanged(),
-        false => redo.finish(applied, fence.last_data, &encode_membership(&membership))?,
+    let (lock, hashes) = if is_wake && redo.is_recorded_by(&record)? {
+        redo.finish_unchanged()
+    } else {
+        redo.finish(applied, fence.last_data, &encode_membership(&membership))?
     };
     remove_installed(dir)?;
     Ok(Recovered {

@@ -235,9 +235,10 @@ impl Transactions {
             _ => 0,
         };
         for transaction in self.all() {
-            let growth_bytes_max = match transaction.idle() > Some(ABANDONED_AFTER) {
-                true => growth_bytes_max / ABANDONED_GROWTH_DIVISOR,
-                false => growth_bytes_max,
+            let growth_bytes_max = if transaction.idle() > Some(ABANDONED_AFTER) {
+                growth_bytes_max / ABANDONED_GROWTH_DIVISOR
+            } else {
+                growth_bytes_max
             };
             if !transaction.is_permitted() {
                 transaction.abort(revoked());

@@ -96,9 +96,10 @@ impl Waiters {
 
     /// Tells all waiters that the transaction may or may not have committed.
     pub(crate) fn report_unknown(&self, reason: &str) {
-        self.fail(&match mutants::is(Bug::UnknownReportedAsRejected) {
-            true => RequestError::NotCommitted(reason.to_owned()).into(),
-            false => RequestError::Unknown(reason.to_owned()).into(),
+        self.fail(&if mutants::is(Bug::UnknownReportedAsRejected) {
+            RequestError::NotCommitted(reason.to_owned()).into()
+        } else {
+            RequestError::Unknown(reason.to_owned()).into()
         });
     }
 }

@@ -239,9 +239,10 @@ impl WriteQueue {
         if is_full(&state.lanes) {
             state.lanes.evict_begin(client, &full());
         }
-        let reserved = match is_full(&state.lanes) {
-            true => Err(full()),
-            false => self.reserve(&mut state, client, request.weight()),
+        let reserved = if is_full(&state.lanes) {
+            Err(full())
+        } else {
+            self.reserve(&mut state, client, request.weight())
         };
         match reserved {
             Ok(permit) => {

@@ -494,9 +494,10 @@ impl Fields<'_> {
     }
 
     fn image(&mut self, table: &TableLayout) -> Option<RowImage> {
-        let rowid = match table.has_rowid {
-            true => Some(i64::from_le_bytes(self.array()?)),
-            false => None,
+        let rowid = if table.has_rowid {
+            Some(i64::from_le_bytes(self.array()?))
+        } else {
+            None
         };
         let values = table.columns.iter().map(|_| self.value());
         Some(RowImage {

@@ -25,9 +25,10 @@ impl Connections {
         Self {
             idle: Mutex::default(),
             schema_bytes: AtomicU64::new(0),
-            idle_bytes_max: match limits.is_heap_shared {
-                true => (limits.cache_bytes_max as u64).saturating_mul(2),
-                false => u64::MAX,
+            idle_bytes_max: if limits.is_heap_shared {
+                (limits.cache_bytes_max as u64).saturating_mul(2)
+            } else {
+                u64::MAX
             },
         }
     }

@@ -241,9 +241,10 @@ impl Running {
     /// How long another job may run, if at most `jobs_max` may run at a time.
     fn limit_within(self, jobs_max: usize) -> Option<TimeLimit> {
         let reserved = jobs_max.div_ceil(RESERVED_THREAD_RATIO).min(jobs_max - 1);
-        (self.all < jobs_max).then_some(match self.unlimited < jobs_max - reserved {
-            true => TimeLimit::Unlimited,
-            false => TimeLimit::TimeSlice,
+        (self.all < jobs_max).then_some(if self.unlimited < jobs_max - reserved {
+            TimeLimit::Unlimited
+        } else {
+            TimeLimit::TimeSlice
         })
     }
 

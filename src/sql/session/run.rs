@@ -76,9 +76,10 @@ impl<'a> Run<'a> {
     ) -> Self {
         let is_not_query = |step: &Step| step.keyword() != Keyword::Other;
         let paged_from =
-            match segment.paging == Paging::Off || connection_kind == ConnectionKind::Batch {
-                true => usize::MAX,
-                false => segment.steps.iter().rposition(is_not_query).unwrap_or(0),
+            if segment.paging == Paging::Off || connection_kind == ConnectionKind::Batch {
+                usize::MAX
+            } else {
+                segment.steps.iter().rposition(is_not_query).unwrap_or(0)
             };
         let mut space = executor.result_space();
         space.bytes_left = space.bytes_left.min(segment.result_bytes_max);
@@ -337,9 +338,10 @@ impl<'a> Run<'a> {
             return suspension::resume(self.executor, self.connection, page_bytes, &mut self.space);
         }
         let scope = Scope {
-            kind: match self.connection_kind != ConnectionKind::Reader && self.may_write() {
-                true => RequestKind::Unified,
-                false => RequestKind::Query,
+            kind: if self.connection_kind != ConnectionKind::Reader && self.may_write() {
+                RequestKind::Unified
+            } else {
+                RequestKind::Query
             },
             timeout: None,
             is_transaction: false,

@@ -68,9 +68,10 @@ fn compile_description(
 ) -> Result<Description, Failure> {
     executor.control.refresh_schema()?;
     let keyword = tokens::keyword(sql);
-    let mode = match keyword.is_control() {
-        true => Mode::Server,
-        false => Mode::Describe,
+    let mode = if keyword.is_control() {
+        Mode::Server
+    } else {
+        Mode::Describe
     };
     if alter_column(keyword, sql, 0).is_some() {
         return Ok(Description {

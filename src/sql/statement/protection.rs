@@ -108,9 +108,10 @@ impl ProtectionUpdater {
             };
         }
         self.watches_temp &= guard.has_used_temp.load(Ordering::Relaxed);
-        let temp = match self.watches_temp {
-            true => shadow_tables(connection, "temp")?,
-            false => ShadowTables::default(),
+        let temp = if self.watches_temp {
+            shadow_tables(connection, "temp")?
+        } else {
+            ShadowTables::default()
         };
         self.version = version;
         if self.due == Due::NextStatement {
@@ -139,9 +140,10 @@ impl ProtectionUpdater {
                 .is_some_and(|it| it.is_word(word))
         };
         let is_drop = is_word(0, "DROP") && !(foreign_keys && is_word(1, "TABLE"));
-        match is_drop || is_word(0, "PRAGMA") {
-            true => Ok(()),
-            false => Err(failure.clone()),
+        if is_drop || is_word(0, "PRAGMA") {
+            Ok(())
+        } else {
+            Err(failure.clone())
         }
     }
 

@@ -171,9 +171,10 @@ impl<'a> Search<'a> {
             }
             let (call, is_end) = self.events[at];
             if !is_end {
-                at = match self.try_next(call) {
-                    true => self.next[head],
-                    false => self.next[at],
+                at = if self.try_next(call) {
+                    self.next[head]
+                } else {
+                    self.next[at]
                 };
             } else if self.calls[call].ended == u64::MAX {
                 // All remaining operations have unknown outcomes and can be omitted.

@@ -28,9 +28,10 @@ pub fn write(actions: &[Action], journalled: Option<u64>) -> Value {
         statements.push(json!(["INSERT INTO journal(operation) VALUES(?)", id]));
     }
     for action in actions {
-        statements.extend(match action.is_read() {
-            true => vec![json!([format!("SELECT {}", column(action))])],
-            false => change(action),
+        statements.extend(if action.is_read() {
+            vec![json!([format!("SELECT {}", column(action))])]
+        } else {
+            change(action)
         });
     }
     json!(statements)
@@ -60,9 +61,10 @@ pub fn parse_write(
     }
     let mut results = results.iter();
     let mut next = || results.next().ok_or("a result is missing");
-    let position = match journalled {
-        true => Some(next()?["last_insert_id"].as_u64().ok_or("missing row ID")?),
-        false => None,
+    let position = if journalled {
+        Some(next()?["last_insert_id"].as_u64().ok_or("missing row ID")?)
+    } else {
+        None
     };
     let mut outputs = Vec::new();
     for action in actions {

@@ -148,9 +148,10 @@ impl Nemesis {
         let other = (node + 1 + self.random.below(self.cluster.size() - 1)) % self.cluster.size();
         match fault {
             Fault::CrashAll => {
-                let keep = match self.only_power {
-                    true => Keep::Nothing,
-                    false => self.random.pick(&Keep::ALL),
+                let keep = if self.only_power {
+                    Keep::Nothing
+                } else {
+                    self.random.pick(&Keep::ALL)
                 };
                 for node in self.cluster.running() {
                     self.crash(node, keep);

@@ -247,9 +247,10 @@ fn start_clients(
     random: &mut Random,
     until: Duration,
 ) -> Vec<tokio::task::JoinHandle<()>> {
-    let (pause_ms_max, transaction_clients) = match cluster.has_databases {
-        true => (1500, 0),
-        false => (random.pick(&[100, 300, 800]), TRANSACTION_CLIENTS),
+    let (pause_ms_max, transaction_clients) = if cluster.has_databases {
+        (1500, 0)
+    } else {
+        (random.pick(&[100, 300, 800]), TRANSACTION_CLIENTS)
     };
     let mut clients = Vec::new();
     for number in 0..CLIENTS {

@@ -304,9 +304,10 @@ impl Worker {
 
     /// Sends a queued write. Its outcome is known only if `wait` is set.
     fn queue(&mut self, id: u64, node: usize, wait: bool) -> CommitStatus {
-        let endpoint = match wait {
-            true => "/db/execute?queue&wait",
-            false => "/db/execute?queue",
+        let endpoint = if wait {
+            "/db/execute?queue&wait"
+        } else {
+            "/db/execute?queue"
         };
         let attempt = |commit_status| Attempt {
             key: id.to_string(),

@@ -100,9 +100,10 @@ impl Mounts {
         let of_program = |fault| matches!(fault, Fault::KillProgram | Fault::PauseProgram);
         let (mut free, mut writing) = (Vec::new(), Vec::new());
         for (index, writer) in self.writers.all.iter().enumerate() {
-            let target = match of_program(fault) {
-                true => index,
-                false => writer.mount,
+            let target = if of_program(fault) {
+                index
+            } else {
+                writer.mount
             };
             let mut active = self.faults.iter();
             if !active.any(|it| of_program(it.0) == of_program(fault) && it.1 == target) {

@@ -217,9 +217,10 @@ impl<'a> Nemesis<'a> {
         }
         let fault = self.random.pick(faults);
         let nodes = self.states.len();
-        let node = match fault.targets_leader() {
-            true => self.cluster.leader()?,
-            false => self.random.below(nodes),
+        let node = if fault.targets_leader() {
+            self.cluster.leader()?
+        } else {
+            self.random.below(nodes)
         };
         if fault.loses_data() && self.plan.schedule.has_databases() {
             // Replicas would rarely move if this waited for a moment without faults.

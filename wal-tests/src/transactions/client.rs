@@ -229,9 +229,10 @@ impl<T: Transport> Client<T> {
             let is_long = role == Role::Commit && self.random.chance(20);
             tokio::time::sleep(if is_long { soon * 200 } else { soon }).await;
         }
-        let reply = match is_in_doubt {
-            true => Reply::Unknown,
-            false => Reply::Skipped,
+        let reply = if is_in_doubt {
+            Reply::Unknown
+        } else {
+            Reply::Skipped
         };
         vec![reply; steps.len()]
     }
@@ -252,9 +253,10 @@ fn event(command: &Command, reply: &Reply, has_run: bool) -> Option<Event> {
             | Command::Overwrite(key, element)
             | Command::Violate(key, element)),
             _,
-        ) => Some(match has_run {
-            true => Event::Append(key, element),
-            false => Event::FailedAppend(key, element),
+        ) => Some(if has_run {
+            Event::Append(key, element)
+        } else {
+            Event::FailedAppend(key, element)
         }),
         (Command::Savepoint, _) if has_run => Some(Event::Savepoint),
         (Command::RollbackTo, _) if has_run => Some(Event::RollbackTo),

@@ -128,9 +128,10 @@ impl Generator<'_> {
         commit: &'static str,
         body: Vec<Command>,
     ) -> (&'static str, Script) {
-        let end = match self.random.chance(7) {
-            true => Command::Rollback,
-            false => Command::Commit(commit),
+        let end = if self.random.chance(7) {
+            Command::Rollback
+        } else {
+            Command::Commit(commit)
         };
         let mut requests = vec![vec![Command::Begin(begin)]];
         for command in body.into_iter().chain([end]) {

@@ -19,9 +19,10 @@ struct WritersOnly;
 
 impl CredentialStore for WritersOnly {
     fn check(&self, caller: &Credentials) -> PasswordCheck {
-        match self.permits(Some(caller), &[Permission::Execute]) {
-            true => PasswordCheck::Correct,
-            false => PasswordCheck::Wrong,
+        if self.permits(Some(caller), &[Permission::Execute]) {
+            PasswordCheck::Correct
+        } else {
+            PasswordCheck::Wrong
         }
     }
 

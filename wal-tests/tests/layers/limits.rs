@@ -448,15 +448,19 @@ fn large_response_is_encoded_in_small_chunks() {
             .collect();
         assert!(format.pretty || chunks.iter().all(|chunk| chunk.len() < 90 << 10));
         let parsed: serde_json::Value = serde_json::from_slice(&chunks.concat()).unwrap();
-        let cell = |result: usize, row: usize, name: &str| match format.associative {
-            true => &parsed["results"][result]["rows"][row][name],
-            false => &parsed["results"][result]["values"][row][0],
+        let cell = |result: usize, row: usize, name: &str| {
+            if format.associative {
+                &parsed["results"][result]["rows"][row][name]
+            } else {
+                &parsed["results"][result]["values"][row][0]
+            }
         };
         assert!((0..200).all(|row| *cell(0, row, &long_name) == row));
         assert!(*cell(2, 0, "v") == text);
-        let expected = match format.blob_array {
-            true => serde_json::json!(blob),
-            false => BASE64_STANDARD.encode(&blob).into(),
+        let expected = if format.blob_array {
+            serde_json::json!(blob)
+        } else {
+            BASE64_STANDARD.encode(&blob).into()
         };
         assert!(*cell(2, 1, "v") == expected, "{format:?}");
         assert_eq!(parsed["error"], "and an error");

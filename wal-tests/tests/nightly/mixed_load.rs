@@ -83,9 +83,10 @@ impl Caller {
             .random
             .pick(&["none", "weak", "linearizable", "strong"]);
         let id = self.random.below(ROWS);
-        let statement = match self.random.chance(50) {
-            true => json!(["SELECT * FROM t WHERE id = ?", id]),
-            false => json!(format!("SELECT * FROM t WHERE id >= {id} LIMIT 10")),
+        let statement = if self.random.chance(50) {
+            json!(["SELECT * FROM t WHERE id = ?", id])
+        } else {
+            json!(format!("SELECT * FROM t WHERE id >= {id} LIMIT 10"))
         };
         self.post(address, &format!("/db/query?level={level}"), &statement)
     }

@@ -61,9 +61,10 @@ fn wait_until_below(cluster: &mut ProcessCluster, bytes_max: u64) {
     let mib = cluster.wait("the nodes to release memory", |cluster| {
         let nodes = (0..cluster.size()).map(|node| usage(cluster, node).anonymous_bytes / MIB);
         let mib: Vec<u64> = nodes.collect();
-        match mib.iter().all(|mib| *mib < bytes_max / MIB) {
-            true => Ok(mib),
-            false => Err(format!("the nodes hold {mib:?} MiB")),
+        if mib.iter().all(|mib| *mib < bytes_max / MIB) {
+            Ok(mib)
+        } else {
+            Err(format!("the nodes hold {mib:?} MiB"))
         }
     });
     println!("the nodes hold {mib:?} MiB");

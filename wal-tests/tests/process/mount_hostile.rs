@@ -233,9 +233,10 @@ fn node_survives_a_schema_that_exceeds_its_memory() {
                     "{error}"
                 );
             }
-            match restarts {
-                true => assert_recovers(&mut cluster, &sound),
-                false => assert_replaceable(&mut cluster, &sound),
+            if restarts {
+                assert_recovers(&mut cluster, &sound)
+            } else {
+                assert_replaceable(&mut cluster, &sound)
             }
         }
     }

@@ -17,9 +17,10 @@ fn load(cluster: &ProcessCluster, node: usize, query: &str, body: &[u8]) -> Resu
     let (address, path) = (cluster.address(node), format!("/db/load?{query}"));
     let response = cluster.client().post(address, &path, "text/plain", body);
     let response = response.map_err(|error| error.to_string())?;
-    match response.status == 200 && !response.body.contains("\"error\"") {
-        true => Ok(()),
-        false => Err(response.body),
+    if response.status == 200 && !response.body.contains("\"error\"") {
+        Ok(())
+    } else {
+        Err(response.body)
     }
 }
 

@@ -80,10 +80,13 @@ impl Source {
                     .map_err(io::Error::other)
             }
             (_, Some(image)) => image.each_run(|run, _| out.write_all(run)),
-            (_, None) => match io::copy(&mut File::open(path)?, out)? == self.bytes {
-                true => Ok(()),
-                false => Err(io::ErrorKind::UnexpectedEof.into()),
-            },
+            (_, None) => {
+                if io::copy(&mut File::open(path)?, out)? == self.bytes {
+                    Ok(())
+                } else {
+                    Err(io::ErrorKind::UnexpectedEof.into())
+                }
+            }
         };
         written.map_err(|error| match &self.snapshot {
             Some(image) if image.pinned.is_revoked() => io::Error::other(REVOKED),

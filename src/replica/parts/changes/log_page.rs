@@ -48,9 +48,10 @@ impl Changes {
         let first = request.after.saturating_add(1);
         // Right after a snapshot is installed, the log may still end with uncommitted entries.
         let is_current = log.last() >= applied.applied;
-        let entries = match first <= upto && is_current {
-            true => read_intact(log, first, upto),
-            false => Ok(Vec::new()),
+        let entries = if first <= upto && is_current {
+            read_intact(log, first, upto)
+        } else {
+            Ok(Vec::new())
         };
         let entries = entries.map_err(|error| RequestError::Failed(error.to_string()))?;
         let mut page = LogPage {

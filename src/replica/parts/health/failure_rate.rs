@@ -62,9 +62,10 @@ impl FailureRate {
         );
         let remedy = "Act on that error and on the other failing checks. This check passes again \
                       when requests succeed.";
-        Some(match is_critical {
-            true => Problem::critical(cause, remedy),
-            false => Problem::warning(cause, remedy),
+        Some(if is_critical {
+            Problem::critical(cause, remedy)
+        } else {
+            Problem::warning(cause, remedy)
         })
     }
 

@@ -66,9 +66,10 @@ pub(super) fn unreachable(
     let since_contact = progress.and_then(|it| it.last_contact?.elapsed().ok());
     let contact = since_contact.map(|it| format!(" (last contact {} s ago)", it.as_secs()));
     // Removing a member needs a quorum.
-    let remedy = match has_quorum {
-        true => format!("run: wallaby members remove {name}"),
-        false => "see: wallaby help cluster".to_owned(),
+    let remedy = if has_quorum {
+        format!("run: wallaby members remove {name}")
+    } else {
+        "see: wallaby help cluster".to_owned()
     };
     Problem::warning(
         format!(

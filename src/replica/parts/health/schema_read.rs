@@ -55,9 +55,10 @@ pub(super) async fn monitor(monitor: &HealthMonitor) {
                 }
             }
         }
-        match cluster.options.is_named && failures == 0 {
-            true => Timer::NamedSchema.wait().await,
-            false => Timer::Health.wait().await,
+        if cluster.options.is_named && failures == 0 {
+            Timer::NamedSchema.wait().await
+        } else {
+            Timer::Health.wait().await
         }
     }
 }

@@ -53,9 +53,10 @@ fn record(link: &Link<'_>, rejection: &Rejection) -> String {
 
 async fn acquire(link: &Link<'_>, reclaims: bool) -> Result<MountLock, Disconnect> {
     let mounts = link.mounts;
-    match reclaims {
-        true => mounts.settings_leader.apply_flags().await?,
-        false => mounts.settings_leader.check_writable().await?,
+    if reclaims {
+        mounts.settings_leader.apply_flags().await?
+    } else {
+        mounts.settings_leader.check_writable().await?
     }
     let (grantee, granted) = oneshot::channel();
     if mounts.writes.lock_for_mount(link.client.key(), grantee)

@@ -16,9 +16,10 @@ pub(super) fn schema_changes<'a>(
     outcome: &BatchOutcome,
 ) {
     for change in &changes.recorded {
-        let kind = match change.is_destructive {
-            true => AuditKind::Destruction,
-            false => AuditKind::Definition,
+        let kind = if change.is_destructive {
+            AuditKind::Destruction
+        } else {
+            AuditKind::Definition
         };
         record(client(change.request), kind, &change.summary, outcome);
     }

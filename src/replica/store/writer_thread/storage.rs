@@ -110,9 +110,10 @@ impl<'a> Storage<'a> {
                 let cause = "a callback has panicked while a connection was closed";
                 self.context.health.fail(cause.to_owned());
             }
-            let close = match self.context.is_named {
-                true => Database::close_and_remove_wal,
-                false => Database::close,
+            let close = if self.context.is_named {
+                Database::close_and_remove_wal
+            } else {
+                Database::close
             };
             if self.context.health.failure().is_none()
                 && let Err(error) = close(database)

@@ -190,9 +190,10 @@ impl<'a> BtreePage<'a> {
             BtreeKind::TableInterior => None,
             _ => Some(number().ok_or_else(outside)?),
         };
-        let rowid = match self.kind.is_table() {
-            true => Some(number().ok_or_else(outside)?.cast_signed()),
-            false => None,
+        let rowid = if self.kind.is_table() {
+            Some(number().ok_or_else(outside)?.cast_signed())
+        } else {
+            None
         };
         let local_bytes = payload_bytes.map_or(0, |bytes| self.local_bytes(bytes));
         let local = at..at + local_bytes;

@@ -87,9 +87,10 @@ fn extracts_every_state_of_running_node() {
             &address,
             "INSERT INTO t(v) VALUES (hex(randomblob(20000)))",
         );
-        match dir.join("log").join(SEGMENT).exists() {
-            false => Ok(()),
-            true => Err("the segment still exists".to_owned()),
+        if dir.join("log").join(SEGMENT).exists() {
+            Err("the segment still exists".to_owned())
+        } else {
+            Ok(())
         }
     });
     assert_extracted(&dir, &client.snapshot(&address).unwrap());

@@ -89,9 +89,10 @@ impl Audited {
         let newest = "SELECT name, sql FROM main.sqlite_schema
             WHERE sql NOT NULL AND name NOT GLOB 'sqlite_*' ORDER BY rowid DESC LIMIT 1";
         let newest = query(&self.connection, newest).remove(0);
-        let ddl = match sql.starts_with("CREATE") {
-            true => text(&newest[1]),
-            false => sql.to_owned(),
+        let ddl = if sql.starts_with("CREATE") {
+            text(&newest[1])
+        } else {
+            sql.to_owned()
         };
         let insert = "INSERT INTO audit(name, operation, width, f0) VALUES ('', 'DDL', 0, ?1)";
         self.connection.execute(insert, [ddl]).unwrap();

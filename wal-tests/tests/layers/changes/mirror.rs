@@ -51,9 +51,10 @@ impl Table {
 
     /// Returns the expressions for the rowid and the columns, each with `prefix`.
     pub(super) fn fields(&self, prefix: &str) -> String {
-        let mut fields = match self.layout.has_rowid {
-            true => format!("{prefix}_rowid_"),
-            false => "NULL".to_owned(),
+        let mut fields = if self.layout.has_rowid {
+            format!("{prefix}_rowid_")
+        } else {
+            "NULL".to_owned()
         };
         for column in &self.layout.columns {
             fields += &format!(", {prefix}{}", quoted(column));

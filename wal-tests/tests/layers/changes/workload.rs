@@ -107,9 +107,10 @@ impl Workload {
         let parent = self.parent();
         let random = &mut self.random;
         let is_strict = random.chance(25);
-        let types: &[&str] = match is_strict {
-            true => &["INT", "REAL", "TEXT", "BLOB", "ANY"],
-            false => &["INTEGER", "REAL", "TEXT", "BLOB", "NUMERIC", ""],
+        let types: &[&str] = if is_strict {
+            &["INT", "REAL", "TEXT", "BLOB", "ANY"]
+        } else {
+            &["INTEGER", "REAL", "TEXT", "BLOB", "NUMERIC", ""]
         };
         let payload_types = [random.pick(types), random.pick(types)];
         let key_type = random.pick(&["INT", "REAL", "TEXT COLLATE NOCASE"]);
@@ -237,9 +238,10 @@ impl Workload {
 
     /// Returns a number below `limit`, or NULL in `percent` percent of the calls.
     fn nullable(&mut self, limit: usize, percent: u64) -> String {
-        match self.random.chance(percent) {
-            true => "NULL".to_owned(),
-            false => self.random.below(limit).to_string(),
+        if self.random.chance(percent) {
+            "NULL".to_owned()
+        } else {
+            self.random.below(limit).to_string()
         }
     }
 
@@ -265,9 +267,10 @@ impl Workload {
 
     fn insert(&mut self, table: usize, count: usize) -> String {
         let mut row = |_| {
-            let key = match self.random.chance(5) {
-                true => "NULL".to_owned(),
-                false => self.key(),
+            let key = if self.random.chance(5) {
+                "NULL".to_owned()
+            } else {
+                self.key()
             };
             self.row(table, &key)
         };
@@ -365,9 +368,10 @@ impl Workload {
             if !controls.is_empty() && self.random.chance(50) {
                 texts.push(self.random.pick(controls).to_owned());
             }
-            texts.push(match self.random.chance(6) {
-                true => self.migration(),
-                false => self.change(),
+            texts.push(if self.random.chance(6) {
+                self.migration()
+            } else {
+                self.change()
             });
         }
         texts

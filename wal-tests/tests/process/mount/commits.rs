@@ -185,9 +185,10 @@ fn open_transaction_survives_the_loss_of_any_node() {
         for node in [None, Some(0), Some(1), Some(2)] {
             let node = node.unwrap_or_else(|| cluster.wait_leader());
             assert_eq!(program.run(&format!("BEGIN; {INCREMENT}")), "");
-            match is_killed {
-                true => cluster.kill(node),
-                false => assert!(cluster.stop(node).success()),
+            if is_killed {
+                cluster.kill(node)
+            } else {
+                assert!(cluster.stop(node).success())
             }
             assert_eq!(program.run("COMMIT"), "");
             cluster.start_node(node);

@@ -77,9 +77,10 @@ fn compare(page_bytes: usize, shell: &dyn Fn(&Mount) -> SqliteShell) {
     let mut rejected = 0;
     for round in 0..rounds {
         let (mount, is_shell) = (random.below(2), random.chance(50));
-        let mut run = |sql: &str| match is_shell {
-            true => shells[mount].run(sql),
-            false => {
+        let mut run = |sql: &str| {
+            if is_shell {
+                shells[mount].run(sql)
+            } else {
                 let error = connections[mount].execute_batch(sql).err();
                 error.map(|error| error.to_string()).unwrap_or_default()
             }

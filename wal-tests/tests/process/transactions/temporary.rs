@@ -204,9 +204,10 @@ fn start_with_row() -> ProcessCluster {
 
 /// Returns the body of the response to a request that is sent to the follower.
 fn post(cluster: &ProcessCluster, path: &str, statements: &[&str]) -> String {
-    let (content_type, body) = match path.starts_with("/db/load") {
-        true => ("text/plain", statements.join(";\n") + ";"),
-        false => ("application/json", json!(statements).to_string()),
+    let (content_type, body) = if path.starts_with("/db/load") {
+        ("text/plain", statements.join(";\n") + ";")
+    } else {
+        ("application/json", json!(statements).to_string())
     };
     let response = client().post(cluster.address(1), path, content_type, body.as_bytes());
     response.unwrap().body
