@@ -65,7 +65,8 @@ pub(crate) fn connect(address: &str) -> Result<(Backend, ObjectClient, Path), Er
 
 fn s3(url: &Url) -> Result<AmazonS3Builder, url::ParseError> {
     let decode = |text| percent_decode_str(text).decode_utf8_lossy();
-    let (key, secret) = (decode(url.username()), url.password().map(decode));
+    let key = decode(url.username());
+    let secret = url.password().map(decode);
     let mut builder = providers::s3(secret.as_deref().map(|secret| (&*key, secret)));
     for (name, value) in url.query_pairs() {
         builder = match &*name {

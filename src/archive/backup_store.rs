@@ -237,7 +237,8 @@ impl BackupStore {
     fn write_label(&self, prefix: &str, label: &str) -> Result<(), Error> {
         let head = self.find(&self.prefixed(prefix), true)?;
         let version = head.map(|head| version(&head.meta)).unwrap_or_default();
-        let (path, text) = (self.label_path(prefix), format!("{label}\n{version}\n"));
+        let path = self.label_path(prefix);
+        let text = format!("{label}\n{version}\n");
         let put = self
             .objects
             .put_opts(&path, text.into(), PutOptions::default());
@@ -266,7 +267,8 @@ impl BackupStore {
     }
 
     fn sibling(&self, prefix: &str, suffix: &str) -> Path {
-        let (key, name) = (self.path.as_ref(), self.path.filename().unwrap_or_default());
+        let key = self.path.as_ref();
+        let name = self.path.filename().unwrap_or_default();
         let dir = &key[..key.len() - name.len()];
         // `join` would percent-encode the name, and `get` would not find the backup.
         Path::parse(format!("{dir}{prefix}{name}{suffix}")).expect("affixes are plain ASCII")

@@ -171,7 +171,8 @@ impl Batch {
             .transpose()
             .map_err(|it| Error::corrupt(key, &it))?;
         let cluster = ClusterId(fields.get_u128_le());
-        let (begin, last) = (fields.get_u64_le(), fields.get_u64_le());
+        let begin = fields.get_u64_le();
+        let last = fields.get_u64_le();
         let data = take_position(&mut fields);
         let hash = DatabaseHash(fields.get_u128_le());
         let time = CommitTime(fields.get_u64_le());
@@ -259,7 +260,8 @@ mod tests {
             index,
         };
         let data = Some(at(7));
-        let (hash, time) = (DatabaseHash(5), CommitTime(6));
+        let hash = DatabaseHash(5);
+        let time = CommitTime(6);
         let settings = Some(Settings {
             capture_index: Some(2),
             ..Settings::default()
@@ -282,7 +284,8 @@ mod tests {
 
     #[test]
     fn truncation_and_bit_flips_are_detected() {
-        let (name, bytes) = ("key", batch().encode());
+        let name = "key";
+        let bytes = batch().encode();
         for length in 0..bytes.len() {
             assert!(Batch::decode(name, &bytes[..length]).is_err());
         }

@@ -58,7 +58,8 @@ impl Store {
             results.collect::<Result<Vec<_>, Error>>()
         })?;
         // An unreadable label must not hide the others, but it may be why none matches.
-        let (mut found, mut failure) = (Vec::new(), Error::UnknownDatabase(name.to_owned()));
+        let mut found = Vec::new();
+        let mut failure = Error::UnknownDatabase(name.to_owned());
         for (id, label) in ids.iter().zip(labels.into_iter().flatten()) {
             match label {
                 Ok(Some(label)) if label == name => found.push(self.database(id)),
@@ -84,7 +85,8 @@ impl Store {
             Err(Error::Missing(_)) => return Ok(None),
             stored => stored?,
         };
-        let (key, mut text) = (self.display(&self.label_path()), String::new());
+        let key = self.display(&self.label_path());
+        let mut text = String::new();
         let read = decrypt(self.key.as_ref(), &*stored, &key)?.read_to_string(&mut text);
         read.map_err(|error| Error::reading(&key, error))?;
         let name = text.strip_prefix(LABEL_START);
@@ -99,7 +101,8 @@ impl Store {
     ///
     /// Returns [`Error::Store`] if the upload fails, and [`Error::File`] if encryption fails.
     pub fn create_label(&self, name: &str) -> Result<(), Error> {
-        let (path, text) = (self.label_path(), format!("{LABEL_START}{name}\n"));
+        let path = self.label_path();
+        let text = format!("{LABEL_START}{name}\n");
         match self.create_at(&path, self.encrypt(&path, text.as_bytes())?) {
             Err(Error::Exists(_)) => Ok(()),
             result => result,

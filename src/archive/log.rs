@@ -65,7 +65,8 @@ pub(crate) fn read_dated(store: &Store, name: Name) -> Result<(Batch, CommitTime
 
 /// Like [`read`], but returns `None` for an object that would take much memory.
 pub(crate) fn read_small(store: &Store, name: Name) -> Result<Option<Batch>, Error> {
-    let (mut start, mut bytes) = (store.read(name)?.0.take(SMALL_BYTES.into()), Vec::new());
+    let mut start = store.read(name)?.0.take(SMALL_BYTES.into());
+    let mut bytes = Vec::new();
     let read = start.read_to_end(&mut bytes);
     read.map_err(|error| Error::reading(&store.key_of(name), error))?;
     let is_small = start.limit() > 0 && Batch::peek_entries_bytes(&bytes) < Some(SMALL_BYTES);
@@ -96,7 +97,8 @@ pub fn segments(store: &Store, from: u64, to: u64) -> Result<Vec<Segment>, Error
 
 /// Determines where each object ends. Only log objects without a successor are downloaded.
 fn resolve(store: &Store, names: Vec<Name>) -> Result<Vec<Segment>, Error> {
-    let (mut segments, mut successor) = (Vec::with_capacity(names.len()), None);
+    let mut segments = Vec::with_capacity(names.len());
+    let mut successor = None;
     for name in names.into_iter().rev() {
         let mut last = Some(name.end());
         if let Name::Log { after, sequence } = name {

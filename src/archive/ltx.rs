@@ -200,7 +200,8 @@ pub fn read(
         each(page, &image)?;
     }
     // The index and the trailer, whose last eight bytes are the checksum itself.
-    let (mut rest, mut chunk) = (Vec::new(), vec![0; 64 << 10]);
+    let mut rest = Vec::new();
+    let mut chunk = vec![0; 64 << 10];
     loop {
         let bytes = from.read(&mut chunk)?;
         rest.extend_from_slice(&chunk[..bytes]);

@@ -109,7 +109,8 @@ impl Folder {
     pub(crate) fn parse(self, file: &str) -> Option<Name> {
         // Limited to 63 bits, so that arithmetic on an index cannot overflow.
         let number = |range| u64::try_from(i64::from_str_radix(file.get(range)?, 16).ok()?).ok();
-        let (first, last) = (number(0..16)?, number(17..33)?);
+        let first = number(0..16)?;
+        let last = number(17..33)?;
         let name = match self {
             Self::Log if file.get(16..17) == Some(".") => Name::Log {
                 after: first,
@@ -140,14 +141,17 @@ mod tests {
 
     #[test]
     fn names_round_trip_and_unrelated_files_are_ignored() {
-        let (after, last, sequence) = (0x1_0203, 0xab_cdef, 3);
+        let after = 0x1_0203;
+        let last = 0xab_cdef;
+        let sequence = 3;
         for name in [
             Name::Anchor(last),
             Name::Log { after, sequence },
             Name::Incremental { after, last },
             Name::Snapshot(last),
         ] {
-            let (folder, file) = (name.folder(), name.file());
+            let folder = name.folder();
+            let file = name.file();
             assert_eq!(folder.parse(&file), Some(name));
             assert_eq!(folder.parse(&file.to_uppercase()), None);
             assert_eq!(folder.parse(&format!("{file}.tmp")), None);

@@ -117,7 +117,8 @@ impl ResumableUpload {
         timeout: Duration,
         request: impl Fn() -> F,
     ) -> Result<T> {
-        let (started, mut backoff) = (Instant::now(), BACKOFF_MIN);
+        let started = Instant::now();
+        let mut backoff = BACKOFF_MIN;
         // The failure stays visible until this request succeeds or is cancelled.
         let mut failure;
         loop {
@@ -137,10 +138,13 @@ impl ResumableUpload {
 #[async_trait]
 impl MultipartUpload for ResumableUpload {
     fn put_part(&mut self, data: PutPayload) -> UploadPart {
-        let (upload, number) = (self.clone(), self.next);
+        let upload = self.clone();
+        let number = self.next;
         self.next += 1;
         Box::pin(async move {
-            let (store, path, id) = (&upload.store, &upload.path, &upload.id);
+            let store = &upload.store;
+            let path = &upload.path;
+            let id = &upload.id;
             let put = || store.put_part(path, id, number, data.clone());
             let part = upload.retry(PART_RETRY_TIMEOUT, put).await?;
             upload.completed.lock().await.insert(number, part);
@@ -157,7 +161,9 @@ impl MultipartUpload for ResumableUpload {
                 source: "a part of the multipart upload is missing".into(),
             });
         }
-        let (store, path, id) = (&self.store, &self.path, &self.id);
+        let store = &self.store;
+        let path = &self.path;
+        let id = &self.id;
         let complete = || store.complete_multipart(path, id, parts.clone());
         self.retry(COMPLETION_RETRY_TIMEOUT, complete).await
     }

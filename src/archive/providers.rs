@@ -112,7 +112,8 @@ fn with_profile(
 /// The settings in the INI sections with these headings. A missing file has none.
 fn section(file: &Path, headings: &[&str]) -> HashMap<String, String> {
     let text = fs::read_to_string(file).unwrap_or_default();
-    let (mut found, mut is_selected) = (HashMap::new(), false);
+    let mut found = HashMap::new();
+    let mut is_selected = false;
     for line in text.lines() {
         if let Some(heading) = line.trim().strip_prefix('[') {
             let heading = heading.split(']').next().unwrap_or_default();

@@ -140,7 +140,9 @@ impl Replay<'_> {
     }
 
     fn gap(&self, store: &Store, state: &State) -> Error {
-        let (id, index, time) = (store.timeline(), state.index, timestamp::text(state.time));
+        let id = store.timeline();
+        let index = state.index;
+        let time = timestamp::text(state.time);
         self.out_of_reach(&format!(
             "timeline {id} has a gap after index {index} ({time}); --timeline {id} --index {index} \
              restores the last state before the gap"
@@ -227,7 +229,8 @@ impl Database {
     }
 
     fn check_hash(&self, key: &str) -> Result<(), Error> {
-        let (found, State { index, hash, .. }) = (self.pages.hash(), self.state);
+        let found = self.pages.hash();
+        let State { index, hash, .. } = self.state;
         if found == hash {
             return Ok(());
         }

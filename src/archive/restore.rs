@@ -77,7 +77,8 @@ pub fn restore(
             .iter()
             .map(|(.., defect)| format!("{defect}; the same data was restored from other objects")),
     );
-    let (state, bytes) = (database.state, database.pages.bytes());
+    let state = database.state;
+    let bytes = database.pages.bytes();
     database.pages.finish(file)?;
     Ok(Restored {
         timeline: timeline.id(),

@@ -50,7 +50,8 @@ pub fn expire(catalog: &Catalog, timeline: &Timeline, retention: Retention) -> R
         .map(|record| Duration::from_secs(record.retention_seconds))
         .fold(retention.period, Duration::max);
     // The snapshots that are old enough to start the window, newest first.
-    let (mut age, mut candidates) = (Age::default(), Vec::new());
+    let mut age = Age::default();
+    let mut candidates = Vec::new();
     for holder in &lineage {
         let snapshots = holder
             .store

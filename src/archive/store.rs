@@ -218,7 +218,8 @@ impl Store {
     /// Returns [`Error::Store`] if the listing fails or times out, and [`Error::Obsolete`] if it
     /// finds a log object from before 0.2.0.
     pub fn list(&self, folder: Folder, starts: Range<u64>) -> Result<Vec<Name>, Error> {
-        let (objects, path) = (&self.client.objects, self.folder_path(folder));
+        let objects = &self.client.objects;
+        let path = self.folder_path(folder);
         let listed = if starts.start == 0 || folder == Folder::Snapshots {
             objects.list(Some(&path))
         } else {
@@ -236,7 +237,8 @@ impl Store {
         // Directories list in any order. Some object stores are unordered within a result page, so
         // the listing stops only after a whole page beyond the range.
         let is_sorted = !matches!(self.client.backend, Backend::Directory(_));
-        let (end, mut beyond) = (starts.end, 0);
+        let end = starts.end;
+        let mut beyond = 0;
         let names = names.try_take_while(move |name| {
             beyond = if name.start() < end { 0 } else { beyond + 1 };
             std::future::ready(Ok(!is_sorted || beyond <= LIST_PAGE_KEYS))
@@ -375,7 +377,8 @@ impl Store {
         if self.head_at(path)?.is_some() {
             return Err(Error::Exists(self.display(path)));
         }
-        let (objects, payload) = (&self.client.objects, PutPayload::from(bytes));
+        let objects = &self.client.objects;
+        let payload = PutPayload::from(bytes);
         let created = self.request(path, async {
             match objects
                 .put_opts(path, payload.clone(), PutMode::Create.into())

@@ -89,7 +89,8 @@ fn resolve_time<'a>(
             "{time} is before the recovery window; {SEE_LIST}"
         )));
     };
-    let (timeline, covered) = (runs[*number].timeline, text(best.time));
+    let timeline = runs[*number].timeline;
+    let covered = text(best.time);
     let flags =
         |number: usize, index| format!("--timeline {} --index {index}", runs[number].timeline.id());
     let gap = || {
@@ -191,11 +192,9 @@ fn runs<'a>(catalog: &'a Catalog, newest: &'a Timeline, head: u64) -> Vec<Run<'a
 
 impl Run<'_> {
     fn search(&self, target: CommitTime) -> Result<Option<Candidate>, Error> {
-        let (store, start, end) = (
-            &self.timeline.store,
-            *self.indexes.start(),
-            *self.indexes.end(),
-        );
+        let store = &self.timeline.store;
+        let start = *self.indexes.start();
+        let end = *self.indexes.end();
         // Snapshots narrow the range first, because the log can have millions of objects.
         let snapshots = store.list(Folder::Snapshots, start..end + 1)?;
         let anchors = snapshots.iter().map(|name| Name::Anchor(name.end()));
@@ -216,7 +215,8 @@ impl Run<'_> {
         mut names: Vec<Name>,
         target: CommitTime,
     ) -> Result<(Option<u64>, Option<u64>), Error> {
-        let (mut before, mut after) = (None, None);
+        let mut before = None;
+        let mut after = None;
         while !names.is_empty() {
             let middle = names.len() / 2;
             let name = names.remove(middle);
@@ -242,7 +242,8 @@ impl Run<'_> {
         listed_to: u64,
         target: CommitTime,
     ) -> Result<Option<Candidate>, Error> {
-        let (mut best, mut reached) = (None::<Candidate>, None);
+        let mut best = None::<Candidate>;
+        let mut reached = None;
         for segment in segments {
             let read = catch_defect(log::read_dated(&self.timeline.store, segment.name))?;
             let Ok((batch, stored_at)) = read else {
@@ -252,7 +253,8 @@ impl Run<'_> {
             for state in
                 states.filter(|it| self.indexes.contains(&it.index) && Some(it.index) > reached)
             {
-                let (index, time) = (state.index, corrected(state.time, stored_at));
+                let index = state.index;
+                let time = corrected(state.time, stored_at);
                 if time > target {
                     if index == batch.begin.index {
                         return Ok(best.map(|best| Candidate {
@@ -262,7 +264,8 @@ impl Run<'_> {
                     }
                     let is_doubtful = target.0.saturating_sub(stored_at.0) > SKEW_WARNING_US
                         || is_far_ahead(time, now());
-                    let (index, next) = (index - 1, Next::Commit { is_doubtful });
+                    let index = index - 1;
+                    let next = Next::Commit { is_doubtful };
                     return Ok(best.map(|best| Candidate {
                         index,
                         next,

@@ -104,7 +104,8 @@ impl History {
             let mut delta = DeltaWriter::new(header, Encoding::Zstd);
             let pages = (1..).zip(&self.pages);
             for (page, image) in pages.filter(|(page, _)| chunks == 1 || *page == number) {
-                let (old, page) = (&before[page as usize - 1], PageNumber::new(page).unwrap());
+                let old = &before[page as usize - 1];
+                let page = PageNumber::new(page).unwrap();
                 // The first chunk has a full image, and the second a patch.
                 match number {
                     1 => delta.push(page, image),
@@ -267,7 +268,8 @@ fn states_after_a_gap_are_not_restorable() {
 #[test]
 fn entries_of_another_cluster_are_rejected() {
     let mut history = History::new();
-    let (cluster, state) = (history.state.cluster, history.state);
+    let cluster = history.state.cluster;
+    let state = history.state;
     history.state = State::at(ClusterId(8), 1, state.data(), state.hash, state.time);
     let foreign = history.commit(1, 2_000_000, true);
     history.archive_each(foreign);

@@ -77,7 +77,8 @@ impl EmbeddedAnchor {
 
     /// `None` if the anchor was written with another key, or in an unknown format.
     fn state(&self, store: &Store) -> Option<State> {
-        let (object, mut bytes) = (store.display(&path(store)), Vec::new());
+        let object = store.display(&path(store));
+        let mut bytes = Vec::new();
         let stored = BASE64_STANDARD.decode(&self.0).ok()?;
         let mut reader = decrypt(store.key.as_ref(), &*stored, &object).ok()?;
         reader.read_to_end(&mut bytes).ok()?;

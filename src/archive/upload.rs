@@ -41,7 +41,8 @@ impl<'a> Upload<'a> {
         bytes: u64,
         time: SystemTime,
     ) -> Result<Self, Error> {
-        let (client, path) = (&store.client, store.path(name));
+        let client = &store.client;
+        let path = store.path(name);
         let time_key = match client.backend {
             Backend::Azure => Some("litestreamtimestamp"),
             Backend::Gcs | Backend::S3 => Some("litestream-timestamp"),

@@ -165,7 +165,8 @@ struct Survey<'a> {
 
 impl Survey<'_> {
     fn run(&mut self) -> Result<(), Error> {
-        let (store, start) = (&self.timeline.store, self.timeline.window_start());
+        let store = &self.timeline.store;
+        let start = self.timeline.window_start();
         let listed = store.list(Folder::Snapshots, start..self.end + 1)?;
         let mut snapshots: BTreeSet<u64> = listed.into_iter().map(Name::end).collect();
         snapshots.extend(self.timeline.tagged(TagKind::WindowStart));
@@ -198,7 +199,8 @@ impl Survey<'_> {
     }
 
     fn check_snapshot(&self, index: u64) -> Result<(), Error> {
-        let (store, name) = (&self.timeline.store, Name::Snapshot(index));
+        let store = &self.timeline.store;
+        let name = Name::Snapshot(index);
         if self.depth == Depth::Content || store.size(name)? <= Some(HEADER_BYTES as u64) {
             PageFile::check(store, name)?;
         }
@@ -236,7 +238,8 @@ impl Survey<'_> {
 
     /// Drops the objects that fail their check, and records them as defects.
     fn readable(&mut self, objects: &[Segment]) -> Result<Vec<Segment>, Error> {
-        let (store, depth) = (&self.timeline.store, self.depth);
+        let store = &self.timeline.store;
+        let depth = self.depth;
         let turn = Mutex::new(());
         let check_all = |chunk: &[Segment]| -> Result<Vec<_>, Error> {
             let wanted = chunk

@@ -65,7 +65,8 @@ pub(crate) fn normalise(
     let is_mount = command.get_name() == "mount";
     let mut normalised = vec![OsString::from(command.get_name())];
     let mut positional = Vec::new();
-    let (mut has_mount_point, mut action) = (false, None);
+    let mut has_mount_point = false;
+    let mut action = None;
     while let Some(argument) = rest.next() {
         let text = argument.to_string_lossy().into_owned();
         if text == "--" {

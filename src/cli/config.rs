@@ -148,7 +148,8 @@ fn check(flags: &ServeFlags) -> Result<(), ConfigError> {
     check_limits(flags)?;
     check_timeouts(flags)?;
     flags.timing.check()?;
-    let (has_join, has_bootstrap_expect) = (!flags.join.is_empty(), flags.bootstrap_expect > 0);
+    let has_join = !flags.join.is_empty();
+    let has_bootstrap_expect = flags.bootstrap_expect > 0;
     let is_voter = !flags.member.raft_non_voter;
     flags.discovery.check(&RelatedFlags {
         has_join,
@@ -276,7 +277,8 @@ fn check_limits(flags: &ServeFlags) -> Result<(), ConfigError> {
     check_range("snapshot-wal-max", flags.snapshot_wal_max, 1 << 20, 1 << 40)?;
     check_range("scrub-rate", flags.scrub_rate, 0, 1 << 40)?;
     check_range("log-segment", flags.log_segment, 1 << 20, 1 << 30)?;
-    let (capacity, batch) = (flags.write_queue_capacity, flags.write_queue_batch_size);
+    let capacity = flags.write_queue_capacity;
+    let batch = flags.write_queue_batch_size;
     check_range("write-queue-capacity", capacity as u64, 1, 1 << 20)?;
     check_range("write-queue-batch-size", batch as u64, 1, 4096)?;
     check_range("bootstrap-expect", flags.bootstrap_expect, 0, 99)?;
@@ -301,7 +303,8 @@ fn check_timeouts(flags: &ServeFlags) -> Result<(), ConfigError> {
         let range = Duration::from_millis(min_ms)..=Duration::from_millis(max_ms);
         value.map_or(Ok(()), |value| check_duration(flag, value, range))
     };
-    let (heartbeat, election) = (flags.raft_heartbeat_timeout, flags.raft_election_timeout);
+    let heartbeat = flags.raft_heartbeat_timeout;
+    let election = flags.raft_election_timeout;
     check(
         "cluster-connect-timeout",
         Some(flags.cluster_connect_timeout),
@@ -392,7 +395,8 @@ mod tests {
         let config = config(&["data"]).unwrap();
         assert_eq!(config.http_addr, "localhost:4001");
         assert_eq!(config.host.database.checkpoint_wal_bytes, 32 << 20);
-        let (raft_addr, http_addr) = ("localhost:4002".to_owned(), "localhost:4001".to_owned());
+        let raft_addr = "localhost:4002".to_owned();
+        let http_addr = "localhost:4001".to_owned();
         // These follow the memory of the machine.
         let expected = HostConfig {
             memory: config.host.memory,

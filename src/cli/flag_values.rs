@@ -39,7 +39,8 @@ pub(crate) fn parse_long_duration(text: &str) -> Result<Duration, DurationError>
         text: text.to_owned(),
         examples: "30d, 1d12h or 90m",
     };
-    let (mut total, mut rest) = (Duration::ZERO, text);
+    let mut total = Duration::ZERO;
+    let mut rest = text;
     for (unit, hours) in [('w', 168), ('d', 24)] {
         if let Some((count, after)) = rest.split_once(unit) {
             count.parse::<f64>().map_err(|_| malformed())?;

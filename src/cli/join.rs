@@ -98,7 +98,8 @@ pub(crate) fn add_urls(host: &mut HostConfig, urls: &[String], ca_file: Option<P
 impl Targets {
     /// Queries all URLs concurrently. Blocks, and succeeds if at least one responds.
     fn resolve(&self) -> Result<Vec<String>, JoinError> {
-        let (mut found, mut failures) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut failures = Vec::new();
         std::thread::scope(|scope| {
             let lookups = self
                 .urls

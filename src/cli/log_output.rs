@@ -102,7 +102,8 @@ fn run() {
     loop {
         let waited = QUEUED.wait_while(lock(), |queue| queue.finished == queue.queued);
         let mut queue = waited.unwrap_or_else(PoisonError::into_inner);
-        let (text, goal) = (std::mem::take(&mut queue.text), queue.queued);
+        let text = std::mem::take(&mut queue.text);
+        let goal = queue.queued;
         drop(queue);
         let is_written = io::stderr().write_all(&text).is_ok();
         let lines = if is_written {

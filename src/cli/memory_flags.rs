@@ -71,7 +71,8 @@ impl MemoryFlags {
         http.body_bytes_total_max = self.http_max_bodies.unwrap_or(bodies_bytes);
         http.connections_max = self.http_max_connections.unwrap_or(memory.connections());
 
-        let (body, bodies) = (http.body_bytes_max as u64, http.body_bytes_total_max as u64);
+        let body = http.body_bytes_max as u64;
+        let bodies = http.body_bytes_total_max as u64;
         for (flag, value, min, max) in [
             (
                 "db-max-ro-conns",

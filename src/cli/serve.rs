@@ -209,7 +209,8 @@ async fn serve(
     };
     let maintenance = Maintenance::start(database, config.maintenance);
     let background = stores.start(database, &operations);
-    let (signalled, failed) = (stop_signal()?, host.clone());
+    let signalled = stop_signal()?;
+    let failed = host.clone();
     let log_monitor = log_output::monitor(database.clone());
     let stopped_at = Arc::new(OnceLock::new());
     let stopping = Arc::clone(&stopped_at);
@@ -254,7 +255,8 @@ async fn serve(
 fn reports(discovery: Option<Discovery>, webhook: Option<&Webhook>) -> Vec<Report> {
     let disco = discovery.map(|discovery| Report::new("disco", move || discovery.status()));
     let cdc = webhook.map(|webhook| {
-        let (status, counts) = (webhook.stats(), webhook.stats());
+        let status = webhook.stats();
+        let counts = webhook.stats();
         Report::new("cdc", move || status.status()).with_counts(move || counts.counts())
     });
     let optional = disco.into_iter().chain(cdc);

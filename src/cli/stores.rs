@@ -81,7 +81,8 @@ impl Stores {
         if let Some((_, options)) = &self.archive {
             host.databases.deleted_retention = options.retention.period;
         }
-        let (own, source) = (self.archive.clone(), self.source.take());
+        let own = self.archive.clone();
+        let source = self.source.take();
         let operations = Arc::new(DatabaseOperations::new(
             own,
             source,

@@ -41,7 +41,8 @@ impl TransactionFlags {
         ] {
             check_duration(flag, timeout, TIMEOUT_MIN..=TIMEOUT_MAX)?;
         }
-        let (waiters, readers) = (self.transaction_max_waiters, self.transaction_max_readers);
+        let waiters = self.transaction_max_waiters;
+        let readers = self.transaction_max_readers;
         check_range("transaction-max-waiters", waiters as u64, 1, 1 << 20)?;
         check_range("transaction-max-readers", readers as u64, 1, 4096)?;
         Ok(TransactionLimits {

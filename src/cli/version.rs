@@ -8,12 +8,11 @@ use std::io::Write;
 ///
 /// When stdout cannot be written.
 pub(crate) fn run() -> std::io::Result<()> {
-    let (version, sqlite) = (env!("CARGO_PKG_VERSION"), pages::library_version());
+    let version = env!("CARGO_PKG_VERSION");
+    let sqlite = pages::library_version();
     let commit = option_env!("WALLABY_COMMIT").unwrap_or("unknown");
-    let (protocol, log) = (
-        transport::VersionRange::SUPPORTED.newest().0,
-        raft::log::VERSION,
-    );
+    let protocol = transport::VersionRange::SUPPORTED.newest().0;
+    let log = raft::log::VERSION;
     let delta = wal::DELTA_VERSION;
     let text = format!(
         "wallaby {version}\ncommit {commit}\nsqlite {sqlite}\nopenraft {OPENRAFT_VERSION}\n\

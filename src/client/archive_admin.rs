@@ -143,7 +143,8 @@ fn acknowledge(catalog: &Catalog, timeline: &Timeline) -> Result<(), ClientError
 }
 
 fn snapshot(timeline: &Timeline, timeout: Duration) -> Result<(), ClientError> {
-    let (store, started) = (&timeline.store, Instant::now());
+    let store = &timeline.store;
+    let started = Instant::now();
     let index = timeline.head.map_or(0, |head| head.index);
     Tag::create(store, index, TagKind::SnapshotRequest)?;
     let name = with_spinner(|progress| {

@@ -96,7 +96,8 @@ pub(crate) fn save(
     partial.push(".part");
     let partial = PathBuf::from(partial);
     let bar = transfer::bar(None);
-    let (to, progress) = (partial.clone(), bar.clone());
+    let to = partial.clone();
+    let progress = bar.clone();
     let download = cluster.download(path, move |response| {
         let position = last_commit(&response);
         Ok((write(&to, &progress, response)?, position))
@@ -106,7 +107,8 @@ pub(crate) fn save(
         let (written, position) = response.content;
         let bytes = written.map_err(ClientError::file(&partial))?;
         fs::rename(&partial, file).map_err(ClientError::file(file))?;
-        let (file, node) = (file.display().to_string(), response.node);
+        let file = file.display().to_string();
+        let node = response.node;
         let mut summary = format!("Wrote {file}: backup from {node}, {bytes} bytes");
         let mut json = json!({ "file": file, "node": node, "bytes": bytes });
         if let Some((index, position)) = position {

@@ -255,7 +255,9 @@ impl Cluster {
         // Set once a write may have taken effect. It takes precedence over later failures.
         let mut unknown_outcome = None;
         loop {
-            let (mut failures, mut unavailable, mut is_interrupted) = (Vec::new(), None, false);
+            let mut failures = Vec::new();
+            let mut unavailable = None;
+            let mut is_interrupted = false;
             let count = self.nodes.borrow().len();
             for _ in 0..count {
                 let url = self.node();

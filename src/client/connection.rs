@@ -118,8 +118,10 @@ impl Connection {
         T: Send + 'static,
         R: Fn(Response<Body>) -> Result<T, ureq::Error> + Send + 'static,
     {
-        let (node, request) = (node.to_owned(), request.clone());
-        let (agent, headers) = (self.agent.borrow().clone(), self.headers.clone());
+        let node = node.to_owned();
+        let request = request.clone();
+        let agent = self.agent.borrow().clone();
+        let headers = self.headers.clone();
         let (done, result) = mpsc::channel();
         thread::spawn(move || {
             let attempt = match request.send(&agent, &node, &headers) {

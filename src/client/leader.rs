@@ -40,7 +40,8 @@ pub fn run(flags: &LeaderFlags) -> Result<(), ClientError> {
         cluster.send_json(Method::POST, "/leader?wait", &successor)?;
     }
     let leader = cluster.json("/leader")?;
-    let (name, address) = (text(&leader["id"]), text(&leader["api_addr"]));
+    let name = text(&leader["id"]);
+    let address = text(&leader["api_addr"]);
     report(format_args!("{name} at {address}"), &leader);
     Ok(())
 }

@@ -85,7 +85,8 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
         };
         let restored = restore_to_file(&catalog, timeline, target, file)?;
         for setting in Setting::on_in(&restored) {
-            let (name, command) = (setting.name, setting.command);
+            let name = setting.name;
+            let command = setting.command;
             print_line(format_args!(
                 "{name} was on; after loading this file, run `{command}`"
             ));
@@ -193,7 +194,8 @@ impl Setting {
         if status.is_ok_and(|is_on| is_on == true) {
             return Ok(());
         }
-        let (name, command) = (self.name, self.command);
+        let name = self.name;
+        let command = self.command;
         let cause = match cluster.post_idempotent(self.path, &json!(self.statements)) {
             Ok(reply) => reply["error"].as_str().map(str::to_owned),
             Err(error) => Some(error.to_string()),

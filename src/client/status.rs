@@ -32,11 +32,13 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
     let cluster = Cluster::new(&flags.cluster)?;
     // The target is the leader's index when first seen. Under load the leader keeps advancing, so
     // followers would rarely match its current index.
-    let (mut target, started) = (None, Instant::now());
+    let mut target = None;
+    let started = Instant::now();
     let status = loop {
         let status = Status::fetch(&cluster);
         let is_final = status.as_ref().is_ok_and(|status| {
-            let (members, health) = (&status.members, &status.health);
+            let members = &status.members;
+            let health = &status.health;
             let leader = members.iter().find(|member| member["leader"] == true);
             target = target.or_else(|| leader.and_then(index));
             let has_caught_up = target.is_some() && members.iter().all(|it| index(it) >= target);
@@ -233,7 +235,8 @@ fn mounts(mounts: &Value) -> Option<String> {
         let [name, address, state, lease] =
             ["name", "address", "state", "lease"].map(|key| text(&mount[key]));
         let lock = (mount["write_lock"] == true).then(|| "held".to_owned());
-        let (state, lock) = (state.replace('_', " "), lock.unwrap_or_default());
+        let state = state.replace('_', " ");
+        let lock = lock.unwrap_or_default();
         [name, address, state, lag(mount), lock, lease]
     });
     Some(table(&headers, rows))

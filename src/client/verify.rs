@@ -35,7 +35,8 @@ pub struct VerifyFlags {
 /// # Errors
 /// The trial restore failed, or the recovery window has a defect.
 pub fn run(flags: &VerifyFlags) -> Result<(), ClientError> {
-    let (target, id) = (flags.point.target()?, flags.point.source.id());
+    let target = flags.point.target()?;
+    let id = flags.point.source.id();
     let database = flags.database.as_deref();
     let catalog = flags.point.source.open(&flags.archive, database)?;
     let directory = flags.point.scratch_dir()?;

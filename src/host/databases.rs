@@ -87,7 +87,8 @@ impl Databases {
         slots: &Arc<Slots>,
         default: &Database,
     ) -> Self {
-        let (catalog, tasks) = (Catalog::default(), default.group().new_tasks());
+        let catalog = Catalog::default();
+        let tasks = default.group().new_tasks();
         let nodes = Nodes::new(default, &resources.endpoint);
         let replicas = Replicas::new(config, &nodes.own, resources, slots, &catalog, &tasks);
         let scratch = replicas.directory.scratch();
@@ -168,11 +169,13 @@ impl Databases {
     /// Wakes the database if this node is to serve it, and otherwise names the nodes that are.
     pub fn locate(&self, uuid: DatabaseUuid) -> BoxFuture<'_, Result<Location>> {
         Box::pin(async move {
-            let (context, own) = (&self.0, &self.0.nodes.own);
+            let context = &self.0;
+            let own = &self.0.nodes.own;
             if let Some(reason) = context.default.group().removal_reason() {
                 return Err(DatabaseError::Unavailable(reason));
             }
-            let (record, mut failure) = (self.founded(uuid).await?, None);
+            let record = self.founded(uuid).await?;
+            let mut failure = None;
             if self.should_serve(&record) {
                 match waking::wake(context, &record, Purpose::Client).await {
                     Ok(guard)
@@ -185,7 +188,8 @@ impl Databases {
                     woken => failure = woken.err(),
                 }
             }
-            let (record, nodes) = (self.founded(uuid).await?, context.nodes.list());
+            let record = self.founded(uuid).await?;
+            let nodes = context.nodes.list();
             let mut others: Vec<String> =
                 record.holders().filter(|it| *it != own).cloned().collect();
             nodes.sort_by_preference(uuid, &mut others);
@@ -283,7 +287,8 @@ impl Databases {
         let has_ended = |records: &Records| records.by_uuid.get(&record.uuid).is_none_or(has_ended);
         let mut changes = self.0.catalog.0.subscribe();
         drop(tokio::time::timeout(timeout, changes.wait_for(has_ended)).await);
-        let (name, state) = (&record.name, record.state().name());
+        let name = &record.name;
+        let state = record.state().name();
         match self.0.catalog.by_uuid(record.uuid) {
             Some(record) if record.source.is_none() => Ok(record),
             Some(_) => Err(DatabaseError::Pending(format!(

@@ -59,7 +59,8 @@ impl Host {
     }
 
     async fn start(config: &Arc<HostConfig>) -> Result<Self, Error> {
-        let (slots, health) = (Arc::<Slots>::default(), Arc::<HostHealth>::default());
+        let slots = Arc::<Slots>::default();
+        let health = Arc::<HostHealth>::default();
         let threads = Threads::start(config, &slots, &health)?;
         let runtime = threads.runtime.handle().clone();
         let opening = open_default(Arc::clone(config), Arc::clone(&slots), health);
@@ -127,7 +128,8 @@ impl Host {
         id: DatabaseId,
         config: DatabaseConfig,
     ) -> BoxFuture<'static, Result<Database, Error>> {
-        let (slots, mut resources) = (Arc::clone(&self.slots), self.resources.clone());
+        let slots = Arc::clone(&self.slots);
+        let mut resources = self.resources.clone();
         resources.statistics = Arc::default();
         let node = self.config.node.clone();
         let opening = self
@@ -157,7 +159,8 @@ impl Host {
     /// Extends the panic hook of the process, so that a panic on any thread shows in the node's
     /// health. A program that runs one node should call this once.
     pub fn watch_panics(&self) {
-        let (health, previous) = (Arc::clone(&self.resources.health), std::panic::take_hook());
+        let health = Arc::clone(&self.resources.health);
+        let previous = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             // The message may contain data, so only the log gets it.
             let thread = std::thread::current();
@@ -193,7 +196,8 @@ impl Host {
             let leaves = self.config.database.leaves_on_close && self.drain_self(half()).await;
             self.databases.close(Instant::now() + half()).await;
             // The other databases need the endpoint, which closes with the default one.
-            let (default, mut others) = (self.slots.get(DatabaseId::DEFAULT), self.slots.seal());
+            let default = self.slots.get(DatabaseId::DEFAULT);
+            let mut others = self.slots.seal();
             others.retain(|it| {
                 default
                     .as_ref()
@@ -206,7 +210,8 @@ impl Host {
             if let Some(default) = default {
                 default.close(deadline).await;
             }
-            let (threads, readers) = (self.threads.lock().take(), self.resources.readers.clone());
+            let threads = self.threads.lock().take();
+            let readers = self.resources.readers.clone();
             if let Some(threads) = threads {
                 // Running tasks hold the socket, and reopening the node needs its port. Tasks stop
                 // at their next await; only file I/O can take longer.

@@ -146,7 +146,8 @@ pub(crate) async fn open_or_rebuild<T, F: Future<Output = Result<T, Error>>>(
         Ok(opened) => return Ok(opened),
         Err(error) => error,
     };
-    let (node, config) = (node.clone(), config.clone());
+    let node = node.clone();
+    let config = config.clone();
     let set_aside = move || {
         if ClaimedDirectory::set_aside(&node, &config, &error)? {
             Ok(())

@@ -106,7 +106,8 @@ impl Cache {
         at: Location,
         image: &[u8],
     ) -> io::Result<PageHash> {
-        let ((file, offset), hash) = (self.image_at(page, at), PageHash::of(page, image));
+        let (file, offset) = self.image_at(page, at);
+        let hash = PageHash::of(page, image);
         file.write_all_at(image, offset)?;
         self.set_hash(page, at, hash).map(|()| hash)
     }
@@ -141,9 +142,11 @@ impl Cache {
 
     /// Reads any range of the main file, and verifies the pages that it touches.
     pub(crate) fn read_main(&self, offset: u64, length: u32) -> Result<Vec<u8>, CacheError> {
-        let (pages, size) = (self.main_pages.read(), self.page_size);
+        let pages = self.main_pages.read();
+        let size = self.page_size;
         let end = pages.file_bytes(size).min(offset + u64::from(length));
-        let (mut bytes, mut image) = (Vec::with_capacity(length as usize), vec![0; size.len()]);
+        let mut bytes = Vec::with_capacity(length as usize);
+        let mut image = vec![0; size.len()];
         let first = u32::try_from(offset / u64::from(size.bytes()) + 1).unwrap_or(u32::MAX);
         let numbers = (first..=pages.0).filter_map(PageNumber::new);
         for page in numbers.take_while(|it| it.offset(size) < end) {
@@ -194,7 +197,8 @@ impl Cache {
 
     /// The recorded hash of a page.
     pub(crate) fn hash(&self, page: PageNumber, at: Location) -> io::Result<PageHash> {
-        let ((file, offset), mut bytes) = (self.hash_at(page, at), [0; 16]);
+        let (file, offset) = self.hash_at(page, at);
+        let mut bytes = [0; 16];
         read_up_to(file, &mut bytes, offset)?;
         Ok(PageHash(u128::from_le_bytes(bytes)))
     }

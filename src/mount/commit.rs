@@ -58,13 +58,16 @@ impl Commit {
         copy: &LocalCopy,
         outbox: &mut Outbox,
     ) -> Result<(), CacheError> {
-        let (changes, cache) = (&self.request.changes, &copy.files.cache);
+        let changes = &self.request.changes;
+        let cache = &copy.files.cache;
         if self.sent_pages == 0 {
             self.hash = copy.hash_within(changes.page_count)?;
         }
-        let (rest, mut pages) = (&changes.frames[self.sent_pages..], Vec::new());
+        let rest = &changes.frames[self.sent_pages..];
+        let mut pages = Vec::new();
         for (page, frame) in rest.iter().take(PAGES_BYTES_MAX / cache.page_size.len()) {
-            let (number, mut image) = (page.number(), vec![0; cache.page_size.len()]);
+            let number = page.number();
+            let mut image = vec![0; cache.page_size.len()];
             let new = cache.read(*page, Location::Frame(*frame), &mut image)?;
             self.hash = self.hash.without(copy.hash(*page)?).with(new);
             pages.push(Page { number, image });
@@ -92,7 +95,8 @@ impl Commit {
 
     /// Lets the program's COMMIT succeed.
     pub(crate) fn succeed(self, index: u64, copy: &LocalCopy) -> Version {
-        let (files, request) = (&copy.files, self.request);
+        let files = &copy.files;
+        let request = self.request;
         let marked = files
             .transaction
             .lock()

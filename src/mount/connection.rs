@@ -198,7 +198,8 @@ async fn rejection(response: Response<Incoming>) -> ConnectionError {
     if let Some(leader) = location.as_ref().and_then(Uri::authority) {
         return ConnectionError::Redirected(leader.to_string());
     }
-    let (status, body) = (response.status(), response.into_body());
+    let status = response.status();
+    let body = response.into_body();
     let body = Limited::new(body, ERROR_BYTES_MAX).collect().await;
     let body = body.unwrap_or_default().to_bytes();
     ConnectionError::Rejected(status, String::from_utf8_lossy(&body).trim().to_owned())

@@ -75,7 +75,8 @@ impl Injection {
         cache: &Cache,
         commit: Option<PageCount>,
     ) -> Result<(), CacheError> {
-        let ((image, before), index) = (&self.last, &mut self.header);
+        let (image, before) = &self.last;
+        let index = &mut self.header;
         let page = *self.pages.last().ok_or(CacheError::Mismatch)?;
         let header = FrameHeader::new(page, commit, image, index.order, index.salts, *before);
         index.frame_checksum = header.checksum;
@@ -136,14 +137,12 @@ impl LocalCopy {
 
     /// The database hash without the pages beyond `count`.
     pub(crate) fn hash_within(&self, count: PageCount) -> io::Result<DatabaseHash> {
-        let (
-            cache,
-            Version {
-                mut hash,
-                page_count,
-                ..
-            },
-        ) = (&self.files.cache, self.version);
+        let cache = &self.files.cache;
+        let Version {
+            mut hash,
+            page_count,
+            ..
+        } = self.version;
         if count >= page_count {
             return Ok(hash);
         }
@@ -160,7 +159,8 @@ impl LocalCopy {
 
     /// The pages in the frames up to `last` that are not backfilled, each with its last frame.
     fn last_frames(&self, last: u32) -> BTreeMap<PageNumber, u32> {
-        let (index, mut frames) = (self.files.index.lock(), BTreeMap::new());
+        let index = self.files.index.lock();
+        let mut frames = BTreeMap::new();
         frames.extend((self.backfilled + 1..=last).map(|it| (index.page_in(it), it)));
         frames
     }
@@ -210,7 +210,8 @@ impl LocalCopy {
     pub(crate) fn begin_injection(&mut self) -> io::Result<Injection> {
         // Any change of the header keeps the current readers from writing, as the commit will.
         self.try_restart();
-        let (mut header, cache) = (self.header, &self.files.cache);
+        let mut header = self.header;
+        let cache = &self.files.cache;
         if header.frame_max == 0 {
             // Frames that were written and abandoned must not count in a copy of the files.
             header.salts = header.salts.next(header.change.to_le_bytes());
@@ -248,7 +249,8 @@ impl LocalCopy {
 
     /// Copies some frames to the main file. Returns whether more can be copied.
     pub(crate) fn backfill(&mut self) -> io::Result<bool> {
-        let (files, size) = (Arc::clone(&self.files), self.files.cache.page_size);
+        let files = Arc::clone(&self.files);
+        let size = self.files.cache.page_size;
         let limit = files.locks.lock().backfill_limit();
         let last = limit.min(self.backfilled + 2 * LONG_WAL_BYTES / size.bytes());
         if last <= self.backfilled {
@@ -320,7 +322,8 @@ impl LocalCopy {
     }
 
     fn publish(&mut self, pages: &[PageNumber], version: Version) {
-        let (first, mut index) = (self.header.frame_max + 1, self.files.index.lock());
+        let first = self.header.frame_max + 1;
+        let mut index = self.files.index.lock();
         for page in pages {
             self.header.frame_max += 1;
             index.append(self.header.frame_max, *page);

@@ -148,7 +148,8 @@ impl Engine {
             lease.publish(self.copy.version.index);
             lease.right()
         });
-        let (copy, outbox) = (&mut self.copy, &mut self.outbox);
+        let copy = &mut self.copy;
+        let outbox = &mut self.outbox;
         let deadline = self.writer.advance(right, &self.follower, copy, outbox);
         if self.writer.pid().is_none() {
             self.follower.resume(copy, outbox);
@@ -220,7 +221,8 @@ impl Engine {
     }
 
     fn on_message(&mut self, message: LeaderMessage) -> Result<(), MountError> {
-        let (copy, writer) = (&mut self.copy, self.writer.pid());
+        let copy = &mut self.copy;
+        let writer = self.writer.pid();
         match (message, &mut self.lease) {
             (LeaderMessage::Heartbeat { index, is_current }, _) => {
                 let is_behind = copy.version.index < index && !self.writer.is_committing();

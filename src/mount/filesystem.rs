@@ -146,7 +146,8 @@ impl MountedDatabase {
     }
 
     fn write_wal(&self, request: &Request, offset: u64, bytes: &[u8], reply: ReplyWrite) {
-        let (mut transaction, pid) = (self.files.transaction.lock(), request.pid());
+        let mut transaction = self.files.transaction.lock();
+        let pid = request.pid();
         let open = transaction.as_mut().ok_or(WriteError::Unlocked);
         match open.and_then(|it| it.write(&self.files.cache, offset, bytes)) {
             Ok(None) => reply.written(length(bytes)),
@@ -167,7 +168,8 @@ impl MountedDatabase {
     }
 
     fn lock_shm(&self, request: BeginRequest, bytes: RangeInclusive<u64>, is_exclusive: bool) {
-        let (holder, locks) = (request.holder, &self.files.locks);
+        let holder = request.holder;
+        let locks = &self.files.locks;
         let is_granted = match (*bytes.start(), is_exclusive) {
             // Without a read lock, the caller is a reader that saw a torn header, and retries.
             (WRITE, true) if locks.lock().holds(holder.owner, &READERS) => {
@@ -188,7 +190,8 @@ impl MountedDatabase {
     }
 
     fn restart_wal(&self, holder: LockHolder) -> bool {
-        let (mut transaction, mut locks) = (self.files.transaction.lock(), self.files.locks.lock());
+        let mut transaction = self.files.transaction.lock();
+        let mut locks = self.files.locks.lock();
         let own = transaction.as_mut().filter(|it| it.holder == holder);
         let Some(own) = own.filter(|it| it.may_restart() && locks.lock(holder, WAL_READERS, true))
         else {
@@ -334,7 +337,8 @@ impl Filesystem for DatabaseDirectory {
         mut reply: ReplyDirectory,
     ) {
         for (database, file) in self.entries() {
-            let (ino, name) = (database.files.inode(file), database.file_name(file));
+            let ino = database.files.inode(file);
+            let name = database.file_name(file);
             if ino.0 > offset && reply.add(ino, ino.0, FileType::RegularFile, name) {
                 break;
             }
@@ -492,7 +496,9 @@ impl Filesystem for DatabaseDirectory {
         reply: ReplyEmpty,
     ) {
         let (database, ino) = self.find(ino);
-        let (holder, pid, bytes) = (LockHolder { owner, handle }, request.pid(), start..=end);
+        let holder = LockHolder { owner, handle };
+        let pid = request.pid();
+        let bytes = start..=end;
         database.files.warnings.note_alive(owner);
         match (ino, kind) {
             (SHM, UNLOCK) => {

@@ -200,7 +200,8 @@ fn apply_chunk(
     chunk: &Delta,
     copy: &mut LocalCopy,
 ) -> Result<Stream, CacheError> {
-    let (header, page_count) = (chunk.header(), chunk.header().page_count);
+    let header = chunk.header();
+    let page_count = chunk.header().page_count;
     let (mut frames, mut hash) = match stream {
         Stream::Commit(frames, hash) => (frames, hash),
         _ if header.hash_before != copy.version.hash => return Err(CacheError::Mismatch),

@@ -70,7 +70,8 @@ impl Mount {
         // The mount point may belong to a frozen mount, and signals must still be handled.
         let setup = tokio::task::spawn_blocking(|| MountSetup::new(config)).await;
         let setup = Arc::new(setup.map_err(|_| MountError::Panicked)??);
-        let (mut copies, mut ended) = (Vec::new(), FuturesUnordered::new());
+        let mut copies = Vec::new();
+        let mut ended = FuturesUnordered::new();
         for (position, name) in setup.config.databases.iter().cloned().enumerate() {
             let (ready, copy) = oneshot::channel();
             ended.push(spawn_engine(Arc::clone(&setup), position, name, ready)?);
@@ -112,7 +113,8 @@ impl Mount {
 
 impl MountSetup {
     fn new(config: MountConfig) -> Result<Self, MountError> {
-        let (nodes, point) = (Nodes::new(&config)?, MountPoint::claim(&config)?);
+        let nodes = Nodes::new(&config)?;
+        let point = MountPoint::claim(&config)?;
         let id = getrandom::u64().map_err(|error| io::Error::other(error.to_string()));
         let id = MountId(id.map_err(MountError::io("generate an ID"))?);
         let name = config.name.clone().unwrap_or_else(|| {
@@ -134,7 +136,8 @@ impl MountSetup {
 
 /// Reports an engine that waits for a hung disk, and so cannot report anything itself.
 async fn watch_engine(files: &Files) -> Infallible {
-    let (mut last, mut missed) = (0, 0_u64);
+    let mut last = 0;
+    let mut missed = 0_u64;
     loop {
         tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         let count = files.heartbeats.load(Ordering::Relaxed);
@@ -187,7 +190,8 @@ async fn serve(
     name: &str,
     ready: oneshot::Sender<MountedDatabase>,
 ) -> Result<(), MountError> {
-    let (point, (events, inbox)) = (&setup.point, unbounded_channel());
+    let point = &setup.point;
+    let (events, inbox) = unbounded_channel();
     let found = setup.nodes.for_database(name).find_leader(false).await?;
     tracing::info!(cache = %point.cache.display(), "updating the local copy");
     let unusable = MountError::io(format!("use {} as -cache", point.cache.display()));

@@ -74,7 +74,8 @@ impl Nodes {
             let found = timeout(ATTEMPT_TIMEOUT, nodes.connect(&node, reclaims)).await;
             (node, found.unwrap_or(Err(ConnectionError::Silent)))
         };
-        let (mut attempts, mut failures) = (FuturesUnordered::new(), BTreeMap::new());
+        let mut attempts = FuturesUnordered::new();
+        let mut failures = BTreeMap::new();
         // A node may have two addresses, of which the configured one is preferred.
         for (nodes, delay) in [
             (&self.configured, FIRST_DELAY),
@@ -89,7 +90,8 @@ impl Nodes {
                 }
             }
         }
-        let (started, mut report_after) = (Instant::now(), FIRST_REPORT);
+        let started = Instant::now();
+        let mut report_after = FIRST_REPORT;
         loop {
             let (node, found) = attempts.next().await.expect("there is at least one node");
             let error = match found {
@@ -126,7 +128,8 @@ impl Nodes {
         age: Duration,
     ) -> Result<ConnectionError, MountError> {
         use ConnectionError::{OtherDatabase, Rejected};
-        let (is_first, is_named) = (self.cluster.is_none(), self.database != DEFAULT_DATABASE);
+        let is_first = self.cluster.is_none();
+        let is_named = self.database != DEFAULT_DATABASE;
         if is_first && error.is_permanent() && self.configured.contains(node) {
             return Err(match error {
                 Rejected(StatusCode::UNAUTHORIZED, _) if !is_named => {

@@ -167,7 +167,8 @@ impl Transaction {
     ) -> Result<Option<Changes>, WriteError> {
         let header = FrameHeader::parse(bytes).map_err(|_| WriteError::Unexpected)?;
         // A copy of the files must not have an undecided commit.
-        let (previous, commit) = (self.half.take(), None);
+        let previous = self.half.take();
+        let commit = None;
         cache.set_frame_header(frame, &FrameHeader { commit, ..header })?;
         self.pages.truncate((frame - self.base_frames - 1) as usize);
         self.pages.push(header.page);

@@ -113,7 +113,8 @@ impl WalIndex {
 
 /// Copies the bytes that two ranges of the file have in common. Each is given with its offset.
 fn copy_overlap((from, source): (usize, &[u8]), (to, target): (usize, &mut [u8])) {
-    let (start, end) = (from.max(to), (from + source.len()).min(to + target.len()));
+    let start = from.max(to);
+    let end = (from + source.len()).min(to + target.len());
     if start < end {
         target[start - to..end - to].copy_from_slice(&source[start - from..end - from]);
     }

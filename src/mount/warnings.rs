@@ -28,7 +28,8 @@ impl Warnings {
 
     /// Logs a message, unless it has just been logged.
     pub(crate) fn warn(&self, pid: Option<u32>, message: impl Display) {
-        let (message, mut recent) = (message.to_string(), self.recent.lock());
+        let message = message.to_string();
+        let mut recent = self.recent.lock();
         recent.retain(|_, at| at.elapsed() < REPEAT_INTERVAL);
         if recent.len() < RECENT_MAX && !recent.contains_key(&message) {
             recent.insert(message.clone(), Instant::now());

@@ -51,7 +51,8 @@ pub fn archive(
     options: ArchiveOptions,
 ) -> [BackgroundThread; 3] {
     let context = Context::new(database, store, options, None);
-    let (for_audit, for_lag) = (Arc::clone(&context), Arc::clone(&context));
+    let for_audit = Arc::clone(&context);
+    let for_lag = Arc::clone(&context);
     [
         BackgroundThread::start("archive", move |stop_signal| {
             writer::run(&context, stop_signal);
@@ -151,11 +152,11 @@ impl Context {
     /// Freezes the database. The state's timestamp may be that of a slightly later commit.
     fn freeze(&self) -> Result<(SnapshotReader, State), RequestError> {
         let snapshot = self.runtime.block_on(self.database.snapshot_reader())?;
-        let (applied, manifest) = (
-            self.database.archiving().applied_state()?,
-            snapshot.manifest(),
-        );
-        let (index, data, hash) = (manifest.applied.index, manifest.data, manifest.hash);
+        let applied = self.database.archiving().applied_state()?;
+        let manifest = snapshot.manifest();
+        let index = manifest.applied.index;
+        let data = manifest.data;
+        let hash = manifest.hash;
         let state = State::at(applied.cluster, index, data, hash, applied.time);
         let state = state.with_settings(manifest.settings);
         Ok((snapshot, state))

@@ -84,7 +84,8 @@ impl Task {
         // A successful probe does not show that a failed upload would now succeed.
         let mut failed_upload = None;
         let mut probes = IdleBackoff::new(PROBE_INTERVAL, IDLE_PROBE_INTERVAL);
-        let (mut pause, mut follower_pause) = (Duration::ZERO, Duration::ZERO);
+        let mut pause = Duration::ZERO;
+        let mut follower_pause = Duration::ZERO;
         let mut was_leader = false;
         while stop_signal.wait_by_role(&self.database, pause, follower_pause) {
             let is_leader =
@@ -289,7 +290,8 @@ impl Task {
     }
 
     fn conflict(&self, reason: &str, prefix: &str) -> Problem {
-        let (key, fallback) = (self.backup_store.key(""), self.backup_store.key(prefix));
+        let key = self.backup_store.key("");
+        let fallback = self.backup_store.key(prefix);
         Problem::critical(
             format!(
                 "The automatic backup {key} {reason}. It is left intact, and this cluster's \

@@ -183,7 +183,8 @@ impl Task {
         for warning in &restored.warnings {
             tracing::warn!("-auto-restore: {warning}");
         }
-        let (timeline, last_commit) = (restored.timeline, archive::timestamp::text(restored.time));
+        let timeline = restored.timeline;
+        let last_commit = archive::timestamp::text(restored.time);
         tracing::info!(%timeline, last_commit, "downloaded the archived database");
         Ok((file?, catalog.with_origin(restored.settings)))
     }
@@ -209,7 +210,8 @@ impl Task {
             && known.catalog.is_none()
             && store.database_ids()?.iter().any(is_database)
         {
-            let (cluster, group) = (ClusterId(1), ClusterId(1));
+            let cluster = ClusterId(1);
+            let group = ClusterId(1);
             known.catalog = Some(CatalogLocation { cluster, group });
             return Ok(Some(known));
         }

@@ -79,7 +79,8 @@ impl StopSignal {
         pause: Duration,
         follower_pause: Duration,
     ) -> bool {
-        let (mut elected, started) = (database.wait_elected(), Instant::now());
+        let mut elected = database.wait_elected();
+        let started = Instant::now();
         if (&mut elected).now_or_never().is_some() {
             return self.wait(pause);
         }

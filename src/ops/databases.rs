@@ -85,7 +85,8 @@ impl DatabaseOperations {
 impl Operations for DatabaseOperations {
     fn start(&self, uuid: DatabaseUuid, catalog: &Catalog, database: &Database) -> Box<dyn Jobs> {
         let archiver = self.archives.own.as_ref().map(|(store, options)| {
-            let (catalog, limits) = (catalog.clone(), Arc::clone(&self.limits));
+            let catalog = catalog.clone();
+            let limits = Arc::clone(&self.limits);
             let named = Named {
                 uuid,
                 catalog,

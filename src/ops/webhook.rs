@@ -59,7 +59,8 @@ impl Webhook {
             progress: Mutex::default(),
             loss: Mutex::default(),
         });
-        let (leading, monitored) = (Arc::clone(&shared), Arc::clone(&shared));
+        let leading = Arc::clone(&shared);
+        let monitored = Arc::clone(&shared);
         let mut tasks = JoinSet::new();
         tasks.spawn(async move { run(&leading).await });
         tasks.spawn(async move { monitored.monitor().await });

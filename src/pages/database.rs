@@ -120,7 +120,8 @@ impl Database {
     ) -> Result<Self, Error> {
         assert_version()?;
         vfs::register()?;
-        let (page_size, page_count) = (hashes.page_size(), hashes.page_count());
+        let page_size = hashes.page_size();
+        let page_count = hashes.page_count();
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags_and_vfs(lock.path(), flags, vfs::NAME)?;
         let shim = vfs::shim_of(&connection)?;
@@ -259,7 +260,8 @@ impl Database {
         self.ensure_no_transaction()?;
         let image = self.snapshot()?;
         let mut bytes = vec![0; self.page_size.len()];
-        let (mut wrong, mut sum) = (Vec::new(), DatabaseHash::default());
+        let mut wrong = Vec::new();
+        let mut sum = DatabaseHash::default();
         for number in 1..=image.page_count().0 {
             let page = PageNumber::new(number).expect("the range starts at 1");
             if page == self.page_size.lock_byte_page() {

@@ -107,7 +107,8 @@ impl DiskCalls {
             let mut attached = attached.borrow_mut();
             attached.take_if(|(calls, _)| !Arc::ptr_eq(&calls.threads, &self.threads));
             let (_, slot) = attached.get_or_insert_with(|| {
-                let (slot, mut threads) = (Arc::<Slot>::default(), self.threads.lock());
+                let slot = Arc::<Slot>::default();
+                let mut threads = self.threads.lock();
                 threads.last_number += 1;
                 let number = threads.last_number;
                 threads.slots.retain(|(_, slot)| slot.strong_count() > 0);

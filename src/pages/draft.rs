@@ -44,8 +44,11 @@ impl RecordDraft {
     }
 
     fn write(mut self) -> Result<(), Error> {
-        let (applied, data) = (self.applied, self.data);
-        let (lock, hashes, membership) = (&self.lock, &mut self.hashes, &self.membership);
+        let applied = self.applied;
+        let data = self.data;
+        let lock = &self.lock;
+        let hashes = &mut self.hashes;
+        let membership = &self.membership;
         match &self.overlay {
             None => CheckpointRecord::save(lock, hashes, applied, data, membership)?,
             Some((wal, overlay)) => {

@@ -68,7 +68,8 @@ impl HashTable {
     }
 
     pub(super) fn iter_from(&self, index: usize) -> impl Iterator<Item = PageHash> + '_ {
-        let (block, skip) = (index / BLOCK_ENTRIES, index % BLOCK_ENTRIES);
+        let block = index / BLOCK_ENTRIES;
+        let skip = index % BLOCK_ENTRIES;
         let blocks = self.blocks.get(block..).unwrap_or_default();
         blocks
             .iter()
@@ -90,7 +91,8 @@ mod tests {
 
     #[test]
     fn behaves_like_a_vector() {
-        let (mut table, mut model) = (HashTable::new(), Vec::new());
+        let mut table = HashTable::new();
+        let mut model = Vec::new();
         for len in [1, 4095, 4096, 4097, 9000, 8192, 8191, 4096, 0, 5000] {
             table.resize(len);
             model.resize(len, PageHash::default());

@@ -175,7 +175,8 @@ impl Tail {
         if all == 0 || region.word(index::BACKFILL_OFFSET) != all {
             return Ok(());
         }
-        let (first, count) = (index::LOCK_READ_0 + 1, 4);
+        let first = index::LOCK_READ_0 + 1;
+        let count = 4;
         match self.main.lock(first, count, Lock::Exclusive) {
             Ok(()) => {}
             Err(ResultCode::BUSY) => return Ok(()),

@@ -102,7 +102,8 @@ impl Installation {
                 self.versions.copy_from_slice(versions);
                 versions.copy_from_slice(&UNREADABLE);
             }
-            let (file, offset) = (self.lock.file(), page.offset(page_size));
+            let file = self.lock.file();
+            let offset = page.offset(page_size);
             disk_call(DiskTarget::Database, || file.write_all_at(&image, offset))
                 .map_err(|e| Error::io("write", self.lock.path(), e))?;
             last = Some(page);
@@ -141,7 +142,8 @@ impl Installation {
 
     /// Restores the format versions so that SQLite can read the file again.
     fn mark_readable(&self) -> Result<(), Error> {
-        let (file, at) = (self.lock.file(), VERSIONS.start as u64);
+        let file = self.lock.file();
+        let at = VERSIONS.start as u64;
         let mut found = [0; 2];
         let read = file.read_exact_at(&mut found, at);
         // A file too short to have a header was never marked unreadable.

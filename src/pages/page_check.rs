@@ -372,7 +372,8 @@ impl PageCheck {
     /// values.
     pub(super) fn location_in_main(&self, offset: u64, bytes: usize) -> Option<PageLocation> {
         let size = self.page_size.len() as u64;
-        let (number, within) = (offset / size, offset % size);
+        let number = offset / size;
+        let within = offset % size;
         let page = PageNumber::new(u32::try_from(number).ok()?.checked_add(1)?)?;
         let is_partial = bytes as u64 != size;
         if within + bytes as u64 > size || (is_partial && page == PageNumber::FIRST) {

@@ -37,9 +37,11 @@ impl Captured<'_> {
     pub fn patches_into(&self, mut writer: DeltaWriter) -> io::Result<Bytes> {
         let before = self.before().map_err(io::Error::other)?;
         let size = self.page_size().len();
-        let (mut small, mut large) = (Block::default(), Block::default());
+        let mut small = Block::default();
+        let mut large = Block::default();
         for (index, page) in self.page_numbers().iter().enumerate() {
-            let (mut old, mut new) = (vec![0; size], vec![0; size]);
+            let mut old = vec![0; size];
+            let mut new = vec![0; size];
             self.read(index, &mut new)?;
             let block = match before.read(*page, &mut old) {
                 Ok(()) if patch::is_small(&old, &new) => &mut small,

@@ -322,7 +322,8 @@ impl Shim {
         } else {
             index::LOCK_CHECKPOINT
         };
-        let (first, count) = (index::LOCK_WRITE, last + 1);
+        let first = index::LOCK_WRITE;
+        let count = last + 1;
         self.main.lock(first, count, Lock::Exclusive)?;
         *self.writer.borrow_mut() = Some(writer);
         Ok(())

@@ -301,7 +301,8 @@ impl State {
             None => {
                 // The node deletes files with this prefix when it starts.
                 let name = format!("scratch-{:016x}", u64::from_le_bytes(ffi::randomness()));
-                let (used, bytes) = (&DISK_BYTES, 0);
+                let used = &DISK_BYTES;
+                let bytes = 0;
                 let file = unlinked_file(&options.dir.join(name))?;
                 self.disk.insert((file, Share { used, bytes }))
             }
@@ -345,7 +346,8 @@ fn locate(offset: u64) -> (usize, usize) {
 fn pieces(offset: u64, length: usize) -> impl Iterator<Item = (u64, Range<usize>)> {
     let mut end = 0;
     std::iter::from_fn(move || {
-        let (start, at) = (end, offset + end as u64);
+        let start = end;
+        let at = offset + end as u64;
         end = length.min(start + CHUNK_LENGTH - locate(at).1);
         (start < end).then_some((at, start..end))
     })

@@ -66,7 +66,8 @@ mod tests {
 
     #[test]
     fn verdict_needs_several_successive_syncs() {
-        let (mut latency, mut now) = (SyncLatency::default(), Instant::now());
+        let mut latency = SyncLatency::default();
+        let mut now = Instant::now();
         let verdicts = [9000, 1, 1000, 1000, 1000, 1, 1, 1].map(|took_ms| {
             let took = Duration::from_millis(took_ms);
             for _database in 0..10 {

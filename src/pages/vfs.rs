@@ -553,7 +553,8 @@ unsafe extern "C" fn shm_lock(
     catch_callback_panic(sqlite::SQLITE_IOERR_SHMLOCK, || {
         // SAFETY: SQLite passes an open file of this VFS.
         let (_, shim, real) = unsafe { parts(file) };
-        let (mut first, mut count) = (first, count);
+        let mut first = first;
+        let mut count = count;
         if shim.is_writer() {
             if first <= c_int::from(index::LOCK_WRITE) {
                 shim.write_lock_changed();

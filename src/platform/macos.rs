@@ -102,7 +102,8 @@ pub(crate) fn resident_bytes() -> Option<u64> {
     // SAFETY: the structure consists of integers.
     let mut task: libc::proc_taskinfo = unsafe { mem::zeroed() };
     let size = c_int::try_from(size_of_val(&task)).ok()?;
-    let (process, buffer) = (getpid().as_raw_nonzero().get(), (&raw mut task).cast());
+    let process = getpid().as_raw_nonzero().get();
+    let buffer = (&raw mut task).cast();
     // SAFETY: the buffer has `size` bytes and the type that this flavor fills.
     let filled = unsafe { libc::proc_pidinfo(process, libc::PROC_PIDTASKINFO, 0, buffer, size) };
     (filled == size).then_some(task.pti_resident_size)
@@ -123,7 +124,8 @@ pub(crate) fn cpu_time() -> Option<Duration> {
     if unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) } != 0 {
         return None;
     }
-    let (seconds, nanos) = (time.tv_sec.try_into(), time.tv_nsec.try_into());
+    let seconds = time.tv_sec.try_into();
+    let nanos = time.tv_nsec.try_into();
     Some(Duration::new(seconds.ok()?, nanos.ok()?))
 }
 

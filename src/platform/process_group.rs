@@ -130,7 +130,8 @@ pub fn ignores_signal(signal: Signal) -> bool {
 fn take_terminal() {
     // SAFETY: a signal set consists of integers, and both sets outlive the calls.
     unsafe {
-        let (mut blocked, mut previous) = (mem::zeroed(), mem::zeroed());
+        let mut blocked = mem::zeroed();
+        let mut previous = mem::zeroed();
         // SIGTTOU would stop a caller that is in the background.
         libc::sigaddset(&raw mut blocked, libc::SIGTTOU);
         libc::pthread_sigmask(libc::SIG_BLOCK, &raw const blocked, &raw mut previous);

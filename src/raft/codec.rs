@@ -322,7 +322,9 @@ pub fn decode_membership(bytes: &[u8]) -> Result<StoredMembership, CodecError> {
         }
         let lengths = [fields.u32()?, fields.u32()?, fields.u32()?];
         let [name, raft_addr, http_addr] = lengths.map(|length| fields.string(length as usize));
-        let (name, raft_addr, http_addr) = (name?, raft_addr?, http_addr?);
+        let name = name?;
+        let raft_addr = raft_addr?;
+        let http_addr = http_addr?;
         let role = if version == MEMBERSHIP_VERSION_ROLES {
             role(&mut fields)?
         } else {

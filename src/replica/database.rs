@@ -225,7 +225,8 @@ impl Database {
     /// not serving.
     pub async fn upload_capacity(&self) -> Result<usize, RequestError> {
         let options = self.slot.replica().map(|_| self.config())?;
-        let (dir, reserve) = (options.data_dir.clone(), reserve(options));
+        let dir = options.data_dir.clone();
+        let reserve = reserve(options);
         blocking(move || {
             let free = free_bytes(&dir)?;
             let available = free.saturating_sub(reserve + reserve / 4);

@@ -48,7 +48,8 @@ pub fn messages() -> Vec<(String, Decoder)> {
         }),
     ];
     for kind in (0..=u8::MAX).map_while(Kind::from_byte) {
-        let (name, [request, response]) = (format!("{kind:?}").to_lowercase(), decoders(kind));
+        let name = format!("{kind:?}").to_lowercase();
+        let [request, response] = decoders(kind);
         all.push((format!("{name} request"), request));
         all.push((format!("{name} response"), response));
     }
@@ -139,7 +140,8 @@ pub fn snapshot_chunk(bytes: &Bytes, size: PageSize) -> Result<(Vec<u8>, usize),
         SenderFrame::CachedReplies(chunk) => (snapshot_frame::cached_replies(&chunk), 0),
         SenderFrame::Pages(bytes) => {
             let pages = Pages::decode(&bytes, size)?;
-            let (mut numbers, mut images) = (Vec::new(), Vec::new());
+            let mut numbers = Vec::new();
+            let mut images = Vec::new();
             for (number, image) in pages.iter() {
                 numbers.push(PageNumber::new(number).ok_or("page number zero")?);
                 images.extend_from_slice(image);

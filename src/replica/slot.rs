@@ -118,14 +118,10 @@ impl Slot {
             identity,
         } = claimed;
         let endpoint = resources.endpoint.for_replica(id, identity.raft_id);
-        let (member, search) = (
-            identity.member(&node, &options),
-            ClusterSearch::of(&options),
-        );
-        let (health, dir) = (
-            Arc::new(Health::of_slot(&resources.health)),
-            &options.data_dir,
-        );
+        let member = identity.member(&node, &options);
+        let search = ClusterSearch::of(&options);
+        let health = Arc::new(Health::of_slot(&resources.health));
+        let dir = &options.data_dir;
         let disk_space = Arc::new(DiskSpace::new(&options, &resources.budgets));
         let snapshots = SnapshotReceiver::new(
             dir.clone(),

@@ -87,7 +87,8 @@ impl<'s> AlterColumn<'s> {
         )?;
         let statistics = has_rows_in("sqlite_stat1", "1 FROM main.sqlite_stat1 WHERE tbl")?;
 
-        let (name, plain_body) = (identifier(&table), without_autoincrement(&body));
+        let name = identifier(&table);
+        let plain_body = without_autoincrement(&body);
         run(format!("CREATE TEMP TABLE {plain_body}"))?;
         check_keys(connection, &table)?;
         let columns = copied_columns(connection, &table)?;
@@ -130,9 +131,11 @@ impl<'s> AlterColumn<'s> {
         connection: &Connection,
         table: &str,
     ) -> Result<(), Failure> {
-        let (name, column) = (identifier(table), identifier(&self.column));
+        let name = identifier(table);
+        let column = identifier(&self.column);
         let has_null = |schema| format!("(SELECT 1 FROM {schema}.{name} WHERE {column} IS NULL)");
-        let (old, new) = (has_null("main"), has_null("temp"));
+        let old = has_null("main");
+        let new = has_null("temp");
         let sql = format!(
             "SELECT CASE WHEN pk THEN EXISTS {old} AND NOT EXISTS {new} END \
              FROM pragma_table_xinfo(?1, 'temp') WHERE name = ?2 COLLATE NOCASE"
@@ -207,7 +210,8 @@ impl<'s> AlterColumn<'s> {
         }
         let mut header = Tokens::new(old);
         header.nth(1);
-        let (before, after) = (&old[header.next_offset()..range.start], &old[range.end..]);
+        let before = &old[header.next_offset()..range.start];
+        let after = &old[range.end..];
         Ok(Some([before, self.definition, after].concat()))
     }
 }
@@ -216,7 +220,8 @@ fn reject(orphans: &Orphans) -> Result<(), Failure> {
     let Some(group) = orphans.0.first() else {
         return Ok(());
     };
-    let (rows, key) = (group.rows.values().sum::<u64>(), &group.key);
+    let rows = group.rows.values().sum::<u64>();
+    let key = &group.key;
     let noun = if rows == 1 { "row" } else { "rows" };
     let message = format!(
         "FOREIGN KEY constraint failed: {rows} {noun} in table {} without a parent row in table {}",
@@ -265,7 +270,8 @@ fn copied_columns(connection: &Connection, table: &str) -> Result<String, Failur
 fn list_items(sql: &str) -> Vec<Range<usize>> {
     let mut tokens = Tokens::new(sql);
     tokens.find(|token| *token == Token::Symbol(b'('));
-    let (mut items, mut depth) = (Vec::new(), 0_usize);
+    let mut items = Vec::new();
+    let mut depth = 0_usize;
     let mut item = tokens.next_offset()..tokens.offset();
     while let Some(token) = tokens.next() {
         match token {

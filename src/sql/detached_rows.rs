@@ -44,7 +44,9 @@ impl DetachedRows {
     pub fn take<'a>(
         results: impl Iterator<Item = &'a mut PackedRows>,
     ) -> Option<(Self, RowsLayout)> {
-        let (mut extents, mut layouts, mut end) = (Vec::new(), Vec::new(), 0);
+        let mut extents = Vec::new();
+        let mut layouts = Vec::new();
+        let mut end = 0;
         for (number, result) in results.enumerate() {
             let Some((rows, blocks)) = result.take_spilled() else {
                 continue;
@@ -75,7 +77,8 @@ impl DetachedRows {
     pub fn read(&self, mut offset: u64, bytes_max: usize) -> io::Result<Vec<u8>> {
         let mut piece = Vec::new();
         for extent in &self.0[self.0.partition_point(|it| it.end <= offset)..] {
-            let (start, left) = (piece.len(), extent.end - offset);
+            let start = piece.len();
+            let left = extent.end - offset;
             let length = usize::try_from(left).map_or(bytes_max, |it| it.min(bytes_max - start));
             piece.resize(start + length, 0);
             let file_offset = extent.file_end - left;
@@ -117,7 +120,8 @@ impl RowsLayout {
         file: &Arc<SpillFile>,
         results: impl Iterator<Item = &'a mut PackedRows>,
     ) -> bool {
-        let (mut results, mut start) = (results.enumerate(), 0);
+        let mut results = results.enumerate();
+        let mut start = 0;
         self.0.iter().all(|layout| {
             let blocks = SpilledBlocks {
                 file: Arc::clone(file),

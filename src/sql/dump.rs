@@ -74,7 +74,8 @@ fn write_dump(
     tables: &[String],
     out: &mut dyn Write,
 ) -> Result<(), DumpError> {
-    let (out, real) = (BufWriter::new(out), Quoted::new(connection)?);
+    let out = BufWriter::new(out);
+    let real = Quoted::new(connection)?;
     let mut sink = TextSink { out, real };
     sink.statement(b"PRAGMA foreign_keys=OFF")?;
     sink.statement(b"BEGIN TRANSACTION")?;

@@ -94,7 +94,8 @@ impl FastPath {
     /// Returns `None` unless the texts are small enough to hash and compile quickly, on a stack of
     /// any size. SQLite compiles nested expressions recursively.
     fn key<'a>(&self, texts: impl Iterator<Item = &'a Statement>) -> Option<u64> {
-        let (mut hasher, mut bytes_left) = (self.hashing.build_hasher(), TEXT_BYTES_MAX);
+        let mut hasher = self.hashing.build_hasher();
+        let mut bytes_left = TEXT_BYTES_MAX;
         for statement in texts {
             bytes_left = bytes_left.checked_sub(statement.sql.len())?;
             statement.sql.hash(&mut hasher);

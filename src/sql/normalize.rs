@@ -89,7 +89,9 @@ struct Normalizer<'a> {
 impl<'a> Normalizer<'a> {
     /// Consumes at least one token, and returns its replacement.
     fn next_part(&mut self) -> Option<&'a str> {
-        let (start, rest, last) = (self.tokens.offset(), self.tokens.rest(), self.previous[1]);
+        let start = self.tokens.offset();
+        let rest = self.tokens.rest();
+        let last = self.previous[1];
         match rest {
             [b'0'..=b'9' | b'?', ..] | [b'.', b'0'..=b'9', ..] => return Some(self.number()),
             [b'-' | b'+', b'0'..=b'9' | b'.', ..] if precedes_operand(last) => {

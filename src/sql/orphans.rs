@@ -61,7 +61,9 @@ impl ForeignKey {
         let existing = of_parent("")?;
         let has_key = parent_columns.len() == self.child_columns.len()
             && parent_columns.iter().all(|name| existing.contains(name));
-        let (mut values, mut conditions, mut matches) = (Vec::new(), Vec::new(), Vec::new());
+        let mut values = Vec::new();
+        let mut conditions = Vec::new();
+        let mut matches = Vec::new();
         for (position, name) in self.child_columns.iter().enumerate() {
             let column = format!("c.{}", identifier(name));
             values.push(format!("CAST({column} AS TEXT)"));
@@ -70,14 +72,16 @@ impl ForeignKey {
             let to = parent_columns.get(position);
             matches.extend(to.map(|to| format!("p.{} = +{column}", identifier(to))));
         }
-        let (child, parent) = (identifier(&self.child), identifier(&self.parent));
+        let child = identifier(&self.child);
+        let parent = identifier(&self.parent);
         if has_key {
             let matches = matches.join(" AND ");
             conditions.push(format!(
                 "NOT EXISTS (SELECT 1 FROM main.{parent} AS p WHERE {matches})"
             ));
         }
-        let (values, conditions) = (values.join(", "), conditions.join(" AND "));
+        let values = values.join(", ");
+        let conditions = conditions.join(" AND ");
         Ok(format!(
             "SELECT {values} FROM main.{child} AS c WHERE {conditions}"
         ))

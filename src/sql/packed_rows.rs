@@ -163,7 +163,8 @@ impl PackedRows {
     ) -> Result<(), E> {
         let mut unread = self.clone();
         while let Some(block) = unread.take_block().map_err(&unreadable)? {
-            let (mut rest, mut row) = (&block[..], Vec::new());
+            let mut rest = &block[..];
+            let mut row = Vec::new();
             while !rest.is_empty() {
                 decode_row(&mut rest, &mut row).map_err(&unreadable)?;
                 visit(&row)?;

@@ -106,7 +106,8 @@ impl Prepared {
     /// Returns the memory that the compiled statement took when this was first called.
     pub(crate) fn memory_bytes(&mut self) -> usize {
         *self.memory_bytes.get_or_insert_with(|| {
-            let (statement, counter) = (self.statement.as_ptr(), ffi::SQLITE_STMTSTATUS_MEMUSED);
+            let statement = self.statement.as_ptr();
+            let counter = ffi::SQLITE_STMTSTATUS_MEMUSED;
             // SAFETY: the statement is live.
             let bytes = unsafe { ffi::sqlite3_stmt_status(statement, counter, 0) };
             usize::try_from(bytes).unwrap_or(usize::MAX)
@@ -137,7 +138,8 @@ impl Prepared {
 
     /// Returns the name of the parameter at the 1-based `index`, with its prefix.
     pub(crate) fn parameter_name(&self, index: usize) -> Option<String> {
-        let (statement, index) = (self.statement.as_ptr(), index_of(index));
+        let statement = self.statement.as_ptr();
+        let index = index_of(index);
         // SAFETY: the statement is live. SQLite returns NULL for a parameter without a name.
         unsafe { text_of(ffi::sqlite3_bind_parameter_name(statement, index)) }
     }
@@ -252,7 +254,8 @@ impl Prepared {
     /// Returns the table and column that a result column refers to directly, or `None` for an
     /// expression. Views are resolved to the underlying table.
     pub(crate) fn column_origin(&self, column: usize) -> Option<(String, String)> {
-        let (statement, column) = (self.statement.as_ptr(), index_of(column));
+        let statement = self.statement.as_ptr();
+        let column = index_of(column);
         // SAFETY: as above.
         unsafe {
             Some((
@@ -264,7 +267,8 @@ impl Prepared {
 
     /// Returns the length in bytes of a text or BLOB of the current row, and 0 for other values.
     pub(crate) fn value_bytes(&self, column: usize) -> usize {
-        let (statement, column) = (self.statement.as_ptr(), index_of(column));
+        let statement = self.statement.as_ptr();
+        let column = index_of(column);
         // SAFETY: the statement is live. Without a current row, SQLite reports NULL.
         let bytes = unsafe {
             match ffi::sqlite3_column_type(statement, column) {
@@ -282,7 +286,8 @@ impl Prepared {
 
     /// Returns a value of the current row.
     pub(crate) fn value_ref(&self, column: usize) -> ValueRef<'_> {
-        let (statement, column) = (self.statement.as_ptr(), index_of(column));
+        let statement = self.statement.as_ptr();
+        let column = index_of(column);
         // SAFETY: the statement is live. Without a current row, SQLite reports NULL. The pointer is
         // read before the length, as SQLite requires. Both are valid until a step or a reset, which
         // need `&mut self`, because no method converts a value to another type.
@@ -365,8 +370,10 @@ pub(crate) fn define_placeholder_collation(connection: &Connection, name: &str) 
     let name = CString::new(name).unwrap_or_default();
     // SAFETY: the connection is open, SQLite copies the name, and the callback reads nothing.
     unsafe {
-        let (database, data) = (connection.handle(), ptr::null_mut());
-        let (name, encoding) = (name.as_ptr(), ffi::SQLITE_UTF8);
+        let database = connection.handle();
+        let data = ptr::null_mut();
+        let name = name.as_ptr();
+        let encoding = ffi::SQLITE_UTF8;
         ffi::sqlite3_create_collation_v2(database, name, encoding, data, Some(equal), None);
     }
 }
@@ -424,7 +431,8 @@ pub(crate) fn schema_bytes(connection: &Connection) -> u64 {
 }
 
 fn status(connection: &Connection, counter: c_int) -> u64 {
-    let (mut current, mut highest) = (0, 0);
+    let mut current = 0;
+    let mut highest = 0;
     // SAFETY: the connection is open and borrowed by this thread. Both outputs point to locals.
     unsafe {
         let database = connection.handle();
@@ -439,7 +447,8 @@ pub(crate) fn install_function(
     connection: &Connection,
     delegate: Box<Delegate>,
 ) -> Result<(), Failure> {
-    let (name, count) = (delegate.name(), c_int::from(delegate.argument_count()));
+    let name = delegate.name();
+    let count = c_int::from(delegate.argument_count());
     let mut flags = ffi::SQLITE_UTF8 | ffi::SQLITE_DETERMINISTIC | ffi::SQLITE_INNOCUOUS;
     if delegate.is_json() {
         flags |= ffi::SQLITE_RESULT_SUBTYPE;

@@ -78,7 +78,8 @@ impl Reader {
         cancel_token: &CancelToken,
         time_slice: Option<Duration>,
     ) -> Result<Option<Reply>, CorruptPage> {
-        let (executor, connection) = (&mut self.executor, &self.connection);
+        let executor = &mut self.executor;
+        let connection = &self.connection;
         executor.set_cancel_token(Some(cancel_token));
         let _ = pages::take_corruption(connection);
         executor.preempt_at(time_slice.map(|time| Instant::now() + time));
@@ -124,7 +125,8 @@ impl Reader {
         savepoints: Savepoints,
         state: &SessionState,
     ) -> Result<(), SetupError> {
-        let (guard, connection) = (Arc::clone(&self.executor.guard), &self.connection);
+        let guard = Arc::clone(&self.executor.guard);
+        let connection = &self.connection;
         let executor = &mut self.executor;
         let adopt = || executor.adopt_transaction(connection, savepoints, state);
         Ok(guard.heap.charge(adopt)?)

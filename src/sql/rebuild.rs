@@ -42,7 +42,8 @@ pub fn build(
 ) -> Result<Vec<String>, ValidationError> {
     let limit = cancel_token.time_limit().filter(|limit| *limit < timeout);
     let timeout = limit.unwrap_or(timeout);
-    let (started, cancel_token) = (Instant::now(), cancel_token.clone());
+    let started = Instant::now();
+    let cancel_token = cancel_token.clone();
     let is_over = move || cancel_token.is_cancelled() || started.elapsed() >= timeout;
     let connection = begin(into, (page_bytes, bytes_max), extensions, is_over.clone())?;
     let heap = HeapAccount::open();

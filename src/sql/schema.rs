@@ -78,7 +78,8 @@ pub(crate) fn shadow_tables(
         "SELECT name, sql FROM {schema}.sqlite_schema WHERE rootpage = 0 AND lower(type) = 'table'"
     );
     each_row(connection, virtual_tables, |row| {
-        let (owner, sql) = (text_of(row, 0), text_of(row, 1));
+        let owner = text_of(row, 0);
+        let sql = text_of(row, 1);
         let names = match suffixes(&sql) {
             Some(suffixes) => suffixes.iter().map(|it| format!("{owner}_{it}")).collect(),
             None => marked_by_module(connection, schema, &owner)?,

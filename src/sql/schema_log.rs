@@ -91,7 +91,8 @@ impl SchemaLog {
 
 /// Joins the tokens before the first place where a statement can have a value or a query.
 fn summarize<'s>(tokens: impl Iterator<Item = Token<'s>>) -> String {
-    let (mut summary, mut has_target) = (String::new(), false);
+    let mut summary = String::new();
+    let mut has_target = false;
     for token in tokens {
         let is_end = matches!(token, Token::Symbol(b';' | b'('))
             || ["AS", "DEFAULT", "WHEN"].iter().any(|it| token.is_word(it))

@@ -81,7 +81,8 @@ impl Script {
             |error| Failure::new(ffi::SQLITE_IOERR, format!("cannot read SQL: {error}"));
         let mut splitter = Splitter::open(&self.path).map_err(read_error)?;
         let mut summary = Summary::default();
-        let (mut in_transaction, mut keyword) = (false, Keyword::Other);
+        let mut in_transaction = false;
+        let mut keyword = Keyword::Other;
         while let Some(sql) = splitter.next_statement().map_err(read_error)? {
             if keyword == Keyword::Rollback && sql.starts_with(" -- due to errors") {
                 return Err(Failure::new(ffi::SQLITE_ERROR, FAILED_DUMP));

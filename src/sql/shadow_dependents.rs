@@ -66,7 +66,8 @@ fn check_objects(connection: &Connection, schema: &str, limit: &str) -> Result<(
 
 /// The tables that the foreign keys of a table's definition refer to.
 fn parents(definition: &str) -> Vec<String> {
-    let (mut tokens, mut parents) = (Tokens::new(definition), Vec::new());
+    let mut tokens = Tokens::new(definition);
+    let mut parents = Vec::new();
     while tokens.any(|token| token.is_word("REFERENCES")) {
         parents.extend(tokens.name());
     }

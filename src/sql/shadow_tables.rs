@@ -64,7 +64,9 @@ pub(crate) fn suffixes(definition: &str) -> Option<Vec<&'static str>> {
 
 /// Splits the parenthesized arguments of a module.
 fn arguments<'s>(tokens: impl Iterator<Item = Token<'s>>) -> Vec<Vec<Token<'s>>> {
-    let (mut arguments, mut argument, mut depth) = (Vec::new(), Vec::new(), 0_usize);
+    let mut arguments = Vec::new();
+    let mut argument = Vec::new();
+    let mut depth = 0_usize;
     for token in tokens {
         match token {
             Token::Symbol(b',' | b')') if depth == 1 => {

@@ -337,7 +337,8 @@ impl Executor {
             if self.is_aborted(connection) {
                 self.undone = Some(self.counters.current());
             }
-            let (control, counters) = (&mut self.control, &mut self.counters);
+            let control = &mut self.control;
+            let counters = &mut self.counters;
             self.transaction
                 .abandon_text(connection, control, counters)?;
         }
@@ -357,7 +358,9 @@ impl Executor {
             last_insert_id: 0,
             rows_affected: 0,
         };
-        let (mut offset, mut first_parameter, mut count) = (0, 0, 0);
+        let mut offset = 0;
+        let mut first_parameter = 0;
+        let mut count = 0;
         while offset < sql.len() && count < scope.statements_max {
             let keyword = tokens::keyword(sql.get(offset..).unwrap_or_default());
             if let Some(alter) = alter_column(keyword, sql, offset) {

@@ -97,7 +97,8 @@ pub(crate) fn check_discard(
 ) -> Result<Option<Loss>, Failure> {
     let mut loss = None;
     each_row(connection, FIRST_LOSS, |row| {
-        let (kind, name) = (text_of(row, 0), text_of(row, 1));
+        let kind = text_of(row, 0);
+        let name = text_of(row, 1);
         loss = Some(match kind.as_str() {
             "trigger" => Loss::Trigger(name),
             _ => Loss::Hiding { kind, name },

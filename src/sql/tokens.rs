@@ -102,7 +102,8 @@ impl<'s> Tokens<'s> {
 
     /// Skips past the parenthesis that closes an open one. This is much faster than tokenizing.
     pub(crate) fn skip_group(&mut self) {
-        let (mut bytes, mut depth) = (self.rest().iter(), 1_usize);
+        let mut bytes = self.rest().iter();
+        let mut depth = 1_usize;
         while depth > 0 {
             let rest = bytes.as_slice();
             match bytes.next() {

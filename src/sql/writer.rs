@@ -468,7 +468,8 @@ impl Writer {
                 replies.push(cancelled_reply());
                 continue;
             }
-            let (request, cancel_token) = (member.program, member.cancel_token);
+            let request = member.program;
+            let cancel_token = member.cancel_token;
             self.executor.set_cancel_token(cancel_token);
             self.executor.control.schema_log.request = number;
             let overrun = started + self.batch_time_max * OVERRUN_FACTOR;
@@ -622,7 +623,8 @@ pub(crate) fn run_texts(
     request: &Program,
     kind: RequestKind,
 ) -> (Reply, Option<Failure>) {
-    let (mut scope, mut space) = (scope_of(request), executor.result_space());
+    let mut scope = scope_of(request);
+    let mut space = executor.result_space();
     scope.kind = kind;
     let mut reply = Reply::default();
     for statement in request.statements().filter(|it| !it.sql.is_empty()) {

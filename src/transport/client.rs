@@ -215,7 +215,8 @@ impl Peer {
         let mut writer = FrameWriter::new(send, addr.clone()).with_permit(permit.clone());
         let reader = FrameReader::new(recv, addr.clone(), &[Role::Body]).with_permit(permit);
         writer.set_priority(priority);
-        let (header, version) = (self.header.encode(), live.identity.version);
+        let header = self.header.encode();
+        let version = live.identity.version;
         writer
             .send_as(Role::Open, kind, priority, &header, &[first(version)])
             .await?;
@@ -446,7 +447,8 @@ async fn attempt(
     let addresses = resolve(&endpoint.resolver, &link.addr, |it| endpoint.can_reach(it)).await;
     link.is_resolving.store(false, Ordering::Relaxed);
     let handshake = |found| {
-        let (endpoint, addr) = (Arc::clone(endpoint), Arc::clone(&link.addr));
+        let endpoint = Arc::clone(endpoint);
+        let addr = Arc::clone(&link.addr);
         async move { dial(&endpoint, &addr, found, hello).await }
     };
     let limit = endpoint.connect_timeout;

@@ -50,7 +50,9 @@ where
     F: Future<Output = Result<Option<Dialed>, TransportError>> + Send + 'static,
 {
     let mut next_at = Instant::now();
-    let (end, mut handshakes, mut rejection) = (next_at + limit, JoinSet::new(), None);
+    let end = next_at + limit;
+    let mut handshakes = JoinSet::new();
+    let mut rejection = None;
     while let Some(&next) = addresses.front() {
         tokio::select! {
             biased;

@@ -370,8 +370,10 @@ impl EndpointState {
             }
             security => (Tls::new(security, options.node)?, None),
         };
-        let (mut tls, has_strays) = (tls, Arc::<AtomicBool>::default());
-        let (reset_secret, trust) = (tls.reset_secret, tls.trust.take());
+        let mut tls = tls;
+        let has_strays = Arc::<AtomicBool>::default();
+        let reset_secret = tls.reset_secret;
+        let trust = tls.trust.take();
         let (client_config, server_config) = configs(tls, &transport);
         let endpoint = quinn::Endpoint::new_with_abstract_socket(
             endpoint_config(&reset_secret, Arc::clone(&has_strays)),
@@ -529,10 +531,8 @@ impl EndpointState {
         if bytes <= limits::REQUEST_BYTES_UNCOUNTED {
             return Some(CountedRequest(&self.request_bytes, 0));
         }
-        let (bytes, budget) = (
-            bytes as usize,
-            self.request_bytes_max.load(Ordering::Relaxed),
-        );
+        let bytes = bytes as usize;
+        let budget = self.request_bytes_max.load(Ordering::Relaxed);
         let ceiling = if bytes <= budget / 8 {
             budget
         } else {

@@ -276,7 +276,8 @@ impl Decoder {
             return Err(TransportError::Corrupt { what });
         }
         if header.payload_bytes > header.role.bytes_max() {
-            let (length, cap) = (header.payload_bytes, header.role.bytes_max());
+            let length = header.payload_bytes;
+            let cap = header.role.bytes_max();
             let what = format!("frame length is {length} bytes, more than the {cap} allowed");
             return Err(TransportError::Corrupt { what });
         }

@@ -133,7 +133,8 @@ impl Loaded {
         if !options.verify_server {
             return Ok(Arc::new(NoServerVerification(Arc::clone(provider))));
         }
-        let (roots, provider) = (Arc::clone(&self.roots), Arc::clone(provider));
+        let roots = Arc::clone(&self.roots);
+        let provider = Arc::clone(provider);
         let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider)
             .build()
             .map_err(|error| no_verifier(&error))?;

@@ -132,7 +132,8 @@ impl Session {
         let (hello, writer) = hello::receive(connection, addr)
             .await
             .map_err(HandshakeError::Lost)?;
-        let (node, versions) = (self.endpoint.node, self.endpoint.versions);
+        let node = self.endpoint.node;
+        let versions = self.endpoint.versions;
         let certified = self.endpoint.certified(connection);
         let peer_cluster = hello.ok().and_then(|hello| hello.cluster);
         let mut validated = Err(HelloVerdict::Malformed);
@@ -257,7 +258,8 @@ impl Exchange {
         match sent {
             Ok(()) => writer.finish(),
             Err(error @ TransportError::TooLong { .. }) => {
-                let (node, kind) = (self.peer.node, header.kind);
+                let node = self.peer.node;
+                let kind = header.kind;
                 tracing::error!(node, kind, %error, "cannot send the reply");
             }
             // The peer cancelled or disconnected, and has its own error for the request.

@@ -471,8 +471,10 @@ fn check_table(
     let (entries, _) = table.as_chunks::<ENTRY_BYTES>();
     let mut is_read_at_once = header.chunk == Chunk::WHOLE;
     let length_mismatch = Violation::PayloadLength.at(136);
-    let (mut page_last, mut order_error) = (None, None);
-    let (mut pages, mut rest) = (0, payload);
+    let mut page_last = None;
+    let mut order_error = None;
+    let mut pages = 0;
+    let mut rest = payload;
     let mut offset = HEADER_BYTES;
     for bytes in entries {
         let reject = |reason: Violation| reason.at(offset);
@@ -513,7 +515,8 @@ fn check_table(
 
 /// Looks for duplicate pages. The page table must be valid in every other respect.
 fn has_page_twice(header: &DeltaHeader, table: &[[u8; ENTRY_BYTES]], payload: &[u8]) -> bool {
-    let (mut pages, mut rest) = (Vec::new(), payload);
+    let mut pages = Vec::new();
+    let mut rest = payload;
     for bytes in table {
         let entry = TableEntry::parse(bytes, header.page_size);
         let entry = entry.expect("every entry was validated");

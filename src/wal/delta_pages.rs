@@ -87,7 +87,8 @@ impl<'a> Block<'a> {
     /// Validates the page distances. The resulting page numbers ascend, but the caller must still
     /// check them against the page count.
     pub(super) fn parse(entry: &TableEntry, stored: &'a [u8]) -> Result<Self, Violation> {
-        let (mut last, mut content) = (entry.first.number(), stored);
+        let mut last = entry.first.number();
+        let mut content = stored;
         for _ in 1..entry.pages {
             let distance = leb128::take(&mut content, leb128::BYTES_MAX)?;
             if distance == 0 {

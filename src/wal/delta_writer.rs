@@ -83,7 +83,8 @@ impl DeltaWriter {
             "a patch block needs 1 to 64 pages"
         );
         let first = pages[0].0;
-        let (mut block, mut last) = (Vec::new(), first.number());
+        let mut block = Vec::new();
+        let mut last = first.number();
         for (index, (page, old, new)) in pages.iter().enumerate() {
             self.register_page(*page, new);
             assert!(old.len() == new.len(), "image must be one page long");

@@ -126,7 +126,8 @@ impl Checksum {
 
     #[inline]
     fn sum(&mut self, bytes: &[u8], word: impl Fn([u8; 4]) -> u32) {
-        let (mut s0, mut s1) = (self.s0, self.s1);
+        let mut s0 = self.s0;
+        let mut s1 = self.s1;
         let (pairs, _) = bytes.as_chunks::<8>();
         for &[a, b, c, d, e, f, g, h] in pairs {
             s0 = s0.wrapping_add(word([a, b, c, d])).wrapping_add(s1);

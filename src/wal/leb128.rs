@@ -35,7 +35,8 @@ pub(super) fn take(bytes: &mut &[u8], bytes_max: u32) -> Result<u32, VarintError
     for at in 0..bytes_max {
         let (first, rest) = bytes.split_first().ok_or(VarintError::Truncated)?;
         *bytes = rest;
-        let (bits, shift) = (u32::from(first & 0x7f), 7 * at);
+        let bits = u32::from(first & 0x7f);
+        let shift = 7 * at;
         if bits.leading_zeros() < shift {
             return Err(VarintError::Overflow);
         }

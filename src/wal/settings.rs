@@ -81,7 +81,8 @@ impl RestoredFrom {
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (cluster, rest) = bytes.split_first_chunk()?;
-        let (cluster, mut commit) = (ClusterId(u128::from_le_bytes(*cluster)), None);
+        let cluster = ClusterId(u128::from_le_bytes(*cluster));
+        let mut commit = None;
         if !rest.is_empty() {
             let (timeline, index) = rest.split_first_chunk()?;
             let index = u64::from_le_bytes(index.try_into().ok()?);
@@ -211,7 +212,8 @@ impl Settings {
                 (11, _) => {
                     let id = |id: &[u8]| id.try_into().map(u128::from_le_bytes).or(Err(invalid));
                     let (cluster, group) = value.split_at(value.len() / 2);
-                    let (cluster, group) = (ClusterId(id(cluster)?), ClusterId(id(group)?));
+                    let cluster = ClusterId(id(cluster)?);
+                    let group = ClusterId(id(group)?);
                     settings.catalog = Some(CatalogLocation { cluster, group });
                 }
                 (12, _) => {

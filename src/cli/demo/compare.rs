@@ -39,7 +39,9 @@ pub(super) fn verify_identical(cluster: &mut Cluster, database: &str) -> Result<
             return Err(DemoError::Diverged { nodes, difference });
         }
     }
-    let (bytes, nodes, hash) = (first.bytes.len(), names.len(), &first.hash);
+    let bytes = first.bytes.len();
+    let nodes = names.len();
+    let hash = &first.hash;
     Ok(format!(
         "{database}: all {bytes} bytes are equal on all {nodes} nodes (hash {hash})"
     ))

@@ -84,7 +84,8 @@ impl Bar {
         }
         let quarter = |done: usize| done * 4 / self.batches.max(1);
         if quarter(before) != quarter(before + 1) {
-            let (done, batches) = (before + 1, self.batches);
+            let done = before + 1;
+            let batches = self.batches;
             let json = json!({ "done": done, "batches": batches });
             output::report(format_args!("{done} of {batches} batches"), &json);
         }

@@ -36,7 +36,9 @@ pub(super) fn describe(event: &Value) -> Option<String> {
 
 /// All columns of an inserted or deleted row; the key and the changed columns of an updated one.
 fn row(verb: &str, event: &Value) -> String {
-    let (source, before, after) = (&event["source"], &event["before"], &event["after"]);
+    let source = &event["source"];
+    let before = &event["before"];
+    let after = &event["after"];
     let mut words = vec![verb.to_owned(), text(&source["table"])];
     let is_update = before.is_object() && after.is_object();
     let mut add = |name: &str, old: &Value, new: &Value, is_key: bool| {

@@ -49,7 +49,8 @@ pub(super) fn print(cluster: &Cluster, flags: &ChangesFlags) -> Result<(), Clien
                 thread::sleep(RECONNECT_DELAY);
             }
             Err(error) if was_connected && is_transient(&error) => {
-                let (position, source) = (feed.position, Box::new(error));
+                let position = feed.position;
+                let source = Box::new(error);
                 return Err(ClientError::FeedTruncated { position, source });
             }
             result => return result,
@@ -218,7 +219,8 @@ impl Read for WatchedBody<'_> {
 fn read_in_background(body: Body) -> Receiver<io::Result<Vec<u8>>> {
     let (sender, receiver) = mpsc::sync_channel(1);
     thread::spawn(move || {
-        let (mut reader, mut buffer) = (body.into_reader(), vec![0; CHUNK_BYTES]);
+        let mut reader = body.into_reader();
+        let mut buffer = vec![0; CHUNK_BYTES];
         loop {
             let chunk = match reader.read(&mut buffer) {
                 Ok(0) => return,

@@ -42,7 +42,8 @@ pub(super) fn run(session: &mut Session, line: &str) -> Result<(), ClientError> 
 /// Splits a line into words. Quotes preserve spaces. Inside double quotes, `\n` and `\t` are a
 /// newline and a tab, and `\` escapes any other character.
 fn arguments(line: &str) -> Vec<String> {
-    let (mut words, mut rest) = (Vec::new(), line.chars().peekable());
+    let mut words = Vec::new();
+    let mut rest = line.chars().peekable();
     while let Some(first) = rest.find(|c| !c.is_whitespace()) {
         let mut word = String::new();
         let quote = ['\'', '"'].contains(&first).then_some(first);
@@ -117,7 +118,8 @@ fn help(session: &mut Session, _: &[&str]) -> Result<(), ClientError> {
 }
 
 fn import(session: &mut Session, words: &[&str]) -> Result<(), ClientError> {
-    let (mut rest, mut skip) = (words, 0);
+    let mut rest = words;
+    let mut skip = 0;
     while let [flag, after @ ..] = rest
         && flag.starts_with('-')
     {

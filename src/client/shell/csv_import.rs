@@ -60,7 +60,9 @@ impl Import<'_> {
             self.create_table(session, &headers)?;
             width = headers.len();
         }
-        let (mut batch, mut sent, mut batch_bytes) = (Vec::new(), 0, 0);
+        let mut batch = Vec::new();
+        let mut sent = 0;
+        let mut batch_bytes = 0;
         for record in records {
             let record = record.map_err(unreadable)?;
             batch_bytes += record.as_slice().len();
@@ -86,7 +88,8 @@ impl Import<'_> {
         }
         let columns = headers.iter().map(|header| identifier(header) + " TEXT");
         let columns: Vec<_> = columns.collect();
-        let (table, columns) = (identifier(self.table), columns.join(", "));
+        let table = identifier(self.table);
+        let columns = columns.join(", ");
         session.is_schema_stale = true;
         session
             .query(&format!("CREATE TABLE {table}({columns})"))
@@ -106,10 +109,8 @@ impl Import<'_> {
         if batch.is_empty() {
             return Ok(());
         }
-        let (table, row) = (
-            identifier(self.table),
-            format!("({})", vec!["?"; width].join(",")),
-        );
+        let table = identifier(self.table);
+        let row = format!("({})", vec!["?"; width].join(","));
         let insert = |rows: &[StringRecord]| -> Value {
             let placeholders = vec![row.as_str(); rows.len()].join(",");
             let text = json!(format!("INSERT INTO {table} VALUES{placeholders}"));

@@ -9,7 +9,8 @@ pub(super) fn excerpt(statement: &str, error: &str) -> String {
         return String::new();
     };
     let is_whole_token = |at: usize| {
-        let (before, after) = (&statement[..at], &statement[at + word.len()..]);
+        let before = &statement[..at];
+        let after = &statement[at + word.len()..];
         let continues_after =
             word.ends_with(is_identifier_char) && after.starts_with(is_identifier_char);
         let continues_before =

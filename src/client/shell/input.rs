@@ -16,7 +16,8 @@ use crate::{ClientError, ShellError};
 /// counted, not returned.
 pub(super) fn file(session: &mut Session, path: &Path) -> Result<(), ClientError> {
     if session.depth == DEPTH_MAX {
-        let (file, limit) = (path.to_owned(), DEPTH_MAX);
+        let file = path.to_owned();
+        let limit = DEPTH_MAX;
         return Err(ShellError::ReadDepth { file, limit }.into());
     }
     let file = File::open(path).map_err(ClientError::file(path))?;
@@ -32,7 +33,8 @@ pub(super) fn file(session: &mut Session, path: &Path) -> Result<(), ClientError
 /// The input cannot be read.
 pub(super) fn lines(session: &mut Session, input: impl Read) -> std::io::Result<()> {
     let mut input = BufReader::with_capacity(BUFFER_BYTES, input);
-    let (mut script, mut items) = (Script::default(), Vec::new());
+    let mut script = Script::default();
+    let mut items = Vec::new();
     while let Some(line) = input.by_ref().lines().next() {
         if let Ok(line) = &line {
             script.push(line);

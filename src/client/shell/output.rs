@@ -97,7 +97,8 @@ impl Output {
         if let Some(file) = &mut self.file {
             return file.append(text.to_string().as_bytes());
         }
-        let (mut out, mut result) = (BufWriter::new(io::stdout().lock()), Ok(()));
+        let mut out = BufWriter::new(io::stdout().lock());
+        let mut result = Ok(());
         self.each_line(text, |line| {
             result = self.check_cancelled();
             // A write fails if the reader has closed the pipe.

@@ -20,7 +20,8 @@ impl Display for Plan<'_> {
         let mut indents: HashMap<&Value, String> = HashMap::new();
         out.write_str("QUERY PLAN\n")?;
         for step in self.steps {
-            let (id, parent) = (&step[0], &step[1]);
+            let id = &step[0];
+            let parent = &step[1];
             let indent = indents.get(parent).map_or("", String::as_str);
             let [branch, below] = if last_child[parent] == id {
                 ["`--", "   "]

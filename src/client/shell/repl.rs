@@ -35,7 +35,8 @@ pub(super) fn run(session: &mut Session) -> Result<(), ClientError> {
         // The file does not exist on first use.
         let _ = editor.load_history(file);
     }
-    let (mut script, mut typed) = (Script::default(), String::new());
+    let mut script = Script::default();
+    let mut typed = String::new();
     let mut is_exit_pending = false;
     while !session.should_exit {
         if std::mem::take(&mut session.is_schema_stale)

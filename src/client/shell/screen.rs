@@ -51,7 +51,8 @@ impl<'a> Screen<'a> {
     /// Narrows the widest columns until the table fits.
     fn fit(&self) -> Option<Fit> {
         let mut widths: Vec<usize> = self.headers.iter().map(|it| it.width().max(1)).collect();
-        let (mut has_newline, mut widest) = (false, 0);
+        let mut has_newline = false;
+        let mut widest = 0;
         for row in &self.rows {
             for (cell, width) in row.iter().zip(&mut widths) {
                 let text = Some(self.label(cell)).filter(|it| it.len() <= CELL_BYTES_MAX)?;

@@ -335,12 +335,14 @@ impl Session {
     }
 
     fn send(&mut self, text: &str, kind: Kind) -> Result<(), ClientError> {
-        let (started, first_node) = (Instant::now(), self.cluster.node());
+        let started = Instant::now();
+        let first_node = self.cluster.node();
         let response = match (kind, self.state()) {
             (Kind::Begin, _) | (Kind::Savepoint, State::Autocommit) => self.begin(text)?,
             (_, State::Open) => self.run_in_transaction(kind, &[json!(text)])?,
             _ => {
-                let (level, timeout) = (percent_encode(&self.level), percent_encode(&self.timeout));
+                let level = percent_encode(&self.level);
+                let timeout = percent_encode(&self.timeout);
                 let query =
                     format!("blob_array&raw_values&timings&level={level}&timeout={timeout}");
                 self.request(&query, vec![json!(text)])?
@@ -356,7 +358,8 @@ impl Session {
         }
         self.print(text, &response["results"][0])?;
         if self.shows_time {
-            let (all, node) = (elapsed.as_secs_f64(), response["time"].as_f64());
+            let all = elapsed.as_secs_f64();
+            let node = response["time"].as_f64();
             let node = node.unwrap_or(0.0);
             let text = format!("Run Time: real {all:.3} node {node:.3}\n");
             self.output.write(&text)?;

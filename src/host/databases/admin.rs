@@ -251,7 +251,8 @@ impl Databases {
                 return Ok(CATALOG_RECOVERED.to_owned());
             }
             let record = self.current(name).await?;
-            let (group, mut best) = (record.group, None);
+            let group = record.group;
+            let mut best = None;
             if let Some(id) = group {
                 let key = GroupKey {
                     uuid: record.uuid,
@@ -302,7 +303,8 @@ impl Databases {
     /// its replicas moved away first, which continues for a minute after the last call.
     pub fn drain<'a>(&'a self, node: &'a str, timeout: Duration) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let (context, deadline) = (&self.0, Instant::now() + timeout);
+            let context = &self.0;
+            let deadline = Instant::now() + timeout;
             if context.default.group().catalog().is_none() {
                 return Ok(());
             }
@@ -370,7 +372,8 @@ impl Databases {
 
     /// Has the reachable ones of these nodes refresh their catalog. Returns those that have not.
     async fn announce(&self, mut names: Vec<String>) -> Vec<String> {
-        let (context, nodes) = (&self.0, self.0.nodes.list());
+        let context = &self.0;
+        let nodes = self.0.nodes.list();
         names.retain(|it| nodes.is_reachable(it));
         let refreshed = join_all(names.iter().map(|name| {
             let local = Box::pin(service::refresh(context));

@@ -22,7 +22,8 @@ use wal::{CatalogLocation, ClusterId};
 
 /// Serves `Request::FoundCatalog` on the leader of the default database.
 pub(crate) async fn found(context: &Arc<Context>, is_recovery: bool) -> Result<()> {
-    let (tasks, context) = (&context.tasks, Arc::clone(context));
+    let tasks = &context.tasks;
+    let context = Arc::clone(context);
     let founding = async move {
         let mut last_error = context.catalog_founding.lock().await;
         let founded = found_unless_present(&context, is_recovery).await;
@@ -191,7 +192,8 @@ async fn change_members(context: &Arc<Context>) -> Result<()> {
     else {
         return Ok(());
     };
-    let (group, nodes) = (replica.database.group(), context.nodes.list());
+    let group = replica.database.group();
+    let nodes = context.nodes.list();
     let Some(term) = group.leading_term() else {
         return Ok(());
     };

@@ -88,8 +88,10 @@ impl CatalogStore {
 
     /// Makes the copy reflect what `replica` has applied.
     pub(crate) async fn reload(&self, replica: &Database) -> Result<()> {
-        let (mut read, tables) = (self.read.lock().await, Tables(replica));
-        let (raft_id, applied_index) = (replica.group().raft_id(), replica.group().applied_index());
+        let mut read = self.read.lock().await;
+        let tables = Tables(replica);
+        let raft_id = replica.group().raft_id();
+        let applied_index = replica.group().applied_index();
         if read.raft_id != raft_id {
             *read = ReadPosition {
                 raft_id,

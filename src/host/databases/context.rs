@@ -89,9 +89,11 @@ impl Context {
     }
 
     pub(crate) fn report(&self) -> Report {
-        let (mut open, status) = (self.replicas.all(), self.default.monitor().status());
+        let mut open = self.replicas.all();
+        let status = self.default.monitor().status();
         open.retain(|it| it.key.uuid != DatabaseUuid::CATALOG);
-        let (mut inventory, mut draining) = (self.replicas.inventory.lock(), self.draining.lock());
+        let mut inventory = self.replicas.inventory.lock();
+        let mut draining = self.draining.lock();
         draining.retain(|_, until| *until > Instant::now());
         Report {
             zone: self.config.zone.clone(),

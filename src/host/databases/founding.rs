@@ -51,7 +51,8 @@ pub(crate) async fn delegate(context: &Arc<Context>, plan: Founding) -> Result<u
 
 /// Serves [`Request::Found`].
 pub(crate) async fn found(context: &Arc<Context>, plan: Founding) -> Result<u64> {
-    let (key, is_catalog) = (plan.key, plan.key.uuid == DatabaseUuid::CATALOG);
+    let key = plan.key;
+    let is_catalog = plan.key.uuid == DatabaseUuid::CATALOG;
     let dir = context
         .replicas
         .directory
@@ -120,7 +121,8 @@ async fn fetch(context: &Arc<Context>, plan: &Founding, dir: &Path) -> Result<Op
             .await
             .map_err(DatabaseError::unavailable)?;
     }
-    let (key, path) = (plan.key, dir.join("seed.sqlite"));
+    let key = plan.key;
+    let path = dir.join("seed.sqlite");
     match plan.source {
         Source::Empty | Source::Undecided => Ok(None),
         Source::Archive => {
@@ -240,7 +242,8 @@ async fn salvage(context: &Context, old: GroupKey, dir: &Path) -> Result<Data> {
 /// Whether the replicas in the old catalog are those of this cluster, or of the one that it
 /// continues after `peers.json`.
 async fn has_kept_nodes(context: &Context) -> Result<bool> {
-    let (default, old) = (context.default.clone(), context.default.group().catalog());
+    let default = context.default.clone();
+    let old = context.default.group().catalog();
     let cluster = default.archiving().applied_state()?.cluster;
     let before = blocking(move || default.archiving().recovered_from(cluster)).await;
     Ok([Some(cluster), before].contains(&old.map(|it| it.cluster)))
@@ -257,7 +260,8 @@ async fn initialize_catalog(context: &Context, tables: Tables<'_>, source: &Sour
         return Ok(());
     }
     // These were created after the catalog's last upload.
-    let (known, operations) = (tables.uuids().await?, context.operations()?);
+    let known = tables.uuids().await?;
+    let operations = context.operations()?;
     let mut unknown = operations.list().await?;
     unknown.retain(|it| *it != DatabaseUuid::CATALOG && !known.contains(it));
     for uuid in unknown {
@@ -277,7 +281,8 @@ async fn initialize_catalog(context: &Context, tables: Tables<'_>, source: &Sour
 /// Gives the leader of an open group, which is one of `names`, a moment to upload its commits.
 /// Returns whether it has.
 pub(crate) async fn archive_now(context: &Context, key: GroupKey, names: &[String]) -> bool {
-    let (nodes, request) = (context.nodes.list(), Request::Archive(key));
+    let nodes = context.nodes.list();
+    let request = Request::Archive(key);
     let calls = names
         .iter()
         .filter(|it| nodes.is_reachable(it))

@@ -45,7 +45,8 @@ pub(crate) async fn prepare_all(
     names: &[String],
     current: &[MemberStatus],
 ) -> Result<Vec<MemberStatus>> {
-    let (nodes, request) = (&context.nodes.update(), &Request::Prepare(key));
+    let nodes = &context.nodes.update();
+    let request = &Request::Prepare(key);
     let members = names.iter().map(|name| async move {
         let unknown = || DatabaseError::Unavailable(format!("node {name} is not a member"));
         let node = nodes.0.get(name).ok_or_else(unknown)?;
@@ -89,7 +90,8 @@ pub(crate) async fn flush(context: &Context, key: GroupKey) -> Result<()> {
 /// Waits for the queued writes of the followers that leave. A leader that leaves hands over first,
 /// so its successor asks it. Failures are ignored, because a tenant must not prevent a move.
 async fn flush_leaving(context: &Context, key: GroupKey, record: &DatabaseRecord) {
-    let (nodes, request) = (context.nodes.list(), Request::Flush(key));
+    let nodes = context.nodes.list();
+    let request = Request::Flush(key);
     let leaving = record.holders().filter(|it| !record.target.contains(it));
     let asked = leaving.filter(|it| **it != context.nodes.own && nodes.is_healthy(it));
     join_all(asked.map(|it| context.nodes.call::<()>(it, &request, FLUSH_TIMEOUT))).await;
@@ -105,7 +107,8 @@ pub(crate) async fn complete(context: &Arc<Context>, uuid: DatabaseUuid) -> Resu
             .ok_or(DatabaseError::NotFound(uuid.to_string()))
     };
     let guard = waking::wake(context, &*current().await?, Purpose::Maintenance).await?;
-    let (key, group) = (guard.replica.key, guard.group());
+    let key = guard.replica.key;
+    let group = guard.group();
     let leader = || {
         Ok(Some(
             guard

@@ -131,7 +131,8 @@ impl Nodes {
 
     /// Reads the membership. The last one remains while the default database is reopened.
     pub(crate) fn update(&self) -> Arc<NodeList> {
-        let (mut members, mut list) = (self.default.group().members(), self.list.lock());
+        let mut members = self.default.group().members();
+        let mut list = self.list.lock();
         if !members.is_empty() {
             members.retain(|it| it.role != MemberRole::Removed);
             // A wiped node has the name of a voter until it replaces that one.

@@ -126,10 +126,8 @@ impl<'a> Placement<'a> {
         let mut chosen = current.clone();
         chosen.retain(|it| *it != worst);
         self.fill(record, &mut chosen);
-        let (from, to) = (
-            self.candidates.get(worst)?,
-            self.candidates.get(chosen.last()?)?,
-        );
+        let from = self.candidates.get(worst)?;
+        let to = self.candidates.get(chosen.last()?)?;
         // The margin keeps databases in place while others are created and deleted.
         let is_uneven = from.replicas > to.replicas + to.replicas / 20 + 1;
         let is_better = (self.zones(&chosen), is_uneven) > (self.zones(&current), false);

@@ -57,8 +57,10 @@ pub(crate) async fn run(context: Arc<Context>) {
 
 /// Returns, and cancels its steps, when this node no longer leads the catalog.
 async fn lead(context: &Arc<Context>) {
-    let (mut schedule, mut steps) = (Schedule::default(), FuturesUnordered::new());
-    let (mut changes, mut ticks) = (context.catalog.0.subscribe(), interval(INTERVAL));
+    let mut schedule = Schedule::default();
+    let mut steps = FuturesUnordered::new();
+    let mut changes = context.catalog.0.subscribe();
+    let mut ticks = interval(INTERVAL);
     let mut searches = true;
     while context.store.is_leader() {
         for (record, step) in schedule.plan(context, std::mem::take(&mut searches)) {
@@ -81,7 +83,8 @@ async fn lead(context: &Arc<Context>) {
 impl Schedule {
     /// Starts the steps that clients wait for, and if it `searches`, those in the background.
     fn plan(&mut self, context: &Context, searches: bool) -> Vec<(Arc<DatabaseRecord>, Step)> {
-        let (nodes, mut steps) = (context.nodes.list(), Vec::new());
+        let nodes = context.nodes.list();
+        let mut steps = Vec::new();
         let is_idle = |(since, then): &(Instant, Arc<NodeList>)| {
             since.elapsed() < IDLE_INTERVAL.min(context.config.deleted_retention)
                 && is_same(then, &nodes)
@@ -290,7 +293,9 @@ async fn move_to(
             return Ok(());
         }
     }
-    let (uuid, nodes, mut holders) = (record.uuid, context.nodes.list(), record.nodes.clone());
+    let uuid = record.uuid;
+    let nodes = context.nodes.list();
+    let mut holders = record.nodes.clone();
     nodes.sort_by_preference(uuid, &mut holders);
     holders.extend_from_slice(&record.joining);
     holders.retain(|name| nodes.is_reachable(name));
@@ -306,7 +311,8 @@ async fn move_to(
         {
             Ok(Some(leader)) => holders.push(leader),
             Ok(None) => {
-                let (from, to) = (&record.nodes, &record.target);
+                let from = &record.nodes;
+                let to = &record.target;
                 tracing::info!(database = %record.name, ?from, ?to, "replicas moved");
                 if let Some(group) = record.group {
                     context.nodes.mark_repaired(group);

@@ -299,7 +299,8 @@ impl Replicas {
         lock: GroupLock,
         is_settled: bool,
     ) -> Result<GroupLock> {
-        let (this, key) = (Arc::clone(self), lock.key);
+        let this = Arc::clone(self);
+        let key = lock.key;
         let Some(replica) = self.get(key) else {
             return Ok(lock);
         };

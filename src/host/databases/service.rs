@@ -23,7 +23,8 @@ pub(crate) fn start(context: &Arc<Context>) {
         .serve(Arc::new(Service(Arc::clone(context))));
     let owned = Arc::clone(context);
     context.tasks.spawn("await the catalog", async move {
-        let (tasks, context) = (&owned.tasks, || Arc::clone(&owned));
+        let tasks = &owned.tasks;
+        let context = || Arc::clone(&owned);
         owned.default.group().wait_catalog(None).await;
         owned.nodes.update();
         tasks.spawn("poll nodes", summary::monitor(context()));

@@ -68,7 +68,8 @@ pub(crate) async fn lead(
     replica: &OpenReplica,
     reason: Reason,
 ) -> Option<()> {
-    let (key, database) = (replica.key, &replica.database);
+    let key = replica.key;
+    let database = &replica.database;
     let is_served = context
         .catalog
         .by_uuid(key.uuid)
@@ -85,7 +86,8 @@ pub(crate) async fn lead(
     let lock = context.replicas.lock(key).await;
     is_idle()?;
     let data = || database.archiving().applied_state().ok().map(|it| it.data);
-    let (last_commit, applied_index) = (data(), database.group().applied_index());
+    let last_commit = data();
+    let applied_index = database.group().applied_index();
     let proposal = Proposal {
         key,
         idle_min,
@@ -144,7 +146,8 @@ async fn ask_followers(
     proposal: Proposal,
     is_patient: bool,
 ) -> Option<Vec<Option<(Answer, FrameWriter, FrameReader)>>> {
-    let (members, nodes) = (leader.database.group().members(), &context.nodes.list());
+    let members = leader.database.group().members();
+    let nodes = &context.nodes.list();
     let others = members.iter().filter(|it| it.name != context.nodes.own);
     let answers = others.map(|member| async move {
         let exchange = async {

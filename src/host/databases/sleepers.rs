@@ -22,10 +22,8 @@ pub(crate) async fn take_inventory(context: Arc<Context>) {
         let expected = context
             .catalog
             .select(|it| it.nodes.contains(&context.nodes.own));
-        let (directory, is_first) = (
-            replicas.directory.clone(),
-            !replicas.inventory.lock().is_taken,
-        );
+        let directory = replicas.directory.clone();
+        let is_first = !replicas.inventory.lock().is_taken;
         let keys: Vec<GroupKey> = expected.iter().filter_map(|it| it.key()).collect();
         let archive = match &context.default.config().backups.archive {
             BackupSetting::On { value, .. } => value.clone(),
@@ -45,10 +43,8 @@ pub(crate) async fn take_inventory(context: Arc<Context>) {
         });
         match listed.await {
             Ok((found, unsettled)) => {
-                let (mut inventory, keys) = (
-                    replicas.inventory.lock(),
-                    expected.iter().filter_map(|it| it.key()),
-                );
+                let mut inventory = replicas.inventory.lock();
+                let keys = expected.iter().filter_map(|it| it.key());
                 let is_missing =
                     |key: &GroupKey| !found.contains(&key.id) && replicas.get(*key).is_none();
                 inventory.broken.extend(keys.filter(is_missing));
@@ -74,7 +70,8 @@ fn own_record(context: &Context, key: GroupKey) -> Option<Arc<DatabaseRecord>> {
 
 /// Removes the replicas that have a tombstone. Runs until the host closes.
 pub(crate) async fn remove_tombstoned(context: Arc<Context>) {
-    let (mut changes, own) = (context.catalog.0.subscribe(), &context.nodes.own);
+    let mut changes = context.catalog.0.subscribe();
+    let own = &context.nodes.own;
     loop {
         for record in context
             .catalog
@@ -120,7 +117,8 @@ async fn remove(context: &Context, uuid: DatabaseUuid) -> Result<()> {
 pub(crate) async fn settle(context: Arc<Context>) {
     let replicas = &context.replicas;
     loop {
-        let (nodes, mut due) = (context.nodes.list(), Vec::new());
+        let nodes = context.nodes.list();
+        let mut due = Vec::new();
         // Clients come first, and each of these groups stays open until its followers catch up.
         let idle = replicas
             .all()

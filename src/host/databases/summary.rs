@@ -53,10 +53,12 @@ pub struct NodeSummary {
 }
 
 pub(crate) fn summarize(context: &Context) -> DatabasesSummary {
-    let (nodes, mut summary) = (context.nodes.update(), DatabasesSummary::default());
+    let nodes = context.nodes.update();
+    let mut summary = DatabasesSummary::default();
     let mut problems = catalog_problems(context, &nodes);
     problems.extend(differing_flag(&nodes));
-    let (records, mut replicas) = (context.catalog.select(|it| !it.is_purged), BTreeMap::new());
+    let records = context.catalog.select(|it| !it.is_purged);
+    let mut replicas = BTreeMap::new();
     let voters = nodes
         .0
         .values()

@@ -50,7 +50,8 @@ pub(crate) async fn run(context: Arc<Context>) {
 pub(crate) fn enforce_catalog(context: &Arc<Context>) {
     for replica in context.replicas.all() {
         context.configure(&replica);
-        let (key, database) = (replica.key, &replica.database);
+        let key = replica.key;
+        let database = &replica.database;
         let has_leader = database.group().has_leader();
         // Clients are counted first, because each has seen the database in the catalog before.
         let has_clients = replica.state.lock().clients > 0;
@@ -82,7 +83,8 @@ pub(crate) fn enforce_catalog(context: &Arc<Context>) {
         }
         let must_close = (is_withdrawn && has_clients) || failure.is_some();
         if must_close && !std::mem::replace(&mut state.is_closed, true) {
-            let (owned, replica) = (Arc::clone(context), Arc::clone(&replica));
+            let owned = Arc::clone(context);
+            let replica = Arc::clone(&replica);
             let closing = async move { close_alone(&owned, &replica, |_, _| true).await };
             context.tasks.spawn("close a replica", closing);
         }
@@ -104,7 +106,8 @@ async fn close_alone(
 
 /// A peer may have restarted, or have missed the first request to wake.
 fn wake_missing_peers(context: &Arc<Context>, replica: &OpenReplica, nodes: &NodeList) {
-    let (key, group) = (replica.key, replica.database.group());
+    let key = replica.key;
+    let group = replica.database.group();
     let (guards, clients) = {
         let state = replica.state.lock();
         (state.guards, state.clients)
@@ -129,7 +132,8 @@ fn wake_missing_peers(context: &Arc<Context>, replica: &OpenReplica, nodes: &Nod
 }
 
 fn record_health(context: &Context, replica: &OpenReplica) {
-    let (key, led_at) = (replica.key, replica.state.lock().led_at);
+    let key = replica.key;
+    let led_at = replica.state.lock().led_at;
     let problem = if !context.is_published(key) {
         None
     } else if led_at.elapsed() > LEADER_TIMEOUT {

@@ -18,7 +18,8 @@ pub(crate) async fn best(
     key: GroupKey,
     mut names: Vec<String>,
 ) -> Result<Option<(String, Survivor)>> {
-    let (nodes, request) = (context.poll().await, Request::Inspect(key));
+    let nodes = context.poll().await;
+    let request = Request::Inspect(key);
     names.retain(|it| nodes.is_reachable(it));
     let calls = names.iter().map(|name| {
         let local = Box::pin(inspect(context, key));

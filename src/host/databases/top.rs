@@ -69,7 +69,8 @@ pub(crate) async fn gather(
     let queue = context.gatherings.queue_of(scope);
     let _turn = queue.acquire().await;
     let _permit = context.gatherings.running.acquire().await;
-    let (nodes, request) = (&context.nodes, &Request::Statistics(scope, action));
+    let nodes = &context.nodes;
+    let request = &Request::Statistics(scope, action);
     let mut names: BTreeSet<String> = nodes.update().0.keys().cloned().collect();
     names.insert(nodes.own.clone());
     let ask = |name: String| async move {

@@ -39,7 +39,8 @@ pub(crate) async fn wake(
     let opened = timeout(OPEN_TIMEOUT, opening).await;
     let (guard, _permit) =
         opened.map_err(|_| unavailable("did not wake in time; retry later"))??;
-    let (group, mut waited) = (guard.group(), Duration::ZERO);
+    let group = guard.group();
+    let mut waited = Duration::ZERO;
     while !(group.has_route() && group.applied_index() >= record.seed_index) {
         let (led_at, is_closed) = {
             let state = guard.replica.state.lock();

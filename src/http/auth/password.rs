@@ -81,7 +81,9 @@ impl Hash {
             return Err(PasswordError::Incomplete);
         }
         let params = Params::try_from(&parsed).map_err(PasswordError::Malformed)?;
-        let (kib, passes, lanes) = (params.m_cost(), params.t_cost(), params.p_cost());
+        let kib = params.m_cost();
+        let passes = params.t_cost();
+        let lanes = params.p_cost();
         if kib > MEMORY_KIB_MAX || passes > PASSES_MAX || lanes > LANES_MAX {
             return Err(PasswordError::TooExpensive);
         }

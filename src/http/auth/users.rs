@@ -479,7 +479,8 @@ impl Grant {
     ];
 
     fn new(mut permissions: Permissions, entry: &Entry) -> Result<Self, EntryError> {
-        let (names, level) = (entry.databases.as_deref(), entry.libsql_level.as_deref());
+        let names = entry.databases.as_deref();
+        let level = entry.libsql_level.as_deref();
         let level = level.map_or(Ok(SessionLevel::default()), SessionLevel::deserialize);
         let names = names.map(BTreeSet::<String>::deserialize).transpose();
         let is_valid = |name: &String| {

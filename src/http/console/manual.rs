@@ -127,7 +127,8 @@ fn sidebar(current: &str) -> String {
     for section in MANUAL {
         lines.push(format!("<h3>{}</h3>", section.title));
         for page in section.pages {
-            let (name, title) = (page.name, page.title());
+            let name = page.name;
+            let title = page.title();
             let mark = if name == current {
                 " aria-current=\"page\""
             } else {

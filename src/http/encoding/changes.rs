@@ -142,7 +142,9 @@ impl FeedFormat {
             out.extend_from_slice(br#","table":"#);
             json::string(out, &table.name);
         }
-        let (index, time_ms, position) = (event.index, event.time_us / 1000, event.position);
+        let index = event.index;
+        let time_ms = event.time_us / 1000;
+        let position = event.position;
         put(
             out,
             format_args!(r#","index":{index},"ts_ms":{time_ms},"position":"{position}""#),

@@ -56,8 +56,12 @@ pub fn from_unix(seconds: i64, nanoseconds: u32) -> String {
     };
     // Unlike chrono, Go writes no `+` before a year with more than four digits.
     let sign = if time.year() < 0 { "-" } else { "" };
-    let (year, month, day) = (time.year().unsigned_abs(), time.month(), time.day());
-    let (hour, minute, second) = (time.hour(), time.minute(), time.second());
+    let year = time.year().unsigned_abs();
+    let month = time.month();
+    let day = time.day();
+    let hour = time.hour();
+    let minute = time.minute();
+    let second = time.second();
     let mut out = format!("{sign}{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}");
     fraction(&mut out, nanoseconds);
     out.push('Z');
@@ -141,7 +145,8 @@ impl Cursor<'_> {
             return 0;
         };
         self.0 = &self.0[1..];
-        let (mut nanoseconds, mut scale) = (0, 100_000_000);
+        let mut nanoseconds = 0;
+        let mut scale = 100_000_000;
         while let Some(digit) = self.digit() {
             nanoseconds += u32::from(digit) * scale;
             scale /= 10;

@@ -111,7 +111,8 @@ pub fn format(duration: Duration) -> String {
 
 /// Formats a duration of at least one second, omitting leading units that are zero.
 fn format_long(duration: Duration) -> String {
-    let (seconds, rest) = (duration.as_secs(), duration.subsec_nanos());
+    let seconds = duration.as_secs();
+    let rest = duration.subsec_nanos();
     let last = format!("{}.{rest:09}", seconds % 60);
     let last = last.trim_end_matches('0').trim_end_matches('.');
     match (seconds / 3600, seconds / 60 % 60) {

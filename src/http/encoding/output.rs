@@ -146,7 +146,8 @@ impl Output {
     /// The most memory that the body takes while it is sent, apart from one chunk and from spill
     /// files.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let (mut held, mut block_max) = (self.text.capacity(), 0);
+        let mut held = self.text.capacity();
+        let mut block_max = 0;
         for part in &self.parts {
             match part {
                 Part::Bytes { bytes, .. } => held += bytes.capacity(),
@@ -216,7 +217,8 @@ impl RowEncoder {
     /// Appends rows until `out` is a full chunk. Returns whether all rows are written.
     fn encode(&mut self, out: &mut Vec<u8>) -> io::Result<bool> {
         loop {
-            let (mut rest, mut row) = (&self.block[self.offset..], Vec::new());
+            let mut rest = &self.block[self.offset..];
+            let mut row = Vec::new();
             while !rest.is_empty() {
                 decode_row(&mut rest, &mut row)?;
                 if !self.progress.write(out, self.format.as_ref(), &row) {

@@ -144,7 +144,9 @@ fn without_lone_surrogates(text: &str) -> Option<String> {
         let digits = text.get(at..at + 6)?.strip_prefix("\\u")?;
         u16::from_str_radix(digits, 16).ok()
     };
-    let (mut out, mut copied, mut at) = (String::new(), 0, 0);
+    let mut out = String::new();
+    let mut copied = 0;
+    let mut at = 0;
     while let Some(found) = text[at..].find('\\') {
         at += found;
         let length = match (unit(at), unit(at + 6)) {

@@ -178,7 +178,8 @@ mod tests {
         ];
         for (sample, shift) in samples.iter().flat_map(|it| (0..12).map(move |n| (it, n))) {
             let text = [&vec![b'a'; PIECE_BYTES - shift][..], sample, b"tail"].concat();
-            let (mut whole, mut divided) = (Vec::new(), Vec::new());
+            let mut whole = Vec::new();
+            let mut divided = Vec::new();
             json::text_content(&mut whole, &text);
             assert!(ByteEncoding::Text.write(&mut divided, &text, &mut 0));
             assert!(divided == whole, "{sample:?} at {shift}");

@@ -264,8 +264,8 @@ impl FeedSender {
                     return (out, None);
                 }
                 Err(error) => {
-                    let (status, message) =
-                        (status(&error).as_u16(), &message(&self.database, &error));
+                    let status = status(&error).as_u16();
+                    let message = &message(&self.database, &error);
                     self.format
                         .notice(&mut out, Notice::Error { status, message }, position);
                     return (out, None);

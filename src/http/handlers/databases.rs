@@ -132,7 +132,9 @@ impl Operation {
 
 impl Call<'_> {
     async fn run(&self, request: Request<Vec<u8>>) -> Result<Response<Body>, DatabaseError> {
-        let (databases, name, body) = (self.server.host.databases(), self.name, request.body());
+        let databases = self.server.host.databases();
+        let name = self.name;
+        let body = request.body();
         let parameter = |name| self.parameters.text(name);
         if matches!(self.operation, Operation::Get | Operation::GetConfiguration) {
             // Shows a change that was made through another node. Without a quorum, the local copy
@@ -188,7 +190,8 @@ impl Call<'_> {
 
     async fn create(&self, creation: Creation) -> Result<Response<Body>, DatabaseError> {
         platform::check_group(creation.group.as_deref())?;
-        let (name, seed) = (creation.name.parse()?, creation.seed()?);
+        let name = creation.name.parse()?;
+        let seed = creation.seed()?;
         let databases = self.server.host.databases();
         let response = match databases.create(name, seed, creation.size_limit).await {
             Ok(record) => self.respond(json!({ "database": self.describe(&record) })),
@@ -208,7 +211,8 @@ impl Call<'_> {
     /// Reports what only an open replica knows: the size or the leader.
     async fn inspect(&self, request: Request<Vec<u8>>) -> Result<Response<Body>, DatabaseError> {
         let uuid = self.server.host.databases().find(self.name).await?.uuid;
-        let (target, request) = ((self.route, self.parameters), request.map(body::full));
+        let target = (self.route, self.parameters);
+        let request = request.map(body::full);
         let database = match forward::unless_here(self.server, uuid, target, request).await {
             Ok((database, _)) => database,
             Err(response) => return Ok(response),

@@ -52,7 +52,8 @@ pub(crate) async fn handle(
     if server.database.monitor().leader().is_none() {
         return respond::plain_error(&RequestError::LeaderNotFound);
     }
-    let (wait, timeout) = (parameters.flag("wait"), parameters.timeout);
+    let wait = parameters.flag("wait");
+    let timeout = parameters.timeout;
     let response = match server
         .database
         .admin()

@@ -184,7 +184,8 @@ pub(crate) async fn boot(
     if upload.content() != Ok(Content::Database) {
         return respond::text(StatusCode::BAD_REQUEST, "invalid SQLite data");
     }
-    let (options, timeout) = (LoadOptions::default(), timeout(parameters, &upload));
+    let options = LoadOptions::default();
+    let timeout = timeout(parameters, &upload);
     let loading = server.database.load(upload, options, None, timeout, caller);
     match loading.await {
         Ok(served) => audit::with_commit(respond::empty(StatusCode::OK), served.raft_index),

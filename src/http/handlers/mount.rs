@@ -30,7 +30,8 @@ pub(crate) async fn handle(
         );
         return respond::text(StatusCode::BAD_REQUEST, &message);
     }
-    let (context, uri) = (RequestContext::of(&request), request.uri().clone());
+    let context = RequestContext::of(&request);
+    let uri = request.uri().clone();
     let input = request.into_body().into_data_stream();
     let request = MountRequest {
         client,

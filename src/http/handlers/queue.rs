@@ -348,7 +348,8 @@ impl Worker {
         };
         let key = self.database.generate_key(&combined);
         // The unknown outcome of an earlier attempt, and the rejections since then.
-        let (mut unknown, mut rejections) = (None, 0);
+        let mut unknown = None;
+        let mut rejections = 0;
         let outcome = loop {
             let sent = vec![(combined.clone(), key)];
             let sent = self.execute(sent, &batch[0].client).await;
@@ -404,7 +405,8 @@ impl Worker {
                 }
                 continue;
             }
-            let (client, number) = (first.client.clone(), first.sequence_number);
+            let client = first.client.clone();
+            let number = first.sequence_number;
             // A flush completes only after the writes before it, including their retries.
             let writes = waiting.iter().take(run_length);
             let writes = writes.take_while(|it| !it.request.steps.is_empty() && it.can_join(first));

@@ -76,7 +76,8 @@ pub(crate) async fn handle(
     let queue_timeout = parameters.timeout;
     // A client disconnect cannot cancel a queued write, so its statements need a timeout.
     request.statement_timeout.get_or_insert(queue_timeout);
-    let (databases, named) = (server.host.databases(), server.named.as_ref());
+    let databases = server.host.databases();
+    let named = server.named.as_ref();
     let guard = named.map(|named| databases.guard_queued_write(&named.guard));
     let guard = match guard.transpose() {
         Ok(guard) => guard,

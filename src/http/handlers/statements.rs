@@ -52,7 +52,8 @@ pub(crate) async fn handle(
     client: Client,
     http_request: HttpRequest<Body>,
 ) -> Response<Body> {
-    let (started, caller) = (Instant::now(), client.caller().cloned());
+    let started = Instant::now();
+    let caller = client.caller().cloned();
     match raft_index_header(http_request.headers()) {
         Ok(index) => parameters.index_min = parameters.index_min.max(index),
         Err(error) => {
@@ -116,7 +117,8 @@ pub(crate) async fn handle(
     envelope.raft_index = served.raft_index.filter(|_| parameters.flag("raft_index"));
     let served_by = HeaderValue::from_str(&served.served_by);
     let failed = served.reply.error.is_some();
-    let (results, reply) = (served.reply.outcomes.len(), served.reply);
+    let results = served.reply.outcomes.len();
+    let reply = served.reply;
     let output = delivery::render(results, move || response::output(reply, &envelope)).await;
     let mut response = delivery::response(server, &lease, output, None::<NoPages>);
     // rqlite names the node only where statements were run.
@@ -223,10 +225,8 @@ async fn statements(
             sql,
             parameters: Vec::new(),
         };
-        let (client, context) = (
-            server.client_id(&http_request),
-            RequestContext::of(&http_request),
-        );
+        let client = server.client_id(&http_request);
+        let context = RequestContext::of(&http_request);
         let lease = server.bodies.lease(client, context.holder());
         return Ok((vec![statement], None, lease));
     }
@@ -301,7 +301,8 @@ async fn serve(
     (request, key): (Program, Option<IdempotencyKey>),
     caller: Option<Credentials>,
 ) -> Result<SqlResponse, RequestError> {
-    let (kind, timeout) = (request.kind, parameters.timeout);
+    let kind = request.kind;
+    let timeout = parameters.timeout;
     let request = SqlRequest {
         caller,
         key,

@@ -44,8 +44,10 @@ pub(super) async fn response(
 }
 
 fn render(completed: Completed) -> Result<(Output, Entries), StepError> {
-    let (continuation, layout) = (&completed.continuation, &completed.layout);
-    let (results, mut entries) = (completed.results, Entries::default());
+    let continuation = &completed.continuation;
+    let layout = &completed.layout;
+    let results = completed.results;
+    let mut entries = Entries::default();
     let output = match completed.api {
         Api::Batch | Api::Execute => response::version_1(layout, results)?,
         Api::Cursor => {
@@ -72,7 +74,8 @@ impl Pages for CursorPages {
     }
 
     async fn next(&mut self) -> Option<Output> {
-        let (results, mut output) = (self.cursor.fetch().await?, Output::default());
+        let results = self.cursor.fetch().await?;
+        let mut output = Output::default();
         self.entries.write(&mut output, results);
         Some(output)
     }

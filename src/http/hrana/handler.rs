@@ -85,10 +85,12 @@ async fn serve(
         ));
     }
     let statements = prepared.plan.statements();
-    let (steps, mut stream) = (prepared.plan.steps, prepared.stream);
+    let steps = prepared.plan.steps;
+    let mut stream = prepared.stream;
     let was_autocommit = stream.session.is_autocommit();
     let may_write = client.permits(&[Permission::Execute]);
-    let (mut results, mut cursor) = (Vec::new(), None);
+    let mut results = Vec::new();
+    let mut cursor = None;
     if let Some(first) = steps.first() {
         let summary = (first.statement.sql.as_str(), statements);
         let request = SessionRequest {
@@ -223,7 +225,8 @@ async fn run(
     if !server.options.libsql_extended_codes {
         error::reduce_constraint_codes(&mut served.results);
     }
-    let (elapsed, results) = (started.elapsed(), &served.results);
+    let elapsed = started.elapsed();
+    let results = &served.results;
     let has_written = held_write_lock || executions(results).any(|it| it.last_insert_id.is_some());
     // Only the request that ends a transaction waits for the quorum.
     if has_written && served.session.is_autocommit() {

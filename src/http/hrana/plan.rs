@@ -131,7 +131,8 @@ impl Planner<'_> {
 
     /// Adds the steps of a batch and returns their number.
     fn batch(&mut self, batch: Batch) -> Result<usize, ProtocolError> {
-        let (first, count) = (self.steps.len(), batch.steps.len());
+        let first = self.steps.len();
+        let count = batch.steps.len();
         for (position, step) in batch.steps.into_iter().enumerate() {
             let mut terms = Vec::new();
             if let Some(condition) = &step.condition {

@@ -209,7 +209,8 @@ pub(crate) async fn read(
         if chunk.len() > bytes_max - bytes.len() {
             break BodyError::TooLarge(bytes_max);
         }
-        let (length, values) = (bytes.len() + chunk.len(), counter.count(&chunk));
+        let length = bytes.len() + chunk.len();
+        let values = counter.count(&chunk);
         if values > values_max {
             break BodyError::TooManyValues(values_max);
         }

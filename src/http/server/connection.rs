@@ -131,7 +131,8 @@ impl Connections {
         tunnel: Tunnel,
         shutdown: ShutdownSignal,
     ) {
-        let (holder, databases) = (Holder::new(), self.server.host.databases());
+        let holder = Holder::new();
+        let databases = self.server.host.databases();
         let refusal = |reason: &str| DatabaseError::Unavailable(reason.to_owned());
         let admission = async {
             let location = databases.locate(opening.database).await?;
@@ -202,7 +203,8 @@ impl Connections {
             if let Some(named) = &forwarded {
                 request.extensions_mut().insert(named.clone());
             }
-            let (server, mut guard) = (Arc::clone(&self.server), activity.begin_request());
+            let server = Arc::clone(&self.server);
+            let mut guard = activity.begin_request();
             let is_admitted = !activity.is_h2() || guard.charge(&self.streams).is_ok();
             async move {
                 if !is_admitted {

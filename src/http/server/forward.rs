@@ -53,11 +53,10 @@ pub(crate) async fn unless_here(
         return Ok((named.guard, request));
     }
     let client = RequestContext::of(&request).address();
-    let (opening, deadline) = (
-        Opening { database, client },
-        Instant::now() + parameters.timeout,
-    );
-    let (mut share, mut attempts) = (None, 0);
+    let opening = Opening { database, client };
+    let deadline = Instant::now() + parameters.timeout;
+    let mut share = None;
+    let mut attempts = 0;
     loop {
         let admit = || {
             share = share.take().or_else(|| server.tunnels.take(database));
@@ -99,7 +98,8 @@ async fn reach(
     opening: Opening,
     mut admit: impl FnMut() -> bool,
 ) -> Result<Destination, DatabaseError> {
-    let (databases, mut is_refreshed) = (server.host.databases(), false);
+    let databases = server.host.databases();
+    let mut is_refreshed = false;
     loop {
         let nodes = match databases.locate(opening.database).await? {
             Location::Here(guard) => return Ok(Destination::Here(guard)),

@@ -149,7 +149,8 @@ impl Parameters {
             let value = value_of(&values, name).unwrap_or_default();
             let is_known = |known: &&str| known.eq_ignore_ascii_case(value);
             if !value.is_empty() && !known.iter().any(is_known) {
-                let (value, known) = (value.to_owned(), known.join(", "));
+                let value = value.to_owned();
+                let known = known.join(", ");
                 return Err(ParameterError::Unknown(name, value, known));
             }
         }

@@ -75,7 +75,8 @@ pub(crate) async fn handle(server: &Arc<Server>, mut request: Request<Body>) -> 
     let is_get = request.method() == Method::GET;
     let is_read_only = is_read_only(&request);
     let mut context = RequestContext::of(&request);
-    let (uri, started) = (request.uri().clone(), Instant::now());
+    let uri = request.uri().clone();
+    let started = Instant::now();
     if let Some(traced) = &server.traced {
         context.traced = traced.begin(&request);
         request.extensions_mut().insert(context.clone());
@@ -93,7 +94,8 @@ pub(crate) async fn handle(server: &Arc<Server>, mut request: Request<Body>) -> 
         }
         () = context.shutdown_timed_out() => shutdown_response(uri.path(), is_read_only),
     };
-    let (status, elapsed) = (response.status(), started.elapsed());
+    let status = response.status();
+    let elapsed = started.elapsed();
     server.latency.record(uri.path(), status, elapsed);
     if status.is_server_error() {
         health::count_rejection(server, uri.path(), &response);
@@ -225,7 +227,8 @@ async fn dispatch_named(
     mut routed: Routed,
     request: Request<Body>,
 ) -> Result<Response<Body>, Response<Body>> {
-    let (route, context) = (routed.route, RequestContext::of(&request));
+    let route = routed.route;
+    let context = RequestContext::of(&request);
     let is_visible = identity.may_see(name);
     if !is_visible && routed.client.user().is_none() {
         return Err(deny(routed, request).await);
@@ -316,7 +319,8 @@ async fn serve_while_permitted(
     context: &RequestContext,
     request: Request<Body>,
 ) -> Response<Body> {
-    let (route, client) = (routed.route, routed.client.clone());
+    let route = routed.route;
+    let client = routed.client.clone();
     let audited = routed.audit(request.method());
     let is_read_only = is_read_only(&request);
     // The node ends the steps of a libSQL request itself, according to what they do.
@@ -370,7 +374,8 @@ async fn serve(server: &Arc<Server>, routed: Routed, request: Request<Body>) -> 
         return statements::handle(server, kind, routed.parameters, routed.client, request).await;
     }
     if let Endpoint::Hrana(api) = route.endpoint {
-        let (parameters, client) = (&routed.parameters, &routed.client);
+        let parameters = &routed.parameters;
+        let client = &routed.client;
         let handled = hrana::handler::handle(server, api, parameters, client, request);
         return Box::pin(handled).await;
     }
@@ -509,7 +514,8 @@ async fn dispatch_other(
     routed: Routed,
     request: Request<Body>,
 ) -> Response<Body> {
-    let (parameters, caller) = (&routed.parameters, routed.client.caller().cloned());
+    let parameters = &routed.parameters;
+    let caller = routed.client.caller().cloned();
     match routed.route.endpoint {
         Endpoint::Backup => {
             backup::handle(server, parameters, request.uri(), request.version(), caller).await

@@ -21,7 +21,8 @@ pub(crate) struct Contradiction(String, String);
 pub(crate) fn take_prefix<B>(request: &mut Request<B>) -> Option<String> {
     let (name, path) = request.uri().path().strip_prefix("/d/")?.split_once('/')?;
     // Some clients need a slash at the end of the URL, and others add a second one.
-    let (name, path) = (name.to_owned(), path.trim_start_matches('/'));
+    let name = name.to_owned();
+    let path = path.trim_start_matches('/');
     let query = request.uri().query().map(|query| format!("?{query}"));
     let target = format!("/{path}{}", query.unwrap_or_default());
     let mut parts = request.uri().clone().into_parts();

@@ -127,7 +127,8 @@ async fn serve_until(
     drop(tunnels);
     endpoint.close().await;
     // Requests get 80% of the timeout, their last responses 10%, and queued writes the rest.
-    let (started, timeout) = (Instant::now(), server.options.shutdown_timeout);
+    let started = Instant::now();
+    let timeout = server.options.shutdown_timeout;
     shutdown.send_replace(Some(started + timeout * 8 / 10));
     let unblocking = tokio::spawn(unblock_queue(Arc::clone(&server), timeout / 8));
     let finished = async { while connections.join_next().await.is_some() {} };
@@ -233,10 +234,12 @@ async fn refresh(server: Arc<Server>) {
     if server.options.users.is_none() && !has_certificates {
         return;
     }
-    let (mut are_users_valid, mut is_certificate_valid) = (true, true);
+    let mut are_users_valid = true;
+    let mut is_certificate_valid = true;
     loop {
         sleep(REFRESH_INTERVAL).await;
-        let (users, tls) = (server.options.users.clone(), server.options.tls.clone());
+        let users = server.options.users.clone();
+        let tls = server.options.tls.clone();
         let reload = move || {
             (
                 users.and_then(|it| it.refresh()),

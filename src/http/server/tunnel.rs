@@ -108,7 +108,8 @@ impl Tunnel {
     }
 
     async fn relay(self, connection: DuplexStream) {
-        let (mut reader, writer) = (self.reader, Mutex::new(self.writer));
+        let mut reader = self.reader;
+        let writer = Mutex::new(self.writer);
         let (mut source, mut sink) = tokio::io::split(connection);
         let credits = &Semaphore::new(WINDOW_FRAMES);
         let (received, mut undelivered) = mpsc::channel(WINDOW_FRAMES);

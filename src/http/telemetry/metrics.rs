@@ -340,7 +340,8 @@ fn members(registry: &mut Registry, status: &NodeStatus) {
 fn machine(status: &NodeStatus, memory: replica::MemoryLimit) -> Vec<GaugeValue> {
     let mut gauges = Vec::new();
     if let Some((free, size)) = status.disk_usage.free_and_total_bytes {
-        let (free, size) = (free as f64, size as f64);
+        let free = free as f64;
+        let size = size as f64;
         let help = "Free space on the data directory's file system";
         gauges.push(("disk_free_bytes", help, free));
         gauges.push((

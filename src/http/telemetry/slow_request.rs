@@ -79,7 +79,9 @@ pub(crate) fn log_with(
     if threshold.is_none_or(|slow| elapsed < slow) {
         return;
     }
-    let (mut rows, mut shown, mut longest) = (0, 0, Duration::ZERO);
+    let mut rows = 0;
+    let mut shown = 0;
+    let mut longest = Duration::ZERO;
     for (index, cost) in costs.enumerate() {
         let (time, count) = cost.unwrap_or((Duration::MAX, 0));
         rows += count;
@@ -102,7 +104,9 @@ pub(crate) fn log_with(
         Ok(failure) => failure.map_or("ok", code_name).to_owned(),
         Err(error) => error.to_string(),
     };
-    let (client, statements, statement) = (info.client, info.statements, shown + 1);
+    let client = info.client;
+    let statements = info.statements;
+    let statement = shown + 1;
     let user = info.caller.as_ref().map_or("", |caller| &caller.username);
     // The JSON log format would write a `u128` as a string.
     let milliseconds = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);

@@ -245,7 +245,8 @@ fn store(server: &Server, status: &NodeStatus, facts: &SqliteInfo) -> Value {
 
 /// The database file is the snapshot, so one snapshot exists after the first checkpoint.
 fn snapshot_store(status: &NodeStatus) -> Value {
-    let (term, index) = (status.checkpoint_term, status.checkpoint_index);
+    let term = status.checkpoint_term;
+    let index = status.checkpoint_index;
     let newest = (index > 0).then(|| format!("{term}-{index}"));
     json!({ "dir": status.data_dir, "snapshots": newest.as_slice() })
 }

@@ -153,7 +153,8 @@ fn branch(
     own: &State,
     previous: Previous,
 ) -> Result<(Reason, Option<Branch>, bool), ArchiveError> {
-    let (timeline, shared) = (common.timeline.id(), common.state);
+    let timeline = common.timeline.id();
+    let shared = common.state;
     let head = common
         .timeline
         .head

@@ -21,10 +21,12 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     } = context;
     let verify_retry = options.verify_interval.map(|it| it.min(VERIFY_RETRY));
     let mut verify_at = verify_retry.map(|delay| Instant::now() + delay);
-    let (mut audit, mut audit_at) = (Audit::default(), Instant::now());
+    let mut audit = Audit::default();
+    let mut audit_at = Instant::now();
     let interval = options.incremental_interval.min(AUDIT_INTERVAL);
     let mut audits = IdleBackoff::new(interval, AUDIT_IDLE_INTERVAL);
-    let (mut seen, mut has_verify_failed) = (None, false);
+    let mut seen = None;
+    let mut has_verify_failed = false;
     let mut follower_pause = POLL_INTERVAL;
     while stop_signal.wait_by_role(database, POLL_INTERVAL, follower_pause) {
         let Some(progress) = *context.progress.lock() else {
@@ -97,14 +99,16 @@ impl Audit {
         context: &Context,
         progress: &Progress,
     ) -> Result<Option<Problem>, archive::Error> {
-        let (id, index) = (progress.timeline, progress.snapshot);
+        let id = progress.timeline;
+        let index = progress.snapshot;
         let mut catalog = Catalog::load(&context.store)?;
         let store = context.store.on(id);
         if self.checked != Some((id, index)) {
             match PageFile::check(&store, Name::Snapshot(index)) {
                 Err(error) if error.is_defect() => {
                     Tag::create(&store, index, TagKind::SnapshotRequest)?;
-                    let (description, is_acknowledged) = (error.to_string(), false);
+                    let description = error.to_string();
+                    let is_acknowledged = false;
                     self.corrupt = Some((
                         id,
                         Defect {
@@ -133,7 +137,8 @@ impl Audit {
             }
             catalog.refresh()?;
         }
-        let (timeline, started) = (catalog.choose(Some(id))?, Instant::now());
+        let timeline = catalog.choose(Some(id))?;
+        let started = Instant::now();
         let mut windows = survey(&catalog, timeline, Depth::Listing)?;
         self.listing_duration = started.elapsed();
         let oldest = windows.iter().find_map(|window| window.spans.first());
@@ -221,10 +226,8 @@ pub(super) fn verify_and_report(context: &Context, timeline: TimelineId) -> bool
     } else {
         NodeCounter::ArchiveVerificationsFailed
     });
-    let (at, result) = (
-        SystemTime::now(),
-        result.map_err(|error| Arc::new(error) as _),
-    );
+    let at = SystemTime::now();
+    let result = result.map_err(|error| Arc::new(error) as _);
     database.archiving().update_archive_status(|status| {
         status.verification = Some(ArchiveVerification { at, result });
     });
@@ -246,7 +249,8 @@ fn verify(context: &Context, id: TimelineId) -> Result<(u64, Duration), ArchiveE
         scratch.path(),
         &mut |_| {},
     )?;
-    let (restored, duration) = (verified.restored, verified.duration);
+    let restored = verified.restored;
+    let duration = verified.duration;
     for warning in &restored.warnings {
         tracing::warn!("archive verification: {warning}");
     }

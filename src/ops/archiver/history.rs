@@ -140,10 +140,8 @@ fn branch_point<'a>(
     context: &Context,
     timeline: &'a Timeline,
 ) -> Result<Option<Common<'a>>, ArchiveError> {
-    let (store, end) = (
-        &timeline.store,
-        context.database.archiving().applied_state()?.index + 1,
-    );
+    let store = &timeline.store;
+    let end = context.database.archiving().applied_state()?.index + 1;
     // Snapshots narrow the range first, because the log can have millions of objects.
     let snapshots = store.list(Folder::Snapshots, 0..u64::MAX)?;
     let anchors = snapshots.iter().map(|name| Name::Anchor(name.end()));

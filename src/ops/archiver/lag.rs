@@ -19,7 +19,8 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     } = context;
     // Unarchived commit indexes, each with the time at which it was first seen.
     let mut samples = VecDeque::<(u64, Instant)>::new();
-    let (mut pause, mut follower_pause) = (Duration::ZERO, Duration::ZERO);
+    let mut pause = Duration::ZERO;
+    let mut follower_pause = Duration::ZERO;
     while stop_signal.wait_by_role(database, pause, follower_pause) {
         let applied = database.archiving().applied_state().ok();
         let progress = *progress.lock();

@@ -87,7 +87,8 @@ impl NamedArchiver {
         let Ok(applied) = self.context.database.archiving().applied_state() else {
             return false;
         };
-        let (commit, mut pause) = (applied.data.map_or(0, |it| it.index), Duration::ZERO);
+        let commit = applied.data.map_or(0, |it| it.index);
+        let mut pause = Duration::ZERO;
         loop {
             // A snapshot that every sleep cancelled would never be stored.
             let is_uploading = self.writer.lock().await.is_uploading();
@@ -142,7 +143,8 @@ impl NamedArchiver {
     /// Reads the file `archived` once, and returns its content.
     async fn load(&self) -> &str {
         let read = async || {
-            let (database, url) = (&self.context.database, self.context.store.url());
+            let database = &self.context.database;
+            let url = self.context.store.url();
             let path = database.config().data_dir.join(FILE);
             let text = blocking(|| std::fs::read_to_string(path).unwrap_or_default()).await;
             let fields = text.split_once('\n').filter(|(saved, _)| *saved == url);
@@ -214,8 +216,10 @@ impl NamedArchiver {
 
     /// Audits after each snapshot that this replica has stored, and daily while it stays open.
     async fn audit_when_due(&self) {
-        let (mut audit_at, mut verified_at) = (Instant::now() + AUDIT_INTERVAL, Instant::now());
-        let (mut audited, mut rechecks) = (None, self.load().await == SUSPECT);
+        let mut audit_at = Instant::now() + AUDIT_INTERVAL;
+        let mut verified_at = Instant::now();
+        let mut audited = None;
+        let mut rechecks = self.load().await == SUSPECT;
         loop {
             sleep(writer::UPLOAD_INTERVAL).await;
             if self.context.is_active() && std::mem::take(&mut rechecks) {

@@ -167,7 +167,8 @@ impl PageUploads {
             page_count,
             time: session.state.time,
         };
-        let (store, is_first) = (session.store.clone(), session.is_new);
+        let store = session.store.clone();
+        let is_first = session.is_new;
         let directory = context.database.config().data_dir.clone();
         let limits = context.named.as_ref().map(|it| Arc::clone(&it.limits));
         let runtime = context.runtime.clone();

@@ -84,7 +84,8 @@ impl Session {
     }
 
     fn read_page_files(&mut self) -> Result<(), archive::Error> {
-        let (store, end) = (&self.store, self.state.index);
+        let store = &self.store;
+        let end = self.state.index;
         self.snapshot = store
             .list(Folder::Snapshots, 0..end + 1)?
             .pop()
@@ -113,7 +114,8 @@ impl Session {
     }
 
     pub(super) const fn head(&self) -> Head {
-        let (index, sequence) = (self.state.index, self.sequence);
+        let index = self.state.index;
+        let sequence = self.sequence;
         Head {
             index,
             state: Some(self.state),
@@ -262,7 +264,8 @@ impl Session {
     }
 
     fn put(&self, context: &Context, name: Name, batch: &Batch) -> Result<(), archive::Error> {
-        let (bytes, counters) = (batch.encode(), context.database.counters());
+        let bytes = batch.encode();
+        let counters = context.database.counters();
         self.store.put(name, &bytes)?;
         counters.add(NodeCounter::ArchivedBytes, bytes.len() as u64);
         counters.count(NodeCounter::ArchivedBatches);

@@ -15,8 +15,10 @@ use crate::idle_backoff::IdleBackoff;
 use replica::{Check, NodeCounter, Problem, Watchdog};
 
 pub(super) fn run(context: &Arc<Context>, stop_signal: &StopSignal) {
-    let (mut writer, watchdog) = (Writer::new(Arc::clone(context)), watchdog(context));
-    let (mut pause, mut follower_pause) = (READY_POLL, READY_POLL);
+    let mut writer = Writer::new(Arc::clone(context));
+    let watchdog = watchdog(context);
+    let mut pause = READY_POLL;
+    let mut follower_pause = READY_POLL;
     while stop_signal.wait_by_role(&context.database, pause, follower_pause) {
         let is_leader = context.is_active();
         (pause, follower_pause) = match (writer.step(is_leader, &watchdog), is_leader) {
@@ -37,7 +39,8 @@ pub(super) fn run(context: &Arc<Context>, stop_signal: &StopSignal) {
 
 /// Reports a step that hangs.
 pub(super) fn watchdog(context: &Context) -> Watchdog {
-    let (url, monitor) = (context.store.url(), context.database.monitor());
+    let url = context.store.url();
+    let monitor = context.database.monitor();
     let cause = format!("archiving to {url} has made no progress for {HANG_TIMEOUT:?}");
     let hang = Problem::critical(cause, STORE_REMEDY);
     monitor.watchdog(Check::Archive, HANG_TIMEOUT, hang)
@@ -311,7 +314,9 @@ fn probe(catalog: &mut Catalog, session: &mut Session) -> Result<(), ArchiveErro
 
 /// Reports a problem unless a restore without `--timeline` returns this cluster's data.
 fn timeline_problem(catalog: &Catalog, own: &Timeline) -> Option<Problem> {
-    let (id, url, tips) = (own.id(), own.store.url(), catalog.tips());
+    let id = own.id();
+    let url = own.store.url();
+    let tips = catalog.tips();
     let is_same = |other: &Timeline| {
         other.head.is_some() && catalog.contains(own, other) && catalog.contains(other, own)
     };

@@ -77,7 +77,8 @@ impl Archives {
         let Some(catalog) = timelines(self.own()?, None)? else {
             return Ok(false);
         };
-        let (timeline, commit) = (catalog.choose(None)?, applied.data.map_or(0, |it| it.index));
+        let timeline = catalog.choose(None)?;
+        let commit = applied.data.map_or(0, |it| it.index);
         let end = timeline.head.and_then(|head| head.state);
         let end = end.filter(|state| state.cluster == applied.cluster);
         Ok(
@@ -172,7 +173,8 @@ fn restore(catalog: Option<&Catalog>, request: &Download) -> Result<Option<Downl
     let time = request.at.map(timestamp::of);
     let target = time.map_or(Target::Newest, Target::Time);
     let restored = archive::restore(catalog, Some(id), target, &request.path, &mut |_| {})?;
-    let (url, warnings) = (catalog.choose(Some(id))?.store.url(), restored.warnings);
+    let url = catalog.choose(Some(id))?.store.url();
+    let warnings = restored.warnings;
     let last_commit = timestamp::text(restored.time);
     tracing::info!(
         url,

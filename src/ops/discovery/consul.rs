@@ -96,7 +96,8 @@ impl Consul {
             let value = value.as_ref().filter(|value| !value.is_empty())?;
             Some(format!("&{name}={}", percent_encode(value)))
         });
-        let (scheme, address) = (&config.scheme, &config.address);
+        let scheme = &config.scheme;
+        let address = &config.address;
         let key = percent_encode(key.trim_matches('/'));
         Ok(Self {
             client: HttpClient::new(config.tls_config.as_ref())?,

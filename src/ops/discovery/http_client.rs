@@ -127,7 +127,8 @@ fn pem(file: &Path) -> Result<Pem, DiscoveryError> {
         file: file.to_owned(),
         source,
     })?;
-    let (mut certificates, mut key) = (Vec::new(), None);
+    let mut certificates = Vec::new();
+    let mut key = None;
     for item in parse_pem(&bytes) {
         let item = item.map_err(|source| DiscoveryError::InvalidPem {
             file: file.to_owned(),

@@ -22,7 +22,8 @@ impl Reporter {
         match discovery {
             Discovery::Dns(_) => Self(None),
             Discovery::Key(registry) => {
-                let (database, registry) = (database.clone(), Arc::clone(registry));
+                let database = database.clone();
+                let registry = Arc::clone(registry);
                 Self(Some(tokio::spawn(report(database, registry))))
             }
         }

@@ -198,7 +198,8 @@ impl Batch {
         if self.spool.is_empty() {
             self.spool = body::spool(dir);
         }
-        let (spool, json) = (mem::take(&mut self.spool), mem::take(&mut self.json));
+        let spool = mem::take(&mut self.spool);
+        let json = mem::take(&mut self.json);
         let mut out = BufWriter::with_capacity(BUFFER_BYTES / 4, spool);
         let spill = move || {
             out.write_all(&json)?;
@@ -286,7 +287,8 @@ fn row(out: &mut impl Write, change: &Change, ids_only: bool) -> io::Result<()> 
     else {
         return Ok(());
     };
-    let (before, after) = (before.as_ref(), after.as_ref());
+    let before = before.as_ref();
+    let after = after.as_ref();
     let operation = match (before, after) {
         (None, _) => "INSERT",
         (_, None) => "DELETE",

@@ -43,8 +43,10 @@ impl Body {
     }
 
     pub(super) fn into_stream(self) -> impl Stream<Item = io::Result<Bytes>> + Send {
-        let (offsets, rest) = (self.spooled_offsets(), [self.unspooled(), Bytes::from(END)]);
-        let (spool, end) = (self.spool, self.range.end);
+        let offsets = self.spooled_offsets();
+        let rest = [self.unspooled(), Bytes::from(END)];
+        let spool = self.spool;
+        let end = self.range.end;
         let spooled = stream::iter(offsets).then(move |offset| {
             let spool = Arc::clone(&spool);
             replica::blocking(move || chunk(&spool, offset, end))

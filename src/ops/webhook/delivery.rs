@@ -112,7 +112,8 @@ impl Delivery<'_> {
     }
 
     async fn add(&mut self, events: Vec<ChangeEvent>, index: u64) -> io::Result<()> {
-        let (shared, last_time_us) = (self.shared, events.last().map(|event| event.time_us));
+        let shared = self.shared;
+        let last_time_us = events.last().map(|event| event.time_us);
         for event in events {
             let ended_commit = event.ends_commit.then_some(event.index);
             let dir = &shared.database.config().data_dir;
@@ -147,7 +148,8 @@ impl Delivery<'_> {
             progress.blocked_since.get_or_insert_with(Instant::now);
             progress.reached_time_us = batch.first_time_us;
         }
-        let (has_changes, mut unsent) = (batch.has_changes, batch.finish());
+        let has_changes = batch.has_changes;
+        let mut unsent = batch.finish();
         let Err(error) = self.send_all(&mut unsent).await else {
             shared.recover();
             shared.progress.lock().delivered_index = self.read_index;
@@ -175,7 +177,8 @@ impl Delivery<'_> {
             let Some((body, messages)) = unsent.next_body(bytes_max) else {
                 return Ok(());
             };
-            let (bytes, count) = (body.bytes(), messages.len());
+            let bytes = body.bytes();
+            let count = messages.len();
             match self.send(body, messages).await {
                 Err(SendError::Status(StatusCode::PAYLOAD_TOO_LARGE)) if count > 1 => {
                     self.too_large = Some((bytes, Instant::now()));
@@ -195,8 +198,10 @@ impl Delivery<'_> {
 
     /// Sends a body until the receiver accepts it, the attempts are used up, or it must be split.
     async fn send(&mut self, body: Body, messages: &[Message]) -> Result<(), SendError> {
-        let (shared, options) = (self.shared, &self.shared.options);
-        let (mut attempts, mut backoff) = (0, options.backoff_min);
+        let shared = self.shared;
+        let options = &self.shared.options;
+        let mut attempts = 0;
+        let mut backoff = options.backoff_min;
         loop {
             // The caller notices the loss of leadership only at its next poll.
             while !shared.database.is_leader() {

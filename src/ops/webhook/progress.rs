@@ -146,7 +146,8 @@ impl WebhookState {
     }
 
     fn backlog(status: &ChangeStatus) -> Option<Problem> {
-        let (backlog, max) = (status.backlog, status.backlog_max);
+        let backlog = status.backlog;
+        let max = status.backlog_max;
         if !backlog.exceeds(max.half()) {
             return None;
         }

@@ -151,7 +151,8 @@ pub struct LogScrub {
 impl LogScrub {
     /// Verifies about `bytes`, and returns their exact number, or `None` at the end. Blocks.
     pub fn step(&mut self, bytes: u64) -> Option<u64> {
-        let (number, start) = (*self.numbers.front()?, self.offset);
+        let number = *self.numbers.front()?;
+        let start = self.offset;
         let is_next = |it: &&Segment| it.number() == number;
         let segment = self.shared.segments.lock().iter().find(is_next).cloned();
         while let Some(segment) = segment.as_ref().filter(|it| self.offset < it.end) {
@@ -169,7 +170,8 @@ impl LogScrub {
 
     /// Verifies the segment's header, or its next batch.
     fn verify_next(&mut self, segment: &Segment) -> Result<(), LogError> {
-        let (file, offset) = (&segment.shared, self.offset);
+        let file = &segment.shared;
+        let offset = self.offset;
         if offset == 0 {
             let header = SegmentHeader::decode(&file.read(0, HEADER_BYTES)?);
             let (_, chain) = header.map_err(|_| file.corrupt(Corruption::SegmentHeader, 0))?;

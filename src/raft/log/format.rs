@@ -229,8 +229,10 @@ impl SegmentHeader {
             cluster: ClusterId(fields.u128()?),
             node: fields.u64()?,
         };
-        let (number, first_index) = (fields.u64()?, fields.u64()?);
-        let (previous_end, previous_chain) = (fields.u64()?, fields.u32()?);
+        let number = fields.u64()?;
+        let first_index = fields.u64()?;
+        let previous_end = fields.u64()?;
+        let previous_chain = fields.u32()?;
         fields.zeros(4)?;
         let last = codec::log_id_option(fields)?;
         let voted = fields.flag()?;
@@ -365,7 +367,8 @@ impl BatchWriter {
                 (KIND_COMMITTED, [&small, &[]])
             }
         };
-        let (start, chain) = (self.bytes.len(), self.chain);
+        let start = self.bytes.len();
+        let chain = self.chain;
         let length = u32::try_from(body[0].len() + body[1].len())
             .expect("append rejects entries larger than ENTRY_BYTES_MAX");
         let mut header = [0; RECORD_HEADER_BYTES];
@@ -422,7 +425,8 @@ impl BatchHeader {
             return None;
         }
         let mut fields = FieldReader::new("batch", &header[4..]);
-        let (bytes, records) = (fields.u32().ok()? as usize, fields.u32().ok()?);
+        let bytes = fields.u32().ok()? as usize;
+        let records = fields.u32().ok()?;
         let crc = fields.u32().ok()?;
         let durable = (fields.u64().ok()?, fields.u64().ok()?);
         let valid = crc == segment_id.batch_crc(header, offset);
@@ -484,7 +488,8 @@ impl<'a> RawRecord<'a> {
         let header: &[u8; RECORD_HEADER_BYTES] =
             bytes.get(..RECORD_HEADER_BYTES)?.try_into().ok()?;
         let mut fields = FieldReader::new("record", header);
-        let (length, crc) = (fields.u32().ok()? as usize, fields.u32().ok()?);
+        let length = fields.u32().ok()? as usize;
+        let crc = fields.u32().ok()?;
         let kind = fields.u8().ok()?;
         fields.zeros(7).ok()?;
         let end = RECORD_HEADER_BYTES.checked_add(length)?;

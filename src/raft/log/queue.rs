@@ -139,7 +139,8 @@ impl QueueState {
     fn watermark(&mut self) -> DurableWatermark {
         self.revision += 1;
         let committed = self.durable_committed.as_ref().map(position_of);
-        let (last, revision) = (self.table.durable_last(), self.revision);
+        let last = self.table.durable_last();
+        let revision = self.revision;
         DurableWatermark {
             last,
             committed,

@@ -159,7 +159,8 @@ pub(super) fn recover(
     if names.is_empty() {
         return Ok((create(files, identity, options)?, None));
     }
-    let (mut skipped, mut cause) = (0, None);
+    let mut skipped = 0;
+    let mut cause = None;
     let (mut replay, first) = loop {
         match replay_from(files, &names, skipped, identity, options) {
             Ok(replayed) => break replayed,
@@ -176,7 +177,8 @@ pub(super) fn recover(
         let purged = replay.table.metadata.purged;
         remove_purged(files.as_ref(), &mut replay.segments, purged)?;
     }
-    let (table, segments) = (replay.table, replay.segments);
+    let table = replay.table;
+    let segments = replay.segments;
     Ok((Recovered { table, segments }, prefix))
 }
 
@@ -194,7 +196,9 @@ fn replay_from(
         // Segments are created and removed one at a time with a directory sync in between, so a
         // crash cannot leave a gap.
         if position > start && names[position - 1].number + 1 != name.number {
-            let (what, file, offset) = (Corruption::SegmentSequence, files.path(&name.text()), 0);
+            let what = Corruption::SegmentSequence;
+            let file = files.path(&name.text());
+            let offset = 0;
             // Of two segments with one number, neither can be trusted.
             let is_gap = names[position - 1].number < name.number;
             return Err((

@@ -63,7 +63,8 @@ impl OpenedSegment {
             }
         };
         if header.identity != identity {
-            let (found, expected) = (header.identity, identity);
+            let found = header.identity;
+            let expected = identity;
             return Err(LogError::IdentityMismatch {
                 file: path,
                 found,
@@ -134,7 +135,9 @@ impl Replay {
             highest_index: None,
             end_confirmed: true,
         };
-        let (mut end, mut last_batch, mut torn) = (HEADER_BYTES, HEADER_BYTES, false);
+        let mut end = HEADER_BYTES;
+        let mut last_batch = HEADER_BYTES;
+        let mut torn = false;
         loop {
             let batch = read_batch(&bytes, end, shared.segment_id, segment.chain);
             let content = match batch {

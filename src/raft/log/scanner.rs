@@ -225,7 +225,8 @@ impl SegmentScanner {
             Chain::Known(raw.chain)
         };
         let record = decode_record(&raw, &self.segment);
-        let (offset, bytes) = (self.offset as u64, raw.bytes as u64);
+        let offset = self.offset as u64;
+        let bytes = raw.bytes as u64;
         self.offset += raw.bytes;
         Some(SegmentItem::Record {
             offset,
@@ -267,7 +268,8 @@ impl SegmentScanner {
 
     /// Consumes bytes that are not a readable batch or record, up to the next batch header.
     fn gap(&mut self) -> SegmentItem {
-        let (offset, end) = (self.offset as u64, self.segment.len());
+        let offset = self.offset as u64;
+        let end = self.segment.len();
         let rest = self.segment.get(self.offset..).unwrap_or_default();
         let in_batch = self.offset < self.batch_end;
         let blank = !in_batch && rest.iter().all(|byte| *byte == 0);
@@ -427,7 +429,8 @@ mod tests {
 
     /// Returns each record's index and checksum status, and the actions of all other items.
     fn summary(scanner: SegmentScanner) -> (Vec<(u64, ChecksumStatus)>, Vec<RecoveryAction>) {
-        let (mut records, mut verdicts) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut verdicts = Vec::new();
         for finding in scanner {
             match finding {
                 SegmentItem::Record {

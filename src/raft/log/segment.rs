@@ -184,7 +184,8 @@ impl Segment {
             number: header.number,
         };
         let shared = SegmentFile::new(Arc::clone(files), file, name.text(), segment_id);
-        let (shared, end) = (Arc::new(shared), HEADER_BYTES as u64);
+        let shared = Arc::new(shared);
+        let end = HEADER_BYTES as u64;
         Ok(Self {
             shared,
             end,

@@ -192,7 +192,8 @@ impl ActiveRequests {
     ) -> Vec<ActiveRequestReport> {
         let mut reports = Vec::new();
         for (number, active) in self.all().filter(|(_, active)| is_shown(&active.info)) {
-            let (id, info) = (self.id(number), &active.info);
+            let id = self.id(number);
+            let info = &active.info;
             if let Some(name) = cancel {
                 if id != name && info.request.as_deref() != Some(name) {
                     continue;

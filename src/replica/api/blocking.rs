@@ -13,7 +13,8 @@ use super::tasks::TaskGuard;
 /// `work` continues if this future is dropped, as when a client disconnects. A permit, lease or
 /// lock that covers it must therefore be moved into `work`.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    let (guard, span) = (TaskGuard::current(), tracing::Span::current());
+    let guard = TaskGuard::current();
+    let span = tracing::Span::current();
     let work = move || {
         let _guard = guard;
         span.in_scope(work)

@@ -109,7 +109,8 @@ mod tests {
     #[test]
     fn greedy_databases_leave_room_for_another() {
         let pool = Pool::default();
-        let (greedy, newcomer) = ([pool.share(), pool.share()], pool.share());
+        let greedy = [pool.share(), pool.share()];
+        let newcomer = pool.share();
         for share in greedy.iter().cycle().take(20) {
             share.set(share.limit(900, 1));
         }

@@ -104,9 +104,11 @@ fn insert(events: &mut BTreeSet<Event>, event: Event) {
 /// The events within the limits, newest first. Tenants displace no event of the cluster or of its
 /// default database, and one tenant takes only a part of what they share.
 fn newest(events: &BTreeSet<Event>) -> impl Iterator<Item = Event> {
-    let (mut by_database, mut by_class) = (BTreeMap::new(), BTreeMap::new());
+    let mut by_database = BTreeMap::new();
+    let mut by_class = BTreeMap::new();
     let is_kept = move |event: &&Event| {
-        let (kind, database) = (event.kind, event.database);
+        let kind = event.kind;
+        let database = event.database;
         let own = by_database.entry((kind, database)).or_insert(0);
         let shared = by_class.entry((kind, database.is_some())).or_insert(0);
         let fits = *own < PER_DATABASE_MAX && *shared < NAMED_MAX;

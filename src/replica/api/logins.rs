@@ -165,7 +165,8 @@ impl Logins {
             return;
         };
         let delay = {
-            let (mut state, now) = (self.state.lock(), Instant::now());
+            let mut state = self.state.lock();
+            let now = Instant::now();
             let lane = state.lane(self.lane(username, address));
             let end = lane.rejections_end.map_or(now, |end| end.max(now)) + REJECTION_INTERVAL;
             let end = *lane.rejections_end.insert(end.min(now + WAIT_MAX));
@@ -234,7 +235,8 @@ impl Logins {
             PasswordCheck::NeedsHash { bytes } => bytes,
             known => return turn.conclude(attempt, caller, known == PasswordCheck::Correct),
         };
-        let (permits, caller) = (self.reserve_hash(caller, bytes).await?, caller.clone());
+        let permits = self.reserve_hash(caller, bytes).await?;
+        let caller = caller.clone();
         // The work owns the turn and the permits, because it continues if the client disconnects.
         blocking(move || {
             let is_correct = turn.logins.store.verify(&caller);
@@ -307,7 +309,8 @@ impl Drop for Turn {
     fn drop(&mut self) {
         let next = self.logins.state.lock().next_waiter(self.lane);
         if let Some(next) = next {
-            let (logins, lane) = (Arc::clone(&self.logins), self.lane);
+            let logins = Arc::clone(&self.logins);
+            let lane = self.lane;
             // If that waiter has just left, dropping its turn passes it on.
             drop(next.send(Self { logins, lane }));
         }

@@ -80,10 +80,8 @@ impl Tasks {
         name: &'static str,
         work: F,
     ) -> impl Future<Output = Result<F::Output, TaskStopped>> + use<F> {
-        let (guard, health) = (
-            TaskGuard(self.is_closed.subscribe()),
-            Arc::clone(&self.health),
-        );
+        let guard = TaskGuard(self.is_closed.subscribe());
+        let health = Arc::clone(&self.health);
         let TaskGuard(mut is_closed) = guard.clone();
         let work = work.instrument(self.span.clone());
         CURRENT.scope(guard, async move {
@@ -124,7 +122,8 @@ mod tests {
     #[tokio::test]
     async fn closing_waits_for_the_blocking_work_of_a_stopped_task() {
         let tasks = Tasks::new(&Arc::default());
-        let ((started, has_started), (finish, may_finish)) = (oneshot::channel(), mpsc::channel());
+        let (started, has_started) = oneshot::channel();
+        let (finish, may_finish) = mpsc::channel();
         let work = move || started.send(()).map(|()| may_finish.recv());
         let result = tasks.run("test", blocking(work));
         has_started.await.unwrap();

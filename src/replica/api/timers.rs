@@ -54,7 +54,8 @@ impl Timer {
     /// Waits until the timer fires next. That is at most one period from now, and may be at once.
     pub(crate) async fn wait(self) {
         static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
-        let (origin, period_ms) = (*ORIGIN, self.period().as_millis());
+        let origin = *ORIGIN;
+        let period_ms = self.period().as_millis();
         let due_ms = (origin.elapsed().as_millis() / period_ms + 1) * period_ms;
         let due = origin + Duration::from_millis(u64::try_from(due_ms).unwrap_or(u64::MAX));
         tokio::time::sleep_until(due.into()).await;

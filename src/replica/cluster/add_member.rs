@@ -72,7 +72,8 @@ impl MemberChanges {
         if !request.is_returning && confirm().await.is_err() {
             return JoinReply::NotLeader(None);
         }
-        let (raft, tasks) = (self.raft.clone(), self.tasks.clone());
+        let raft = self.raft.clone();
+        let tasks = self.tasks.clone();
         let id = request.raft_id;
         let raft_handle = raft.clone();
         let admitted = tasks.run("add a member", async move {

@@ -121,10 +121,8 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
 /// How long the next step of an election takes on a disk like this node's. A winner whose first
 /// heartbeats are not acknowledged within the lease is also silent for two leases.
 fn step_time(cluster: &Cluster) -> Duration {
-    let (lease, sync_time) = (
-        cluster.options.election_timeout(),
-        cluster.health.disk.sync_time(),
-    );
+    let lease = cluster.options.election_timeout();
+    let sync_time = cluster.health.disk.sync_time();
     lease + sync_time + sync_time.min(lease) * 2
 }
 

@@ -61,7 +61,8 @@ pub(crate) fn problem(cluster: &Cluster) -> Option<Problem> {
     let voters = || members.iter().filter(|it| it.voter);
     let wiped = voters().filter(|it| cluster.progress.health(it.raft_id).is_wiped);
     let mut names: Vec<&str> = wiped.map(|it| it.name.as_str()).collect();
-    let (lost, total) = (names.len(), voters().count());
+    let lost = names.len();
+    let total = voters().count();
     if lost == 0 || 2 * lost < total || members.iter().any(|it| it.leader) {
         return None;
     }

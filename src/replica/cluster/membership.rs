@@ -121,7 +121,8 @@ impl Membership {
             if bootstrap_peers.len() < BOOTSTRAP_PEERS_MAX {
                 let addr = greeting.member.raft_addr.clone();
                 let at = Instant::now();
-                let (raft_id, member) = (greeting.raft_id, greeting.member.clone());
+                let raft_id = greeting.raft_id;
+                let member = greeting.member.clone();
                 bootstrap_peers.insert(
                     addr,
                     BootstrapPeer {
@@ -205,8 +206,8 @@ impl Membership {
             let cluster = match cluster {
                 Some(cluster) => cluster,
                 None => {
-                    let (awaits_restore, timeout) =
-                        (self.search.awaits_restore, self.search.election_timeout);
+                    let awaits_restore = self.search.awaits_restore;
+                    let timeout = self.search.election_timeout;
                     let dial = listen_for_old_peers(endpoint, awaits_restore, timeout).await;
                     if let Some(dial) = dial {
                         self.adopt(dial.cluster.0)?;

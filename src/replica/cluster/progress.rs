@@ -229,7 +229,8 @@ impl Cluster {
 
     /// Measures the disks and returns whether one of them is almost full.
     pub(crate) async fn poll_disk_space(&self) -> bool {
-        let (disk_space, log) = (Arc::clone(&self.disk_space), self.log.clone());
+        let disk_space = Arc::clone(&self.disk_space);
+        let log = self.log.clone();
         blocking(move || disk_space.poll(log.bytes())).await
     }
 

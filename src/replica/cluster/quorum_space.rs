@@ -79,7 +79,8 @@ pub(super) fn deduct(
         voters = Voters::known(cluster, demand);
     }
     if voters.is_short() {
-        let (asking, mut short) = (Arc::clone(cluster), cluster.known_members());
+        let asking = Arc::clone(cluster);
+        let mut short = cluster.known_members();
         short.retain(|member| voters.without_space.contains_key(&member.raft_id));
         block_on(cluster, async move {
             let purges = short
@@ -170,7 +171,8 @@ impl Voters {
         };
         let mut nodes: Vec<String> = self.without_space.iter().map(describe).collect();
         nodes.sort_unstable();
-        let (nodes, mut offers) = (nodes.join(" and "), self.without_space.values());
+        let nodes = nodes.join(" and ");
+        let mut offers = self.without_space.values();
         let error = if offers.all(|offer| offer.space.holds(required)) {
             QuorumSpaceError::Growth { nodes }
         } else {

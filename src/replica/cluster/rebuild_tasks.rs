@@ -26,7 +26,8 @@ pub(crate) async fn persist_members(cluster: Arc<Cluster>) {
             blocking(move || finish(&dir)).await;
         }
         if known.as_ref() != Some(&config) {
-            let (dir, list) = (cluster.options.data_dir.clone(), config.clone());
+            let dir = cluster.options.data_dir.clone();
+            let list = config.clone();
             match blocking(move || MemberList::save(&dir, &list)).await {
                 Ok(()) => known = Some(config),
                 Err(error) => {
@@ -52,7 +53,8 @@ pub(crate) async fn persist_members(cluster: Arc<Cluster>) {
 /// the difference, because it knows what this node has acknowledged. If that exceeds the local log,
 /// the node must not vote with the shortened log, so it schedules a rebuild and stops.
 pub(crate) async fn detect_lost_log_tail(cluster: Arc<Cluster>) {
-    let (at_start, mut mismatches) = (cluster.log.last().map_or(0, |last| last.index), 0);
+    let at_start = cluster.log.last().map_or(0, |last| last.index);
+    let mut mismatches = 0;
     for _ in 0..TAIL_CHECKS {
         Timer::LogTail.wait().await;
         if cluster.raft.is_leader() {

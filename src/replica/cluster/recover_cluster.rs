@@ -80,7 +80,8 @@ pub(crate) async fn recover_from_peers_file(
     let Some(cluster) = identity.cluster else {
         return Err(invalid(RecoveryError::NoData));
     };
-    let (from, raft_id) = (options.clone(), identity.raft_id);
+    let from = options.clone();
+    let raft_id = identity.raft_id;
     let recovered = blocking(move || recover(&from, cluster, raft_id, None)).await;
     let recovered = recovered.map_err(|error| {
         if rebuild::is_corruption(&error) {
@@ -122,7 +123,8 @@ pub(crate) async fn recover_from_peers_file(
             membership,
         };
         switch.prepare(options, raft_id, &recovered).await?;
-        let (dir, lock) = (options.data_dir.clone(), close(recovered).await?);
+        let dir = options.data_dir.clone();
+        let lock = close(recovered).await?;
         blocking(move || switch.commit(&dir, &lock, identity)).await?
     };
     rename(&recovery)?;
@@ -211,7 +213,8 @@ fn find(known: &[Membership], name: &str) -> Result<(u64, Member), RecoveryError
 
 /// Returns every membership from the checkpoint onward, in log order.
 async fn memberships(recovered: &Recovered) -> Result<Vec<Membership>, Error> {
-    let (settled, log) = (recovered.fence.last_applied, recovered.log.clone());
+    let settled = recovered.fence.last_applied;
+    let log = recovered.log.clone();
     let mut found = Vec::new();
     if recovered.membership.nodes().next().is_some() {
         found.push(recovered.membership.membership().clone());

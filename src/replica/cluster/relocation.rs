@@ -37,8 +37,10 @@ pub(crate) async fn check_original_stopped(
     let Some((recorded, others)) = recorded_members(options, raft_id) else {
         return Ok(());
     };
-    let (dir, advertised) = (&options.data_dir, node.advertised_raft_addr());
-    let (has_moved, is_copy) = (recorded != advertised, others.is_copy == Some(true));
+    let dir = &options.data_dir;
+    let advertised = node.advertised_raft_addr();
+    let has_moved = recorded != advertised;
+    let is_copy = others.is_copy == Some(true);
     // A copy can also listen on a new address and advertise the recorded one.
     if has_moved || (is_copy && node.raft_addr != advertised) {
         let original = endpoint.peer(&recorded, Some(raft_id));

@@ -85,7 +85,8 @@ pub(super) fn next_leader(cluster: &Cluster, term: u64) -> Option<u64> {
 /// The node to which requests are sent. Raft cannot follow a new leader before it has saved the
 /// vote, so meanwhile the node goes by the messages that arrive.
 pub(crate) fn known_leader(cluster: &Cluster, metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
-    let (disk, voted) = (&cluster.health.disk, metrics.vote.leader_id);
+    let disk = &cluster.health.disk;
+    let voted = metrics.vote.leader_id;
     let has_resigned = metrics.current_leader == Some(metrics.id) && disk.has_resigned(voted.term);
     if let Some(sender) = cluster.contact.last_sender()
         && (sender, true) > (voted, metrics.vote.committed)

@@ -69,7 +69,8 @@ impl<Q: Clone + Eq + Hash, A: Clone> RoundRunner<Q, A> {
     pub(crate) async fn run<F: Future<Output = A>>(self, submit: impl Fn(Q) -> F) {
         let Self(mut arriving) = self;
         let mut queues: HashMap<Q, Queue<A>> = HashMap::new();
-        let (mut running, mut pacing) = (FuturesUnordered::new(), Pacing::default());
+        let mut running = FuturesUnordered::new();
+        let mut pacing = Pacing::default();
         loop {
             let due_at = queues.values().filter_map(Queue::overlap_at).min();
             tokio::select! {
@@ -89,7 +90,8 @@ impl<Q: Clone + Eq + Hash, A: Clone> RoundRunner<Q, A> {
             }
             queues.retain(|request, queue| {
                 if let Some(waiters) = queue.begin_round(&pacing) {
-                    let (request, started) = (request.clone(), Instant::now());
+                    let request = request.clone();
+                    let started = Instant::now();
                     let round = submit(request.clone());
                     running.push(async move {
                         let reply = round.await;
@@ -193,8 +195,9 @@ impl Confirmations {
         let (rounds, runner) = Self::new();
         let prober = Arc::new(prober);
         let round = move |()| {
-            let (raft, prober, counters) =
-                (raft.clone(), Arc::clone(&prober), Arc::clone(&counters));
+            let raft = raft.clone();
+            let prober = Arc::clone(&prober);
+            let counters = Arc::clone(&counters);
             async move {
                 counters.count(NodeCounter::ReadIndexRounds);
                 let confirmed = probed(&raft, &prober, timeout).await;
@@ -277,7 +280,8 @@ mod tests {
         let log = Log::default();
         let (rounds, runner) = Rounds::new();
         tokio::spawn({
-            let (gate, log) = (Arc::clone(&gate), Arc::clone(&log));
+            let gate = Arc::clone(&gate);
+            let log = Arc::clone(&log);
             runner.run(move |request| {
                 let gate = Arc::clone(&gate);
                 let number = {

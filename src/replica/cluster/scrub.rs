@@ -14,7 +14,8 @@ use raft::log::Log;
 /// Scrubs both periodically. After an unclean shutdown, which may have lost writes,
 /// the first pass starts immediately.
 pub(crate) async fn run(cluster: Arc<Cluster>, was_closed: bool) {
-    let (rate, interval) = (cluster.options.scrub_rate, cluster.options.scrub_interval);
+    let rate = cluster.options.scrub_rate;
+    let interval = cluster.options.scrub_interval;
     if rate == 0 {
         return;
     }
@@ -75,7 +76,8 @@ async fn log_pass(log: &Log, rate: u64) {
 }
 
 async fn pass(cluster: &Cluster, page_check: &Arc<PageCheck>, rate: u64) {
-    let (before, started) = (page_check.detected_count(), Instant::now());
+    let before = page_check.detected_count();
+    let started = Instant::now();
     let slice = u32::try_from(SLICE_BYTES / page_check.page_size().len()).expect("few pages");
     let slice_time = Duration::from_secs_f64(SLICE_BYTES as f64 / rate as f64);
     let mut state = ScrubState {
@@ -83,7 +85,9 @@ async fn pass(cluster: &Cluster, page_check: &Arc<PageCheck>, rate: u64) {
         completed: cluster.repairs.scrub_state().completed,
     };
     loop {
-        let (checker, from, started) = (Arc::clone(page_check), state.at.next, Instant::now());
+        let checker = Arc::clone(page_check);
+        let from = state.at.next;
+        let started = Instant::now();
         let at = blocking(move || checker.scrub(from, slice)).await;
         state.at = at;
         if at.next > at.pages {

@@ -46,7 +46,8 @@ pub(crate) async fn set_members(
     let is_up = |id: &&u64| **id == own || !old_voters.contains(id) || cluster.is_responsive(**id);
     let reachable: Vec<&u64> = voters.iter().filter(is_up).collect();
     if reachable.len() * 2 <= voters.len() {
-        let (reachable, voters) = (reachable.len(), voters.len());
+        let reachable = reachable.len();
+        let voters = voters.len();
         return Err(MemberChangeError::WouldLoseQuorum { reachable, voters });
     }
     if !voters.contains(&own) {

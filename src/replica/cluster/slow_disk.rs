@@ -43,7 +43,8 @@ pub(crate) async fn report(health: Arc<Health>, log: Log, disk_space: Arc<DiskSp
 
 /// The result of the health check.
 pub(crate) fn problem(latency: SyncLatency) -> Option<Problem> {
-    let (limit_ms, latest_ms) = (SyncLatency::SLOW.as_millis(), latency.latest().as_millis());
+    let limit_ms = SyncLatency::SLOW.as_millis();
+    let latest_ms = latency.latest().as_millis();
     latency.is_slow().then(|| {
         Problem::warning(
             format!(
@@ -59,7 +60,8 @@ pub(crate) fn problem(latency: SyncLatency) -> Option<Problem> {
 
 /// Transfers leadership whenever successive commits show that a majority is clearly faster.
 pub(crate) async fn hand_over(cluster: Arc<Cluster>) {
-    let (mut applied, mut slow_commits) = (cluster.applied_state.watch(), 0);
+    let mut applied = cluster.applied_state.watch();
+    let mut slow_commits = 0;
     while applied.changed().await.is_ok() {
         let successor = faster_successor(&cluster);
         slow_commits = successor.map_or(0, |_| slow_commits + 1);

@@ -172,7 +172,8 @@ pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup
         .pin_snapshot()
         .await
         .ok_or_else(missing)?;
-    let (cluster, manifest) = (replica.cluster.membership.cluster(), pinned.manifest());
+    let cluster = replica.cluster.membership.cluster();
+    let manifest = pinned.manifest();
     let (cluster, manifest) = cluster.zip(manifest).ok_or_else(missing)?;
     let index = manifest.data.map_or(0, |commit| commit.index);
     let position = FeedPosition::at(cluster, index, manifest.hash);

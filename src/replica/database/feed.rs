@@ -233,7 +233,8 @@ impl ChangeFeed {
 
     /// Waits briefly if the feed has returned everything that this node has applied.
     async fn wait_for_commit(&self, replica: &Replica) -> Result<(), FeedError> {
-        let (mut applied, index) = (replica.cluster.applied_state.watch(), self.position.index);
+        let mut applied = replica.cluster.applied_state.watch();
+        let index = self.position.index;
         if applied.borrow().data.is_some_and(|data| data.index > index) {
             return Ok(());
         }

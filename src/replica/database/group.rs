@@ -255,7 +255,8 @@ impl<'a> Group<'a> {
         to: CatalogLocation,
     ) -> BoxFuture<'a, Result<(), RequestError>> {
         Box::pin(async move {
-            let (replica, change) = (self.slot.replica()?, Change::Catalog { from, to });
+            let replica = self.slot.replica()?;
+            let change = Change::Catalog { from, to };
             replica.restore.check_restored()?;
             let committed = replica.settings_leader.commit(change, WRITE_TIMEOUT).await;
             committed.map_err(LeaderError::into_request_error)

@@ -36,7 +36,8 @@ pub(super) async fn load(
         ));
     }
     let upload = &Arc::new(upload);
-    let (caller, options) = (&caller, &options);
+    let caller = &caller;
+    let options = &options;
     let deadline = Instant::now() + timeout;
     let policy = if key.is_some() {
         NoLeaderPolicy::Wait
@@ -58,10 +59,8 @@ pub(super) async fn load(
                         .await
                 }
                 Route::Remote { node, addr } => {
-                    let (bytes, key) = (
-                        upload.bytes(),
-                        Some(key.get_or_generate(&replica.router.keys)),
-                    );
+                    let bytes = upload.bytes();
+                    let key = Some(key.get_or_generate(&replica.router.keys));
                     let work = Operation::Load {
                         bytes,
                         options: options.clone(),

@@ -82,7 +82,8 @@ pub(crate) async fn route_to_leader<T, F>(
 where
     F: Future<Output = Result<T, LeaderError>>,
 {
-    let (mut leaderless_since, mut was_accepted) = (None, false);
+    let mut leaderless_since = None;
+    let mut was_accepted = false;
     // Set once an attempt may have committed.
     let mut unknown_outcome = None;
     // The vote for the silent leader that the request is waiting for.
@@ -158,7 +159,8 @@ pub(super) async fn run_on_leader(
     timeout: Duration,
     caller: Option<Credentials>,
 ) -> Result<OperationResult, RequestError> {
-    let (work, caller) = (&work, &caller);
+    let work = &work;
+    let caller = &caller;
     let deadline = Instant::now() + timeout;
     // Queued writes carry their own keys inside `work`.
     let key = &RequestKey::new(None);

@@ -86,7 +86,8 @@ impl Database {
     /// retried on the next leader if the reply is lost. A traced write always gets a key, which
     /// identifies it on all nodes.
     async fn run_routed(&self, request: &SqlRequest) -> Result<SqlResponse, RequestError> {
-        let (program, deadline) = (&request.program, Instant::now() + request.timeout);
+        let program = &request.program;
+        let deadline = Instant::now() + request.timeout;
         let policy = match program.kind {
             RequestKind::Query => NoLeaderPolicy::WaitBriefly,
             // libSQL's clients do not try another node.

@@ -85,7 +85,8 @@ impl Monitor<'_> {
     /// unavailable.
     #[must_use]
     pub fn is_join_overdue(self) -> bool {
-        let (slot, search) = (self.slot, &self.slot.membership.search);
+        let slot = self.slot;
+        let search = &self.slot.membership.search;
         let is_outside = match slot.cell.get() {
             None => slot.membership.cluster().is_none(),
             Some(replica) => {

@@ -55,7 +55,8 @@ impl BackupFlag {
         own: &BackupSettings,
         peers: &[(String, BackupSettings)],
     ) -> Option<Problem> {
-        let (flag, own) = (self.name, (self.select)(own));
+        let flag = self.name;
+        let own = (self.select)(own);
         let peers = peers
             .iter()
             .filter_map(|(name, it)| Some((name, (self.select)(it).value()?)));
@@ -126,7 +127,8 @@ impl BackupFlag {
         if wanted == remembered {
             return;
         }
-        let (marker, value) = (self.marker.clone(), wanted.clone());
+        let marker = self.marker.clone();
+        let value = wanted.clone();
         match blocking(move || write_marker(&marker, value.as_deref())).await {
             Ok(()) => *self.remembered.lock() = wanted,
             // A full or failing disk has its own check.

@@ -185,7 +185,8 @@ impl WriteForwarder {
             Ok(None) if claim.is_sent() => Err(closed(peer, "the forwarding task has stopped")),
             Ok(None) => Err(unreachable(peer, "the forwarding stream is closed")),
             Err(_) if claim.is_sent() => {
-                let (addr, after) = (peer.addr().to_owned(), timeout);
+                let addr = peer.addr().to_owned();
+                let after = timeout;
                 Err(TransportError::TimedOut { addr, after })
             }
             Err(_) => Err(unreachable(peer, &format!("not sent within {timeout:?}"))),
@@ -296,7 +297,8 @@ async fn send(
     while let Some(first) = commands.recv().await {
         // Let other connections add their pending writes to this frame.
         yield_now().await;
-        let (mut items, mut bytes) = (Vec::new(), 0);
+        let mut items = Vec::new();
+        let mut bytes = 0;
         let mut next = Some(first);
         while let Some(command) = next {
             match command {
@@ -366,7 +368,8 @@ where
 {
     let (reply_channel, reply_queue) = mpsc::unbounded_channel();
     let reading = async move {
-        let (mut running, mut handles) = (FuturesUnordered::new(), HashMap::new());
+        let mut running = FuturesUnordered::new();
+        let mut handles = HashMap::new();
         let mut is_open = true;
         loop {
             tokio::select! {
@@ -409,7 +412,8 @@ async fn reply(
         // The writes of a batch complete together, so let the other replies arrive.
         yield_now().await;
         let length = |item: &Item| item.1.as_ref().map_or(0, Bytes::len);
-        let (mut bytes, mut items) = (length(&first), vec![first]);
+        let mut bytes = length(&first);
+        let mut items = vec![first];
         while bytes < FRAME_BYTES
             && let Ok(next) = reply_queue.try_recv()
         {
@@ -453,7 +457,8 @@ pub(crate) fn decode(frame: &Bytes) -> Result<Vec<Item>, MalformedFrame> {
     let mut table = rest.split_to(table_bytes.ok_or(MalformedFrame)?);
     let mut items = Vec::with_capacity(count);
     while table.has_remaining() {
-        let (number, length) = (table.get_u64_le(), table.get_u32_le());
+        let number = table.get_u64_le();
+        let length = table.get_u32_le();
         let body = match length {
             CANCELLED => None,
             length if length as usize <= rest.len() => Some(rest.split_to(length as usize)),
@@ -469,12 +474,14 @@ pub(crate) fn decode(frame: &Bytes) -> Result<Vec<Item>, MalformedFrame> {
 }
 
 fn unreachable(peer: &Peer, reason: &str) -> TransportError {
-    let (addr, reason) = (peer.addr().to_owned(), reason.to_owned());
+    let addr = peer.addr().to_owned();
+    let reason = reason.to_owned();
     TransportError::Unreachable { addr, reason }
 }
 
 fn closed(peer: &Peer, reason: &str) -> TransportError {
-    let (addr, reason) = (peer.addr().to_owned(), reason.to_owned());
+    let addr = peer.addr().to_owned();
+    let reason = reason.to_owned();
     TransportError::Closed { addr, reason }
 }
 
@@ -533,7 +540,8 @@ mod tests {
             .local_addr()
             .expect("the socket is bound")
             .to_string();
-        let (endpoint, forwarder) = (endpoint(1), forwarder());
+        let endpoint = endpoint(1);
+        let forwarder = forwarder();
         let peer = endpoint.peer(&addr, Some(2));
         let reply = forwarder.request(
             &peer,
@@ -571,7 +579,8 @@ mod tests {
 
     #[tokio::test]
     async fn sent_write_without_reply_has_unknown_outcome() {
-        let (leader, endpoint) = (endpoint(2), endpoint(1));
+        let leader = endpoint(2);
+        let endpoint = endpoint(1);
         leader.serve(Arc::new(UnresponsiveLeader));
         let peer = endpoint.peer(&leader.local_addr().to_string(), Some(2));
         peer.connect().await.expect("the handshake succeeds");
@@ -589,7 +598,8 @@ mod tests {
 
     #[tokio::test]
     async fn write_to_a_replaced_replica_is_reported_as_undelivered() {
-        let (leader, endpoint) = (endpoint(2), endpoint(1));
+        let leader = endpoint(2);
+        let endpoint = endpoint(1);
         leader.serve(Arc::new(UnresponsiveLeader));
         let peer = endpoint.peer(&leader.local_addr().to_string(), Some(2));
         let peer = peer.with_header(transport::StreamHeader {

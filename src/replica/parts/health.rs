@@ -161,7 +161,8 @@ fn add_named(health: &mut ClusterHealth, check: &str, node: &str, problem: Probl
         .iter()
         .any(|it| it.check == check && it.node == node)
     {
-        let (check, node) = (check.to_owned(), node.to_owned());
+        let check = check.to_owned();
+        let node = node.to_owned();
         findings.push(Finding {
             check,
             node,

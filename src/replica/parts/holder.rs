@@ -294,7 +294,8 @@ impl Holder {
                 self.writes.request_lock(request, limits.waiters_max);
             }
             (Target::Reader(held), Ok(readers)) => {
-                let (segment, cancel_token) = (job.segment.clone(), job.guard.cancel_token.clone());
+                let segment = job.segment.clone();
+                let cancel_token = job.guard.cancel_token.clone();
                 let guard = self.cluster.health.panic_guard("a reader");
                 let done = Box::new(move |read| {
                     let _guard = guard;

@@ -241,7 +241,8 @@ impl Loads {
         if let Ok(upload) = &finished
             && upload.bytes() != bytes
         {
-            let (actual, expected) = (upload.bytes(), bytes);
+            let actual = upload.bytes();
+            let expected = bytes;
             return Err(PeerError::UploadLength { actual, expected });
         }
         Ok(finished)
@@ -261,7 +262,8 @@ async fn send(mut writer: FrameWriter, upload: &Arc<Upload>) -> Result<(), PeerE
         let run = blocking(move || source.run(sent).map_err(|error| failed(&error))).await;
         let run = Bytes::from(run.map_err(PeerError::UploadRead)?);
         if run.is_empty() {
-            let (actual, expected) = (sent, upload.bytes());
+            let actual = sent;
+            let expected = upload.bytes();
             return Err(PeerError::UploadLength { actual, expected });
         }
         sent += run.len() as u64;

@@ -90,7 +90,8 @@ impl Mounts {
         self: &Arc<Self>,
         request: MountRequest,
     ) -> Result<BoxStream<'static, Bytes>, LeaderError> {
-        let (cluster, may_write) = (&self.cluster, request.client.permits(&[Permission::Mount]));
+        let cluster = &self.cluster;
+        let may_write = request.client.permits(&[Permission::Mount]);
         // The lease's clock starts when the election is published.
         let is_published = |it: &LeaderId| {
             let view = *cluster.leader_view.borrow();

@@ -49,7 +49,8 @@ impl Preparation {
         let is_script = self.upload.content()? == Content::Script;
         let may_replace = replace.unwrap_or(!is_script || !tables.is_empty());
         let only_if_empty = !may_replace && tables.is_empty();
-        let (mut files, mut notices) = (Vec::new(), Vec::new());
+        let mut files = Vec::new();
+        let mut notices = Vec::new();
         let source = if is_script {
             let script = Script::scan(self.upload.path()).map_err(validation_error)?;
             if !may_replace && tables.is_empty() && !script.writes_schema {
@@ -63,7 +64,8 @@ impl Preparation {
             let free = free_bytes(dir)?;
             let available = free.saturating_sub(self.reserve_bytes) / (COPIES + 1);
             let size = (self.page_bytes, self.bytes_max.min(available));
-            let (into, extensions) = (built.path().to_owned(), &self.extensions);
+            let into = built.path().to_owned();
+            let extensions = &self.extensions;
             let result = sql::build(
                 &script,
                 &into,

@@ -127,7 +127,8 @@ impl Reads {
     /// database has every write that was acknowledged until then.
     fn since_leading(&self) -> Option<Duration> {
         let applied = self.cluster.applied_state.positions().applied?;
-        let (leader, config) = (log_id_of(applied).leader_id, self.cluster.view.get().config);
+        let leader = log_id_of(applied).leader_id;
+        let config = self.cluster.view.get().config;
         let followed = self
             .cluster
             .quorum
@@ -166,7 +167,8 @@ impl Reads {
     ) -> Result<(Reply, Option<HeldReader>), RequestError> {
         let _cancel_on_drop = cancel_token.drop_guard();
         active_requests::set_running_locally(&cancel_token);
-        let (readers, disk) = (self.cluster.watches.readers()?, &self.cluster.health.disk);
+        let readers = self.cluster.watches.readers()?;
+        let disk = &self.cluster.health.disk;
         if !disk.is_stalled()
             && let Some(_inline) = self.cluster.health.host.inline_read()
             && let Some(reply) = readers.try_fast_path(&program, &cancel_token)

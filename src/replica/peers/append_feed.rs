@@ -181,7 +181,8 @@ mod tests {
 
     /// Builds a request with the given commit index and at most one entry.
     fn request(committed: u64, entry: Option<u64>) -> AppendEntriesRequest<TypeConfig> {
-        let (term, node_id) = (1, 1);
+        let term = 1;
+        let node_id = 1;
         let leader_id = LeaderId { term, node_id };
         let id = |index| LogId::new(leader_id, index);
         let entry = entry.map(|index| Entry {

@@ -186,7 +186,8 @@ fn encode_id(header: &mut Vec<u8>, id: LogId) {
 }
 
 fn decode_id(header: &mut Bytes) -> Result<LogId, TryGetError> {
-    let (term, node_id) = (header.try_get_u64_le()?, header.try_get_u64_le()?);
+    let term = header.try_get_u64_le()?;
+    let node_id = header.try_get_u64_le()?;
     Ok(LogId::new(
         LeaderId { term, node_id },
         header.try_get_u64_le()?,

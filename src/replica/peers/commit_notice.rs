@@ -46,7 +46,8 @@ impl CommitNotices {
         &self,
         mut request: AppendEntriesRequest<TypeConfig>,
     ) -> AppendEntriesRequest<TypeConfig> {
-        let (leader, config) = (request.vote.leader_id, self.view.get().config);
+        let leader = request.vote.leader_id;
+        let config = self.view.get().config;
         let followed = self.quorum.last_acknowledged(leader, config.membership());
         // The second lease allows for the round trip to a distant quorum.
         if followed.is_none_or(|at| at.elapsed() > self.lease * 2) {

@@ -57,7 +57,9 @@ impl Heartbeats {
         exchange: impl Future<Output = HeartbeatResult> + Send + 'static,
     ) -> HeartbeatResult {
         // The next heartbeat may be late.
-        let (sent, lease, validity_max) = (Instant::now(), self.lease, self.interval * 3 / 2);
+        let sent = Instant::now();
+        let lease = self.lease;
+        let validity_max = self.interval * 3 / 2;
         self.in_flight.spawn(async move {
             let result = exchange.await;
             // On a local network, each heartbeat waits for its own reply, which keeps openraft's

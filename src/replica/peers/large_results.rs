@@ -110,12 +110,14 @@ impl LargeResults {
         layout: &RowsLayout,
     ) -> Result<Arc<SpillFile>, FetchError> {
         let _release = ReleaseOnDrop(peer, ticket, &self.tasks);
-        let (file, bytes) = (Arc::<SpillFile>::default(), layout.bytes());
+        let file = Arc::<SpillFile>::default();
+        let bytes = layout.bytes();
         if !file.reserve_memory(layout.overhead_bytes()) {
             return Err(FetchError::Memory);
         }
         let fetch_piece = |offset: u64| {
-            let (file, pieces) = (Arc::clone(&file), Arc::clone(&self.pieces));
+            let file = Arc::clone(&file);
+            let pieces = Arc::clone(&self.pieces);
             let copy = async move {
                 let permit = pieces.acquire_owned().await;
                 let piece = call(peer, &RowsRequest::Piece(ticket, offset), PIECE_TIMEOUT).await?;
@@ -144,7 +146,8 @@ struct ReleaseOnDrop<'a>(&'a Peer, Ticket, &'a Tasks);
 
 impl Drop for ReleaseOnDrop<'_> {
     fn drop(&mut self) {
-        let (peer, release) = (self.0.clone(), RowsRequest::Release(self.1));
+        let peer = self.0.clone();
+        let release = RowsRequest::Release(self.1);
         // Whenever this fails, the rows expire.
         let release = async move { drop(call(&peer, &release, PIECE_TIMEOUT).await) };
         self.2.spawn("release rows", release);

@@ -187,10 +187,14 @@ impl Link {
         &self,
         request: &AppendEntriesRequest<TypeConfig>,
     ) -> impl Future<Output = HeartbeatResult> + use<> {
-        let (last, leader) = (append_frame::last(request), request.vote.leader_id);
+        let last = append_frame::last(request);
+        let leader = request.vote.leader_id;
         let (frame, _no_entries) = append_frame::encode(request);
-        let (peer, target, timeout) = (self.peer(), self.target, self.lease * 2);
-        let (quorum, validator) = (self.quorum.clone(), Arc::clone(&self.validator));
+        let peer = self.peer();
+        let target = self.target;
+        let timeout = self.lease * 2;
+        let quorum = self.quorum.clone();
+        let validator = Arc::clone(&self.validator);
         async move {
             let sent = Instant::now();
             let reply = call(&peer, &Heartbeat(Blob(frame)), timeout).await;
@@ -339,7 +343,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         // Raft resumes replication from this index even if a newer snapshot is sent.
         let needed = snapshot.meta.last_log_id.map_or(0, |id| id.index);
-        let (peer, sent_under) = (self.peer(), vote.leader_id);
+        let peer = self.peer();
+        let sent_under = vote.leader_id;
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             sent = self.snapshots.send(&peer, self.target, vote, needed) => match sent {
@@ -393,7 +398,9 @@ impl Pipeline {
                 return Some(Err(RPCError::Unreachable(Unreachable::from_string(what))));
             }
         };
-        let (leader, last, sent) = (in_flight.leader, in_flight.last, in_flight.sent);
+        let leader = in_flight.leader;
+        let last = in_flight.last;
+        let sent = in_flight.sent;
         let has_entries = in_flight.has_entries;
         drop(in_flight);
         let reply = wire::decode(&reply);

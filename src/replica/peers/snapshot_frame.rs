@@ -318,7 +318,8 @@ mod tests {
 
     #[test]
     fn pages_round_trip_and_compress() {
-        let (noise, text) = (example(true), example(false));
+        let noise = example(true);
+        let text = example(false);
         assert_eq!(noise.len(), PAGES_HEAD_BYTES + 2 * (4 + SIZE.len()));
         assert!(text.len() < 200, "{} bytes", text.len());
         for frame in [noise, text] {

@@ -124,7 +124,8 @@ impl SnapshotReceiver {
         validate(&manifest)?;
         transfer.at(manifest.applied.index, None);
         transfer.phase("comparing");
-        let (pages, size) = (manifest.page_count.0, manifest.page_size);
+        let pages = manifest.page_count.0;
+        let size = manifest.page_size;
         tracing::info!(
             pages, kept = count, applied = %manifest.applied,
             "receiving snapshot from the leader"
@@ -156,7 +157,8 @@ impl SnapshotReceiver {
         transfer.phase("verifying");
         let state = Arc::into_inner(state).expect("both futures have completed");
         let state = state.into_inner();
-        let (received, applied) = (state.received, state.manifest.applied);
+        let received = state.received;
+        let applied = state.manifest.applied;
         let started = Instant::now();
         let verified = blocking(move || state.verify()).await?;
         let elapsed = started.elapsed();
@@ -173,7 +175,8 @@ impl SnapshotReceiver {
         state: &Arc<Mutex<ReceiveState>>,
     ) -> Result<(), SnapshotReceiveError> {
         let check = || {
-            let (state, disk_space) = (Arc::clone(state), Arc::clone(&self.disk_space));
+            let state = Arc::clone(state);
+            let disk_space = Arc::clone(&self.disk_space);
             blocking(move || lock(&state).check_space(&disk_space))
         };
         if check().await.is_ok() {
@@ -185,7 +188,8 @@ impl SnapshotReceiver {
             return Ok(());
         };
         self.disk_space.set_snapshot_shortage(shortage);
-        let (state, path) = (Arc::clone(state), self.dir.join(INCOMING));
+        let state = Arc::clone(state);
+        let path = self.dir.join(INCOMING);
         let removed = blocking(move || {
             // The next transfer must not begin before this, even if the future is dropped.
             let _state = lock(&state);
@@ -299,7 +303,8 @@ impl ReceiveState {
     /// Checks the space for the pages that are certain to arrive, because this node has no version
     /// of them. The headroom of the disk holds one frame of other pages.
     fn check_space(&self, disk_space: &DiskSpace) -> Result<(), SnapshotShortage> {
-        let (size, all) = (self.manifest.page_size, self.manifest.page_count);
+        let size = self.manifest.page_size;
+        let all = self.manifest.page_count;
         let own = self.base.as_ref().map_or(0, |base| base.page_count().0);
         let bytes_after = |page| Reservation::of(all.0.saturating_sub(page).into(), size).log;
         let more_bytes = bytes_after(own.max(self.pages.last()))..=bytes_after(self.last);
@@ -309,7 +314,8 @@ impl ReceiveState {
     /// Writes a pages frame to the spool. Returns the last page number in the frame, the page count
     /// of the database, and the number of pages in the frame.
     fn take(&mut self, bytes: &Bytes) -> Result<(u32, u32, u64), SnapshotReceiveError> {
-        let (size, all) = (self.manifest.page_size, self.manifest.page_count);
+        let size = self.manifest.page_size;
+        let all = self.manifest.page_count;
         let mut count = 0;
         for (number, image) in Pages::decode(bytes, size)?.iter() {
             let page = PageNumber::new(number).filter(|page| {

@@ -262,10 +262,8 @@ impl Outgoing<'_> {
         let count = batch.len() as u64;
         let snapshot = Arc::clone(self.snapshot);
         let frame = blocking(move || encode(&snapshot, &batch)).await?;
-        let (last, all) = (
-            u64::from(last.number()),
-            u64::from(self.snapshot.page_count().0),
-        );
+        let last = u64::from(last.number());
+        let all = u64::from(self.snapshot.page_count().0);
         self.transfer.advance(last, all, frame.len());
         self.counters.add(NodeCounter::PagesSent, count);
         self.sent += count;

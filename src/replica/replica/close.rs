@@ -92,7 +92,8 @@ impl Replica {
         if let Err(error) = purge::compact(&self.maintenance).await {
             tracing::warn!(%error, "the log was not compacted");
         }
-        let (writer_thread, log) = (Arc::clone(&self.writer_thread), self.cluster.log.clone());
+        let writer_thread = Arc::clone(&self.writer_thread);
+        let log = self.cluster.log.clone();
         blocking(move || {
             writer_thread.join();
             log.close();

@@ -12,14 +12,13 @@ use crate::replica::Replica;
 /// Asks the leader to apply this node's flags whenever the settings or the leader change, so that
 /// they take effect on a cluster without writes. Maintains the flags' health checks.
 pub(crate) async fn follow_flags(replica: Arc<Replica>) {
-    let (options, reported) = (&replica.cluster.options, &replica.cluster.health.reported);
+    let options = &replica.cluster.options;
+    let reported = &replica.cluster.health.reported;
     if !options.foreign_keys && !options.changes.has_webhook {
         return;
     }
-    let (mut settings, mut leader) = (
-        replica.settings.watch(),
-        replica.cluster.leader_view.subscribe(),
-    );
+    let mut settings = replica.settings.watch();
+    let mut leader = replica.cluster.leader_view.subscribe();
     loop {
         // An empty commit would make the archive treat an unused cluster as a conflicting timeline.
         // With an archive, the first write or the first consumer enables capture instead.

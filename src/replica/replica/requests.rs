@@ -116,7 +116,8 @@ impl Replica {
         forwarded: &mut ForwardedRequest,
     ) -> Result<Client, LeaderError> {
         let (permissions, what) = forwarded.work.permissions();
-        let (caller, address) = (forwarded.caller.take(), forwarded.address);
+        let caller = forwarded.caller.take();
+        let address = forwarded.address;
         let mut client = self.authorizer.log_in(caller, address).await;
         client.limit_time(forwarded.time_limit);
         let error = match client.login_error() {

@@ -12,10 +12,8 @@ impl Replica {
     pub(crate) fn fill(&self, status: &mut NodeStatus) {
         // Cloned, because holding the borrow blocks Raft.
         let metrics = self.cluster.raft.metrics().borrow_watched().clone();
-        let (state, db_stats) = (
-            self.cluster.applied_state.state(),
-            *self.cluster.watches.db_stats.borrow(),
-        );
+        let state = self.cluster.applied_state.state();
+        let db_stats = *self.cluster.watches.db_stats.borrow();
         status.cluster_id = self
             .cluster
             .membership

@@ -79,7 +79,8 @@ pub(super) struct Assembly<'a> {
 
 impl<'a> Assembly<'a> {
     pub(super) fn new(slot: &'a Slot) -> Self {
-        let (view, raft_id) = (MembershipView::default(), slot.membership.raft_id());
+        let view = MembershipView::default();
+        let raft_id = slot.membership.raft_id();
         let health = Arc::new(Health::of_replica(&slot.health));
         Self {
             slot,
@@ -121,7 +122,8 @@ impl<'a> Assembly<'a> {
             epoch: random_u64()?,
         };
         let gate = self.gate_state(origin, &applied_state, &stages, &from.settings);
-        let (log, reply_cache) = (from.log.clone(), Arc::clone(&from.reply_cache));
+        let log = from.log.clone();
+        let reply_cache = Arc::clone(&from.reply_cache);
         if let Some(budgets) = self.slot.budgets() {
             reply_cache.share(budgets);
         }
@@ -147,7 +149,9 @@ impl<'a> Assembly<'a> {
         writer: Arc<WriterHandle>,
         cache: Arc<ReplyCache>,
     ) -> Result<Arc<Replica>, Error> {
-        let (slot, settings, stages) = (self.slot, &gate.settings, &gate.stages);
+        let slot = self.slot;
+        let settings = &gate.settings;
+        let stages = &gate.stages;
         let writes = self.write_queue(&cluster, &writer, stages);
         let restore = Restore::new(&cluster, settings, &slot.awaits_restore);
         let router = Router::new(&cluster, KeyGenerator::new(random_u64()?, random_u64()?));
@@ -214,7 +218,8 @@ impl<'a> Assembly<'a> {
         stages: &Arc<Stages>,
     ) -> Arc<WriteQueue> {
         let leadership = Arc::clone(cluster) as Arc<dyn Leadership>;
-        let (options, health) = (&self.slot.options, &self.health);
+        let options = &self.slot.options;
+        let health = &self.health;
         WriteQueue::new(writer, leadership, options, stages, health, &self.tasks)
     }
 
@@ -226,7 +231,8 @@ impl<'a> Assembly<'a> {
         watches: Watches,
         repairs: Arc<Repairs>,
     ) -> Arc<Cluster> {
-        let (endpoint, counters) = (&self.slot.endpoint, &self.slot.resources.counters);
+        let endpoint = &self.slot.endpoint;
+        let counters = &self.slot.resources.counters;
         let member_changes = MemberChanges::new(
             &raft,
             &self.tasks,
@@ -396,7 +402,9 @@ impl<'a> Assembly<'a> {
             repairs,
             open_timeout: options.open_timeout,
         };
-        let (lock, hashes, corrupted) = (from.lock, from.hashes, from.corrupted);
+        let lock = from.lock;
+        let hashes = from.hashes;
+        let corrupted = from.corrupted;
         let writer_thread =
             blocking(move || WriterHandle::start(context, lock, hashes, corrupted)).await?;
         Ok((writer_thread, watches))

@@ -101,7 +101,8 @@ fn identity_of(
     node: &NodeConfig,
     options: &DatabaseConfig,
 ) -> Result<Identity, Error> {
-    let (dir, name) = (&options.data_dir, node.name.as_deref());
+    let dir = &options.data_dir;
+    let name = node.name.as_deref();
     let mut identity = Identity::load_or_create(dir, name, node.advertised_raft_addr())?;
     let Some(own) = own_cluster(id) else {
         return Ok(identity);

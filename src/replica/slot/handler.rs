@@ -148,8 +148,10 @@ async fn serve_stream(
         }
         Kind::Load => receive_load(&replica, request.decode()?, frames, replies).await,
         Kind::ForwardStream => {
-            let (kind, version) = (Kind::Forward, request.version);
-            let (ForwardStream, peer) = (request.decode()?, &peer);
+            let kind = Kind::Forward;
+            let version = request.version;
+            let ForwardStream = request.decode()?;
+            let peer = &peer;
             let serve = move |body| async move {
                 let served = peers.serve_forwarded(Incoming {
                     kind,
@@ -292,7 +294,8 @@ impl PeerHandler {
     }
 
     async fn adopt(&self, peer: &PeerReplica, request: AdoptRequest) -> Result<(), Rejection> {
-        let (addr, caller) = (peer.host.addr.to_string(), request.caller.as_ref());
+        let addr = peer.host.addr.to_string();
+        let caller = request.caller.as_ref();
         let admitted = self.0.gate.admit(&addr, caller, &[Permission::Join]).await;
         admitted.map_err(Rejection::declined)?;
         self.0
@@ -383,7 +386,8 @@ impl PeerHandler {
         message: VoteMessage,
         is_pre_vote: bool,
     ) -> Result<VoteResult, Rejection> {
-        let (vote, last) = (message.vote.into(), message.last_log_id.map(Into::into));
+        let vote = message.vote.into();
+        let last = message.last_log_id.map(Into::into);
         let replica = self.replica()?;
         let validated = replica
             .validator
@@ -652,7 +656,8 @@ async fn receive_and_install(
         replies,
         validate,
     );
-    let (received, health) = (arriving.await?, &replica.cluster.health);
+    let received = arriving.await?;
+    let health = &replica.cluster.health;
     let was_serving = health.failure().is_none();
     match install(&replica.cluster.raft, vote, received).await {
         // This snapshot is durable, and Raft has stopped for its installation. After an error, the

@@ -20,7 +20,8 @@ pub(super) async fn install(
     let manifest = &received.manifest;
     // A deposed leader may have applied entries of its successor. openraft treats a snapshot from
     // beyond the sender's own term as an invariant violation.
-    let (applied, leader) = (manifest.applied, vote.leader_id);
+    let applied = manifest.applied;
+    let leader = vote.leader_id;
     if (applied.term, applied.node) > (leader.term, leader.node_id) {
         return Err(SnapshotReceiveError::LaterTerm);
     }

@@ -31,7 +31,8 @@ impl Slot {
     pub fn open(self: &Arc<Self>) -> BoxFuture<'static, Result<(), Error>> {
         let slot = Arc::clone(self);
         let opened = self.tasks.run("open", async move {
-            let (raft_id, endpoint) = (slot.membership.raft_id(), &slot.endpoint);
+            let raft_id = slot.membership.raft_id();
+            let endpoint = &slot.endpoint;
             relocation::check_original_stopped(&slot.node, &slot.options, raft_id, endpoint)
                 .await?;
             let assigned = slot.membership.cluster();
@@ -61,7 +62,8 @@ async fn launch(slot: &Arc<Slot>, assigned: Option<ClusterId>) -> Result<(), Err
         slot.tasks.spawn("supervise", supervise);
         return Ok(());
     }
-    let (tasks, slot) = (&slot.tasks, Arc::clone(slot));
+    let tasks = &slot.tasks;
+    let slot = Arc::clone(slot);
     tasks.spawn("open", async move {
         let opening = async {
             let recovered = match assigned {
@@ -83,7 +85,9 @@ pub(super) async fn open_replica(
     slot: &Slot,
     recovered: Option<Recovered>,
 ) -> Result<Arc<Replica>, Error> {
-    let (options, endpoint, membership) = (&slot.options, &slot.endpoint, &slot.membership);
+    let options = &slot.options;
+    let endpoint = &slot.endpoint;
+    let membership = &slot.membership;
     let pristine = recovered.as_ref().is_none_or(|it| it.log.last().is_none());
     let (id, settled) = membership.find_or_bootstrap(endpoint, pristine).await?;
     let recovered = match recovered {
@@ -99,14 +103,17 @@ pub(super) async fn open_replica(
     *slot.log_files.lock() = Some(Arc::clone(&recovered.log_files));
     let replica = Assembly::new(slot).assemble(id, recovered).await?;
     slot.cell.set(SlotState::Open(Arc::clone(&replica)));
-    let (tasks, cluster) = (&replica.cluster.tasks, Arc::clone(&replica.cluster));
+    let tasks = &replica.cluster.tasks;
+    let cluster = Arc::clone(&replica.cluster);
     if let BootstrapAction::Initialize(members) = settled {
         tracing::info!(cluster = %id, members = members.len(), "starting a new cluster");
         let initialised = cluster.raft.initialize(members).await;
         initialised.map_err(|error| Error::Raft(error.to_string()))?;
     } else if !options.join.is_empty() {
         tasks.spawn("verify -join", async move {
-            let (endpoint, raft, health) = (&cluster.endpoint, &cluster.raft, &cluster.health);
+            let endpoint = &cluster.endpoint;
+            let raft = &cluster.raft;
+            let health = &cluster.health;
             cluster
                 .membership
                 .verify_join_targets(endpoint, raft, health)
@@ -139,12 +146,11 @@ pub(super) async fn recover_when_space_available(
 
 pub(super) async fn recover_files(slot: &Slot, cluster: ClusterId) -> Result<Recovered, Error> {
     slot.disk_space.check_start()?;
-    let (mut options, raft_id) = (slot.options.clone(), slot.membership.raft_id());
+    let mut options = slot.options.clone();
+    let raft_id = slot.membership.raft_id();
     // Manual cluster recovery has already been performed.
     options.recovery = None;
-    let (reopened, calls) = (
-        slot.log_files.lock().clone(),
-        slot.health.disk.calls.clone(),
-    );
+    let reopened = slot.log_files.lock().clone();
+    let calls = slot.health.disk.calls.clone();
     blocking(move || calls.scope(|| recover(&options, cluster, raft_id, reopened))).await
 }

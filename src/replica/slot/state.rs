@@ -66,10 +66,8 @@ impl ReplicaCell {
     pub(crate) async fn wait_elected(&self) {
         self.wait_for(|replica| {
             let cluster = &replica.cluster;
-            let (mut view, id) = (
-                cluster.leader_view.subscribe(),
-                cluster.membership.raft_id(),
-            );
+            let mut view = cluster.leader_view.subscribe();
+            let id = cluster.membership.raft_id();
             async move {
                 view.wait_for(|it| it.leader == Some(id))
                     .await

@@ -19,7 +19,8 @@ use crate::store::disk_space::BlockedOperation;
 pub(super) async fn run(slot: Arc<Slot>, mut opened: Arc<Replica>) {
     let mut backoff = Duration::ZERO;
     loop {
-        let (health, since) = (Arc::clone(&opened.cluster.health), Instant::now());
+        let health = Arc::clone(&opened.cluster.health);
+        let since = Instant::now();
         // `health` owns the sender, so the channel cannot close.
         drop(health.watch().wait_for(Option::is_some).await);
         let Some(cause) = health.failure() else {
@@ -78,7 +79,8 @@ async fn reopen(
             }
             // A restart would meet the same reader, so exiting would not help.
             Err(Error::Sqlite(error @ pages::Error::InUse { .. })) => {
-                let (cause, closing) = (format!("{cause}; {error}"), None);
+                let cause = format!("{cause}; {error}");
+                let closing = None;
                 slot.cell.set(SlotState::Failed { cause, closing });
                 tokio::time::sleep(BACKOFF_MIN).await;
             }

@@ -26,7 +26,8 @@ use wal::{
 /// Starts the tasks that run for as long as the replica is open.
 pub(crate) fn start(replica: &Arc<Replica>, origin: Origin, was_closed: bool) {
     let tasks = &replica.cluster.tasks;
-    let (whole, cluster) = (|| Arc::clone(replica), || Arc::clone(&replica.cluster));
+    let whole = || Arc::clone(replica);
+    let cluster = || Arc::clone(&replica.cluster);
     let users = || Arc::clone(&replica.authorizer);
     let repair = repair_task::run(
         Arc::clone(&replica.cluster.repairs),
@@ -71,10 +72,8 @@ pub(crate) fn start(replica: &Arc<Replica>, origin: Origin, was_closed: bool) {
     if !replica.cluster.options.is_named {
         tasks.spawn("save members", rebuild_tasks::persist_members(cluster()));
         tasks.spawn("watch peers", monitor::watch_peers(cluster(), users()));
-        let (health, log) = (
-            Arc::clone(&replica.cluster.health),
-            replica.cluster.log.clone(),
-        );
+        let health = Arc::clone(&replica.cluster.health);
+        let log = replica.cluster.log.clone();
         tasks.spawn(
             "report a slow disk",
             slow_disk::report(health, log, Arc::clone(&replica.cluster.disk_space)),

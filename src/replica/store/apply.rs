@@ -181,7 +181,8 @@ impl StateMachine {
             return Err(self.unappliable(position, header.origin, &what).await);
         }
         self.count(&delta);
-        let (sequence, after) = (header.sequence, header.hash_after);
+        let sequence = header.sequence;
+        let after = header.hash_after;
         let from_us = (header.origin, header.epoch) == (self.origin.node, self.origin.epoch);
         let ours = from_us && self.in_flight.is_waiting(sequence);
         let mut fence = self.applied_state.state().fence;

@@ -61,7 +61,8 @@ mod tests {
 
     #[test]
     fn small_skew_is_absorbed() {
-        let (clock, ahead) = (CommitClock::default(), CommitTime(SKEW_MAX_US + 5));
+        let clock = CommitClock::default();
+        let ahead = CommitTime(SKEW_MAX_US + 5);
         clock.observe(ahead);
         clock.observe(CommitTime(5));
         assert_eq!(clock.last(), ahead);

@@ -138,7 +138,8 @@ pub(crate) enum BlockedOperation {
 impl DiskSpace {
     pub(crate) fn new(options: &DatabaseConfig, budgets: &Budgets) -> Self {
         let disk = |dir: &Path| dir.metadata().map(|found| found.dev()).ok();
-        let (data_dir, log_dir) = (options.data_dir.clone(), options.data_dir.join("log"));
+        let data_dir = options.data_dir.clone();
+        let log_dir = options.data_dir.join("log");
         // A log directory that does not exist yet will be created on the same file system.
         let is_separate = disk(&log_dir).is_some_and(|log| Some(log) != disk(&data_dir));
         let space = Self {
@@ -239,7 +240,8 @@ impl DiskSpace {
 
     /// The problem of a node that cannot receive the snapshot that it needs.
     pub(crate) fn snapshot_problem(&self) -> Option<Problem> {
-        let (shortage, dir) = ((*self.snapshot_shortage.lock())?, self.data_dir.display());
+        let shortage = (*self.snapshot_shortage.lock())?;
+        let dir = self.data_dir.display();
         Some(Problem::critical(
             format!("The node cannot catch up, because {shortage} in {dir}."),
             "Enlarge the disk by that amount, or remove other files from it. The node then catches \
@@ -257,7 +259,8 @@ impl DiskSpace {
     /// Like [`Self::low_space_warning`], but `None` if writes can continue in the database's free
     /// pages. Deleting rows does not shrink the file.
     fn shortage(&self) -> Option<String> {
-        let (limits, reusable_bytes) = (self.limits(), self.reusable_bytes.load(Ordering::Relaxed));
+        let limits = self.limits();
+        let reusable_bytes = self.reusable_bytes.load(Ordering::Relaxed);
         let has_free_pages = self.blocked.lock().is_empty()
             && limits.free_bytes >= limits.working_bytes / 2 + HEADROOM_BYTES
             && limits.free_bytes.saturating_add(reusable_bytes) >= self.reserve_bytes;
@@ -300,7 +303,9 @@ impl DiskSpace {
     /// Updates the warning from the free bytes in `dir`, and logs when it is raised or cleared.
     fn update_low_space_warning(&self, dir: &Path, left: u64, reserve: u64) {
         let mut low_space_warning = self.low_space_warning.lock();
-        let (dir, left_mib, was_low) = (dir.display(), left >> 20, low_space_warning.is_some());
+        let dir = dir.display();
+        let left_mib = left >> 20;
+        let was_low = low_space_warning.is_some();
         // Use hysteresis, because space is freed and used again around each checkpoint.
         let is_low = left < reserve + if was_low { reserve / 4 } else { 0 };
         *low_space_warning = is_low.then(|| {
@@ -330,7 +335,8 @@ impl DiskSpace {
             return;
         };
         blocked.entry(operation).or_insert_with(|| {
-            let (consequence, dir) = (operation.consequence(), self.data_dir.display());
+            let consequence = operation.consequence();
+            let dir = self.data_dir.display();
             let space = match bytes.div_ceil(1 << 20) {
                 0 if self.few_inodes().is_some() => "more inodes are".to_owned(),
                 0 => "more disk space is".to_owned(),
@@ -347,7 +353,8 @@ impl DiskSpace {
     pub(crate) fn advertised(&self, database_bytes: u64) -> FreeSpace {
         let mut reserved = self.reservations.lock().sum;
         reserved.data = reserved.data.saturating_add(self.others_bytes());
-        let (log, data) = (HEADROOM_BYTES, HEADROOM_BYTES);
+        let log = HEADROOM_BYTES;
+        let data = HEADROOM_BYTES;
         let headroom = match self.log_dir {
             Some(_) => Reservation { log, data },
             None => Reservation { log: 0, data },
@@ -420,7 +427,8 @@ impl DiskSpace {
     /// The space available to transactions, excluding the growth of the main file at the next
     /// checkpoint.
     fn available(&self, database_bytes: u64) -> FreeSpace {
-        let (measured, growth) = (self.measured.get(), self.growth(database_bytes));
+        let measured = self.measured.get();
+        let growth = self.growth(database_bytes);
         let left = |free: u64| free.saturating_sub(HEADROOM_BYTES);
         FreeSpace {
             data: left(measured.data_free).saturating_sub(growth),
@@ -455,7 +463,8 @@ impl DiskSpace {
         spooled_bytes: u64,
         more_bytes: RangeInclusive<u64>,
     ) -> Result<(), SnapshotShortage> {
-        let (unclaimed, growth) = (self.unclaimed_bytes(), self.growth(database_bytes));
+        let unclaimed = self.unclaimed_bytes();
+        let growth = self.growth(database_bytes);
         if growth + more_bytes.start() < unclaimed {
             return Ok(());
         }

@@ -164,7 +164,8 @@ mod tests {
 
     #[test]
     fn only_a_call_without_progress_hangs() {
-        let (calls, log) = (DiskCalls::default(), DiskTarget::Log);
+        let calls = DiskCalls::default();
+        let log = DiskTarget::Log;
         calls.attach_thread();
         assert_eq!(observe(&calls, 60, || ()), (false, None));
         disk_call(log, || {
@@ -182,7 +183,8 @@ mod tests {
 
     #[test]
     fn waits_of_the_writer_add_up_until_the_disk_recovers() {
-        let (disk, mut ages) = (DiskHealth::default(), CallAges::new(HUNG_AFTER_MIN));
+        let disk = DiskHealth::default();
+        let mut ages = CallAges::new(HUNG_AFTER_MIN);
         let mut is_late_within = |seconds: u32, is_stalled| {
             (0..seconds * 4).any(|_| ages.observe_writer(&disk, is_stalled))
         };
@@ -204,8 +206,10 @@ mod tests {
 
     #[test]
     fn call_of_one_database_does_not_hang_another() {
-        let (host, log) = (DiskCalls::default(), DiskTarget::Log);
-        let (one, other) = (host.for_database(), host.for_database());
+        let host = DiskCalls::default();
+        let log = DiskTarget::Log;
+        let one = host.for_database();
+        let other = host.for_database();
         let verdicts = || [&one, &other].map(|calls| observe(calls, 5, || ()).1);
         assert_eq!(one.call(log, verdicts), [Some(log), None]);
         assert_eq!(disk_call(log, verdicts), [Some(log), Some(log)]);

@@ -92,7 +92,8 @@ mod tests {
 
     #[test]
     fn usage_counts_by_user_then_address_and_is_forgotten() {
-        let (mut usage, now) = (Usage::default(), Instant::now());
+        let mut usage = Usage::default();
+        let now = Instant::now();
         usage.charge(client("ann", 1), Duration::from_secs(600), now);
         usage.charge(client("bob", 1), Duration::from_secs(1), now);
         let order = [("", 1), ("bob", 2), ("bob", 1), ("ann", 2), ("ann", 1)];

@@ -277,10 +277,8 @@ impl GateState {
         // Snapshot requests made before the proposal was registered could not wake this thread.
         self.serve_snapshot_requests(|| transaction.snapshot());
         let metadata = std::mem::take(&mut self.state.lock().metadata);
-        let (header, rows) = (
-            self.header(transaction, sequence, base),
-            self.settings.capture.take(),
-        );
+        let header = self.header(transaction, sequence, base);
+        let rows = self.settings.capture.take();
         let split = Split::new(transaction, header, metadata, rows, self.entry_bytes_max);
         if split.of == 1 {
             match split.encode_whole(transaction) {

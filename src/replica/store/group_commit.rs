@@ -87,7 +87,8 @@ impl GroupCommitDelay {
     pub(super) fn record_delay(&mut self, waiting: usize, arrived: usize, delayed: Duration) {
         self.target = 0;
         let total = |each: Duration, count: usize| each.as_nanos() * count as u128;
-        let (saved, cost) = (total(self.latency, arrived), total(delayed, waiting));
+        let saved = total(self.latency, arrived);
+        let cost = total(delayed, waiting);
         self.delayed = Some(match arrived {
             0 => DelayOutcome::NoArrivals,
             _ if saved * 2 >= cost * 3 => DelayOutcome::Gain,

@@ -176,7 +176,8 @@ impl Identity {
             return Err(corrupt("invalid name length"));
         }
         let name = String::from_utf8(name.to_vec()).map_err(|_| corrupt("name is not UTF-8"))?;
-        let (raft_id, cluster) = (fields.get_u64_le(), fields.get_u128_le());
+        let raft_id = fields.get_u64_le();
+        let cluster = fields.get_u128_le();
         let cluster = (cluster != 0).then_some(ClusterId(cluster));
         let is_bootstrapper = match fields.get_u32_le() {
             0 => false,
@@ -256,7 +257,8 @@ mod tests {
 
     #[test]
     fn opening_raises_the_version() {
-        let (dir, current) = (tempfile::tempdir().unwrap(), example().encode());
+        let dir = tempfile::tempdir().unwrap();
+        let current = example().encode();
         let mut old = current[..current.len() - 4].to_vec();
         old[8] = 1;
         old.extend(crc32fast::hash(&old).to_le_bytes());

@@ -114,7 +114,8 @@ impl Manifest {
         if crc32fast::hash(body).to_le_bytes() != crc {
             return Err(ManifestError::ChecksumMismatch);
         }
-        let (page_bytes, page_count) = (fields.get_u32_le(), fields.get_u32_le());
+        let page_bytes = fields.get_u32_le();
+        let page_count = fields.get_u32_le();
         let (membership, settings) = body[HEAD_BYTES..]
             .split_at_checked(fields.get_u32_le() as usize)
             .filter(|(_, settings)| version == VERSION || settings.is_empty())

@@ -129,7 +129,8 @@ pub(crate) struct MountRegistration<'a> {
 impl MountRegistration<'_> {
     /// Returns `None` if a later connection of the same mount has replaced this one.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut ConnectedMount) -> T) -> Option<T> {
-        let (mounts, mut result) = (&self.registry.mounts, None);
+        let mounts = &self.registry.mounts;
+        let mut result = None;
         mounts.send_modify(|all| result = all.get_mut(&self.connection).map(change));
         result
     }

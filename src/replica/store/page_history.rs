@@ -78,7 +78,8 @@ impl PageHistory {
             return;
         }
         let chunks = std::mem::take(&mut self.staged);
-        let (first, last) = (chunks[0].header(), chunks[chunks.len() - 1].header());
+        let first = chunks[0].header();
+        let last = chunks[chunks.len() - 1].header();
         // The transaction was executed on another state, so the fence rejected it.
         if self
             .reached

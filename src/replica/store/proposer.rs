@@ -62,7 +62,8 @@ impl Proposer {
     /// would cost two more wake-ups: one for the proposal and one for the outcome.
     pub(crate) fn propose_whole(self: &Arc<Self>, sequence: u64, ticket: Ticket, chunk: Bytes) {
         let consensus = Arc::clone(&ticket.consensus);
-        let (proposer, leader) = (Arc::clone(self), ticket.leader);
+        let proposer = Arc::clone(self);
+        let leader = ticket.leader;
         let outcome = ProposalResponder::with_callback(move |outcome| {
             proposer.conclude(sequence, &ticket, outcome);
         });
@@ -131,7 +132,8 @@ impl Proposer {
                     }
                     Some(known) => break Some(known.ok()),
                     None => {
-                        let (proposer, ticket) = (Arc::clone(&self), ticket.clone());
+                        let proposer = Arc::clone(&self);
+                        let ticket = ticket.clone();
                         self.tasks.spawn("await a chunk", async move {
                             proposer.conclude(sequence, &ticket, outcome.await.ok());
                             drop(permit);

@@ -85,7 +85,8 @@ pub(crate) fn recover(
     node: u64,
     reopened: Option<Arc<dyn Files>>,
 ) -> Result<Recovered, Error> {
-    let (dir, is_first) = (&options.data_dir, reopened.is_none());
+    let dir = &options.data_dir;
+    let is_first = reopened.is_none();
     let files = reopened.map_or_else(|| log_files(options), Ok)?;
     let identity = LogIdentity { cluster, node };
     let (log, prefix) = Log::open_intact_suffix(&files, identity, options.log_options())?;
@@ -146,7 +147,8 @@ fn recover_database(
         reply_cache: &reply_cache,
         settings: &settings,
     };
-    let (mut redo, mut corrupted) = (start.redo, start.corrupted);
+    let mut redo = start.redo;
+    let mut corrupted = start.corrupted;
     replay.run(&log, &mut redo, options)?;
     corrupted.retain(|page| !redo.has_changed(*page));
     if last_copy {
@@ -350,7 +352,8 @@ fn install(
         pages: &mut pages,
     })?;
     let (lock, mut hashes) = installation.finish()?;
-    let (applied, data) = (manifest.applied, manifest.data);
+    let applied = manifest.applied;
+    let data = manifest.data;
     let membership = encode_membership(&manifest.membership);
     settings.install_snapshot(manifest);
     settings.sync()?;

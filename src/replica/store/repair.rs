@@ -240,7 +240,8 @@ impl Repairs {
             }
         }
         if !missing.is_empty() {
-            let (log, wanted) = (self.log.clone(), missing.clone());
+            let log = self.log.clone();
+            let wanted = missing.clone();
             let logged = blocking(move || logged_images(&log, &wanted)).await;
             collect_matches(&logged, &mut missing, &mut found);
         }
@@ -256,10 +257,8 @@ impl Repairs {
         let wanted = missing
             .iter()
             .map(|corruption| (corruption.location.page().number(), corruption.expected.0));
-        let (peer, request) = (
-            self.endpoint.peer(addr, Some(id)),
-            PagesRequest(wanted.collect()),
-        );
+        let peer = self.endpoint.peer(addr, Some(id));
+        let request = PagesRequest(wanted.collect());
         let mut images = Images::new();
         for (number, Blob(image)) in call(&peer, &request, REPAIR_REQUEST_TIMEOUT).await? {
             if let Some(page) = PageNumber::new(number).filter(|_| image.len() == size.len()) {
@@ -292,10 +291,8 @@ impl Repairs {
             (metrics.current_leader?, metrics.current_term)
         };
         let (id, addr) = self.peers().into_iter().find(|(id, _)| *id == leader)?;
-        let (peer, request) = (
-            self.endpoint.peer(&addr, Some(id)),
-            MatchIndexRequest(self.raft_id),
-        );
+        let peer = self.endpoint.peer(&addr, Some(id));
+        let request = MatchIndexRequest(self.raft_id);
         let matched = call(&peer, &request, REPAIR_REQUEST_TIMEOUT).await.ok()??;
         (matched.term == term).then_some(matched.index)
     }
@@ -365,16 +362,15 @@ impl Repairs {
         let mut differing = Vec::new();
         for pages in page_check.current().chunks(HASHES_PER_REQUEST_MAX) {
             let pages = pages.iter().map(|(page, hash)| (page.number(), hash.0));
-            let (peer, request) = (
-                self.endpoint.peer(addr, Some(id)),
-                MissingPagesRequest(pages.collect()),
-            );
+            let peer = self.endpoint.peer(addr, Some(id));
+            let request = MissingPagesRequest(pages.collect());
             let Ok(numbers) = call(&peer, &request, REPAIR_REQUEST_TIMEOUT).await else {
                 return;
             };
             differing.extend(numbers);
         }
-        let (count, named) = (differing.len(), differing.len().min(LISTED_PAGES_MAX));
+        let count = differing.len();
+        let named = differing.len().min(LISTED_PAGES_MAX);
         tracing::error!(
             peer = addr,
             count,

@@ -41,7 +41,8 @@ pub(crate) async fn run(
             let left = page_check.corrupt_pages();
             let Some(first) = left.first() else { break };
             if backoff == BACKOFF_MIN {
-                let (first, advice) = (page_check.describe(first.location), repairs.advice());
+                let first = page_check.describe(first.location);
+                let advice = repairs.advice();
                 tracing::error!(
                     pages = left.len(),
                     first,

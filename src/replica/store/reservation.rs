@@ -341,7 +341,8 @@ pub(crate) mod tests {
 
     #[test]
     fn separate_log_disk_is_counted_separately() {
-        let (required, log) = (Reservation { log: 5, data: 15 }, Some(5));
+        let required = Reservation { log: 5, data: 15 };
+        let log = Some(5);
         assert!(FreeSpace { data: 15, log }.holds(required));
         assert!(!FreeSpace { data: 14, log }.holds(required));
         assert!(

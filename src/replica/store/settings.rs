@@ -241,7 +241,8 @@ impl SettingsStore {
     /// Adds the settings to a commit's metadata if the proposed changes, or the commit's `own`,
     /// have an effect. Returns whether they have. Runs on the writer thread.
     pub(super) fn annotate(&self, metadata: &mut Vec<u8>, own: Option<Change>) -> bool {
-        let (committed, proposed) = (self.get(), self.proposed.lock());
+        let committed = self.get();
+        let proposed = self.proposed.lock();
         let changes = proposed.iter().chain(&own);
         let next = changes.fold(committed, |settings, change| change.applied_to(settings));
         if next != committed {
@@ -283,13 +284,15 @@ impl SettingsStore {
     }
 
     fn is_pragma_recent(&self) -> bool {
-        let (time, history) = (self.get().foreign_keys_time, *self.history.lock());
+        let time = self.get().foreign_keys_time;
+        let history = *self.history.lock();
         time >= history.started && time != history.earlier_pragma
     }
 
     /// Applies the delta at `index`, which the fence has accepted.
     pub(super) fn apply(&self, index: u64, delta: &Delta) {
-        let (metadata, time) = (delta.metadata(), delta.header().time);
+        let metadata = delta.metadata();
+        let time = delta.header().time;
         self.clock.observe(time);
         // A malformed record is rejected before its entry is appended.
         let carried = Settings::from_metadata(metadata, index).ok().flatten();
@@ -327,7 +330,8 @@ impl SettingsStore {
     }
 
     fn publish(&self, index: u64, settings: Settings) {
-        let (mut replaced, old) = (self.replaced.lock(), self.get());
+        let mut replaced = self.replaced.lock();
+        let old = self.get();
         if settings == old {
             return;
         }
@@ -352,7 +356,8 @@ impl SettingsStore {
     /// Makes the settings durable. Recovery does not replay the entries that a checkpoint record
     /// covers, so this must precede the saving of one. Blocks.
     pub(super) fn sync(&self) -> Result<(), Error> {
-        let (mut saved, settings) = (self.saved.lock(), self.export(u64::MAX));
+        let mut saved = self.saved.lock();
+        let settings = self.export(u64::MAX);
         // The file of an idle database is old enough to have rotted.
         let is_corrupt =
             || disk_call(DiskTarget::Checkpoint, || read(&self.dir.join(FILE))).is_err();

@@ -53,7 +53,9 @@ impl SnapshotRegistry {
     ) -> Result<PinnedSnapshot, E> {
         let started = Instant::now();
         let image = image()?;
-        let (page_size, page_count, hash) = (image.page_size(), image.page_count(), image.hash());
+        let page_size = image.page_size();
+        let page_count = image.page_count();
+        let hash = image.hash();
         let image = Arc::new(RwLock::new(Some(image)));
         let mut images = self.images.lock();
         images.retain(|image| image.strong_count() > 0);
@@ -354,7 +356,8 @@ impl SnapshotReader {
         if self.next > u64::from(self.manifest.page_count.0) {
             return None;
         }
-        let (pinned, from) = (Arc::clone(&self.pinned), self.next);
+        let pinned = Arc::clone(&self.pinned);
+        let from = self.next;
         Some(match blocking(move || pinned.run(from)).await {
             Ok(run) => {
                 self.next += self.pinned.pages_in(&run);

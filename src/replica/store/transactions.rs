@@ -197,7 +197,8 @@ impl Transactions {
             .filter_map(|it| Some((it.with_location(bytes)?, it)))
             .collect();
         idle.sort_by_key(|(bytes, _)| *bytes);
-        let (share, budget) = (self.idle_heap.as_ref(), heap_bytes_max / IDLE_HEAP_DIVISOR);
+        let share = self.idle_heap.as_ref();
+        let budget = heap_bytes_max / IDLE_HEAP_DIVISOR;
         let bytes_max = share.map_or(budget, |it| it.limit(budget, GUARANTEED_IDLE_BYTES));
         let mut total = 0;
         for (bytes, reader) in idle {
@@ -276,7 +277,8 @@ mod tests {
     fn reader_is_rolled_back_when_the_wal_outgrows_its_limit() {
         let transactions = Transactions::new(TransactionLimits::default(), &Arc::default(), None);
         let insert = |id, location| {
-            let (client, caller) = (Ipv4Addr::LOCALHOST.into(), None);
+            let client = Ipv4Addr::LOCALHOST.into();
+            let caller = None;
             transactions.insert(
                 TransactionId(id),
                 TransactionOwner { client, caller },

@@ -135,7 +135,8 @@ impl WriteQueue {
     pub(crate) fn close(&self) {
         let mut state = self.state.lock();
         state.is_closed = true;
-        let (lanes, running) = (std::mem::take(&mut state.lanes), state.running.take());
+        let lanes = std::mem::take(&mut state.lanes);
+        let running = state.running.take();
         let deferred = std::mem::take(&mut state.deferred);
         drop(state);
         self.batch_ready.notify_one();
@@ -173,7 +174,8 @@ impl WriteQueue {
         // If the client disconnects, this future is dropped and the guard cancels the writes.
         let _cancel_on_drop = cancel_token.drop_guard();
         active_requests::set_running_locally(&cancel_token);
-        let (count, deadline) = (writes.len(), Instant::now() + timeout);
+        let count = writes.len();
+        let deadline = Instant::now() + timeout;
         let mut written = Vec::with_capacity(count);
         for receiver in self.push(writes, &cancel_token)? {
             match self.wait(receiver, &cancel_token, deadline, timeout).await {
@@ -209,7 +211,8 @@ impl WriteQueue {
         let _cancel_on_drop = cancel_token.drop_guard();
         let (waiter, receiver) = Waiter::new(key, &cancel_token);
         let waiters = Waiters([waiter].into());
-        let (ticket, queue) = (self.ticket(leader, waiters), Arc::clone(self));
+        let ticket = self.ticket(leader, waiters);
+        let queue = Arc::clone(self);
         self.writer_thread.submit(Job::Load {
             load,
             ticket,
@@ -260,7 +263,8 @@ impl WriteQueue {
 
     pub(crate) fn activity(&self) -> Activity {
         let state = self.state.lock();
-        let (oldest, running) = (state.lanes.oldest(), state.running.clone());
+        let oldest = state.lanes.oldest();
+        let running = state.running.clone();
         let has_deferred = !state.deferred.is_empty();
         drop(state);
         let mut activity = Activity {
@@ -296,7 +300,8 @@ impl WriteQueue {
         if writes.is_empty() {
             return Ok(Vec::new());
         }
-        let (client, since) = (ClientKey::current(), Instant::now());
+        let client = ClientKey::current();
+        let since = Instant::now();
         let bytes = writes.iter().map(|(program, _)| program.weight()).sum();
         let alone: Vec<bool> = writes.iter().map(|(it, _)| it.runs_alone()).collect();
         let mut state = self.state.lock();
@@ -414,7 +419,8 @@ impl WriteQueue {
             return self.start_locked_turn(request);
         }
         self.delay_batch(&mut state);
-        let (requests, since) = (state.lanes.take_writes(), Instant::now());
+        let requests = state.lanes.take_writes();
+        let since = Instant::now();
         let waiters = waiters_of(&requests);
         state.running = Some((since, waiters.clone()));
         drop(state);
@@ -460,7 +466,8 @@ impl WriteQueue {
     /// Responds to the requests of `batch` that were executed, and charges their clients. Only the
     /// requests that have started and were preempted stay in the batch, or they would never finish.
     pub(super) fn conclude(&self, batch: &mut Batch, executed: Executed) {
-        let (count, now) = (executed.replies.len(), Instant::now());
+        let count = executed.replies.len();
+        let now = Instant::now();
         let (ran, rest) = batch.requests.split_at(count);
         self.stages.add(Stage::Grouped, count as u64);
         let is_stepwise = matches!(ran, [only] if only.runs_alone);
@@ -500,7 +507,8 @@ impl WriteQueue {
 
     /// Ends the turn of a batch whose requests all have an outcome, or have returned to the queue.
     pub(super) fn end_batch(self: &Arc<Self>, batch: &Batch) {
-        let (completed, elapsed) = (batch.completed, batch.since.elapsed());
+        let completed = batch.completed;
+        let elapsed = batch.since.elapsed();
         self.stages.record_batch(completed, elapsed);
         let mut state = self.state.lock();
         let waiting = state.lanes.writes();
@@ -551,7 +559,8 @@ impl WriteQueue {
         let Some(runtime) = waiters.0.first().map(|it| it.runtime.clone()) else {
             return;
         };
-        let (leadership, timeout) = (Arc::clone(&self.leadership), self.election_timeout * 2);
+        let leadership = Arc::clone(&self.leadership);
+        let timeout = self.election_timeout * 2;
         let confirm = self.tasks.adopt("confirm a write", async move {
             // The node may have been deposed and re-elected, which changes its leader ID.
             mutants::is(Bug::EmptyBatchUnconfirmed)

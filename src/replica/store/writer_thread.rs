@@ -291,7 +291,8 @@ impl<'a> WriterThread<'a> {
             Job::Writes(queue) => queue.waiting() > 0,
             job => matches!(job, Job::Load { .. }),
         };
-        let (has_waiters, since) = (self.postponed.iter().any(is_waiting), Instant::now());
+        let has_waiters = self.postponed.iter().any(is_waiting);
+        let since = Instant::now();
         let job = queue.recv_timeout(POLL_INTERVAL);
         let blocked = has_waiters.then(|| since.elapsed());
         self.write_lock.supervise(&mut self.storage, blocked);
@@ -447,7 +448,8 @@ impl<'a> WriterThread<'a> {
 
     /// Closes the database, and marks it as cleanly closed unless the replica has failed.
     fn close(&mut self) {
-        let (gate_state, health) = (&self.context.gate_state, &self.context.health);
+        let gate_state = &self.context.gate_state;
+        let health = &self.context.health;
         gate_state.stop(health.failure().as_deref().unwrap_or(CLOSED));
         *health.disk.checkpoint_step.lock() = None;
         // Each of these uses the main file, whose locks are lost when the database closes it.

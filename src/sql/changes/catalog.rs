@@ -50,7 +50,8 @@ impl ColumnSource {
         // The hook must not use its own connection, so a private one reproduces the situation.
         let scratch = Connection::open_in_memory()?;
         scratch.execute_batch("CREATE TABLE t AS SELECT NULL AS a")?;
-        let (type_name, sql) = (identifier(&self.type_name), &self.default_sql);
+        let type_name = identifier(&self.type_name);
+        let sql = &self.default_sql;
         let mut value = Value::Null;
         // The pragma omits parentheses. If the default is not constant, both forms are rejected.
         for default in [sql.clone(), format!("({sql})")] {
@@ -167,7 +168,8 @@ impl Catalog {
 
     /// Compares this schema with the one before a statement. Returns `None` if they are equal.
     pub(super) fn difference(&self, before: &Self) -> Option<Difference> {
-        let (added, removed) = (self.without(before), before.without(self));
+        let added = self.without(before);
+        let removed = before.without(self);
         let changed = || added.iter().chain(&removed);
         // A trigger spells its table as its own statement did, which may differ in case.
         let mut by_kind: Vec<_> = changed().collect();
@@ -255,7 +257,9 @@ fn kind_of(type_name: &str, sql: &str) -> ObjectKind {
 /// Reads the columns of a table. Returns `None` if SQLite does not know it. The pragmas are not
 /// used as table-valued functions, because a client's table can hide those.
 fn read_table(connection: &Connection, name: &str) -> Result<Option<Table>, Failure> {
-    let (quoted, mut has_rowid, mut is_strict) = (identifier(name), None, false);
+    let quoted = identifier(name);
+    let mut has_rowid = None;
+    let mut is_strict = false;
     each_row(
         connection,
         format!("PRAGMA main.table_list({quoted})"),
@@ -268,7 +272,9 @@ fn read_table(connection: &Connection, name: &str) -> Result<Option<Table>, Fail
     let Some(has_rowid) = has_rowid else {
         return Ok(None);
     };
-    let (mut columns, mut sources, mut key) = (Vec::new(), Vec::new(), BTreeMap::new());
+    let mut columns = Vec::new();
+    let mut sources = Vec::new();
+    let mut key = BTreeMap::new();
     let mut numbers = 0..;
     each_row(
         connection,
@@ -298,7 +304,8 @@ fn read_table(connection: &Connection, name: &str) -> Result<Option<Table>, Fail
             Ok::<_, Failure>(())
         },
     )?;
-    let (name, key) = (name.to_owned(), key.into_values().collect());
+    let name = name.to_owned();
+    let key = key.into_values().collect();
     let layout = TableLayout {
         name,
         columns,

@@ -467,7 +467,8 @@ impl Fields<'_> {
         Some(match tag {
             INSERT | DELETE | UPDATE => {
                 let table = Arc::clone(tables.get(self.number()?)?);
-                let (mut before, mut after) = (None, None);
+                let mut before = None;
+                let mut after = None;
                 if tag != INSERT {
                     before = Some(self.image(&table)?);
                 }

@@ -119,7 +119,8 @@ impl Recorder {
         new: Option<Image<'_, '_>>,
     ) {
         let bytes = |recorder: &Self| recorder.transaction.as_ref().map_or(0, |it| it.spool.len());
-        let (before, weight) = (bytes(self), if new.is_none() { 1 } else { -2 });
+        let before = bytes(self);
+        let weight = if new.is_none() { 1 } else { -2 };
         self.write(|recording| {
             match recording.state.catalog.table(table) {
                 Some(Some(table)) => return recording.row(&Arc::clone(table), old, new),
@@ -259,7 +260,8 @@ impl Recording {
             self.tables.push(Arc::clone(table));
             self.tables.len() - 1
         });
-        let (mut bytes, bytes_max) = (0, self.change_bytes_max);
+        let mut bytes = 0;
+        let bytes_max = self.change_bytes_max;
         let mut record = RecordWriter::row(self.output(), number, old.is_some(), new.is_some());
         let mut add = |(rowid, value): Image<'_, '_>| {
             if table.layout.has_rowid {

@@ -282,7 +282,8 @@ impl<S: Sink> Export<'_, S> {
         if S::IS_LIVE {
             self.statement(&[&table.sql])?;
         } else {
-            let (name, sql) = (text(&table.name), text(&table.sql));
+            let name = text(&table.name);
+            let sql = text(&table.sql);
             let insert = b"INSERT INTO sqlite_schema(type,name,tbl_name,rootpage,sql) VALUES(";
             self.statement(&[b"PRAGMA writable_schema=ON"])?;
             self.statement(&[insert, b"'table',", &name, b",", &name, b",0,", &sql, b")"])?;

@@ -45,7 +45,8 @@ impl Object {
         })?;
         let sql = "SELECT type, name, tbl_name, sql FROM main.sqlite_schema \
                    WHERE sql NOT NULL ORDER BY rowid";
-        let (shadows, mut objects) = (shadow_tables(connection, "main")?, Vec::new());
+        let shadows = shadow_tables(connection, "main")?;
+        let mut objects = Vec::new();
         each_row(connection, sql, |row| {
             let [name, table, sql] = [1, 2, 3].map(|column| bytes(row.value(column)));
             let (form, has_rowid) = listed.get(&name).cloned().unwrap_or_default();

@@ -135,7 +135,8 @@ fn calls() -> Vec<(String, usize)> {
 #[ignore = "long: cargo test-all"]
 fn every_function_respects_the_timeout() {
     let mut client = Client::new();
-    let (mut late, mut succeeded) = (Vec::new(), 0);
+    let mut late = Vec::new();
+    let mut succeeded = 0;
     for (sql, count) in calls() {
         for (number, values) in VALUES
             .iter()

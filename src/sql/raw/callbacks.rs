@@ -39,7 +39,8 @@ pub(crate) fn install(connection: &Connection, guard: &Arc<Guard>) -> Result<(),
         let functions: [(&CStr, Function); 2] =
             [(c"changes", changes), (c"total_changes", total_changes)];
         for (name, function) in functions {
-            let (name, flags) = (name.as_ptr(), ffi::SQLITE_UTF8 | ffi::SQLITE_INNOCUOUS);
+            let name = name.as_ptr();
+            let flags = ffi::SQLITE_UTF8 | ffi::SQLITE_INNOCUOUS;
             let code = ffi::sqlite3_create_function_v2(
                 database,
                 name,

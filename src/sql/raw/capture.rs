@@ -29,7 +29,8 @@ pub(crate) fn start_capture(
     // created above, and SQLite calls `release` once the module is replaced or the connection is
     // closed, or if this call fails. The hook is always replaced together with the module.
     unsafe {
-        let (database, name) = (connection.handle(), MODULE_NAME.as_ptr());
+        let database = connection.handle();
+        let name = MODULE_NAME.as_ptr();
         ffi::sqlite3_preupdate_hook(database, None, ptr::null_mut());
         let code = ffi::sqlite3_create_module_v2(database, name, &MODULE, context, Some(release));
         if code != ffi::SQLITE_OK {
@@ -174,7 +175,8 @@ unsafe extern "C" fn connect(
     unsafe {
         let code = ffi::sqlite3_declare_vtab(database, c"CREATE TABLE x(unused)".as_ptr());
         if code == ffi::SQLITE_OK {
-            let (base, capture) = (std::mem::zeroed(), context.cast_const().cast());
+            let base = std::mem::zeroed();
+            let capture = context.cast_const().cast();
             *table = Box::into_raw(Box::new(Observer { base, capture })).cast();
         }
         code

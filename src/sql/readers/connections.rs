@@ -45,7 +45,8 @@ impl Connections {
             return;
         }
         self.measure(&mut reader);
-        let (bytes_max, mut surplus) = (bytes_max(), Vec::new());
+        let bytes_max = bytes_max();
+        let mut surplus = Vec::new();
         let idle_bytes_max = bytes_max.min(self.idle_bytes_max);
         let is_too_large = |idle: &VecDeque<Reader>| {
             idle.len() > 1 && idle.iter().map(Reader::heap_bytes).sum::<u64>() > idle_bytes_max

@@ -144,7 +144,8 @@ pub(super) fn run(mut job: Job, limit: TimeLimit) -> Option<Job> {
     if let Some(page_check) = &source.page_check {
         page_check.attach_thread();
     }
-    let (program, cancel_token) = (&*job.program, &job.cancel_token);
+    let program = &*job.program;
+    let cancel_token = &job.cancel_token;
     let (held, done) = match job.work {
         Work::Read(None, _) | Work::Classify(_) if cancel_token.is_cancelled() => return None,
         Work::Read(held, done) => (held, done),

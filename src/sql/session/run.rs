@@ -263,7 +263,8 @@ impl<'a> Run<'a> {
 
     /// Copies the pragmas that `step` may have changed from the connection to the session.
     fn save_settings(&mut self, step: &Step) -> Result<(), Failure> {
-        let (settings, deferral) = (&self.executor.settings, Flags::DEFER_FOREIGN_KEYS);
+        let settings = &self.executor.settings;
+        let deferral = Flags::DEFER_FOREIGN_KEYS;
         let has_ended = !self.is_in_transaction()
             && step.action != StepAction::Describe
             && step.keyword() != Keyword::Pragma;
@@ -353,7 +354,8 @@ impl<'a> Run<'a> {
             },
         };
         let bytes_before = self.space.bytes_left;
-        let (connection, space) = (self.connection, &mut self.space);
+        let connection = self.connection;
+        let space = &mut self.space;
         match self.executor.run(connection, statement, scope, space) {
             (outcome, None) => Ok(outcome),
             (_, Some(failure)) => {
@@ -370,7 +372,8 @@ impl<'a> Run<'a> {
         sql: &str,
         work: impl FnOnce(&mut Self) -> Result<Outcome, Failure>,
     ) -> Result<Outcome, Failure> {
-        let (connection, may_write) = (self.connection, self.may_write());
+        let connection = self.connection;
+        let may_write = self.may_write();
         let executor = &mut *self.executor;
         let is_candidate = keyword == Keyword::Define && executor.settings.foreign_keys;
         let unenforced = is_candidate.then(|| Unenforced::of(sql)).flatten();
@@ -415,10 +418,8 @@ impl<'a> Run<'a> {
         let result = work(self);
         // As in SQLite, and unlike on rqlite's API, a rollback leaves the counters as they are.
         if !keyword.is_control() {
-            let (counters, changed) = (
-                self.executor.counters.current(),
-                changes.rows_changed(self.connection),
-            );
+            let counters = self.executor.counters.current();
+            let changed = changes.rows_changed(self.connection);
             self.state.last_insert_id = counters.last_insert_id;
             self.state.changes = counters.rows_affected;
             self.state.total_changes = session.total.saturating_add(changed);
@@ -482,7 +483,8 @@ fn substitute(
 ) -> Result<Cow<'_, Statement>, Failure> {
     let error = |message| Err(Failure::new(ffi::SQLITE_ERROR, message));
     let replacement = |sql: &str| {
-        let (sql, parameters) = (sql.to_owned(), Vec::new());
+        let sql = sql.to_owned();
+        let parameters = Vec::new();
         Ok(Cow::Owned(Statement { sql, parameters }))
     };
     let sql = &step.statement.sql;

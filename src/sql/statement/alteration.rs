@@ -23,7 +23,8 @@ pub(super) fn run(
     if !scope.is_transaction && !executor.has_open_transaction() {
         executor.tracker.divide();
     }
-    let (counters, kept) = (executor.counters.current(), executor.statements_kept);
+    let counters = executor.counters.current();
+    let kept = executor.statements_kept;
     let foreign_keys = executor.settings.foreign_keys;
     executor.settings.enforce_foreign_keys(connection, false)?;
     let opened = executor.control.open_savepoint();

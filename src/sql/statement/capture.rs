@@ -84,10 +84,12 @@ impl Executor {
         if !matches!(single.keyword, Keyword::Define | Keyword::DefineVirtual) {
             return self.run_captured(connection, prepared, single, text, space);
         }
-        let (before, sql) = (self.schema_version(connection), prepared.sql());
+        let before = self.schema_version(connection);
+        let sql = prepared.sql();
         let verb = Tokens::new(&sql).find(|token| *token != Token::Symbol(b';'));
         let is_verb = |word| verb.is_some_and(|verb| verb.is_word(word));
-        let (is_create, commits_alone) = (is_verb("CREATE"), connection.is_autocommit());
+        let is_create = is_verb("CREATE");
+        let commits_alone = connection.is_autocommit();
         let may_grow = is_create || is_verb("ALTER");
         let is_checked =
             text.1.kind != RequestKind::Query && (may_grow || commits_alone && is_verb("DROP"));
@@ -105,7 +107,8 @@ impl Executor {
         if is_checked && !connection.is_autocommit() {
             let mut checked = Ok(());
             if has_changed {
-                let (check, control) = (&self.schema_check, &mut self.control);
+                let check = &self.schema_check;
+                let control = &mut self.control;
                 checked =
                     check.after_statement(connection, control, self.default_limits, commits_alone);
             }

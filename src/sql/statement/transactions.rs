@@ -27,7 +27,8 @@ impl Executor {
         if !scope.is_transaction && !self.has_open_transaction() {
             self.tracker.divide();
         }
-        let (control, counters) = (&mut self.control, &mut self.counters);
+        let control = &mut self.control;
+        let counters = &mut self.counters;
         if keyword == Keyword::Savepoint {
             return self.run_savepoint(connection, scope);
         }
@@ -47,7 +48,8 @@ impl Executor {
     }
 
     fn run_savepoint(&mut self, connection: &Connection, scope: Scope) -> Result<(), Failure> {
-        let (control, counters) = (&mut self.control, &mut self.counters);
+        let control = &mut self.control;
+        let counters = &mut self.counters;
         let action = self.guard.take_savepoint();
         let action = action.expect("SQLite names the savepoint when it compiles the statement");
         match (self.transaction.find(&action)?, action) {
@@ -130,7 +132,8 @@ impl Executor {
         connection: &Connection,
         outcomes: &mut [Outcome],
     ) -> Result<(), Failure> {
-        let (control, counters) = (&mut self.control, &mut self.counters);
+        let control = &mut self.control;
+        let counters = &mut self.counters;
         self.transaction
             .abandon_request(connection, control, counters, outcomes)
     }

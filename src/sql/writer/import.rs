@@ -146,7 +146,8 @@ fn apply_long_statement(
 ) -> Result<(), Failure> {
     executor.update_protection(connection)?;
     let sql = terminate(sql)?;
-    let (guard, limits) = (&executor.guard, &executor.limits);
+    let guard = &executor.guard;
+    let limits = &executor.limits;
     guard.set_mode(Mode::Write);
     let result = patterns::with_longer_values(connection, limits, || {
         // Not higher: SQLite silently reads a BLOB literal above the value limit as NULL.

@@ -22,7 +22,8 @@ impl RequestRun<'_> {
     /// aborted the transaction. The outer error means that a server statement failed or the disk is
     /// full.
     pub(super) fn run(self, number: usize, skips: &Skips) -> Result<Result<Reply, Skip>, Failure> {
-        let (connection, request) = (self.connection, self.request);
+        let connection = self.connection;
+        let request = self.request;
         self.executor.settings.restore(connection)?;
         if let Some(reply) = reject_request(self.executor, request) {
             return Ok(Ok(reply));
@@ -97,7 +98,8 @@ impl RequestRun<'_> {
 
     /// Runs a request with `transaction` atomically, inside a savepoint.
     fn run_transaction(self) -> Result<Result<Reply, Skip>, Failure> {
-        let (connection, request) = (self.connection, self.request);
+        let connection = self.connection;
+        let request = self.request;
         let before = self.executor.counters.current();
         self.executor.tracker.divide();
         self.executor.control.open_savepoint()?;

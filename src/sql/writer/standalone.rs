@@ -151,7 +151,8 @@ impl Writer {
     /// still skips the texts that have not started.
     fn run_in_parts(&mut self, connection: &Connection, batch: Batch<'_>) -> BatchResult {
         let member = batch.requests[0];
-        let (request, cancel_token) = (member.program, member.cancel_token);
+        let request = member.program;
+        let cancel_token = member.cancel_token;
         let mut reply = Reply::default();
         let rejected = reject_request(&self.executor, request);
         let is_cancelled =
@@ -159,7 +160,8 @@ impl Writer {
         if let Some(rejected) = rejected.or_else(|| is_cancelled.then(cancelled_reply)) {
             return BatchResult::single(rejected, SqlCommit::Done);
         }
-        let (mut is_first, started) = (true, Instant::now());
+        let mut is_first = true;
+        let started = Instant::now();
         let limit = cancel_token.and_then(CancelToken::time_limit);
         let has_vacuum = |step: &Step| tokens::has_vacuum(&step.statement.sql);
         let both_lack_it = |a: &Step, b: &Step| !has_vacuum(a) && !has_vacuum(b);

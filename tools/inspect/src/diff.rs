@@ -288,7 +288,8 @@ pub(super) fn indexes(
     if from > to {
         return Err(UsageError::RangeReversed.into());
     }
-    let (before, after) = (Target::at(directory, from), Target::at(directory, to)?);
+    let before = Target::at(directory, from);
+    let after = Target::at(directory, to)?;
     let log = directory.log.as_ref().ok_or(InspectError::NoLog)?;
     let changes = log
         .changes
@@ -456,7 +457,8 @@ pub(super) fn rows(printer: &mut Printer<'_>, [left, right]: [Vec<Row>; 2]) -> C
         }
         (keyed, order)
     };
-    let ((left, mut order), (right, others)) = (of(left), of(right));
+    let (left, mut order) = of(left);
+    let (right, others) = of(right);
     order.extend(others.into_iter().filter(|key| !left.contains_key(key)));
     let mut differing = 0_usize;
     for key in order {

@@ -63,7 +63,8 @@ impl Directory {
         let log_dir = path.join(LOG_DIR);
         let log_identity = identity.as_ref().and_then(|identity| {
             let identity = identity.as_ref().ok()?;
-            let (cluster, node) = (identity.cluster?, identity.raft_id);
+            let cluster = identity.cluster?;
+            let node = identity.raft_id;
             Some(LogIdentity { cluster, node })
         });
         let log = log_dir

@@ -211,7 +211,9 @@ pub(super) fn segment_summary(
     segment: &Segment,
     log_identity: Option<LogIdentity>,
 ) -> CommandResult<()> {
-    let (mut batches, mut records, mut entries) = (0_u64, 0_u64, 0_u64);
+    let mut batches = 0_u64;
+    let mut records = 0_u64;
+    let mut entries = 0_u64;
     let mut ends = None;
     for item in segment.scan(log_identity, None)?.into_iter().flatten() {
         match item {
@@ -405,7 +407,8 @@ fn delta_text(payload: &Bytes) -> String {
     match Delta::decode(payload.clone()) {
         Ok(delta) => {
             let rows = Delta::peek_rows_bytes(payload).map(|it| format!(", {it} bytes of rows"));
-            let (pages, rows) = (delta.len(), rows.unwrap_or_default());
+            let pages = delta.len();
+            let rows = rows.unwrap_or_default();
             format!("{pages} pages, {} bytes{rows}", payload.len())
         }
         Err(error) => error.to_string(),

@@ -160,7 +160,8 @@ impl Overlay {
         let wal = WalFile::open(source).ok()?;
         let header: WalHeader = *wal.header.as_ref().ok()?;
         let mut frames = BTreeMap::new();
-        let (mut transactions, mut page_count) = (0, None);
+        let mut transactions = 0;
+        let mut page_count = None;
         let take = |transaction: Transaction| {
             let last = transaction.frame_first as usize + transaction.frames.len() - 1;
             if last > frame_max as usize {

@@ -216,7 +216,8 @@ struct Content {
 
 /// Returns the readable cells of a page and the number of unreadable cells.
 fn contents(parsed: &BtreePage<'_>) -> (BTreeMap<Key, Content>, usize) {
-    let (mut found, mut unreadable) = (BTreeMap::new(), 0);
+    let mut found = BTreeMap::new();
+    let mut unreadable = 0;
     for cell in parsed.cells() {
         let Ok(cell) = cell else {
             unreadable += 1;

@@ -97,7 +97,8 @@ pub(super) fn log(printer: &mut Printer<'_>, log: &Log) -> CommandResult<()> {
     for note in &log.notes {
         printer.note(note)?;
     }
-    let (mut deltas, mut pages) = (0_u64, 0_u64);
+    let mut deltas = 0_u64;
+    let mut pages = 0_u64;
     for entry in log.entries.values() {
         match &entry.content {
             Content::Unreadable(error) => {

@@ -130,7 +130,8 @@ impl WalFile {
         let Some(header) = self.usable_header(printer)? else {
             return Ok(());
         };
-        let (mut transactions, mut pages) = (0_u64, std::collections::BTreeSet::new());
+        let mut transactions = 0_u64;
+        let mut pages = std::collections::BTreeSet::new();
         let end = self.walk(header, |transaction| {
             transactions += 1;
             pages.extend(transaction.frames.iter().map(|frame| frame.page));

@@ -149,7 +149,8 @@ impl WalIndex {
                  be restarted, or the files were copied at different times",
             );
         }
-        let (mut frame, mut wrong) = (0_u32, None);
+        let mut frame = 0_u32;
+        let mut wrong = None;
         let end = wal.walk(of_wal, |transaction| {
             for found in transaction.frames {
                 frame += 1;

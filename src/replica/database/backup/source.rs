@@ -30,7 +30,8 @@ impl Source {
         format: &BackupFormat,
         options: &DatabaseConfig,
     ) -> Result<Self, RequestError> {
-        let (dir, page_bytes) = (&options.data_dir, pinned.page_size().bytes());
+        let dir = &options.data_dir;
+        let page_bytes = pinned.page_size().bytes();
         let mode = match format {
             BackupFormat::Wal => JournalMode::Wal,
             _ => JournalMode::Delete,
@@ -138,7 +139,8 @@ impl Source {
         let file = Scratch::name(dir).map_err(failed)?;
         // Created here with restrictive permissions, before SQLite writes to it.
         file.create().map_err(failed)?;
-        let (from, into) = (self.file.path(), file.path());
+        let from = self.file.path();
+        let into = file.path();
         sql::compact(from, into, page_bytes, &self.extensions, VACUUM_TIMEOUT).map_err(failed)?;
         self.bytes = std::fs::metadata(into).map_err(failed)?.len();
         self.file = file;
@@ -173,7 +175,8 @@ impl DatabaseImage for SnapshotImage {
 
     fn read_at(&self, mut buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let page_bytes = u64::from(self.pinned.page_size().bytes());
-        let (before, skipped) = (offset / page_bytes, offset % page_bytes);
+        let before = offset / page_bytes;
+        let skipped = offset % page_bytes;
         let count = (skipped + buffer.len() as u64).div_ceil(page_bytes);
         let mut pages = Vec::from(self.pinned.pages(before + 1, count)?);
         if before == 0 {

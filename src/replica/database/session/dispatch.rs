@@ -190,7 +190,8 @@ impl Runner {
         let key = RequestKey::new((!self.may_commit).then_some(retry_key));
         let attempt = |replica: Arc<Replica>, route, wait| async move {
             let id = TransactionId(replica.router.keys.generate(false).id);
-            let (owner, segment) = (self.owner.clone(), self.segment.clone());
+            let owner = self.owner.clone();
+            let segment = self.segment.clone();
             let work = SessionOperation::Begin {
                 id,
                 owner,
@@ -289,7 +290,8 @@ impl Runner {
             return;
         };
         let replica = Arc::clone(&replica);
-        let (work, timeout) = (SessionOperation::Abort(handle.id), self.timeout);
+        let work = SessionOperation::Abort(handle.id);
+        let timeout = self.timeout;
         replica
             .cluster
             .tasks

@@ -183,7 +183,8 @@ impl CommitScanner {
             .as_ref()
             .is_some_and(|it| it.base_index() <= self.found_index);
         if !is_next && !mutants::is(Bug::FeedGapIgnored) {
-            let (index, unreachable) = (self.found_index, self.unreachable.take());
+            let index = self.found_index;
+            let unreachable = self.unreachable.take();
             self.commits
                 .push_back(Err(Gone::Purged { index, unreachable }));
         }

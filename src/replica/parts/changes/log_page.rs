@@ -43,7 +43,8 @@ pub(crate) struct LogPage {
 impl Changes {
     /// Reads a page of this node's log. Blocks.
     pub(crate) fn read_log_page(&self, request: PageRequest) -> Result<LogPage, RequestError> {
-        let (log, applied) = (&self.cluster.log, self.cluster.applied_state.positions());
+        let log = &self.cluster.log;
+        let applied = self.cluster.applied_state.positions();
         let upto = request.upto.min(applied.index());
         let first = request.after.saturating_add(1);
         // Right after a snapshot is installed, the log may still end with uncommitted entries.
@@ -89,7 +90,8 @@ impl Changes {
             upto: best.after,
             ..request
         };
-        let (own_id, mut unreachable) = (self.cluster.membership.raft_id(), None);
+        let own_id = self.cluster.membership.raft_id();
+        let mut unreachable = None;
         let mut members = self.cluster.known_members();
         members.retain(|member| member.raft_id != own_id);
         let peers = members

@@ -23,7 +23,8 @@ pub(crate) struct RetainedLog<'a> {
 
 impl<'a> RetainedLog<'a> {
     pub(crate) fn of(source: &'a Changes) -> Self {
-        let (cluster, settings) = (&*source.cluster, source.settings.get());
+        let cluster = &*source.cluster;
+        let settings = source.settings.get();
         let mut entries_max = cluster
             .options
             .memory
@@ -48,7 +49,8 @@ impl<'a> RetainedLog<'a> {
     }
 
     pub(crate) fn status(&self) -> ChangeStatus {
-        let (log, settings) = (&self.cluster.log, self.settings);
+        let log = &self.cluster.log;
+        let settings = self.settings;
         let commit = self.cluster.applied_state.positions().data;
         let commit_index = commit.map_or(0, |commit| commit.index);
         let slowest = self.consumers.iter().copied().fold(commit_index, u64::min);
@@ -78,7 +80,8 @@ impl<'a> RetainedLog<'a> {
     /// The warning for a consumer that is about to lose its position.
     pub(crate) fn lag_problem(&self) -> Option<Problem> {
         let status = self.status();
-        let (lag, mut retained) = (status.consumer_lag, status.backlog_max);
+        let lag = status.consumer_lag;
+        let mut retained = status.backlog_max;
         if let Retention::Bytes(bytes) = status.retention {
             retained.bytes = bytes.max(self.cluster.options.log_tail_bytes);
         }
@@ -120,7 +123,8 @@ impl<'a> RetainedLog<'a> {
     /// The highest index that can be purged without shortening the retention for consumers to less
     /// than `bytes_max`. An open feed gets as much as the webhook, whatever the retention.
     pub(crate) fn consumer_purge_limit(&self, bytes_max: u64) -> u64 {
-        let (log, enabled_index) = (&self.cluster.log, self.settings.capture_index);
+        let log = &self.cluster.log;
+        let enabled_index = self.settings.capture_index;
         let backlog_bytes = self.backlog_max().bytes.min(bytes_max);
         let for_absent = match self.cluster.options.changes.retention {
             Retention::Bytes(bytes) => self.retain(enabled_index, bytes.min(bytes_max)),

@@ -11,7 +11,8 @@ use sql::Value;
 
 pub(super) async fn monitor(monitor: &HealthMonitor) {
     let cluster = &monitor.cluster;
-    let (mut seen, mut checked) = (None, None);
+    let mut seen = None;
+    let mut checked = None;
     while cluster.health.failure().is_none() {
         Timer::DanglingKeys.wait().await;
         // The schema is the same everywhere, and `schema_read` reports failures.

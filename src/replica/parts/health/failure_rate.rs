@@ -41,7 +41,8 @@ impl FailureRate {
 
     /// Takes a sample, and returns the problem if there is one.
     pub(super) fn sample(&mut self, outcomes: &Outcomes) -> Option<Problem> {
-        let (total, now) = (outcomes.tally(self.class), Instant::now());
+        let total = outcomes.tally(self.class);
+        let now = Instant::now();
         let sample = Tally {
             served: total.served - self.total.served,
             failed: total.failed - self.total.failed,
@@ -74,7 +75,8 @@ impl FailureRate {
             .last_failure
             .filter(|last| now - *last < REPORTED_FOR)?;
         let span = last.checked_duration_since(self.failing_since?)?;
-        let (noun, seconds) = (self.noun(), span.as_secs());
+        let noun = self.noun();
+        let seconds = span.as_secs();
         let what = format!("All {noun} sent to this node have failed for {seconds} s");
         (span >= PERSISTENT_AFTER).then_some((what, true))
     }
@@ -90,7 +92,8 @@ impl FailureRate {
             .take(RECENT_SAMPLES)
             .any(|it| it.failed > 0);
         let percent = (failed * 100).checked_div(all)?;
-        let (noun, seconds) = (self.noun(), self.samples.len());
+        let noun = self.noun();
+        let seconds = self.samples.len();
         let what = format!(
             "{failed} of the {all} {noun} sent to this node in the last {seconds} s have failed \
              ({percent} %)"

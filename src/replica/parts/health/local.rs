@@ -31,7 +31,8 @@ pub(crate) async fn monitor(monitor: Arc<HealthMonitor>) {
 }
 
 async fn monitor_requests(monitor: &HealthMonitor) {
-    let (health, mut write_wait) = (&monitor.cluster.health, WriteWait::new());
+    let health = &monitor.cluster.health;
+    let mut write_wait = WriteWait::new();
     let [mut reads, mut writes] = [RequestClass::Read, RequestClass::Write].map(FailureRate::new);
     let mut mounts = MountChecks::default();
     while health.failure().is_none() {
@@ -55,7 +56,9 @@ async fn monitor_requests(monitor: &HealthMonitor) {
 async fn monitor_storage(monitor: Arc<HealthMonitor>) {
     let cluster = &monitor.cluster;
     let reported = &cluster.health.reported;
-    let (mut blocked_samples, mut stalled_samples, mut applied) = (0_u64, 0_u64, 0);
+    let mut blocked_samples = 0_u64;
+    let mut stalled_samples = 0_u64;
+    let mut applied = 0;
     let mut memory = MemoryMonitor::new(cluster.options.memory, !cluster.options.is_named);
     while cluster.health.failure().is_none() {
         let schema_bytes = monitor
@@ -180,7 +183,8 @@ impl HealthMonitor {
             let report = cluster.progress.health(member.raft_id).report?;
             Some((member.name, report.backups))
         });
-        let (peers, role) = (peers.collect::<Vec<_>>(), self.role());
+        let peers = peers.collect::<Vec<_>>();
+        let role = self.role();
         for flag in &self.backup_flags {
             let problem = flag.problem(role, &cluster.options.backups, &peers);
             cluster.health.reported.set(flag.check, problem);
@@ -191,7 +195,8 @@ impl HealthMonitor {
 /// The checks whose first result takes time, on a node with these options. `archive_verification`
 /// is not among them, because it has a schedule of hours.
 fn background_checks(options: &DatabaseConfig, on_leader: bool) -> impl Iterator<Item = Check> {
-    let (is_archived, has_webhook) = (options.is_archived, options.changes.has_webhook);
+    let is_archived = options.is_archived;
+    let has_webhook = options.changes.has_webhook;
     let checks = [
         (Check::SchemaRead, true),
         (Check::Archive, is_archived),

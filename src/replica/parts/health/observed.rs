@@ -96,7 +96,8 @@ pub(super) fn replication(member: &Progress, leader: Option<&Progress>) -> Vec<(
         problems.push((Check::Divergence, problem));
     }
     if member.lag_bytes > LAG_BYTES_MAX {
-        let (entries, mib) = (member.lag_entries, member.lag_bytes >> 20);
+        let entries = member.lag_entries;
+        let mib = member.lag_bytes >> 20;
         let problem = Problem::warning(
             format!("The node is {entries} entries ({mib} MiB) behind the committed log."),
             "If the lag does not shrink, check the node's CPU, disk and network.",

@@ -14,7 +14,8 @@ use crate::api::timers::Timer;
 use sql::{CancelToken, Program, Readers, RequestKind, StatementResult, Value};
 
 pub(super) async fn monitor(monitor: &HealthMonitor) {
-    let (cluster, mut failures) = (&monitor.cluster, 0_u32);
+    let cluster = &monitor.cluster;
+    let mut failures = 0_u32;
     let report = |error: Option<&str>| {
         let problem = error.map(problem);
         cluster.health.reported.set(Check::SchemaRead, problem);

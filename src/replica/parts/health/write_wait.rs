@@ -38,7 +38,8 @@ impl WriteWait {
         }
         let is_long = |since: &Instant| since.elapsed() >= WAIT_MAX;
         if let Some(since) = monitor.writes.activity().waiting_since.filter(is_long) {
-            let (seconds, (holder, remedy)) = (since.elapsed().as_secs(), holder(monitor));
+            let seconds = since.elapsed().as_secs();
+            let (holder, remedy) = holder(monitor);
             let cause = format!("A write has been waiting for {seconds} s. {holder}.");
             return Some((Problem::critical(cause, remedy), since));
         }
@@ -73,10 +74,12 @@ pub(super) fn is_writer_busy(monitor: &HealthMonitor) -> bool {
 /// Says what the writer is doing, and what to do about it. It omits SQL, because reading the status
 /// does not need the permission to see the statements of other users.
 fn holder(monitor: &HealthMonitor) -> (String, String) {
-    let (cluster, activity) = (&monitor.cluster, monitor.writes.activity());
+    let cluster = &monitor.cluster;
+    let activity = monitor.writes.activity();
     let cancel = |id: &str| format!("Wait for it, or cancel it with DELETE /statements/{id}");
     if let Some(transaction) = cluster.transactions.lock_holder() {
-        let (id, owner) = (transaction.public_id(), &transaction.owner);
+        let id = transaction.public_id();
+        let owner = &transaction.owner;
         let client = describe_client(owner.caller.as_ref(), owner.client);
         let seconds = transaction.since.elapsed().as_secs();
         let holder =

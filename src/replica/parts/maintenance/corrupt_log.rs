@@ -29,9 +29,11 @@ pub(crate) async fn run(maintenance: Arc<Maintenance>) {
 }
 
 async fn discard(maintenance: &Maintenance) {
-    let (cluster, found_at) = (&maintenance.cluster, Instant::now());
+    let cluster = &maintenance.cluster;
+    let found_at = Instant::now();
     let recorded = || (cluster.watches.recorded.borrow().as_ref()).map_or(0, |it| it.applied.index);
-    let (mut is_verified, mut stuck_rounds) = (false, 0);
+    let mut is_verified = false;
+    let mut stuck_rounds = 0;
     while let Some(segment) = cluster.log.corrupt_segment() {
         if segment.is_last && seal(cluster).await {
             continue;

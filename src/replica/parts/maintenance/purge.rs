@@ -22,10 +22,8 @@ use mutants::Bug;
 /// Purges after each checkpoint record, and when disk space is needed.
 pub(crate) async fn run(maintenance: Arc<Maintenance>) {
     let cluster = &maintenance.cluster;
-    let (mut recorded, requests) = (
-        cluster.watches.recorded.clone(),
-        &cluster.disk_space.purge_requests,
-    );
+    let mut recorded = cluster.watches.recorded.clone();
+    let requests = &cluster.disk_space.purge_requests;
     loop {
         let request = requests.take();
         if request.needed_bytes > 0 {
@@ -62,7 +60,8 @@ pub(crate) async fn run(maintenance: Arc<Maintenance>) {
 /// Gives a follower time to apply and checkpoint the previous transaction, which frees its space.
 /// The leader has done that before it executed the next one.
 async fn await_checkpoint(maintenance: &Maintenance) {
-    let (cluster, started) = (&maintenance.cluster, Instant::now());
+    let cluster = &maintenance.cluster;
+    let started = Instant::now();
     let is_busy = || {
         let last = cluster.log.last().map_or(0, |last| last.index);
         let wal_bytes = cluster.watches.db_stats.borrow().wal_bytes;
@@ -89,7 +88,8 @@ fn purgeable(maintenance: &Maintenance, recorded: u64, bytes_max: u64) -> u64 {
 
 /// Reports the checkpoint record to Raft as a snapshot, and purges the entries before the tail.
 async fn purge_old_entries(maintenance: &Maintenance, recorded: u64) {
-    let (log, options) = (&maintenance.cluster.log, &maintenance.cluster.options);
+    let log = &maintenance.cluster.log;
+    let options = &maintenance.cluster.options;
     let upto = purgeable(maintenance, recorded, u64::MAX);
     let purged = log.purged().map_or(0, |purged| purged.index);
     // Purging only a few entries is not worthwhile unless they are large.
@@ -105,7 +105,8 @@ async fn purge_old_entries(maintenance: &Maintenance, recorded: u64) {
 
 /// Shortens the log by `excess_bytes` if possible, and waits until its files are deleted.
 async fn purge_for_space(maintenance: &Maintenance, recorded: u64, excess_bytes: u64) {
-    let (cluster, log) = (&maintenance.cluster, &maintenance.cluster.log);
+    let cluster = &maintenance.cluster;
+    let log = &maintenance.cluster.log;
     // The files are larger than their entries, because they are allocated in advance.
     let entry_bytes = log.bytes_between(0, u64::MAX);
     let upto = purgeable(
@@ -137,7 +138,8 @@ async fn purge_for_space(maintenance: &Maintenance, recorded: u64, excess_bytes:
 /// Purges the log without keeping a tail, if the database is going to sleep. Raft and the writer
 /// thread must have stopped: Raft would postpone the purge while it replicates to a closed peer.
 pub(crate) async fn compact(maintenance: &Maintenance) -> io::Result<()> {
-    let (cluster, mut log) = (&maintenance.cluster, maintenance.cluster.log.clone());
+    let cluster = &maintenance.cluster;
+    let mut log = maintenance.cluster.log.clone();
     let is_wanted = maintenance.compacts_on_close.load(Ordering::Relaxed)
         && cluster.health.failure().is_none()
         && log.bytes() > SLEEPING_BYTES_MAX;
@@ -162,7 +164,8 @@ pub(crate) async fn compact(maintenance: &Maintenance) -> io::Result<()> {
 
 /// The highest index that can be purged without affecting the readers of the log.
 pub(super) fn purge_limit(maintenance: &Maintenance) -> u64 {
-    let (log, options) = (&maintenance.cluster.log, &maintenance.cluster.options);
+    let log = &maintenance.cluster.log;
+    let options = &maintenance.cluster.options;
     let space_bytes =
         i128::from(log.bytes()) + maintenance.cluster.disk_space.limits().log_slack_bytes();
     let space_bytes = u64::try_from(space_bytes.max(LAG_BYTES_MIN)).unwrap_or(u64::MAX);
@@ -186,7 +189,8 @@ fn needed_indexes(maintenance: &Maintenance) -> Vec<u64> {
     let receivers = maintenance.cluster.transfers.needed();
     let metrics = maintenance.cluster.raft.metrics();
     let metrics = metrics.borrow_watched();
-    let (matched, heartbeats) = (metrics.replication.as_ref(), metrics.heartbeat.as_ref());
+    let matched = metrics.replication.as_ref();
+    let heartbeats = metrics.heartbeat.as_ref();
     let followers = matched.zip(heartbeats).and_then(|(matched, heartbeats)| {
         let is_there = |id: &u64| {
             let acked = heartbeats.get(id).copied().flatten();

@@ -151,7 +151,8 @@ async fn send_heartbeats(link: &Link<'_>) -> Result<Infallible, Disconnect> {
 /// Sends the mount away from a leader that is deposed, or cut off from its quorum.
 async fn watch_leadership(link: &Link<'_>) -> Result<Infallible, Disconnect> {
     let cluster = &link.mounts.cluster;
-    let (mut view, mut confirmed_at) = (cluster.leader_view.subscribe(), Instant::now());
+    let mut view = cluster.leader_view.subscribe();
+    let mut confirmed_at = Instant::now();
     let isolation_max = HEARTBEAT_INTERVAL + cluster.options.election_timeout() * 2;
     while cluster.is_leader(link.leader) && confirmed_at.elapsed() < isolation_max {
         drop(timeout(HEARTBEAT_INTERVAL, view.changed()).await);

@@ -22,10 +22,12 @@ pub(super) async fn serve(
     link: &Link<'_>,
     mut messages: mpsc::Receiver<MountMessage>,
 ) -> Result<Infallible, Disconnect> {
-    let (mut request, mut earliest) = (MountMessage::Pause, Instant::now());
+    let mut request = MountMessage::Pause;
+    let mut earliest = Instant::now();
     loop {
         let (hashes, replies) = mpsc::channel(1);
-        let (follow, earliest) = (request, &mut earliest);
+        let follow = request;
+        let earliest = &mut earliest;
         let sending = async move {
             let MountMessage::Follow(index) = follow else {
                 return pending().await;
@@ -73,7 +75,8 @@ async fn send_updates(
 
 /// Sends the commits after `index`, except those that the mount has made itself.
 async fn send_commits(link: &Link<'_>, mut index: u64) -> Result<Infallible, Disconnect> {
-    let (changes, mut scanner) = (&link.mounts.changes, CommitScanner::after(index));
+    let changes = &link.mounts.changes;
+    let mut scanner = CommitScanner::after(index);
     let mut applied = link.mounts.cluster.applied_state.watch();
     loop {
         let committed = applied.wait_for(|it| it.data.is_some_and(|data| data.index > index));
@@ -119,12 +122,14 @@ async fn send_snapshot(
         let differing = numbers.zip(pairs).filter(|(_, (ours, it))| ours.0 != *it);
         let differing: Vec<_> = differing.filter_map(|it| PageNumber::new(it.0)).collect();
         for pages in differing.chunks(PAGES_BYTES_MAX / link.page_size.len()) {
-            let (snapshot, pages) = (Arc::clone(&snapshot), pages.to_vec());
+            let snapshot = Arc::clone(&snapshot);
+            let pages = pages.to_vec();
             let pages = blocking(move || read_pages(&snapshot, &pages)).await?;
             link.output.send_update(Update::Pages(pages)).await?;
         }
     }
-    let (index, hash) = (manifest.data.map_or(0, |it| it.index), manifest.hash.0);
+    let index = manifest.data.map_or(0, |it| it.index);
+    let hash = manifest.hash.0;
     let complete = Update::Complete { index, hash };
     link.output.send_update(complete).await?;
     Ok(index)
@@ -132,7 +137,8 @@ async fn send_snapshot(
 
 fn read_pages(snapshot: &PinnedSnapshot, pages: &[PageNumber]) -> io::Result<Vec<Page>> {
     let read = |page: &PageNumber| {
-        let (number, mut image) = (page.number(), vec![0; snapshot.page_size().len()]);
+        let number = page.number();
+        let mut image = vec![0; snapshot.page_size().len()];
         match snapshot.page(*page, &mut image)? {
             Some(_) => Ok(Page { number, image }),
             None => Err(io::Error::other(format!("page {page} is corrupt"))),

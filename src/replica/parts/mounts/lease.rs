@@ -59,7 +59,8 @@ pub(super) async fn serve(
 
 /// Returns the reply, unless the quorum is slow to confirm it.
 async fn renew(link: &Link<'_>, sent: Duration) -> Result<Option<LeaderMessage>, Disconnect> {
-    let (mounts, not_leased) = (link.mounts, |it| Ok(Some(LeaderMessage::NotLeased(it))));
+    let mounts = link.mounts;
+    let not_leased = |it| Ok(Some(LeaderMessage::NotLeased(it)));
     link.registration.update(|it| it.wants_lease = true);
     if !link.may_write() {
         return not_leased(Rejection::NotPermitted.to_string());

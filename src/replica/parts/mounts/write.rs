@@ -83,7 +83,8 @@ async fn hold(
     });
     link.registration.update(|it| it.has_write_lock = true);
     notify(link, LockEvent::Granted(link.mounts.last_commit()))?;
-    let (mut upload, mut recalled_at) = (PageUpload::new(link), None);
+    let mut upload = PageUpload::new(link);
+    let mut recalled_at = None;
     loop {
         let message = tokio::select! {
             biased;
@@ -113,8 +114,10 @@ async fn hold(
 
 /// Waits until the holder exceeds a limit, and describes it. No limit applies before a recall.
 async fn exceeded_limit(link: &Link<'_>, recalled_at: Option<Instant>) -> Option<String> {
-    let (recalled_at, limits) = (recalled_at?, link.mounts.cluster.transactions.limits);
-    let (idle_timeout, age_max) = (limits.idle_timeout, limits.age_max);
+    let recalled_at = recalled_at?;
+    let limits = link.mounts.cluster.transactions.limits;
+    let idle_timeout = limits.idle_timeout;
+    let age_max = limits.age_max;
     let hold_timeout = link
         .client
         .hold_limit()

@@ -9,7 +9,8 @@ use wal::{CommitTime, SessionSecret, Settings};
 
 /// The settings in the journals of a data directory. Blocks.
 pub(in crate::store) fn read(data_dir: &Path) -> Result<Settings, Error> {
-    let (dir, mut settings) = (data_dir.join(DIRECTORY), Settings::default());
+    let dir = data_dir.join(DIRECTORY);
+    let mut settings = Settings::default();
     for name in ["settings", "webhook", "drawn"] {
         for number in ttl_cache::numbers(&dir, name)? {
             ttl_cache::recover(&ttl_cache::path(&dir, name, number), |index, metadata| {

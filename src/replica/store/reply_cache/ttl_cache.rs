@@ -73,7 +73,8 @@ pub(super) enum Found {
 
 impl TtlCache {
     pub(super) fn open(dir: &Path, name: &'static str, ttl: Duration) -> Result<Self, Error> {
-        let (mut generations, mut journals) = (Vec::new(), BTreeMap::new());
+        let mut generations = Vec::new();
+        let mut journals = BTreeMap::new();
         for number in numbers(dir, name)? {
             let path = path(dir, name, number);
             let mut generation = Generation {
@@ -115,7 +116,8 @@ impl TtlCache {
     /// Counts the time for which the cache was closed, and spares its journals needless syncs.
     pub(super) fn resume_after_sleep(&mut self) {
         self.is_dated = true;
-        let (state, journals) = (self.state.get_mut(), self.journals.get_mut());
+        let state = self.state.get_mut();
+        let journals = self.journals.get_mut();
         if journals.is_empty() {
             state.young.number = unix_seconds() + 1;
         }

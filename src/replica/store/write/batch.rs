@@ -130,7 +130,9 @@ impl Batch {
     /// Returns how many of the others can run now: the second request with some key, and all after
     /// it, must wait until the first one is decided.
     pub(crate) fn reply_from_cache(&mut self, reply_cache: &ReplyCache) -> usize {
-        let (mut ready, mut is_repeated, mut seen_keys) = (0, false, HashSet::new());
+        let mut ready = 0;
+        let mut is_repeated = false;
+        let mut seen_keys = HashSet::new();
         self.requests.retain(|it| {
             if let Some(key) = it.waiter.key.filter(|_| !is_repeated) {
                 match reply_cache.lookup_request(key, it.runs_alone) {

@@ -132,7 +132,8 @@ impl Lanes {
     /// Takes writes up to the limits of a batch. A request that cannot share a transaction (VACUUM)
     /// forms its own batch.
     pub(super) fn take_writes(&mut self) -> Vec<Pending> {
-        let (mut total_bytes, mut requests) = (0, Vec::new());
+        let mut total_bytes = 0;
+        let mut requests = Vec::new();
         'lanes: for client in self.order() {
             let lane = self.lanes.entry(client).or_default();
             while let Some(write) = lane.writes.pop_front() {

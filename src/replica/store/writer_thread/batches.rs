@@ -27,7 +27,8 @@ pub(super) fn run(
     mut batch: Batch,
     is_flooded: bool,
 ) -> Vec<Pending> {
-    let (gate_state, mut deferred) = (&storage.context.gate_state, Vec::new());
+    let gate_state = &storage.context.gate_state;
+    let mut deferred = Vec::new();
     defer_large(storage, is_flooded);
     while let ready @ 1.. = batch.reply_from_cache(&storage.context.reply_cache) {
         // A request with a VACUUM commits in several steps, so it cannot be tried first.
@@ -130,10 +131,8 @@ fn attempt(
     if end.sql_commit != SqlCommit::Done {
         end.replies.resize(requests.len(), Reply::default());
     }
-    let (changes, corruption) = (
-        writer.take_schema_changes(),
-        open.database.take_corruption(),
-    );
+    let changes = writer.take_schema_changes();
+    let corruption = open.database.take_corruption();
     let proposals = gate_state.close();
     let client = |number: usize| requests.get(number)?.waiter.client.as_ref();
     audit::schema_changes(&changes, client, &proposals);

@@ -140,10 +140,8 @@ impl<'a> Checkpointer<'a> {
             }
             return Ok(self.retry_later(&CheckpointError::DiskFull, BACK_OFF));
         }
-        let (now, reach) = (
-            open.database.backfilled()?,
-            open.database.recorded_frames()?,
-        );
+        let now = open.database.backfilled()?;
+        let reach = open.database.recorded_frames()?;
         let size = open.database.page_size();
         if now.left() > chunk_frames(size) {
             if reach > now.backfilled {
@@ -218,7 +216,8 @@ impl<'a> Checkpointer<'a> {
         let grown = now.wal_frames.saturating_sub(self.frames_seen);
         let goal = now.backfilled.saturating_add(grown.saturating_mul(2));
         self.frames_seen = now.wal_frames;
-        let (started, mut at) = (Instant::now(), now);
+        let started = Instant::now();
+        let mut at = now;
         loop {
             let before = at.backfilled;
             at = match open.database.backfill(reach, chunk_frames(size)) {
@@ -268,7 +267,8 @@ impl<'a> Checkpointer<'a> {
         if self.context.health.failure().is_some() {
             return Ok(Next::Idle);
         }
-        let (data, size) = (state.fence.last_data, open.database.page_size());
+        let data = state.fence.last_data;
+        let size = open.database.page_size();
         let encoded = encode_membership(state.materialized_membership());
         let mut at = open.database.backfilled()?;
         if open.database.recorded_frames()? < at.wal_frames && !at.complete {

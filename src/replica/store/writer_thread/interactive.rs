@@ -57,7 +57,8 @@ struct Holder {
 impl Holder {
     /// Describes the limit that the transaction has exceeded, if any.
     fn exceeded_limit(&self) -> Option<String> {
-        let (idle_timeout, hold_timeout) = (self.idle_timeout, self.hold_timeout);
+        let idle_timeout = self.idle_timeout;
+        let hold_timeout = self.hold_timeout;
         if self.idle_current >= idle_timeout {
             return Some(format!(
                 "it was idle for {idle_timeout:?} while other writers waited \
@@ -91,10 +92,8 @@ impl WriteLock {
         } else if !holder.queue.leadership.is_leader(holder.leader) {
             self.abort(storage, lost(LEADER_CHANGED));
         } else if let Some(reason) = holder.exceeded_limit() {
-            let (owner, age) = (
-                &holder.transaction.owner,
-                holder.transaction.since.elapsed(),
-            );
+            let owner = &holder.transaction.owner;
+            let age = holder.transaction.since.elapsed();
             let client = owner.client;
             tracing::warn!(%client, ?age, reason, "rolled back a transaction that blocked writers");
             self.abort(storage, timed_out(&reason));
@@ -141,7 +140,8 @@ impl WriteLock {
         let (job, Some(open)) = (begin.job, storage.get_mut()) else {
             return;
         };
-        let (state, transaction) = (job.segment.state, Arc::clone(&job.guard.transaction));
+        let state = job.segment.state;
+        let transaction = Arc::clone(&job.guard.transaction);
         let latest = context.gate_state.applied_state.positions().data;
         let is_outdated = matches!(&begin.resumed, Some((_, base)) if Some(*base) != latest);
         if is_outdated && !mutants::is(Bug::StaleTransactionResumed) {
@@ -181,7 +181,8 @@ impl WriteLock {
         if holder.transaction.id != job.guard.transaction.id {
             return;
         }
-        let (connection, cancel_token) = (open.database.connection(), &job.guard.cancel_token);
+        let connection = open.database.connection();
+        let cancel_token = &job.guard.cancel_token;
         let ran = open
             .writer
             .run_interactive(connection, &job.segment, cancel_token);
@@ -221,7 +222,8 @@ impl WriteLock {
         let (Some(holder), Some(open)) = (&self.holder, storage.get_mut()) else {
             return Ending::Aborted(cancelled());
         };
-        let (id, gate_state) = (holder.transaction.id, &context.gate_state);
+        let id = holder.transaction.id;
+        let gate_state = &context.gate_state;
         gate_state.open(holder.queue.ticket(holder.leader, Waiters::default()));
         let keys = [id.commit_key(), id.results_key(job.sequence, &job.segment)].map(Some);
         // Without cached results, a retry learns only that the transaction committed.
@@ -236,7 +238,8 @@ impl WriteLock {
         gate_state.settings.annotate(&mut metadata, None);
         gate_state.annotate(metadata);
         let committed = open.writer.commit_interactive(open.database.connection());
-        let (outcome, client) = (gate_state.close(), holder.transaction.client.as_ref());
+        let outcome = gate_state.close();
+        let client = holder.transaction.client.as_ref();
         audit::schema_changes(&open.writer.take_schema_changes(), |_| client, &outcome);
         match (committed, outcome.discarded) {
             (_, Some(Discard::Unknown(_))) => Ending::Unknown,

@@ -52,7 +52,8 @@ impl LoadKind {
 /// Runs a load, and runs it again after each corrupt page that it needs has been repaired.
 pub(super) fn run(storage: &mut Storage<'_>, load: &Load, ticket: &Ticket) -> Executed {
     // An earlier attempt may have committed while this one was being prepared.
-    let (key, context) = (ticket.waiters.0[0].key, storage.context);
+    let key = ticket.waiters.0[0].key;
+    let context = storage.context;
     match key.map(|key| context.reply_cache.lookup(key)) {
         Some(CacheLookup::Hit(reply, _)) => Executed {
             replies: vec![reply],
@@ -67,8 +68,10 @@ pub(super) fn run(storage: &mut Storage<'_>, load: &Load, ticket: &Ticket) -> Ex
 fn attempt(gate_state: &GateState, open: &mut Open, load: &Load, ticket: &Ticket) -> Attempt {
     let _ = open.database.take_corruption();
     let waiter = &ticket.waiters.0[0];
-    let (kind, change) = (&load.kind, Change::load(load.archived));
-    let (key, client) = (waiter.key, waiter.client.as_ref());
+    let kind = &load.kind;
+    let change = Change::load(load.archived);
+    let key = waiter.key;
+    let client = waiter.client.as_ref();
     gate_state.open(ticket.clone());
     let annotate = |replies: &[Reply]| {
         let mut metadata = batch_metadata(replies.iter().map(|reply| (key, false, reply)));

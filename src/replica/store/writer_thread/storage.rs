@@ -76,7 +76,8 @@ impl<'a> Storage<'a> {
 
     pub(super) fn publish_stats(&self) {
         if let DatabaseState::Open(open) = &self.state {
-            let (pages, page_size) = (open.database.page_count(), open.database.page_size());
+            let pages = open.database.page_count();
+            let page_size = open.database.page_size();
             self.context.disk_space.claim_growth(pages, page_size);
             // The database and its data position change only on this thread, so they agree.
             let data = self.context.gate_state.applied_state.positions().data;
@@ -133,7 +134,8 @@ impl<'a> Storage<'a> {
         let repairs = Arc::clone(&self.context.repairs);
         let started = Instant::now();
         loop {
-            let (dir, path) = (lock.dir().to_owned(), lock.path().to_owned());
+            let dir = lock.dir().to_owned();
+            let path = lock.path().to_owned();
             let page_check = repairs.page_check_of(&path, hashes, corrupted);
             let Err(error) = self.open_watched(lock, hashes.clone(), &page_check) else {
                 repairs.set_page_check(page_check);

@@ -55,7 +55,9 @@ pub(crate) enum Rejection {
 }
 
 pub(super) fn run(storage: &mut Storage<'_>, submit: Submit) -> SubmitResult {
-    let (context, submission, lock) = (storage.context, submit.submission, submit.lock);
+    let context = storage.context;
+    let submission = submit.submission;
+    let lock = submit.lock;
     let key = IdempotencyKey::of_mount(submit.mount, submission.sequence);
     let gate_state = &context.gate_state;
     // Read first: a commit is in the reply cache before it counts as applied.
@@ -70,7 +72,8 @@ pub(super) fn run(storage: &mut Storage<'_>, submit: Submit) -> SubmitResult {
         return Ok(None);
     };
     // The fence accepts the delta only on the state that has these settings.
-    let (settings, holder) = (gate_state.settings.get(), Some(submit.mount.0));
+    let settings = gate_state.settings.get();
+    let holder = Some(submit.mount.0);
     let is_lost = |epoch| settings.mount_lease != MountLease { epoch, holder };
     if submission.lease_epoch.is_some_and(is_lost) {
         return Err(Rejection::LeaseLost);
@@ -82,7 +85,8 @@ pub(super) fn run(storage: &mut Storage<'_>, submit: Submit) -> SubmitResult {
     if checks_base && latest.map(|it| it.index) != Some(submission.base_index) {
         return Err(Rejection::Conflict);
     }
-    let (pages, page_count) = (submit.pages?, PageCount(submission.page_count));
+    let pages = submit.pages?;
+    let page_count = PageCount(submission.page_count);
     let hash = checks_base.then_some(DatabaseHash(submission.hash));
     gate_state.open(lock.queue.ticket(lock.leader, Waiters::default()));
     gate_state.annotate(batch_metadata([(Some(key), false, &Reply::default())]));

@@ -139,7 +139,8 @@ struct Walk<'a> {
 
 impl Walk<'_> {
     fn problem(&mut self, page: PageNumber, message: impl fmt::Display) {
-        let (page, message) = (page.number(), message.to_string());
+        let page = page.number();
+        let message = message.to_string();
         self.map.problems.push(Problem { page, message });
     }
 
@@ -176,7 +177,8 @@ impl Walk<'_> {
     }
 
     fn freelist(&mut self) {
-        let (mut from, mut next) = (PageNumber::FIRST, self.map.header.freelist);
+        let mut from = PageNumber::FIRST;
+        let mut next = self.map.header.freelist;
         let mut found = 0_u32;
         while let Some(trunk) = next {
             if !self.assign_role(from, trunk, Role::FreeTrunk) {
@@ -238,7 +240,8 @@ impl Walk<'_> {
                     // Views and triggers have root page 0.
                     let root = u32::try_from(*root).ok().and_then(PageNumber::new);
                     if let Some(root) = root {
-                        let (name, table) = (name.clone(), table.clone());
+                        let name = name.clone();
+                        let table = table.clone();
                         self.map.trees.push(Tree { name, table, root });
                         self.tree(self.map.trees.len() - 1, drop);
                     }
@@ -316,7 +319,8 @@ impl Walk<'_> {
         if cell.payload_bytes.is_none() {
             return;
         }
-        let (pages, usable) = (self.pages, self.map.header.usable());
+        let pages = self.pages;
+        let usable = self.map.header.usable();
         let visit = |next| {
             if self.assign_role(page, next, Role::Overflow(tree, page)) {
                 Ok(())

@@ -113,7 +113,8 @@ fn corrupt_data_directory_never_panics_or_hangs() {
     let seed = seed();
     let mut random = Random::new(seed);
     let dir = fixture_dir();
-    let (intact, node) = (dir.path().join("node"), dir.path().join("flipped"));
+    let intact = dir.path().join("node");
+    let node = dir.path().join("flipped");
     let log = format!("log/{SEGMENT}");
     let names = [
         "identity",
@@ -133,7 +134,9 @@ fn corrupt_data_directory_never_panics_or_hangs() {
             corrupt[bit / 8] ^= 1 << (bit % 8);
             fs::write(&path, &corrupt).unwrap();
             let out = dir.path().join("extracted.db");
-            let (node, intact, index) = (text(&node), text(&intact), (round % 8).to_string());
+            let node = text(&node);
+            let intact = text(&intact);
+            let index = (round % 8).to_string();
             let arguments: Vec<&str> = match round % 6 {
                 0 => vec!["summary", node],
                 1 => vec!["list", node],

@@ -80,7 +80,8 @@ fn transcript(dir: &Path, arguments: &[String], json: bool) -> String {
         .output()
         .expect("the binary was just built");
     let text = |bytes| String::from_utf8(bytes).expect("the output is text");
-    let (out, errors) = (text(output.stdout), text(output.stderr));
+    let out = text(output.stdout);
+    let errors = text(output.stderr);
     let mut shown = format!("$ wal-inspect {}\n{out}", words.join(" "));
     if !errors.is_empty() {
         writeln!(shown, "stderr: {}", errors.trim_end()).unwrap();
@@ -170,7 +171,8 @@ fn exit_codes_reflect_findings() {
 #[test]
 fn pending_snapshot_counts_as_latest_state() {
     let dir = fixture_dir();
-    let (node, out) = (dir.path().join("receiving"), dir.path().join("then.db"));
+    let node = dir.path().join("receiving");
+    let out = dir.path().join("then.db");
     let extract = |index: &str| {
         drop(fs::remove_file(&out));
         inspect(&["extract", text(&node), "--index", index, "-o", text(&out)])

@@ -19,7 +19,8 @@ use std::process::{Command, Output};
 
 /// Runs the tool in this process. Returns the exit code, stdout and stderr.
 fn inspect(arguments: &[&str]) -> (u8, String, String) {
-    let (mut out, mut errors) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut errors = Vec::new();
     let all = std::iter::once("wal-inspect").chain(arguments.iter().copied());
     let code = inspect::run(all, &mut out, &mut errors, false);
     let text = |bytes| String::from_utf8(bytes).expect("the output is text");

@@ -80,7 +80,8 @@ fn extracts_every_state_of_running_node() {
         .splice(0..0, ["-log-tail", "0"].map(str::to_owned));
     cluster.start_node(0);
     cluster.wait_ready(0);
-    let (address, client) = (cluster.address(0).to_owned(), cluster.client().clone());
+    let address = cluster.address(0).to_owned();
+    let client = cluster.client().clone();
     cluster.wait("the first segment to be purged", |_| {
         write(
             &client,
@@ -107,7 +108,8 @@ fn extracts_every_state_of_running_node() {
 
 /// Executes a series of statements and returns a snapshot of the database after each.
 fn states(cluster: &ProcessCluster) -> Vec<Snapshot> {
-    let (address, client) = (cluster.address(0), cluster.client());
+    let address = cluster.address(0);
+    let client = cluster.client();
     let mut images: Vec<Snapshot> = Vec::new();
     for sql in [
         "CREATE TABLE t(id INTEGER PRIMARY KEY, v)",
@@ -176,7 +178,8 @@ fn assert_extracted(dir: &Path, image: &Snapshot) {
 
 /// Asserts that `diff` reports every page that differs between two snapshots, with its cells.
 fn assert_interval_shown(dir: &Path, before: &Snapshot, after: &Snapshot) {
-    let (from, to) = (before.data_index.to_string(), after.data_index.to_string());
+    let from = before.data_index.to_string();
+    let to = after.data_index.to_string();
     let (code, out, _) = inspect(&["diff", text(dir), "--from", &from, "--to", &to, "--json"]);
     assert_eq!(code, 1);
     let differing = objects(&out, "page_difference");
@@ -187,7 +190,8 @@ fn assert_interval_shown(dir: &Path, before: &Snapshot, after: &Snapshot) {
             .map(<[u8]>::to_vec)
             .collect()
     };
-    let (before, after) = (pages(before), pages(after));
+    let before = pages(before);
+    let after = pages(after);
     for (index, page) in after.iter().enumerate() {
         let shown = differing.iter().any(|row| row["page"] == json!(index + 1));
         let is_new = before.get(index) != Some(page);
@@ -262,10 +266,8 @@ fn verifies_busy_cluster_and_locates_corruption() {
         cluster.stop(node);
     }
     let entry = image.data_index;
-    let (left, right) = (
-        cluster.data_dir(0).to_owned(),
-        cluster.data_dir(1).to_owned(),
-    );
+    let left = cluster.data_dir(0).to_owned();
+    let right = cluster.data_dir(1).to_owned();
     let (code, out, errors) = inspect(&["diff", text(&left), text(&right), "--json"]);
     assert_eq!(code, 0, "{out}{errors}");
     let corrupt = right.join("db.sqlite");
@@ -301,7 +303,8 @@ fn verifies_busy_cluster_and_locates_corruption() {
 
 /// Inspects the data directories of all nodes while a client writes to the cluster.
 fn inspect_while_writing(cluster: &ProcessCluster, address: &str) {
-    let (stop, writes) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let writes = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {

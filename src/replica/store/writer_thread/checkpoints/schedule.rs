@@ -79,10 +79,8 @@ impl Checkpointer<'_> {
 
     /// Continues the checkpoint without yielding to jobs, if the WAL must stop growing.
     fn hurry(&mut self, open: &mut Open) {
-        let (wal_bytes, bytes_max) = (
-            open.wal_bytes(),
-            self.context.disk_space.limits().wal_bytes_max,
-        );
+        let wal_bytes = open.wal_bytes();
+        let bytes_max = self.context.disk_space.limits().wal_bytes_max;
         let (bytes, time_max) = if wal_bytes >= bytes_max && bytes_max < FLOOD_BYTES_MIN {
             // The disk is almost full. The next transaction may need the space of the WAL, and
             // cannot checkpoint in its COMMIT.
@@ -100,7 +98,8 @@ impl Checkpointer<'_> {
             let frames = open.database.backfilled().map_or(0, |now| now.backfilled);
             u64::from(frames) * u64::from(open.database.page_size().bytes())
         };
-        let (started, goal) = (Instant::now(), copied_bytes(open).saturating_add(bytes));
+        let started = Instant::now();
+        let goal = copied_bytes(open).saturating_add(bytes);
         while self.is_running()
             && self.context.health.failure().is_none()
             && started.elapsed() < time_max
@@ -123,7 +122,8 @@ impl Checkpointer<'_> {
     }
 
     fn is_due(&mut self, open: &Open) -> bool {
-        let (wal_bytes, is_frozen) = (open.wal_bytes(), open.database.is_frozen());
+        let wal_bytes = open.wal_bytes();
+        let is_frozen = open.database.is_frozen();
         // If shared memory is unreadable, the next commit reports the error.
         let is_complete = open.database.backfilled().is_ok_and(|now| now.complete);
         // A WAL that was fully copied can restart under a snapshot.
@@ -178,10 +178,8 @@ impl Checkpointer<'_> {
 
     /// Whether enough entries were applied since the last record. Checked once per interval.
     fn has_many_entries(&mut self) -> bool {
-        let (limit, interval) = (
-            self.context.checkpoint_entries,
-            self.context.checkpoint_interval,
-        );
+        let limit = self.context.checkpoint_entries;
+        let interval = self.context.checkpoint_interval;
         let counted = self.counted;
         if limit == 0 || counted.is_some_and(|counted| counted.elapsed() < interval) {
             return false;

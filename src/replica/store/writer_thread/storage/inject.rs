@@ -68,7 +68,8 @@ impl Storage<'_> {
         let create = || pages::create(&lock, &image, position, Some(position), &encoded);
         let hashes = disk_call(DiskTarget::Database, create)?;
         if hashes.sum() != delta.header().hash_after {
-            let (expected, found) = (delta.header().hash_after, hashes.sum());
+            let expected = delta.header().hash_after;
+            let found = hashes.sum();
             return Err(pages::Error::HashMismatch { expected, found }.into());
         }
         let recorded = &self.context.watch_senders.recorded;
@@ -144,7 +145,8 @@ impl Storage<'_> {
     }
 
     fn fits_in_wal(&self, spool: &Spool) -> bool {
-        let (manifest, bytes) = (spool.manifest(), spool.wal_bytes());
+        let manifest = spool.manifest();
+        let bytes = spool.wal_bytes();
         let database_bytes = manifest.page_count.file_bytes(manifest.page_size);
         // The WAL-index and the page hashes grow too.
         let bytes = bytes + bytes / 16;
@@ -163,7 +165,8 @@ fn inject_delta(
     let header = delta.header();
     let hash_before = first_hash(earlier, delta)?;
     // Check the hash first: patches applied to the wrong state would fail or produce garbage.
-    let (expected, found) = (hash_before, database.hash());
+    let expected = hash_before;
+    let found = database.hash();
     if expected != found {
         return Err(pages::Error::HashMismatch { expected, found });
     }
