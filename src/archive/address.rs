@@ -139,7 +139,10 @@ mod tests {
             ("file:///a@b", "file:///a@b"),
         ] {
             assert_eq!(redact(given), shown);
-            let visible = connect(given).map_or_else(|it| it.to_string(), |it| it.2.to_string());
+            let visible = connect(given).map_or_else(
+                |error| error.to_string(),
+                |connected| connected.2.to_string(),
+            );
             assert!(!visible.contains("secret"), "{visible}");
         }
     }

@@ -169,7 +169,7 @@ impl BackupStore {
             let bytes = self
                 .runtime
                 .block_on(file.bytes())
-                .map_err(|it| self.failed(it))?;
+                .map_err(|error| self.failed(error))?;
             let text = String::from_utf8_lossy(&bytes);
             let mut lines = text.lines();
             stored.label = lines.next().map(str::to_owned);

@@ -98,7 +98,7 @@ impl Batch {
         let sizes = self
             .entries
             .iter()
-            .map(|it| ENTRY_HEADER_BYTES + it.1.len());
+            .map(|entry| ENTRY_HEADER_BYTES + entry.1.len());
         let mut entries = Vec::with_capacity(sizes.sum());
         for (position, delta) in &self.entries {
             put_position(&mut entries, *position);
@@ -169,7 +169,7 @@ impl Batch {
         let settings = (version == VERSION).then(|| Settings::decode(settings));
         let settings = settings
             .transpose()
-            .map_err(|it| Error::corrupt(key, &it))?;
+            .map_err(|error| Error::corrupt(key, &error))?;
         let cluster = ClusterId(fields.get_u128_le());
         let begin = fields.get_u64_le();
         let last = fields.get_u64_le();

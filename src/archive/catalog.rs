@@ -81,7 +81,7 @@ impl Catalog {
         let mut timeline = Timeline {
             store: self.store.on(id),
             record: cached
-                .and_then(|it| it.record.clone())
+                .and_then(|cached| cached.record.clone())
                 .filter(|_| has_record),
             head: None,
             record_defect: None,
@@ -93,7 +93,7 @@ impl Catalog {
                 Err(defect) => timeline.record_defect = Some(defect.to_string()),
             }
         }
-        timeline.head = match cached.and_then(|it| it.head) {
+        timeline.head = match cached.and_then(|cached| cached.head) {
             _ if timeline.is_expired() => None,
             Some(head) => log::advance(&timeline.store, head)?,
             None => log::head(&timeline.store)?,
@@ -175,8 +175,10 @@ impl Catalog {
         let mut tips: Vec<&Timeline> = Vec::new();
         // A timeline that has lost all its objects still counts, so that a restore fails instead of
         // silently returning an ancestor's stale data.
-        let had_data = |it: &&Timeline| it.head.is_some() || it.window_start() > 0;
-        let is_current = |it: &&Timeline| !it.is_expired() && self.is_eligible(it);
+        let had_data =
+            |timeline: &&Timeline| timeline.head.is_some() || timeline.window_start() > 0;
+        let is_current =
+            |timeline: &&Timeline| !timeline.is_expired() && self.is_eligible(timeline);
         for timeline in self.timelines().filter(had_data).filter(is_current) {
             tips.retain(|tip| !self.contains(timeline, tip));
             if !tips.iter().any(|tip| self.contains(tip, timeline)) {
@@ -195,7 +197,10 @@ impl Catalog {
             let mut lineage = self.lineage(outer).into_iter();
             lineage.any(|(timeline, end)| {
                 // A first state that is ahead of the parent belongs to every later state.
-                let start = timeline.record.as_ref().map_or(0, |it| it.start_index);
+                let start = timeline
+                    .record
+                    .as_ref()
+                    .map_or(0, |record| record.start_index);
                 timeline.id() == holder.id() && end.max(start) >= index
             })
         })
@@ -250,7 +255,10 @@ impl Catalog {
     #[must_use]
     pub fn is_eligible(&self, timeline: &Timeline) -> bool {
         self.selection().is_none_or(|(_, selected, newest)| {
-            let mut ids = self.lineage(timeline).into_iter().map(|(it, _)| it.id());
+            let mut ids = self
+                .lineage(timeline)
+                .into_iter()
+                .map(|(ancestor, _)| ancestor.id());
             ids.find(|id| *id <= newest).is_none_or(|id| id == selected)
         })
     }

@@ -23,7 +23,8 @@ impl FromStr for ClusterName {
     type Err = InvalidClusterName;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let is_allowed = |it: char| it.is_ascii_alphanumeric() || "-_./".contains(it);
+        let is_allowed =
+            |character: char| character.is_ascii_alphanumeric() || "-_./".contains(character);
         let is_valid = (1..=BYTES_MAX).contains(&text.len()) && text.chars().all(is_allowed);
         is_valid
             .then(|| Self(text.to_owned()))

@@ -54,7 +54,7 @@ impl Store {
             let chunks = ids.chunks(ids.len() / DOWNLOADS_MAX + 1);
             let threads: Vec<_> = chunks.map(|ids| scope.spawn(|| read(ids))).collect();
             let joined = threads.into_iter().map(thread::ScopedJoinHandle::join);
-            let results = joined.map(|it| it.expect("downloads do not panic"));
+            let results = joined.map(|result| result.expect("downloads do not panic"));
             results.collect::<Result<Vec<_>, Error>>()
         })?;
         // An unreadable label must not hide the others, but it may be why none matches.
@@ -68,7 +68,7 @@ impl Store {
             }
         }
         if found.len() > 1 {
-            let urls = found.iter().map(|it| it.url().to_owned());
+            let urls = found.iter().map(|store| store.url().to_owned());
             return Err(Error::ReusedName(urls.collect()));
         }
         found.pop().ok_or(failure)

@@ -161,7 +161,9 @@ pub(crate) fn decrypt<'a>(
         (None, _) => Ok(Box::new(stored)),
         (Some(key), AGE_MAGIC) => {
             let identities = key.pairs.iter().map(|pair| &*pair.identity as _);
-            match Decryptor::new_buffered(stored).and_then(|it| it.decrypt(identities)) {
+            match Decryptor::new_buffered(stored)
+                .and_then(|decryptor| decryptor.decrypt(identities))
+            {
                 Ok(reader) => Ok(Box::new(reader)),
                 Err(DecryptError::NoMatchingKeys) => Err(mismatch(KEY_WRONG)),
                 Err(DecryptError::Io(error)) => Err(failed(error)),

@@ -111,7 +111,7 @@ impl Error {
     #[must_use]
     pub fn lacks_conditional_put(&self) -> bool {
         let first = std::error::Error::source(self);
-        std::iter::successors(first, |it| it.source())
+        std::iter::successors(first, |error| error.source())
             .any(<dyn std::error::Error>::is::<NoConditionalPut>)
     }
 

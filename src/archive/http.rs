@@ -62,7 +62,9 @@ fn root_certificates() -> RootCerts {
     if found.is_empty() {
         return RootCerts::WebPki;
     }
-    let found = found.iter().map(|it| Certificate::from_der(it).to_owned());
+    let found = found
+        .iter()
+        .map(|der| Certificate::from_der(der).to_owned());
     RootCerts::from(found)
 }
 

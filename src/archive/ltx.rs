@@ -269,7 +269,7 @@ mod tests {
         let pages: Vec<(u32, Vec<u8>)> = vec![(2, noise.collect()), (300, vec![7; 512])];
         let pages = pages.into_iter();
         let pages: Vec<_> = pages
-            .map(|(at, it)| (PageNumber::new(at).unwrap(), it))
+            .map(|(at, image)| (PageNumber::new(at).unwrap(), image))
             .collect();
         let scratch = std::env::temp_dir();
         let mut writer = LtxWriter::new(Vec::new(), &header, &scratch).unwrap();

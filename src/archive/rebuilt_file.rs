@@ -131,8 +131,8 @@ impl RebuiltFile {
         } else {
             self.resize(header.page_count)?;
             for page in delta.full_pages() {
-                let (page, image) =
-                    page.map_err(|it| ApplyError::Delta(it).into_error(key, self.file.path()))?;
+                let (page, image) = page
+                    .map_err(|error| ApplyError::Delta(error).into_error(key, self.file.path()))?;
                 self.put(page, &image)?;
             }
         }
@@ -146,9 +146,11 @@ impl RebuiltFile {
         // Never overwrite an existing file.
         let named = self.file.persist_noclobber(name);
         named.map_err(|error| Error::file(name)(error.error))?;
-        let directory = name.parent().filter(|it| !it.as_os_str().is_empty());
+        let directory = name
+            .parent()
+            .filter(|parent| !parent.as_os_str().is_empty());
         let directory = directory.unwrap_or(Path::new("."));
-        let synced = File::open(directory).and_then(|it| it.sync_all());
+        let synced = File::open(directory).and_then(|directory| directory.sync_all());
         synced.map_err(Error::file(directory))
     }
 

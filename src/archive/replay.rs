@@ -50,7 +50,10 @@ impl Replay<'_> {
     fn attempt(&mut self, timeline: &Timeline, index: u64) -> Result<Option<Database>, Error> {
         let store = &timeline.store;
         let snapshots = store.list(Folder::Snapshots, 0..index + 1)?;
-        let mut database = match snapshots.into_iter().rfind(|it| self.is_usable(store, *it)) {
+        let mut database = match snapshots
+            .into_iter()
+            .rfind(|snapshot| self.is_usable(store, *snapshot))
+        {
             Some(name) => {
                 let loaded =
                     Database::load(store, name, RebuiltFile::new(self.file)?, self.progress);
@@ -66,8 +69,9 @@ impl Replay<'_> {
         while database.state.index < index {
             let at = database.state.index;
             (self.progress)(&format!("changes after index {at}"));
-            let fits =
-                |it: &&Name| it.start() == at && it.end() <= index && self.is_usable(store, **it);
+            let fits = |name: &&Name| {
+                name.start() == at && name.end() <= index && self.is_usable(store, **name)
+            };
             let (name, result) = if let Some(name) = incrementals.iter().rfind(fits) {
                 (
                     *name,
@@ -78,7 +82,8 @@ impl Replay<'_> {
                     Some(segments) => segments,
                     None => segments.insert(log::segments(store, at, index)?.into_iter()),
                 };
-                let next = segments.find(|it| it.last > at && self.is_usable(store, it.name));
+                let next = segments
+                    .find(|segment| segment.last > at && self.is_usable(store, segment.name));
                 let Some(next) = next.filter(|next| next.name.start() <= at) else {
                     return Err(self.gap(store, &database.state));
                 };
@@ -100,19 +105,25 @@ impl Replay<'_> {
     /// Substitutes the parent's state at the branch point for a timeline's first snapshot.
     fn start_from_parent(&mut self, timeline: &Timeline, index: u64) -> Result<Database, Error> {
         let record = timeline.record.as_ref();
-        if let Some(record) = record.filter(|it| !it.starts_ahead && it.start_index <= index)
+        if let Some(record) =
+            record.filter(|record| !record.starts_ahead && record.start_index <= index)
             && let Some((parent, branch_index)) = self.catalog.lineage(timeline).get(1)
             && !parent.is_expired()
         {
-            let first_index = parent.record.as_ref().map_or(0, |it| it.start_index);
+            let first_index = parent
+                .record
+                .as_ref()
+                .map_or(0, |record| record.start_index);
             let mut database = self.run(parent, first_index.max(*branch_index))?;
             let first = catch_defect(log::state_at(&timeline.store, record.start_index))?;
-            if let Some(first) = first.ok().filter(|it| it.hash == database.state.hash) {
+            if let Some(first) = first.ok().filter(|first| first.hash == database.state.hash) {
                 database.state = first;
                 return Ok(database);
             }
             // A restore changes the file header, so the hashes differ although the data is equal.
-            let last_commit = timeline.head.map_or(index, |it| it.data_index().min(index));
+            let last_commit = timeline
+                .head
+                .map_or(index, |head| head.data_index().min(index));
             if !timeline.has_grown_at(last_commit) {
                 database.state.index = index;
                 return Ok(database);

@@ -57,8 +57,10 @@ pub fn restore(
             "the file exists; choose another name",
         );
     }
-    let directory = file.parent().filter(|it| !it.as_os_str().is_empty());
-    if directory.is_some_and(|it| !it.is_dir()) {
+    let directory = file
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty());
+    if directory.is_some_and(|directory| !directory.is_dir()) {
         return reject(io::ErrorKind::NotFound, "the directory does not exist");
     }
     check_leftovers(file)?;

@@ -39,14 +39,22 @@ pub struct Retention {
 pub fn expire(catalog: &Catalog, timeline: &Timeline, retention: Retention) -> Result<(), Error> {
     let is_default = catalog
         .choose(None)
-        .is_ok_and(|it| it.id() == timeline.id());
+        .is_ok_and(|chosen| chosen.id() == timeline.id());
     if !is_default {
         return Ok(());
     }
-    let mut lineage = Vec::from_iter(catalog.lineage(timeline).into_iter().map(|(it, _)| it));
-    lineage.retain(|it| catalog.contains(timeline, it));
-    let ancestors = lineage.iter().skip(1).filter(|it| !it.is_expired());
-    let period = (ancestors.filter_map(|it| it.record.as_ref()))
+    let mut lineage = Vec::from_iter(
+        catalog
+            .lineage(timeline)
+            .into_iter()
+            .map(|(ancestor, _)| ancestor),
+    );
+    lineage.retain(|ancestor| catalog.contains(timeline, ancestor));
+    let ancestors = lineage
+        .iter()
+        .skip(1)
+        .filter(|ancestor| !ancestor.is_expired());
+    let period = (ancestors.filter_map(|ancestor| ancestor.record.as_ref()))
         .map(|record| Duration::from_secs(record.retention_seconds))
         .fold(retention.period, Duration::max);
     // The snapshots that are old enough to start the window, newest first.
@@ -73,7 +81,11 @@ pub fn expire(catalog: &Catalog, timeline: &Timeline, retention: Retention) -> R
     for (holder, snapshot) in candidates.into_iter().rev() {
         // Older snapshots are the fallback for a corrupt one, so check it before deleting them.
         if catch_defect(PageFile::check(&holder.store, snapshot))?.is_ok() {
-            for ancestor in lineage.iter().rev().filter(|it| it.id() < holder.id()) {
+            for ancestor in lineage
+                .iter()
+                .rev()
+                .filter(|ancestor| ancestor.id() < holder.id())
+            {
                 truncate(ancestor, u64::MAX)?;
             }
             return truncate(holder, snapshot.end());
@@ -118,7 +130,9 @@ fn truncate(timeline: &Timeline, start: u64) -> Result<(), Error> {
     store.remove(&store.list(Folder::Snapshots, 0..start)?)?;
     store.remove(&store.list(Folder::Incrementals, 0..start)?)?;
     let segments = log::segments(store, 0, start)?.into_iter();
-    let expired = segments.filter(|it| it.last < start).map(|it| it.name);
+    let expired = segments
+        .filter(|segment| segment.last < start)
+        .map(|segment| segment.name);
     store.remove(&expired.collect::<Vec<_>>())?;
     // A selection outlives its timeline, and index 0 stands for the record, which is kept.
     let is_expired = |tag: &&Tag| {

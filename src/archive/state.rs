@@ -49,10 +49,10 @@ impl State {
     /// the webhook's progress, belong to the history of one cluster.
     #[must_use]
     pub fn with_settings(self, settings: Option<Settings>) -> Self {
-        let kept = settings.map(|it| Settings {
-            foreign_keys: it.foreign_keys,
-            capture_index: it.capture_index,
-            catalog: it.catalog,
+        let kept = settings.map(|settings| Settings {
+            foreign_keys: settings.foreign_keys,
+            capture_index: settings.capture_index,
+            catalog: settings.catalog,
             ..Settings::default()
         });
         Self {

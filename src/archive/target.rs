@@ -134,7 +134,9 @@ fn resolve_time<'a>(
 /// Whether commits are missing between a timeline's parent and its first snapshot.
 pub(crate) fn follows_gap(timeline: &Timeline) -> bool {
     let record = timeline.record.as_ref();
-    record.is_some_and(|it| it.reason == Reason::Gap || timeline.window_start() > it.start_index)
+    record.is_some_and(|record| {
+        record.reason == Reason::Gap || timeline.window_start() > record.start_index
+    })
 }
 
 /// A range of a timeline in which timestamps ascend.
@@ -169,7 +171,10 @@ enum Next {
 fn runs<'a>(catalog: &'a Catalog, newest: &'a Timeline, head: u64) -> Vec<Run<'a>> {
     let mut runs = Vec::new();
     for (timeline, branch_index) in catalog.lineage(newest).into_iter().rev() {
-        let created_at = timeline.record.as_ref().map_or(0, |it| it.start_index);
+        let created_at = timeline
+            .record
+            .as_ref()
+            .map_or(0, |record| record.start_index);
         let end = if timeline.id() == newest.id() {
             head
         } else {
@@ -250,8 +255,8 @@ impl Run<'_> {
                 continue;
             };
             let states = std::iter::once(batch.begin).chain(batch.commits());
-            for state in
-                states.filter(|it| self.indexes.contains(&it.index) && Some(it.index) > reached)
+            for state in states
+                .filter(|state| self.indexes.contains(&state.index) && Some(state.index) > reached)
             {
                 let index = state.index;
                 let time = corrected(state.time, stored_at);

@@ -94,7 +94,13 @@ impl History {
         let mut entries = Vec::new();
         for number in 1..=chunks {
             let chunk = Chunk { number, of: chunks };
-            let carried = |hash, it: bool| if it { hash } else { DatabaseHash::default() };
+            let carried = |hash, is_carried: bool| {
+                if is_carried {
+                    hash
+                } else {
+                    DatabaseHash::default()
+                }
+            };
             let header = DeltaHeader {
                 chunk,
                 hash_before: carried(base.hash_before, chunk.is_first()),

@@ -129,10 +129,11 @@ impl Record {
         if checksum != format!("{:08x}\n", crc32fast::hash(json.as_bytes())) {
             return Err(corrupt("checksum mismatch"));
         }
-        let record: Self = serde_json::from_str(json).map_err(|it| corrupt(&it.to_string()))?;
+        let record: Self =
+            serde_json::from_str(json).map_err(|error| corrupt(&error.to_string()))?;
         if record
             .parent
-            .is_some_and(|it| it.timeline >= store.timeline())
+            .is_some_and(|parent| parent.timeline >= store.timeline())
         {
             return Err(corrupt("the parent is not an earlier timeline"));
         }

@@ -74,8 +74,13 @@ impl Window {
     ) -> Result<Vec<Self>, Error> {
         let mut lineage = catalog.lineage(timeline);
         lineage[0].1 = u64::MAX;
-        let retained = lineage.into_iter().rev().filter(|(it, _)| !it.is_expired());
-        retained.map(|(it, end)| Self::of(it, end, depth)).collect()
+        let retained = lineage
+            .into_iter()
+            .rev()
+            .filter(|(ancestor, _)| !ancestor.is_expired());
+        retained
+            .map(|(ancestor, end)| Self::of(ancestor, end, depth))
+            .collect()
     }
 
     /// Checks a timeline up to the index `end`.
@@ -85,7 +90,10 @@ impl Window {
     /// Returns [`Error::Store`] if a request to the store fails. Unusable objects are reported in
     /// the result instead.
     pub fn of(timeline: &Timeline, end: u64, depth: Depth) -> Result<Self, Error> {
-        let created_at = timeline.record.as_ref().map_or(0, |it| it.start_index);
+        let created_at = timeline
+            .record
+            .as_ref()
+            .map_or(0, |record| record.start_index);
         let head = timeline
             .head
             .map_or(timeline.window_start(), |head| head.index);
@@ -129,7 +137,7 @@ pub fn windows_json(catalog: &Catalog, windows: &[Window]) -> Value {
     let describe = |window: &Window| {
         let spans = window.spans.iter().map(|span| {
             let [first, last] = [span.first, span.last]
-                .map(|it| json!({ "index": it.index, "time": timestamp::text(it.time) }));
+                .map(|point| json!({ "index": point.index, "time": timestamp::text(point.time) }));
             json!({ "first": first, "last": last })
         });
         let defects = window.defects.iter().map(|defect| {
@@ -143,9 +151,9 @@ pub fn windows_json(catalog: &Catalog, windows: &[Window]) -> Value {
         json!({
             "timeline": window.timeline.0,
             "default": default == Some(window.timeline),
-            "parent": timeline.and_then(Timeline::parent).map(|it| it.timeline.0),
+            "parent": timeline.and_then(Timeline::parent).map(|parent| parent.timeline.0),
             "reason": timeline.and_then(Timeline::reason),
-            "follows_gap": timeline.is_some_and(|it| it.parent().is_some() && follows_gap(it)),
+            "follows_gap": timeline.is_some_and(|timeline| timeline.parent().is_some() && follows_gap(timeline)),
             "snapshot_index": window.snapshot,
             "restorable": spans.collect::<Value>(),
             "defects": defects.collect::<Value>(),
@@ -211,8 +219,9 @@ impl Survey<'_> {
     fn follow(&mut self, from: u64, to: u64) -> Result<(), Error> {
         let store = &self.timeline.store;
         let mut objects = log::segments(store, from, to)?;
-        objects
-            .retain(|it| it.name == Name::Anchor(from) || (it.last > from && it.name.start() < to));
+        objects.retain(|object| {
+            object.name == Name::Anchor(from) || (object.last > from && object.name.start() < to)
+        });
         let incrementals = store.list(Folder::Incrementals, from..to)?.into_iter();
         let incrementals = incrementals.filter(|name| name.end() <= to);
         objects.extend(incrementals.map(|name| Segment {
@@ -244,11 +253,11 @@ impl Survey<'_> {
         let check_all = |chunk: &[Segment]| -> Result<Vec<_>, Error> {
             let wanted = chunk
                 .iter()
-                .filter(|it| depth == Depth::Content || it.is_unreadable);
-            let checked = wanted.map(|it| {
-                Ok(catch_defect(check(store, it.name, &turn))?
+                .filter(|object| depth == Depth::Content || object.is_unreadable);
+            let checked = wanted.map(|object| {
+                Ok(catch_defect(check(store, object.name, &turn))?
                     .err()
-                    .map(|defect| (it.name, defect)))
+                    .map(|defect| (object.name, defect)))
             });
             checked.filter_map(Result::transpose).collect()
         };
@@ -259,7 +268,7 @@ impl Survey<'_> {
                 .collect();
             let results = threads
                 .into_iter()
-                .map(|it| it.join().expect("checks do not panic"));
+                .map(|result| result.join().expect("checks do not panic"));
             results.collect::<Result<Vec<_>, Error>>()
         })?;
         let mut defective = BTreeSet::new();
@@ -269,7 +278,7 @@ impl Survey<'_> {
         }
         Ok(objects
             .iter()
-            .filter(|it| !defective.contains(&it.name))
+            .filter(|object| !defective.contains(&object.name))
             .copied()
             .collect())
     }
@@ -298,7 +307,7 @@ impl Survey<'_> {
         let is_acknowledged = self
             .timeline
             .indexes(TagKind::Acknowledged)
-            .any(|it| it == index);
+            .any(|tagged| tagged == index);
         let defect = Defect {
             index,
             description,

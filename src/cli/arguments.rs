@@ -174,7 +174,7 @@ fn flag(
                 .collect::<Vec<_>>()
                 .join(" "),
             name: name.to_owned(),
-            nearest: own().rev().find_map(|it| nearest(name, it)),
+            nearest: own().rev().find_map(|command| nearest(name, command)),
         });
     };
     let value = match value {

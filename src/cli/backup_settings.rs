@@ -17,7 +17,7 @@ pub(crate) fn from_arguments(arguments: &[OsString]) -> BackupSettings {
     };
     let mut names = arguments
         .iter()
-        .filter_map(|it| it.to_str()?.strip_prefix("--cluster-name="));
+        .filter_map(|argument| argument.to_str()?.strip_prefix("--cluster-name="));
     // The name applies to both, and must appear only once in their combined arguments.
     if let Some(name) = names.next_back()
         && let (BackupSetting::On { arguments, .. }, _) | (_, BackupSetting::On { arguments, .. }) =
@@ -31,7 +31,7 @@ pub(crate) fn from_arguments(arguments: &[OsString]) -> BackupSettings {
 fn setting(arguments: &[OsString], flag: &str, publish: fn(&str) -> String) -> BackupSetting {
     let flags = arguments
         .iter()
-        .filter_map(|it| it.to_str()?.strip_prefix("--")?.split_once('='));
+        .filter_map(|argument| argument.to_str()?.strip_prefix("--")?.split_once('='));
     let value = match flags.clone().rfind(|(name, _)| *name == flag) {
         None | Some((_, "")) => return BackupSetting::Unset,
         Some((_, OFF)) => return BackupSetting::Off,

@@ -283,7 +283,7 @@ fn suggestions(address: &str, mount: Option<&Mount>) -> String {
         "    --data-urlencode 'q=SELECT Name FROM Artist LIMIT 3'".to_owned(),
     ];
     let insert = "INSERT INTO event(note) VALUES('hello')";
-    lines.extend(mount.map(|it| format!("sqlite3 {} \"{insert}\"", it.file().display())));
+    lines.extend(mount.map(|mount| format!("sqlite3 {} \"{insert}\"", mount.file().display())));
     lines.join("\n    ")
 }
 

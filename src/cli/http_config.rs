@@ -108,7 +108,12 @@ impl HttpConfig {
     pub(crate) fn load(&self) -> Result<LoadedHttpConfig, HttpFileError> {
         let users = self.auth.as_deref().map(Users::open).transpose()?;
         let tls = self.tls.clone().map(Tls::open).transpose()?;
-        if let Some(tls) = self.options.otlp.as_ref().and_then(|it| it.tls.as_ref()) {
+        if let Some(tls) = self
+            .options
+            .otlp
+            .as_ref()
+            .and_then(|otlp| otlp.tls.as_ref())
+        {
             tls.config()?;
         }
         let join_as = match &self.join_as {

@@ -65,7 +65,7 @@ fn databases(flags: &ClusterFlags) -> Result<BTreeSet<String>, MountCommandError
     let names = list.as_deref().unwrap_or(DEFAULT_DATABASE).split(',');
     let names: BTreeSet<_> = names.map(str::to_owned).collect();
     // The names become parts of paths and URLs.
-    for name in names.iter().filter(|it| *it != DEFAULT_DATABASE) {
+    for name in names.iter().filter(|name| *name != DEFAULT_DATABASE) {
         name.parse::<DatabaseName>()?;
     }
     if names.len() > DATABASES_MAX {

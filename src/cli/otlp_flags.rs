@@ -73,7 +73,8 @@ impl OtlpFlags {
         if self.otlp_insecure && asks_of_tls {
             return reject("-otlp-insecure cannot be used with other OTLP TLS options");
         }
-        if std::env::var("OTEL_SDK_DISABLED").is_ok_and(|it| it.eq_ignore_ascii_case("true")) {
+        if std::env::var("OTEL_SDK_DISABLED").is_ok_and(|value| value.eq_ignore_ascii_case("true"))
+        {
             return Ok(None);
         }
         Ok(Some(OtlpOptions {

@@ -156,7 +156,7 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
 fn divide_cpus(host: &mut host::HostConfig) -> usize {
     let chosen = std::env::var("TOKIO_WORKER_THREADS")
         .ok()
-        .and_then(|it| it.parse().ok());
+        .and_then(|value| value.parse().ok());
     let cpus = chosen
         .or_else(|| std::thread::available_parallelism().ok())
         .map_or(1, usize::from);
@@ -198,7 +198,9 @@ async fn serve(
     let host = Host::open(config.host).await?;
     let database = host.database();
     host.watch_panics();
-    let reporter = discovery.as_ref().map(|it| Reporter::start(database, it));
+    let reporter = discovery
+        .as_ref()
+        .map(|discovery| Reporter::start(database, discovery));
     let webhook = config
         .webhook
         .map(|options| Webhook::start(database, options));

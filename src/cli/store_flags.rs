@@ -124,7 +124,7 @@ impl StoreFlags {
                     snapshot_interval: self.archive_copy_int,
                 },
                 incremental_interval: self.archive_pages_int,
-                verify_interval: Some(self.archive_verify).filter(|it| !it.is_zero()),
+                verify_interval: Some(self.archive_verify).filter(|interval| !interval.is_zero()),
             },
             archive_key: self.archive_key.clone(),
             archive_rate: self.archive_rate,

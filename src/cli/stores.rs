@@ -38,9 +38,9 @@ impl Stores {
         let key = key.transpose()?;
         let archive = config.archive.as_deref().map(Store::create).transpose()?;
         let archive = archive.map(|store| store.with_key(key).with_limit(config.archive_rate));
-        let backup = config
-            .backup
-            .map(|it| BackupStore::open(&it.address).map(|backup_store| (backup_store, it)));
+        let backup = config.backup.map(|config| {
+            BackupStore::open(&config.address).map(|backup_store| (backup_store, config))
+        });
         let is_pending = data_dir.join(ops::RESTORE_PENDING).exists();
         let is_new = is_pending || !data_dir.join(StartLock::FILE_NAME).exists();
         let own_url = archive.as_ref().map(Store::url);

@@ -113,7 +113,7 @@ pub(crate) fn print_windows(catalog: &Catalog, windows: &[Window]) -> Result<(),
         ));
         for span in &window.spans {
             let [first, last] = [span.first, span.last]
-                .map(|it| format!("{} (index {})", timestamp::text(it.time), it.index));
+                .map(|point| format!("{} (index {})", timestamp::text(point.time), point.index));
             print_line(format_args!("  restorable from {first} to {last}"));
         }
         if window.snapshot.is_none() {
@@ -143,9 +143,9 @@ pub(crate) fn restored_json(restored: &Restored) -> Value {
         "time": timestamp::text(restored.time),
         "bytes": restored.bytes,
         "hash": restored.hash.to_string(),
-        "settings": restored.settings.map(|it| json!({
-            "foreign_keys": it.foreign_keys,
-            "change_capture": it.capture_index.is_some(),
+        "settings": restored.settings.map(|settings| json!({
+            "foreign_keys": settings.foreign_keys,
+            "change_capture": settings.capture_index.is_some(),
         })),
     })
 }

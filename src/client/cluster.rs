@@ -132,7 +132,9 @@ impl Cluster {
     pub(crate) fn learn_members(&self) -> Result<(), ClientError> {
         let (database, members) = self.database_and_members()?;
         // On the bare address of a member, the client would continue with the default database.
-        let prefix = database.map(|it| format!("/d/{it}")).unwrap_or_default();
+        let prefix = database
+            .map(|name| format!("/d/{name}"))
+            .unwrap_or_default();
         // A client that uses TLS must never send its password over plain HTTP.
         let uses_tls = self.node().starts_with("https:");
         let mut nodes = self.nodes.borrow_mut();

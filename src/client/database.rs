@@ -140,9 +140,9 @@ fn list(cluster: &Cluster, deleted: bool) -> Result<(String, Value), ClientError
     } else {
         ("CREATED", "created_at")
     };
-    let rows = databases.as_array().into_iter().flatten().map(|it| {
-        let [name, state, time] = ["Name", "state", time].map(|key| text(&it[key]));
-        [name, state, nodes(it), size_limit(it), time]
+    let rows = databases.as_array().into_iter().flatten().map(|database| {
+        let [name, state, time] = ["Name", "state", time].map(|key| text(&database[key]));
+        [name, state, nodes(database), size_limit(database), time]
     });
     Ok((
         table(&["NAME", "STATE", "NODES", "LIMIT", header], rows),

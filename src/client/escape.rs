@@ -36,7 +36,7 @@ impl Write for EscapedStdout {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut whole = [&self.partial, bytes].concat();
         let last = whole.utf8_chunks().last();
-        self.partial = whole.split_off(whole.len() - last.map_or(0, |it| it.invalid().len()));
+        self.partial = whole.split_off(whole.len() - last.map_or(0, |chunk| chunk.invalid().len()));
         io::stdout().write_all(escape(&String::from_utf8_lossy(&whole)).as_bytes())?;
         Ok(bytes.len())
     }

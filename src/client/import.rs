@@ -68,7 +68,7 @@ pub(crate) fn existing(
         names.retain(|name| {
             tables
                 .split(',')
-                .any(|it| it.trim().eq_ignore_ascii_case(name))
+                .any(|table| table.trim().eq_ignore_ascii_case(name))
         });
         format!("the existing table {} at {node}", names.join(", table "))
     } else {
@@ -105,7 +105,7 @@ pub(crate) fn load(
         None => file.to_string(),
     };
     print_line(format!("Loaded {loaded}. Browse the data at {console}"));
-    let tables: Option<Vec<_>> = tables.map(|it| it.split(',').map(str::trim).collect());
+    let tables: Option<Vec<_>> = tables.map(|list| list.split(',').map(str::trim).collect());
     Ok(json!({ "file": file.to_string(), "node": node, "tables": tables, "notices": notices }))
 }
 

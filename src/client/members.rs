@@ -91,7 +91,7 @@ fn remove(cluster: &Cluster, name: &str, force: bool) -> Result<(), ClientError>
     if !force
         && cluster
             .json("/status?key=databases.total")
-            .is_ok_and(|it| it.as_u64() > Some(0))
+            .is_ok_and(|count| count.as_u64() > Some(0))
     {
         note(format_args!(
             "Moving the replicas of named databases off {name}."
@@ -134,7 +134,8 @@ fn print_join_instructions(members: &[Value], backup_flags: &Value) {
 
 /// Quotes an argument for a POSIX shell if necessary. Archive URLs often contain `?` and `&`.
 fn shell_quote(word: &str) -> String {
-    let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_./:".contains(it);
+    let is_plain =
+        |character: char| character.is_ascii_alphanumeric() || "-_./:".contains(character);
     if !word.is_empty() && word.chars().all(is_plain) {
         return word.to_owned();
     }

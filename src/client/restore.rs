@@ -222,8 +222,8 @@ fn list(url: &str, catalog: &Catalog, timeline: Option<TimelineId>) -> Result<Va
     };
     let wanted = catalog
         .timelines()
-        .filter(|it| timeline.map_or(!it.is_expired(), |id| id == it.id()));
-    let windows = wanted.map(|it| Window::of(it, u64::MAX, Depth::Listing));
+        .filter(|candidate| timeline.map_or(!candidate.is_expired(), |id| id == candidate.id()));
+    let windows = wanted.map(|timeline| Window::of(timeline, u64::MAX, Depth::Listing));
     let windows = windows.collect::<Result<Vec<_>, _>>()?;
     let name = ClusterName::of(&Store::open(url)?).unwrap_or_else(|error| {
         warn(error);

@@ -41,12 +41,13 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
             let health = &status.health;
             let leader = members.iter().find(|member| member["leader"] == true);
             target = target.or_else(|| leader.and_then(index));
-            let has_caught_up = target.is_some() && members.iter().all(|it| index(it) >= target);
+            let has_caught_up =
+                target.is_some() && members.iter().all(|member| index(member) >= target);
             (health["status"] == "ok" && has_caught_up) || *health == json!({})
         });
         let is_pending = status
             .as_ref()
-            .is_ok_and(|it| it.health["status"] == "pending");
+            .is_ok_and(|status| status.health["status"] == "pending");
         let waits = flags.wait || (is_pending && started.elapsed() < PENDING_TIMEOUT);
         if is_final || !waits {
             break status?;
@@ -124,7 +125,7 @@ impl Status {
         }
         let pending = self.health["pending"].as_array().into_iter().flatten();
         let pending: Vec<String> = pending
-            .map(|it| ["check", "node"].map(|key| text(&it[key])))
+            .map(|pending| ["check", "node"].map(|key| text(&pending[key])))
             .map(|[check, node]| format!("pending: {check} on node {node}"))
             .collect();
         if !pending.is_empty() {
@@ -140,7 +141,7 @@ impl Status {
     fn is_well(&self) -> bool {
         let leader = self.members.iter().find(|member| member["leader"] == true);
         let is_sound = |member: &Value| {
-            member["reachable"] == true && leader.is_some_and(|it| !differs(it, member))
+            member["reachable"] == true && leader.is_some_and(|leader| !differs(leader, member))
         };
         self.health["status"] == "ok"
             && self.databases["problems"][0].is_null()
@@ -158,7 +159,10 @@ impl Status {
             lines +=
                 &format!("\nData directory of node {node}: {all}; WAL: {wal}; Raft log: {log}");
         }
-        let reachable = self.members.iter().filter(|it| it["reachable"] == true);
+        let reachable = self
+            .members
+            .iter()
+            .filter(|member| member["reachable"] == true);
         let free = reachable.filter_map(|member| {
             let free = size(&member["wallaby"]["free_bytes"])?;
             Some(format!("{free} on node {}", text(&member["id"])))
@@ -213,10 +217,10 @@ fn databases(summary: &Value) -> Option<String> {
         }
     });
     let nodes = table(&["NODE", "ZONE", "REPLICAS", "AWAKE", "LEADING"], nodes);
-    let problems = summary["problems"].as_array()?.iter().map(|it| {
-        let [database, check, node] = ["database", "check", "node"].map(|key| text(&it[key]));
+    let problems = summary["problems"].as_array()?.iter().map(|problem| {
+        let [database, check, node] = ["database", "check", "node"].map(|key| text(&problem[key]));
         let [severity, cause, remedy] =
-            ["severity", "cause", "remedy"].map(|key| text(&it["problem"][key]));
+            ["severity", "cause", "remedy"].map(|key| text(&problem["problem"][key]));
         let severity = severity.to_lowercase();
         let title = format!("{severity}: {check} of {database} on node {node}");
         format!("\n\n{title}\n  {cause}\n  Remedy: {remedy}")
@@ -230,7 +234,9 @@ fn databases(summary: &Value) -> Option<String> {
 /// Formats the connected mounts as a table, if there are any.
 fn mounts(mounts: &Value) -> Option<String> {
     let headers = ["MOUNT", "ADDRESS", "STATE", "BEHIND", "WRITE LOCK", "LEASE"];
-    let connected = mounts["connected"].as_array().filter(|it| !it.is_empty())?;
+    let connected = mounts["connected"]
+        .as_array()
+        .filter(|mounts| !mounts.is_empty())?;
     let rows = connected.iter().map(|mount| {
         let [name, address, state, lease] =
             ["name", "address", "state", "lease"].map(|key| text(&mount[key]));
@@ -252,7 +258,7 @@ fn lag(progress: &Value) -> String {
 fn archive(archive: &Value) -> String {
     let timeline = archive["timeline"]
         .as_u64()
-        .map(|it| format!(" (timeline {it})"));
+        .map(|id| format!(" (timeline {id})"));
     // Not rounded, so that both ends are valid targets for `wallaby restore --at`.
     let window = match &archive["recovery_window"] {
         Value::Null => "unknown".to_owned(),

@@ -104,7 +104,10 @@ fn missing(reply: &Value, effect: &str) -> impl Iterator<Item = String> {
 
 /// Returns the lines of the table. In a narrow terminal, each statement is below its numbers.
 fn render(reply: &Value, shows_database: bool, width: usize) -> Vec<String> {
-    let Some(statements) = reply["statements"].as_array().filter(|it| !it.is_empty()) else {
+    let Some(statements) = reply["statements"]
+        .as_array()
+        .filter(|statements| !statements.is_empty())
+    else {
         return vec!["No statement has run since the last reset or restart.".to_owned()];
     };
     let cells = |statement: &Value| {
@@ -113,10 +116,14 @@ fn render(reply: &Value, shows_database: bool, width: usize) -> Vec<String> {
             _ => statement[key].to_string(),
         })
     };
-    let numbers = table(&COLUMNS.map(|it| it.0), statements.iter().map(cells));
+    let numbers = table(
+        &COLUMNS.map(|column| column.0),
+        statements.iter().map(cells),
+    );
     let indent = numbers.lines().map(str::len).max().unwrap_or(0) + 2;
     let texts = statements.iter().map(|statement| {
-        let [database, sql] = ["database", "sql"].map(|it| statement[it].as_str().unwrap_or(""));
+        let [database, sql] =
+            ["database", "sql"].map(|field| statement[field].as_str().unwrap_or(""));
         if shows_database {
             format!("{database}: {sql}")
         } else {

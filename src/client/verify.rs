@@ -54,7 +54,7 @@ pub fn run(flags: &VerifyFlags) -> Result<(), ClientError> {
     let trial = with_spinner(|progress| archive::verify(&catalog, id, target, &file, progress));
     print_json(&json!({
         "timelines": windows_json(&catalog, &windows),
-        "trial_restore": trial.as_ref().ok().map(|it| restored_json(&it.restored)),
+        "trial_restore": trial.as_ref().ok().map(|trial| restored_json(&trial.restored)),
     }));
     let Verified { restored, duration } = trial?;
     print_line(format_args!(

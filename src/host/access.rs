@@ -52,8 +52,8 @@ impl Access<'_> {
     /// Checks the credentials of a request. If the password is a token, the username is ignored.
     pub async fn log_in(self, mut credentials: Option<Credentials>, address: IpAddr) -> Identity {
         // `https://TOKEN@host` puts the token in place of the username.
-        let text = credentials.as_ref().and_then(|it| {
-            let mut fields = [&it.password, &it.username].into_iter();
+        let text = credentials.as_ref().and_then(|credentials| {
+            let mut fields = [&credentials.password, &credentials.username].into_iter();
             fields.find(|text| is_token(text)).cloned()
         });
         if let Some(text) = text {
@@ -121,7 +121,8 @@ impl Access<'_> {
             generation: record.token_generation,
             access,
             level,
-            expires_at: lifetime.map(|it| now().saturating_add(it).as_secs().saturating_add(1)),
+            expires_at: lifetime
+                .map(|lifetime| now().saturating_add(lifetime).as_secs().saturating_add(1)),
         };
         Ok(token.sign(&secret))
     }
@@ -179,7 +180,9 @@ pub(crate) fn authorizer(
 impl DatabaseScope for Scope {
     fn name(&self) -> String {
         let record = self.catalog.by_uuid(self.uuid);
-        record.map(|it| it.name.to_string()).unwrap_or_default()
+        record
+            .map(|record| record.name.to_string())
+            .unwrap_or_default()
     }
 
     fn uuid(&self) -> u128 {

@@ -55,7 +55,7 @@ impl Catalog {
         records
             .by_uuid
             .values()
-            .filter(|it| filter(it))
+            .filter(|record| filter(record))
             .cloned()
             .collect()
     }
@@ -95,12 +95,14 @@ impl Records {
             return;
         };
         for node in old.planned() {
-            self.load.entry(node.clone()).and_modify(|it| *it -= 1);
+            self.load
+                .entry(node.clone())
+                .and_modify(|count| *count -= 1);
         }
         if self
             .by_name
             .get(&old.name)
-            .is_some_and(|it| it.uuid == uuid)
+            .is_some_and(|named| named.uuid == uuid)
         {
             self.by_name.remove(&old.name);
         }

@@ -161,7 +161,7 @@ impl Databases {
     /// All databases by name, with the deleted ones that can be brought back.
     pub async fn list(&self) -> Result<Vec<Arc<DatabaseRecord>>> {
         self.refresh().await?;
-        let mut records = self.0.catalog.select(|it| !it.is_purged);
+        let mut records = self.0.catalog.select(|record| !record.is_purged);
         records.sort_by(|a, b| (&a.name, a.deleted_at).cmp(&(&b.name, b.deleted_at)));
         Ok(records)
     }
@@ -190,15 +190,18 @@ impl Databases {
             }
             let record = self.founded(uuid).await?;
             let nodes = context.nodes.list();
-            let mut others: Vec<String> =
-                record.holders().filter(|it| *it != own).cloned().collect();
+            let mut others: Vec<String> = record
+                .holders()
+                .filter(|holder| *holder != own)
+                .cloned()
+                .collect();
             nodes.sort_by_preference(uuid, &mut others);
-            others.sort_by_key(|it| {
+            others.sort_by_key(|node| {
                 (
-                    !nodes.is_reachable(it),
-                    !nodes.is_healthy(it),
-                    record.joining.contains(it),
-                    !record.planned().contains(it),
+                    !nodes.is_reachable(node),
+                    !nodes.is_healthy(node),
+                    record.joining.contains(node),
+                    !record.planned().contains(node),
                 )
             });
             if others.is_empty() {
@@ -215,7 +218,9 @@ impl Databases {
         // A move refreshes the catalog before it counts these, so one side notices the other.
         guard.queued_write = Some(guard.replica.queued_writes.subscribe());
         let record = self.0.catalog.by_uuid(guard.replica.key.uuid);
-        if guard.is_leader() || record.is_some_and(|it| it.planned().contains(&self.0.nodes.own)) {
+        if guard.is_leader()
+            || record.is_some_and(|record| record.planned().contains(&self.0.nodes.own))
+        {
             return Ok(guard);
         }
         Err(DatabaseError::unavailable(
@@ -230,23 +235,24 @@ impl Databases {
             self.0
                 .replicas
                 .get(record.key()?)
-                .map(|it| it.database.clone())
+                .map(|replica| replica.database.clone())
         };
         if !record.nodes.contains(own) {
-            return open().is_some_and(|it| it.group().is_voter()) && record.joining.contains(own);
+            return open().is_some_and(|database| database.group().is_voter())
+                && record.joining.contains(own);
         }
         let nodes = self.0.nodes.list();
-        let healthy = record.nodes.iter().filter(|it| nodes.is_healthy(it));
+        let healthy = record.nodes.iter().filter(|node| nodes.is_healthy(node));
         // It would wait for its disk, while the others can serve.
         if !nodes.is_healthy(own)
             && healthy.count() * 2 > record.nodes.len()
-            && !open().is_some_and(|it| it.is_leader())
+            && !open().is_some_and(|database| database.is_leader())
         {
             return false;
         }
         let stays = |name: &String| record.target.contains(name) && nodes.is_reachable(name);
         record.planned().contains(own)
-            || open().is_some_and(|it| it.is_leader())
+            || open().is_some_and(|database| database.is_leader())
             || !record.nodes.iter().any(stays)
     }
 
@@ -257,16 +263,20 @@ impl Databases {
             self.0
                 .catalog
                 .by_uuid(uuid)
-                .filter(|it| it.deleted_at.is_none())
+                .filter(|record| record.deleted_at.is_none())
         };
-        if let Some(record) = current().filter(|it| it.source.is_none()) {
+        if let Some(record) = current().filter(|record| record.source.is_none()) {
             return Ok(record);
         }
         Box::pin(async {
             self.refresh().await?;
             let record = current().ok_or_else(missing)?;
             if !record.is_wanted {
-                let wanted = self.0.store.update(uuid, &|it| it.is_wanted = true).await;
+                let wanted = self
+                    .0
+                    .store
+                    .update(uuid, &|record| record.is_wanted = true)
+                    .await;
                 wanted.map_err(DatabaseError::unavailable)?;
             }
             self.wait_founded(&record, WAIT_TIMEOUT)
@@ -283,7 +293,8 @@ impl Databases {
         record: &DatabaseRecord,
         timeout: Duration,
     ) -> Result<Arc<DatabaseRecord>> {
-        let has_ended = |it: &Arc<DatabaseRecord>| it.source.is_none() || it.failure.is_some();
+        let has_ended =
+            |record: &Arc<DatabaseRecord>| record.source.is_none() || record.failure.is_some();
         let has_ended = |records: &Records| records.by_uuid.get(&record.uuid).is_none_or(has_ended);
         let mut changes = self.0.catalog.0.subscribe();
         drop(tokio::time::timeout(timeout, changes.wait_for(has_ended)).await);

@@ -67,7 +67,7 @@ impl Host {
         match runtime
             .spawn(opening)
             .await
-            .unwrap_or_else(|it| Err(stopped(&it)))
+            .unwrap_or_else(|error| Err(stopped(&error)))
         {
             Ok((resources, default, databases)) => Ok(Self {
                 databases,
@@ -135,7 +135,7 @@ impl Host {
         let opening = self
             .runtime
             .spawn(async move { slots.open(id, &node, &config, &resources).await });
-        Box::pin(async { opening.await.unwrap_or_else(|it| Err(stopped(&it))) })
+        Box::pin(async { opening.await.unwrap_or_else(|error| Err(stopped(&error))) })
     }
 
     /// Closes the replica of a database from [`Self::open_database`], and waits until none of its
@@ -147,7 +147,7 @@ impl Host {
     pub fn close_database(&self, id: DatabaseId) -> BoxFuture<'static, Result<(), Error>> {
         let slots = Arc::clone(&self.slots);
         let closing = self.runtime.spawn(async move { slots.close(id).await });
-        Box::pin(async { closing.await.unwrap_or_else(|it| Err(stopped(&it))) })
+        Box::pin(async { closing.await.unwrap_or_else(|error| Err(stopped(&error))) })
     }
 
     /// Waits until the default database has failed for good. The process should then exit with its
@@ -198,10 +198,10 @@ impl Host {
             // The other databases need the endpoint, which closes with the default one.
             let default = self.slots.get(DatabaseId::DEFAULT);
             let mut others = self.slots.seal();
-            others.retain(|it| {
+            others.retain(|slot| {
                 default
                     .as_ref()
-                    .is_none_or(|default| !Arc::ptr_eq(it, default))
+                    .is_none_or(|default| !Arc::ptr_eq(slot, default))
             });
             join_all(others.iter().map(|slot| slot.close(deadline))).await;
             if leaves {

@@ -295,8 +295,8 @@ impl DatabaseRecord {
     /// Whether the node may have a replica of `group`, and gets a tombstone when that ends.
     pub(crate) fn lists_replica(&self, group: DatabaseId, node: &str) -> bool {
         let mut attempt = self.attempt.iter();
-        attempt.any(|it| it.group == group && it.node == node)
-            || (self.group == Some(group) && self.holders().any(|it| it == node))
+        attempt.any(|replica| replica.group == group && replica.node == node)
+            || (self.group == Some(group) && self.holders().any(|holder| holder == node))
     }
 
     /// Whether the current move changes no node, and at most replaces their replicas.
@@ -315,7 +315,10 @@ impl DatabaseRecord {
 
     /// Makes `nodes` the holders of the group, and lets the others remove their replicas.
     pub(crate) fn retain_only(&mut self, nodes: Vec<String>) {
-        let left = self.holders().filter(|it| !nodes.contains(it)).cloned();
+        let left = self
+            .holders()
+            .filter(|holder| !nodes.contains(holder))
+            .cloned();
         let tombstones = left.filter_map(|node| {
             Some(Tombstone {
                 group: self.group?,
@@ -341,12 +344,13 @@ impl DatabaseRecord {
     /// Withdraws the plans that would destroy data if this record is out of date.
     pub(crate) fn distrust(&mut self) {
         if !self.attempt.is_empty() || self.state() == DatabaseState::Creating {
-            self.group = self.attempt.first().map(|it| it.group);
-            self.nodes = self.attempt.drain(..).map(|it| it.node).collect();
+            self.group = self.attempt.first().map(|replica| replica.group);
+            self.nodes = self.attempt.drain(..).map(|replica| replica.node).collect();
             self.source = Some(Source::Undecided);
             self.failure = Some("the catalog was recovered; use `wallaby database recover`".into());
         }
-        self.tombstones.retain(|it| Some(it.group) != self.group);
+        self.tombstones
+            .retain(|tombstone| Some(tombstone.group) != self.group);
     }
 
     /// Deletes the database for good.

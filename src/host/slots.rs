@@ -39,7 +39,7 @@ impl Slots {
         let list = self.0.borrow();
         list.entries
             .values()
-            .filter_map(|it| it.slot.clone())
+            .filter_map(|entry| entry.slot.clone())
             .collect()
     }
 
@@ -82,7 +82,11 @@ impl Slots {
     }
 
     fn mark_open(&self, id: DatabaseId) {
-        self.change(|list| list.entries.get_mut(&id).map(|it| it.is_closable = true));
+        self.change(|list| {
+            list.entries
+                .get_mut(&id)
+                .map(|entry| entry.is_closable = true)
+        });
     }
 
     /// Returns the slot to the one caller that may close and remove it.

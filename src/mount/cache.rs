@@ -91,7 +91,7 @@ impl Cache {
     ) -> Result<PageHash, CacheError> {
         self.read_unverified(page, at, image)?;
         let hash = self.hash(page, at)?;
-        let is_hole = || hash.0 == 0 && image.iter().all(|it| *it == 0);
+        let is_hole = || hash.0 == 0 && image.iter().all(|byte| *byte == 0);
         if hash == PageHash::of(page, image) || is_hole() {
             Ok(hash)
         } else {
@@ -149,11 +149,11 @@ impl Cache {
         let mut image = vec![0; size.len()];
         let first = u32::try_from(offset / u64::from(size.bytes()) + 1).unwrap_or(u32::MAX);
         let numbers = (first..=pages.0).filter_map(PageNumber::new);
-        for page in numbers.take_while(|it| it.offset(size) < end) {
+        for page in numbers.take_while(|page| page.offset(size) < end) {
             self.read(page, Location::Main, &mut image)?;
             let within = |at: u64| {
                 let within = usize::try_from(at.saturating_sub(page.offset(size)));
-                within.map_or(size.len(), |it| it.min(size.len()))
+                within.map_or(size.len(), |bytes| bytes.min(size.len()))
             };
             bytes.extend_from_slice(&image[within(offset)..within(end)]);
         }
@@ -241,9 +241,9 @@ impl Cache {
         let size = self.page_size;
         match at {
             Location::Main => (&self.main, page.offset(size)),
-            Location::Frame(it) => (
+            Location::Frame(frame) => (
                 &self.wal,
-                frame_offset(it, size) + FRAME_HEADER_BYTES as u64,
+                frame_offset(frame, size) + FRAME_HEADER_BYTES as u64,
             ),
         }
     }
@@ -262,7 +262,7 @@ fn set_aside_foreign_copy(stem: &Path, cluster: ClusterId) -> io::Result<()> {
     let path = |extension: &str| stem.with_extension(extension);
     let recorded = fs::read_to_string(path("cluster")).unwrap_or_default();
     let earlier = u128::from_str_radix(&recorded, 16).ok().map(ClusterId);
-    if let Some(earlier) = earlier.filter(|it| *it != cluster && path("pages").exists()) {
+    if let Some(earlier) = earlier.filter(|earlier| *earlier != cluster && path("pages").exists()) {
         let kept = path(&format!("{earlier}.db"));
         fs::rename(path("pages"), &kept)?;
         tracing::warn!(

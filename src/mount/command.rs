@@ -120,7 +120,7 @@ async fn supervise(
 /// Waits for a lease under which the command can start. Returns `None` if the mount has failed.
 async fn fresh_lease(leases: &mut Leases) -> Option<Lease> {
     let is_fresh = |lease: Lease| lease.expires > Instant::now() + START_MARGIN;
-    let parts = leases.wait_for(|it| Lease::joint(it).is_some_and(is_fresh));
+    let parts = leases.wait_for(|parts| Lease::joint(parts).is_some_and(is_fresh));
     Lease::joint(&parts.await.ok()?)
 }
 

@@ -101,7 +101,7 @@ impl Commit {
             .transaction
             .lock()
             .as_mut()
-            .map(|it| it.commit(&files.cache));
+            .map(|transaction| transaction.commit(&files.cache));
         if let Some(Err(error)) = marked {
             // Readers do not need the commit mark, and the commit must not be reported as failed.
             files.warnings.warn(None, CacheError::Io(error));
@@ -118,7 +118,7 @@ impl Commit {
     pub(crate) fn reject(mut self, reason: &str) {
         self.submitted_at = None;
         self.in_doubt_since
-            .take_if(|it| it.elapsed() < VERDICT_TIME_MAX);
+            .take_if(|since| since.elapsed() < VERDICT_TIME_MAX);
         self.fail(&reason);
     }
 

@@ -121,11 +121,14 @@ impl Connection {
         let url: Uri = node.parse().map_err(http::Error::from)?;
         let (request, mut chunks) = mpsc::channel(1);
         let chunks = stream::poll_fn(move |context| chunks.poll_recv(context));
-        let body = StreamBody::new(chunks.map(|it| Ok::<_, Infallible>(Frame::data(it))));
+        let body = StreamBody::new(chunks.map(|chunk| Ok::<_, Infallible>(Frame::data(chunk))));
         let reclaim = if reclaims { "&reclaim" } else { "" };
         // Without a name, the credentials or the host name could select another database.
         let mut head = Request::post(format!("/d/{database}{PATH}?version={VERSION}{reclaim}"))
-            .header(HOST, url.authority().map_or("", |it| it.as_str()))
+            .header(
+                HOST,
+                url.authority().map_or("", |authority| authority.as_str()),
+            )
             .header(CONTENT_TYPE, "application/octet-stream")
             // A node that rejects the request must not wait for the end of its body.
             .header(EXPECT, "100-continue");
@@ -154,7 +157,7 @@ impl Connection {
         &mut self,
         outbox: &mut Outbox,
     ) -> Result<Option<LeaderMessage>, ConnectionError> {
-        let mut unsent = outbox.0.as_mut().filter(|it| !it.is_empty());
+        let mut unsent = outbox.0.as_mut().filter(|bytes| !bytes.is_empty());
         loop {
             tokio::task::consume_budget().await;
             if let Some(message) = self.decoder.leader_message()? {
@@ -194,7 +197,7 @@ async fn dial(url: &Uri, tls: &TlsConnector) -> Result<Box<dyn Socket>, Connecti
 
 async fn rejection(response: Response<Incoming>) -> ConnectionError {
     let location = response.headers().get(LOCATION);
-    let location = location.and_then(|it| Uri::try_from(it.as_bytes()).ok());
+    let location = location.and_then(|header| Uri::try_from(header.as_bytes()).ok());
     if let Some(leader) = location.as_ref().and_then(Uri::authority) {
         return ConnectionError::Redirected(leader.to_string());
     }

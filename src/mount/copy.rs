@@ -123,7 +123,7 @@ impl LocalCopy {
             return Ok(PageHash::default());
         };
         // Reads of programs depend on the page number in the frame's header too.
-        if matches!(location, Location::Frame(it) if cache.frame_header(it)?.page != page) {
+        if matches!(location, Location::Frame(frame) if cache.frame_header(frame)?.page != page) {
             return Err(CacheError::Corrupt(page));
         }
         cache.read(page, location, image)
@@ -147,7 +147,9 @@ impl LocalCopy {
             return Ok(hash);
         }
         // Millions of pages may be cut, too many to look up one by one between two heartbeats.
-        cache.for_each_main_hash(count.0..page_count.0, |it| hash = hash.without(it))?;
+        cache.for_each_main_hash(count.0..page_count.0, |page_hash| {
+            hash = hash.without(page_hash)
+        })?;
         for (page, frame) in self.last_frames(self.header.frame_max) {
             if page_count.contains(page) && !count.contains(page) {
                 hash = hash.with(cache.hash(page, Location::Main)?);
@@ -161,7 +163,7 @@ impl LocalCopy {
     fn last_frames(&self, last: u32) -> BTreeMap<PageNumber, u32> {
         let index = self.files.index.lock();
         let mut frames = BTreeMap::new();
-        frames.extend((self.backfilled + 1..=last).map(|it| (index.page_in(it), it)));
+        frames.extend((self.backfilled + 1..=last).map(|frame| (index.page_in(frame), frame)));
         frames
     }
 

@@ -128,10 +128,10 @@ impl Engine {
     }
 
     fn can_stop(&self) -> bool {
-        let needs_release = self.lease.as_ref().is_some_and(|it| it.needs_release);
+        let needs_release = self.lease.as_ref().is_some_and(|lease| lease.needs_release);
         let is_finished = !needs_release && self.writer.pid().is_none();
         self.stop_by
-            .is_some_and(|it| is_finished || it <= Instant::now())
+            .is_some_and(|deadline| is_finished || deadline <= Instant::now())
     }
 
     /// Returns when to call again at the latest.
@@ -154,7 +154,9 @@ impl Engine {
         if self.writer.pid().is_none() {
             self.follower.resume(copy, outbox);
         }
-        deadline.map_or(self.next_heartbeat, |it| it.min(self.next_heartbeat))
+        deadline.map_or(self.next_heartbeat, |deadline| {
+            deadline.min(self.next_heartbeat)
+        })
     }
 
     fn heartbeat(&mut self) {
@@ -197,7 +199,7 @@ impl Engine {
         // The mount has done the work, and a program must never write to the main file.
         self.checkpoints
             .drain(..)
-            .for_each(|it| it.error(Errno::EAGAIN));
+            .for_each(|reply| reply.error(Errno::EAGAIN));
         false
     }
 
@@ -268,7 +270,7 @@ impl Engine {
                 reply.ok();
             }
             Event::Corruption => self.follower.repair(),
-            Event::Overwritten(file) => self.copy.notify(|it| it.inval_inode(file, 0, 0)),
+            Event::Overwritten(file) => self.copy.notify(|kernel| kernel.inval_inode(file, 0, 0)),
             Event::Mounted => self.next_heartbeat = Instant::now(),
             Event::Unmounted => return Err(MountError::Unmounted),
             Event::Stop => {

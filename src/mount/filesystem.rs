@@ -43,14 +43,14 @@ impl DatabaseDirectory {
     fn entries(&self) -> impl Iterator<Item = (&MountedDatabase, INodeNo)> {
         self.databases
             .iter()
-            .flat_map(|it| FILES.map(|file| (it, file)))
+            .flat_map(|database| FILES.map(|file| (database, file)))
     }
 
     /// The database and the kind of a file. The first database serves the directory itself.
     fn find(&self, ino: INodeNo) -> (&MountedDatabase, INodeNo) {
         let found = self
             .entries()
-            .find(|(it, file)| it.files.inode(*file) == ino);
+            .find(|(database, file)| database.files.inode(*file) == ino);
         found.unwrap_or((&self.databases[0], INodeNo::ROOT))
     }
 
@@ -85,12 +85,16 @@ impl MountedDatabase {
         let cache = &self.files.cache;
         let stored = if ino == WAL { &cache.wal } else { &cache.main };
         let stored = stored.metadata().ok();
-        let time = stored.as_ref().and_then(|it| it.modified().ok());
+        let time = stored
+            .as_ref()
+            .and_then(|metadata| metadata.modified().ok());
         let time = time.unwrap_or(UNIX_EPOCH);
         let size = match ino {
             MAIN => cache.main_bytes(),
             // SQLite ignores an empty WAL.
-            WAL => stored.map_or(0, |it| it.len()).max(WAL_HEADER_BYTES as u64),
+            WAL => stored
+                .map_or(0, |metadata| metadata.len())
+                .max(WAL_HEADER_BYTES as u64),
             SHM => FILE_BYTES,
             _ => 0,
         };
@@ -149,7 +153,7 @@ impl MountedDatabase {
         let mut transaction = self.files.transaction.lock();
         let pid = request.pid();
         let open = transaction.as_mut().ok_or(WriteError::Unlocked);
-        match open.and_then(|it| it.write(&self.files.cache, offset, bytes)) {
+        match open.and_then(|transaction| transaction.write(&self.files.cache, offset, bytes)) {
             Ok(None) => reply.written(length(bytes)),
             // Sent under the lock, so that no later transaction can begin first.
             Ok(Some(changes)) => self.send(Event::Commit(CommitRequest {
@@ -192,9 +196,12 @@ impl MountedDatabase {
     fn restart_wal(&self, holder: LockHolder) -> bool {
         let mut transaction = self.files.transaction.lock();
         let mut locks = self.files.locks.lock();
-        let own = transaction.as_mut().filter(|it| it.holder == holder);
-        let Some(own) = own.filter(|it| it.may_restart() && locks.lock(holder, WAL_READERS, true))
-        else {
+        let own = transaction
+            .as_mut()
+            .filter(|transaction| transaction.holder == holder);
+        let Some(own) = own.filter(|transaction| {
+            transaction.may_restart() && locks.lock(holder, WAL_READERS, true)
+        }) else {
             return false;
         };
         own.restart();
@@ -203,12 +210,17 @@ impl MountedDatabase {
     }
 
     fn unlock_shm(&self, reply: ReplyEmpty, matches: impl Fn(LockHolder, u64) -> bool) {
-        let writer = self.files.transaction.lock().as_ref().map(|it| it.holder);
+        let writer = self
+            .files
+            .transaction
+            .lock()
+            .as_ref()
+            .map(|transaction| transaction.holder);
         let mut locks = self.files.locks.lock();
         locks.unlock(&matches);
         let was_awaited = !locks.has_readers() && std::mem::take(&mut locks.awaits_readers);
         drop(locks);
-        match writer.filter(|it| matches(*it, WRITE)) {
+        match writer.filter(|holder| matches(*holder, WRITE)) {
             Some(writer) => self.send(Event::End(writer, reply)),
             None if was_awaited => self.send(Event::ReadersLeft(reply)),
             None => reply.ok(),
@@ -226,7 +238,9 @@ impl Filesystem for DatabaseDirectory {
 
     fn lookup(&self, _: &Request, _: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let mut entries = self.entries();
-        let Some((database, ino)) = entries.find(|(it, file)| name == &*it.file_name(*file)) else {
+        let Some((database, ino)) =
+            entries.find(|(database, file)| name == &*database.file_name(*file))
+        else {
             return reply.error(Errno::ENOENT);
         };
         let (_, attributes) = database.attributes(ino);
@@ -266,7 +280,7 @@ impl Filesystem for DatabaseDirectory {
         }
         let (_, now) = database.attributes(ino);
         let wanted = [
-            (mode.map(|it| it & 0o777), now.perm.into()),
+            (mode.map(|mode| mode & 0o777), now.perm.into()),
             (user, now.uid),
             (group, now.gid),
         ];
@@ -274,7 +288,7 @@ impl Filesystem for DatabaseDirectory {
         if database.access.allows_others
             && wanted
                 .iter()
-                .any(|(new, old)| new.is_some_and(|it| it != *old))
+                .any(|(new, old)| new.is_some_and(|new| new != *old))
         {
             self.warnings.warn(Some(request.pid()), FIXED_ACCESS);
             return reply.error(Errno::EPERM);
@@ -348,14 +362,14 @@ impl Filesystem for DatabaseDirectory {
 
     /// Some programs do not start on a disk that seems full.
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        let Ok(it) = rustix::fs::fstatvfs(&self.databases[0].files.cache.main) else {
+        let Ok(disk) = rustix::fs::fstatvfs(&self.databases[0].files.cache.main) else {
             return reply.error(Errno::EIO);
         };
-        let block = u32::try_from(it.f_frsize).unwrap_or(u32::MAX);
+        let block = u32::try_from(disk.f_frsize).unwrap_or(u32::MAX);
         reply.statfs(
-            it.f_blocks,
-            it.f_bfree,
-            it.f_bavail,
+            disk.f_blocks,
+            disk.f_bfree,
+            disk.f_bavail,
             0,
             0,
             block,
@@ -423,10 +437,9 @@ impl Filesystem for DatabaseDirectory {
             SHM if flags.contains(WriteFlags::FUSE_WRITE_CACHE) => {
                 // Before a transaction has changed the memory, this can only be an older state.
                 let transaction = database.files.transaction.lock();
-                if transaction
-                    .as_ref()
-                    .is_some_and(|it| it.has_restarted || !it.pages.is_empty())
-                {
+                if transaction.as_ref().is_some_and(|transaction| {
+                    transaction.has_restarted || !transaction.pages.is_empty()
+                }) {
                     database
                         .files
                         .index
@@ -502,7 +515,9 @@ impl Filesystem for DatabaseDirectory {
         database.files.warnings.note_alive(owner);
         match (ino, kind) {
             (SHM, UNLOCK) => {
-                database.unlock_shm(reply, |it, byte| it.owner == owner && bytes.contains(&byte));
+                database.unlock_shm(reply, |holder, byte| {
+                    holder.owner == owner && bytes.contains(&byte)
+                });
             }
             (SHM, _) => database.lock_shm(
                 BeginRequest { holder, pid, reply },

@@ -180,12 +180,12 @@ fn apply(
     match update {
         Update::Compare { count, .. } => {
             snapshot.compare(count, copy)?;
-            let hashes = snapshot.compared.iter().map(|it| it.0).collect();
+            let hashes = snapshot.compared.iter().map(|hash| hash.0).collect();
             outbox.send(&MountMessage::Hashes(hashes));
         }
         Update::Pages(pages) => pages
             .into_iter()
-            .try_for_each(|it| snapshot.replace(it, copy))?,
+            .try_for_each(|page| snapshot.replace(page, copy))?,
         Update::Complete { index, hash } if hash == snapshot.hash.0 => {
             return snapshot.complete(index, copy).map(|()| Stream::Idle);
         }
@@ -268,7 +268,7 @@ impl Snapshot {
         copy: &mut LocalCopy,
     ) -> Result<(), CacheError> {
         let later = self.page_count.0.checked_sub(number);
-        let old = later.and_then(|it| self.compared.iter().nth_back(it as usize));
+        let old = later.and_then(|offset| self.compared.iter().nth_back(offset as usize));
         let known = PageNumber::new(number).zip(old.copied());
         let known = known.filter(|_| image.len() == copy.files.cache.page_size.len());
         let (page, old) = known.ok_or(CacheError::Mismatch)?;

@@ -28,9 +28,9 @@ impl Lease {
     pub(crate) fn joint(parts: &[LeasePart]) -> Option<Self> {
         let (first, others) = parts.split_first()?;
         others.iter().try_fold(first.usable?, |all, part| {
-            part.usable.map(|it| Self {
-                epoch: all.epoch.wrapping_add(it.epoch),
-                expires: all.expires.min(it.expires),
+            part.usable.map(|lease| Self {
+                epoch: all.epoch.wrapping_add(lease.epoch),
+                expires: all.expires.min(lease.expires),
             })
         })
     }
@@ -48,7 +48,8 @@ pub(crate) struct LeasePart {
 
 impl LeasePart {
     fn is_held(&self) -> bool {
-        self.usable.is_some_and(|it| it.expires > Instant::now())
+        self.usable
+            .is_some_and(|lease| lease.expires > Instant::now())
     }
 
     fn is_attainable(&self) -> bool {
@@ -111,7 +112,7 @@ impl LeaseClaim {
     pub(crate) fn right(&self) -> WriteRight {
         let parts = self.parts.borrow();
         let usable = Lease::joint(&parts).and(parts[self.position].usable);
-        usable.map_or(WriteRight::Standby, |it| WriteRight::Leased(it.epoch))
+        usable.map_or(WriteRight::Standby, |lease| WriteRight::Leased(lease.epoch))
     }
 
     /// Renews the lease, or asks for it if the copy `is_warm`. A new holder that cannot catch up
@@ -119,7 +120,8 @@ impl LeaseClaim {
     pub(crate) fn renew(&mut self, is_warm: bool, outbox: &mut Outbox) {
         if is_warm {
             let now = Some(Instant::now());
-            self.parts.send_modify(|it| it[self.position].warm_at = now);
+            self.parts
+                .send_modify(|parts| parts[self.position].warm_at = now);
         }
         self.is_blocked = !may_claim(&self.parts.borrow(), self.position);
         self.is_releasing |= self.is_blocked && self.needs_release;
@@ -140,7 +142,7 @@ impl LeaseClaim {
     pub(crate) async fn unblocked(&mut self) -> Option<()> {
         let mut parts = self.is_blocked.then(|| self.parts.subscribe())?;
         parts
-            .wait_for(|it| may_claim(it, self.position))
+            .wait_for(|parts| may_claim(parts, self.position))
             .await
             .ok()?;
         self.is_blocked = false;
@@ -158,8 +160,12 @@ impl LeaseClaim {
         // The leader may have repeated `Released` since the request.
         self.needs_release = true;
         let expires = self.origin.checked_add(until).unwrap_or(self.origin);
-        let continues = |it: &(Lease, _)| it.0.epoch == epoch && it.0.expires > Instant::now();
-        let index = self.granted.filter(continues).map_or(index, |it| it.1);
+        let continues =
+            |grant: &(Lease, _)| grant.0.epoch == epoch && grant.0.expires > Instant::now();
+        let index = self
+            .granted
+            .filter(continues)
+            .map_or(index, |grant| grant.1);
         self.granted = Some((Lease { epoch, expires }, index));
         self.reason.clear();
     }
@@ -173,9 +179,12 @@ impl LeaseClaim {
 
     /// Updates this database's part. `index` is that of the copy.
     pub(crate) fn publish(&self, index: u64) {
-        let lease = self.granted.filter(|it| it.1 <= index).map(|it| it.0);
-        self.parts.send_if_modified(|it| {
-            std::mem::replace(&mut it[self.position].usable, lease) != lease
+        let lease = self
+            .granted
+            .filter(|grant| grant.1 <= index)
+            .map(|grant| grant.0);
+        self.parts.send_if_modified(|parts| {
+            std::mem::replace(&mut parts[self.position].usable, lease) != lease
         });
     }
 }

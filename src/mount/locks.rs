@@ -62,16 +62,16 @@ impl LockTable {
         bytes: RangeInclusive<u64>,
         is_exclusive: bool,
     ) -> bool {
-        let is_own = |it: &Lock| it.holder.owner == holder.owner;
-        let mut present = self.locks.iter().filter(|it| bytes.contains(&it.byte));
-        if present.any(|it| !is_own(it) && (is_exclusive || it.is_exclusive)) {
+        let is_own = |lock: &Lock| lock.holder.owner == holder.owner;
+        let mut present = self.locks.iter().filter(|lock| bytes.contains(&lock.byte));
+        if present.any(|lock| !is_own(lock) && (is_exclusive || lock.is_exclusive)) {
             return false;
         }
         for byte in bytes {
             match self
                 .locks
                 .iter_mut()
-                .find(|it| is_own(it) && it.byte == byte)
+                .find(|lock| is_own(lock) && lock.byte == byte)
             {
                 Some(own) => own.is_exclusive = is_exclusive,
                 None => self.locks.push(Lock {
@@ -87,23 +87,32 @@ impl LockTable {
 
     /// Releases the locks whose holder and byte match.
     pub(crate) fn unlock(&mut self, matches: impl Fn(LockHolder, u64) -> bool) {
-        self.locks.retain(|it| !matches(it.holder, it.byte));
+        self.locks.retain(|lock| !matches(lock.holder, lock.byte));
     }
 
     /// Whether `owner` has a lock on any of these bytes.
     pub(crate) fn holds(&self, owner: u64, bytes: &RangeInclusive<u64>) -> bool {
         let mut locks = self.locks.iter();
-        locks.any(|it| it.holder.owner == owner && bytes.contains(&it.byte))
+        locks.any(|lock| lock.holder.owner == owner && bytes.contains(&lock.byte))
     }
 
     pub(crate) fn has_readers(&self) -> bool {
-        self.locks.iter().any(|it| READERS.contains(&it.byte))
+        self.locks.iter().any(|lock| READERS.contains(&lock.byte))
     }
 
     /// The number of frames that can be copied to the main file without changing any snapshot.
     pub(crate) fn backfill_limit(&self) -> u32 {
-        let readers = self.locks.iter().filter(|it| READERS.contains(&it.byte));
-        let limits = readers.map(|it| if it.byte == MAIN_READER { 0 } else { it.frames });
+        let readers = self
+            .locks
+            .iter()
+            .filter(|lock| READERS.contains(&lock.byte));
+        let limits = readers.map(|lock| {
+            if lock.byte == MAIN_READER {
+                0
+            } else {
+                lock.frames
+            }
+        });
         limits.fold(self.published_frames, u32::min)
     }
 }

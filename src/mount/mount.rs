@@ -95,7 +95,7 @@ impl Mount {
         let watches = self
             .databases
             .iter()
-            .map(|it| Box::pin(watch_engine(&it.files)));
+            .map(|database| Box::pin(watch_engine(&database.files)));
         tokio::select! {
             error = first_failure(&mut self.ended) => error,
             (never, ..) = select_all(watches) => match never {},

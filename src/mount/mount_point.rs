@@ -88,7 +88,7 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
 fn has_files(path: &Path, config: &MountConfig) -> io::Result<bool> {
     let beside = |name| ["wal", "shm"].map(|end| path.join(format!("{name}.db-{end}")));
     let ignored = Vec::from_iter(config.databases.iter().flat_map(beside));
-    Ok(!fs::read_dir(path)?.all(|entry| entry.is_ok_and(|it| ignored.contains(&it.path()))))
+    Ok(!fs::read_dir(path)?.all(|entry| entry.is_ok_and(|entry| ignored.contains(&entry.path()))))
 }
 
 /// Detaches what a killed mount has left behind, so that a service can restart by itself.
@@ -96,9 +96,9 @@ fn clear(path: &Path) -> Result<(), MountError> {
     let kind = platform::mounted_type(path).unwrap_or_default();
     let is_ours = kind.strip_prefix("fuse.") == Some(SUBTYPE);
     // The kernel caches attributes, but not the opening of a directory.
-    let is_stale = fs::read_dir(path).is_err_and(|it| {
+    let is_stale = fs::read_dir(path).is_err_and(|error| {
         matches!(
-            it.kind(),
+            error.kind(),
             ErrorKind::NotConnected | ErrorKind::ConnectionAborted
         )
     });
@@ -118,7 +118,7 @@ fn default_cache(mount_point: &Path) -> Option<PathBuf> {
     let variable = |name| {
         std::env::var_os(name)
             .map(PathBuf::from)
-            .filter(|it| it.is_absolute())
+            .filter(|path| path.is_absolute())
     };
     let user = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")));
     let parent = variable("CACHE_DIRECTORY").or_else(|| Some(user?.join(SUBTYPE)))?;

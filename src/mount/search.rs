@@ -113,7 +113,9 @@ impl Nodes {
             attempts.push(attempt(node.clone(), delay));
             failures.insert(node, error);
             if started.elapsed() >= report_after {
-                let each = failures.iter().map(|(node, it)| format!("{node}: {it}"));
+                let each = failures
+                    .iter()
+                    .map(|(node, error)| format!("{node}: {error}"));
                 tracing::warn!("waiting for a leader: {}", Vec::from_iter(each).join("; "));
                 report_after = started.elapsed() + REPORT_INTERVAL;
             }
@@ -161,7 +163,7 @@ impl Nodes {
         else {
             return Err(ConnectionError::Unexpected);
         };
-        if self.cluster.is_some_and(|it| it != cluster) {
+        if self.cluster.is_some_and(|known| known != cluster) {
             return Err(match self.database.as_str() {
                 DEFAULT_DATABASE => ConnectionError::OtherCluster,
                 _ => ConnectionError::OtherDatabase,
@@ -170,7 +172,7 @@ impl Nodes {
         let page_size = PageSize::new(page_bytes).ok_or(ConnectionError::Unexpected)?;
         tracing::info!(node, "connected to the leader");
         let nodes = Self {
-            learned: voters.iter().map(|it| url_like(node, it)).collect(),
+            learned: voters.iter().map(|voter| url_like(node, voter)).collect(),
             cluster: Some(cluster),
             ..self.clone()
         };

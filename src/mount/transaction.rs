@@ -128,7 +128,9 @@ impl Transaction {
             return Ok(None);
         }
         let own = self.base_frames + 1..=self.last_frame() + 1;
-        let location = cache.frame_at(offset).filter(|it| own.contains(&it.0));
+        let location = cache
+            .frame_at(offset)
+            .filter(|location| own.contains(&location.0));
         let (frame, within) = location.ok_or(WriteError::Unexpected)?;
 
         match (self.phase, within, bytes.len()) {
@@ -174,7 +176,7 @@ impl Transaction {
         self.pages.push(header.page);
         (self.last_header, self.half) = (Some(header), Some((frame, Half::Header)));
         match previous {
-            Some((it, Half::Page(image))) if it == frame && self.is_page_first => {
+            Some((begun, Half::Page(image))) if begun == frame && self.is_page_first => {
                 self.write_page(cache, frame, &image)
             }
             // An SQLite that mixed the two orders would make the commit point ambiguous.
@@ -189,7 +191,7 @@ impl Transaction {
         frame: u32,
         image: &[u8],
     ) -> Result<Option<Changes>, WriteError> {
-        let is_complete = matches!(self.half.take(), Some((it, Half::Header)) if it == frame);
+        let is_complete = matches!(self.half.take(), Some((begun, Half::Header)) if begun == frame);
         self.is_page_first |= self.pages.is_empty();
         match self.pages.get((frame - self.base_frames - 1) as usize) {
             Some(page) => drop(cache.write(*page, Location::Frame(frame), image)?),
@@ -201,7 +203,7 @@ impl Transaction {
             self.half = Some((frame, Half::Page(image.to_vec())));
             return Ok(None);
         }
-        let commit = self.last_header.and_then(|it| it.commit);
+        let commit = self.last_header.and_then(|header| header.commit);
         Ok(commit.map(|page_count| self.close(page_count)))
     }
 
@@ -209,13 +211,17 @@ impl Transaction {
     pub(crate) fn commit(&mut self, cache: &Cache) -> io::Result<()> {
         self.phase = Phase::Committed;
         let header = self.last_header.as_ref();
-        header.map_or(Ok(()), |it| cache.set_frame_header(self.last_frame(), it))
+        header.map_or(Ok(()), |header| {
+            cache.set_frame_header(self.last_frame(), header)
+        })
     }
 
     fn close(&mut self, page_count: PageCount) -> Changes {
         self.phase = Phase::Closed;
         let frames = self.pages.iter().copied().zip(self.base_frames + 1..);
-        let mut frames: Vec<_> = frames.filter(|it| page_count.contains(it.0)).collect();
+        let mut frames: Vec<_> = frames
+            .filter(|frame| page_count.contains(frame.0))
+            .collect();
         frames.sort_unstable_by_key(|(page, frame)| (*page, std::cmp::Reverse(*frame)));
         frames.dedup_by_key(|(page, _)| *page);
         Changes { frames, page_count }

@@ -52,19 +52,20 @@ impl WalIndex {
         }
         let regions =
             region_of_frame(*frames.start()).region..=region_of_frame(*frames.end()).region;
-        let lookup =
-            |it| index::lookup(&self.regions[it as usize], it, page, *frames.end()).ok()?;
+        let lookup = |region| {
+            index::lookup(&self.regions[region as usize], region, page, *frames.end()).ok()?
+        };
         regions
             .rev()
             .find_map(lookup)
-            .filter(|it| frames.contains(it))
+            .filter(|frame| frames.contains(frame))
     }
 
     /// The page in a published frame.
     pub(crate) fn page_in(&self, frame: u32) -> PageNumber {
         let location = region_of_frame(frame);
         let bytes = self.regions[location.region as usize][location.page_offset()..].first_chunk();
-        let page = bytes.and_then(|it| PageNumber::new(u32::from_le_bytes(*it)));
+        let page = bytes.and_then(|bytes| PageNumber::new(u32::from_le_bytes(*bytes)));
         page.expect("the frame has been added")
     }
 
@@ -104,7 +105,7 @@ impl WalIndex {
         let mut bytes = vec![0; length];
         copy_overlap((0, self.regions.as_flattened()), (offset, &mut bytes));
         let blocks = self.written_back.iter();
-        for (start, block) in blocks.flat_map(|it| it.range(offset..offset + length)) {
+        for (start, block) in blocks.flat_map(|blocks| blocks.range(offset..offset + length)) {
             copy_overlap((*start, block), (offset, &mut bytes));
         }
         bytes

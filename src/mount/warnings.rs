@@ -44,7 +44,7 @@ impl Warnings {
             return self.warn(Some(pid), EXCLUSIVE);
         }
         let mut denials = self.denials.lock();
-        denials.retain(|it| !it.is_explained());
+        denials.retain(|denial| !denial.is_explained());
         if denials.len() < RECENT_MAX {
             denials.push(Denial {
                 owner,
@@ -58,7 +58,12 @@ impl Warnings {
 
     /// The kernel does not say which process has closed the WAL.
     pub(crate) fn note_wal_closed(&self) {
-        if let Some(denial) = self.denials.lock().iter_mut().rfind(|it| !it.is_wal_closed) {
+        if let Some(denial) = self
+            .denials
+            .lock()
+            .iter_mut()
+            .rfind(|denial| !denial.is_wal_closed)
+        {
             denial.is_wal_closed = true;
         }
     }
@@ -73,8 +78,11 @@ impl Warnings {
     /// Logs the denials of at least this age that were not part of closing a connection.
     pub(crate) fn report_denials(&self, age: Duration) {
         let mut denials = self.denials.lock();
-        let old = denials.extract_if(.., |it| it.at.elapsed() >= age);
-        let pid = old.filter(|it| !it.is_explained()).last().map(|it| it.pid);
+        let old = denials.extract_if(.., |denial| denial.at.elapsed() >= age);
+        let pid = old
+            .filter(|denial| !denial.is_explained())
+            .last()
+            .map(|denial| denial.pid);
         drop(denials);
         if pid.is_some() {
             self.warn(pid, EXCLUSIVE);

@@ -58,7 +58,7 @@ struct Program {
 impl Writer {
     /// The thread of the open transaction.
     pub(crate) fn pid(&self) -> Option<u32> {
-        self.program.as_ref().map(|it| it.pid)
+        self.program.as_ref().map(|program| program.pid)
     }
 
     pub(crate) const fn is_committing(&self) -> bool {
@@ -67,7 +67,11 @@ impl Writer {
 
     /// Whether an open transaction needs the cluster's lock.
     pub(crate) fn reclaims(&self) -> bool {
-        self.is_committing() || self.program.as_ref().is_some_and(|it| it.reclaims)
+        self.is_committing()
+            || self
+                .program
+                .as_ref()
+                .is_some_and(|program| program.reclaims)
     }
 
     pub(crate) fn on_begin(&mut self, request: BeginRequest) {
@@ -107,7 +111,9 @@ impl Writer {
         }
         match event {
             LockEvent::Denied(reason) => {
-                self.waiter.iter_mut().for_each(|it| it.is_denied = true);
+                self.waiter
+                    .iter_mut()
+                    .for_each(|waiter| waiter.is_denied = true);
                 self.abandon(reason);
             }
             LockEvent::Revoked(reason) => {
@@ -117,7 +123,9 @@ impl Writer {
             LockEvent::Granted(_) => return self.stalled_since = None,
             LockEvent::Queued | LockEvent::Recalled => return,
         }
-        self.program.iter_mut().for_each(|it| it.reclaims = false);
+        self.program
+            .iter_mut()
+            .for_each(|program| program.reclaims = false);
     }
 
     /// Takes the index of the commit, or the reason for its rejection.
@@ -145,7 +153,7 @@ impl Writer {
     pub(crate) fn is_overdue(&self) -> bool {
         self.commit
             .as_ref()
-            .is_some_and(|it| it.deadline <= Instant::now())
+            .is_some_and(|commit| commit.deadline <= Instant::now())
     }
 
     /// Fails the COMMIT, if there is one.
@@ -165,7 +173,7 @@ impl Writer {
         let mut transaction = copy.files.transaction.lock();
         let is_busy = transaction
             .as_mut()
-            .map(|it| std::mem::take(&mut it.is_busy));
+            .map(|transaction| std::mem::take(&mut transaction.is_busy));
         match times {
             _ if is_busy == Some(true) => Activity::Busy,
             Some((before, now)) if now >= before + BUSY_CPU_TIME => Activity::Computing,
@@ -192,7 +200,7 @@ impl Writer {
             self.abandon(&error);
             self.lock.release(outbox);
         }
-        if let Some(program) = self.program.take_if(|it| !it.unlocks.is_empty()) {
+        if let Some(program) = self.program.take_if(|program| !program.unlocks.is_empty()) {
             let has_written = copy.end_transaction(program.committed);
             self.lock.on_used(program.may_be_stale && !has_written);
             program.unlocks.into_iter().for_each(ReplyEmpty::ok);
@@ -219,7 +227,7 @@ impl Writer {
         let BeginRequest { holder, pid, .. } = waiter.request;
         let may_write = !waiter.is_denied && right != WriteRight::Standby;
         let is_latest =
-            matches!(&self.lock, ClusterLock::Held(it) if it.index <= copy.version.index);
+            matches!(&self.lock, ClusterLock::Held(grant) if grant.index <= copy.version.index);
         if follower.is_idle() && (is_latest || !may_write) {
             copy.begin_transaction(holder, pid);
             self.program = Some(Program {
@@ -236,7 +244,7 @@ impl Writer {
             waiter.request.reply.ok();
             return None;
         }
-        let yields = self.yield_until.is_some_and(|it| Instant::now() < it);
+        let yields = self.yield_until.is_some_and(|until| Instant::now() < until);
         if may_write && follower.keeps_up() && !yields && self.lock.request(false, outbox) {
             self.stalled_since = None;
         }

@@ -162,7 +162,10 @@ impl Task {
             superseded: Vec::new(),
             name: self.options.cluster_name.clone(),
         };
-        let decision = match stored.as_ref().map(|it| label.decide(it, started_empty)) {
+        let decision = match stored
+            .as_ref()
+            .map(|stored| label.decide(stored, started_empty))
+        {
             // A restored volume whose log index has caught up still holds different data.
             Some(Decision::Replace) if self.had_conflict => Decision::TakeOver,
             decision => decision.unwrap_or(Decision::Replace),
@@ -225,7 +228,7 @@ impl Task {
         let watchdog = self.watchdog();
         let stored = self.backup_store.head(prefix)?;
         let previous = stored.as_ref().and_then(Label::of);
-        let is_same = |it: &Label| it.hash == label.hash && it.name == label.name;
+        let is_same = |stored: &Label| stored.hash == label.hash && stored.name == label.name;
         let is_stored = !takes_over && previous.as_ref().is_some_and(is_same);
         if self.last_hash.as_ref() == Some(&label.hash)
             && (is_stored || self.options.is_timestamped)

@@ -129,7 +129,9 @@ impl Operations for DatabaseOperations {
         &self,
         source: Option<DatabaseUuid>,
     ) -> BoxFuture<'_, Result<Option<serde_json::Value>, DatabaseError>> {
-        Box::pin(self.run(&self.limits.listings, move |it| it.windows(source)))
+        Box::pin(self.run(&self.limits.listings, move |archives| {
+            archives.windows(source)
+        }))
     }
 
     fn list(&self) -> BoxFuture<'_, Result<Vec<DatabaseUuid>, DatabaseError>> {
@@ -140,7 +142,7 @@ impl Operations for DatabaseOperations {
         &self,
         uuid: DatabaseUuid,
     ) -> BoxFuture<'_, Result<Option<DatabaseName>, DatabaseError>> {
-        Box::pin(self.run(&self.limits.small, move |it| it.label(uuid)))
+        Box::pin(self.run(&self.limits.small, move |archives| archives.label(uuid)))
     }
 
     fn record_recovery(&self, uuid: DatabaseUuid, group: DatabaseId) -> BoxFuture<'_, ()> {
@@ -150,7 +152,7 @@ impl Operations for DatabaseOperations {
     }
 
     fn remove(&self, uuid: DatabaseUuid) -> BoxFuture<'_, Result<(), DatabaseError>> {
-        Box::pin(self.run(&self.limits.audits, move |it| it.remove(uuid)))
+        Box::pin(self.run(&self.limits.audits, move |archives| archives.remove(uuid)))
     }
 }
 

@@ -29,7 +29,9 @@ fn expand_with(text: &str, syntax: Syntax, mut lookup: impl FnMut(&str) -> Strin
     let mut rest = text;
     while let Some((before, after)) = rest.split_once('$') {
         expanded.push_str(before);
-        let braced = after.strip_prefix('{').and_then(|it| it.split_once('}'));
+        let braced = after
+            .strip_prefix('{')
+            .and_then(|rest| rest.split_once('}'));
         let (value, remainder) = match (braced, syntax) {
             (Some((name, remainder)), _) => (lookup(name), remainder),
             (None, Syntax::Braced) => ("$".to_owned(), after),

@@ -31,7 +31,9 @@ impl IdleBackoff {
     /// Whether the check must run now. It stays due until [`Self::finish`] is called.
     pub(crate) fn is_due(&mut self, database: &Database) -> bool {
         let applied = database.archiving().applied_state().ok();
-        self.commit = applied.and_then(|it| it.data).map(|it| it.index);
+        self.commit = applied
+            .and_then(|applied| applied.data)
+            .map(|commit| commit.index);
         self.last.is_none_or(|(at, commit)| {
             let is_idle = commit == self.commit;
             at.elapsed()
@@ -47,7 +49,7 @@ impl IdleBackoff {
     /// the effect of a remedy.
     pub(crate) fn finish(&mut self, is_healthy: bool) {
         let previous = self.last.replace((Instant::now(), self.commit));
-        self.interval = if is_healthy && previous.is_some_and(|(_, it)| it == self.commit) {
+        self.interval = if is_healthy && previous.is_some_and(|(_, commit)| commit == self.commit) {
             (self.interval * 2).min(self.idle_interval_max)
         } else {
             self.busy_interval

@@ -302,7 +302,10 @@ impl Frames {
             let bytes_max = self.transaction_bytes_max;
             return Err(self.reject(FullReason::TooLarge { bytes_max }));
         }
-        if self.deferral_bytes.is_some_and(|it| end - self.begin > it) {
+        if self
+            .deferral_bytes
+            .is_some_and(|bytes| end - self.begin > bytes)
+        {
             return Err(self.reject(FullReason::Deferred));
         }
         self.track_write(bytes, offset)?;

@@ -547,7 +547,7 @@ impl Database {
     /// As for [`close`](Self::close).
     pub fn close_and_remove_wal(self) -> Result<(), Error> {
         let lock = self.close_files()?;
-        let is_closed = CheckpointRecord::load(lock.dir())?.is_some_and(|it| it.is_closed);
+        let is_closed = CheckpointRecord::load(lock.dir())?.is_some_and(|record| record.is_closed);
         if is_closed && lock.try_reacquire() {
             lock.remove_wal()?;
         }

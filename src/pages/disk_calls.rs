@@ -201,7 +201,7 @@ pub fn disk_sync<T>(target: DiskTarget, bytes: u64, sync: impl FnOnce() -> T) ->
 }
 
 fn with_slot<T>(work: impl FnOnce(&Slot) -> T) -> Option<T> {
-    let done = ATTACHED.try_with(|it| it.borrow().as_ref().map(|(_, slot)| work(slot)));
+    let done = ATTACHED.try_with(|attached| attached.borrow().as_ref().map(|(_, slot)| work(slot)));
     done.ok().flatten()
 }
 

@@ -298,19 +298,24 @@ impl<const ACCOUNTS: usize> Heap<ACCOUNTS> {
         let rank = |account: &Account| account.rank(bytes * u64::from(std::ptr::eq(account, own)));
         let is_small = |account: &Account| rank(account) <= level / 2;
         let opened = &self.accounts[..=self.last_opened.load(Relaxed) as usize];
-        let running = || opened.iter().filter(|it| it.is_running.load(Relaxed));
-        let evicted = running().filter(|it| it.is_evicted.load(Relaxed));
-        let releasing: u64 = evicted.map(|it| it.bytes.load(Relaxed)).sum();
+        let running = || {
+            opened
+                .iter()
+                .filter(|account| account.is_running.load(Relaxed))
+        };
+        let evicted = running().filter(|account| account.is_evicted.load(Relaxed));
+        let releasing: u64 = evicted.map(|account| account.bytes.load(Relaxed)).sum();
         let ceiling = match (is_small(own), own.is_writer.load(Relaxed)) {
             (false, _) => 12 * level,
             (true, false) => 14 * level,
             (true, true) => 16 * level,
         };
-        let candidates = running().filter(|it| !it.is_evicted.load(Relaxed) && !is_small(it));
+        let candidates =
+            running().filter(|account| !account.is_evicted.load(Relaxed) && !is_small(account));
         let victim = if total > ceiling {
             Some(own)
         } else if total.saturating_sub(releasing) > 10 * level {
-            candidates.max_by_key(|it| rank(it))
+            candidates.max_by_key(|account| rank(account))
         } else {
             None
         };

@@ -162,7 +162,7 @@ unsafe extern "C" fn write(
             unsafe { (content(file), slice::from_raw_parts(bytes.cast(), length)) };
         match content
             .writable()
-            .and_then(|it| it.write_at(buffer, offset))
+            .and_then(|file| file.write_at(buffer, offset))
         {
             Ok(()) => sqlite::SQLITE_OK,
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
@@ -178,7 +178,7 @@ unsafe extern "C" fn truncate(file: *mut sqlite::sqlite3_file, size: i64) -> c_i
     catch_callback_panic(sqlite::SQLITE_IOERR_TRUNCATE, || {
         // SAFETY: SQLite passes an open file.
         let content = unsafe { content(file) }.writable();
-        match content.and_then(|it| it.truncate(u64::try_from(size).unwrap_or(0))) {
+        match content.and_then(|file| file.truncate(u64::try_from(size).unwrap_or(0))) {
             Ok(()) => sqlite::SQLITE_OK,
             Err(_) => sqlite::SQLITE_IOERR_TRUNCATE,
         }

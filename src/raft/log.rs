@@ -327,7 +327,11 @@ impl Log {
 
     /// Returns the used bytes of the last segment.
     pub fn unsealed_bytes(&self) -> u64 {
-        self.shared.segments.lock().back().map_or(0, |it| it.end)
+        self.shared
+            .segments
+            .lock()
+            .back()
+            .map_or(0, |segment| segment.end)
     }
 
     /// Waits until all earlier submissions are durable.

@@ -155,7 +155,9 @@ impl Slot {
     #[must_use]
     pub fn applied_index(&self) -> u64 {
         let replica = self.cell.get();
-        replica.map_or(0, |it| it.cluster.applied_state.positions().index())
+        replica.map_or(0, |replica| {
+            replica.cluster.applied_state.positions().index()
+        })
     }
 
     /// Looks for calls to the disk that do not return. Call this once per
@@ -234,7 +236,11 @@ impl DirectoryLock {
     /// Waits until Raft's tasks and the last requests have let go of the log, and unlocks the
     /// directory. The database can then be opened again.
     pub async fn release(self) {
-        while self.0.as_ref().is_some_and(|it| Arc::strong_count(it) > 1) {
+        while self
+            .0
+            .as_ref()
+            .is_some_and(|files| Arc::strong_count(files) > 1)
+        {
             tokio::time::sleep(RELEASE_INTERVAL).await;
         }
     }

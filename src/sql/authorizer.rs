@@ -303,8 +303,9 @@ impl Guard {
     pub(crate) fn interrupts(&self) -> bool {
         let mode = self.mode();
         if mode == Mode::Server {
-            let is_over =
-                |it: &mut SchemaTimer| it.has_expired() || self.shutdown.load(Ordering::Relaxed);
+            let is_over = |timer: &mut SchemaTimer| {
+                timer.has_expired() || self.shutdown.load(Ordering::Relaxed)
+            };
             return self.schema_timer.lock().as_mut().is_some_and(is_over);
         }
         let clock = *self.clock.lock();

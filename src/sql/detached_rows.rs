@@ -76,10 +76,11 @@ impl DetachedRows {
     /// The spill file cannot be read.
     pub fn read(&self, mut offset: u64, bytes_max: usize) -> io::Result<Vec<u8>> {
         let mut piece = Vec::new();
-        for extent in &self.0[self.0.partition_point(|it| it.end <= offset)..] {
+        for extent in &self.0[self.0.partition_point(|extent| extent.end <= offset)..] {
             let start = piece.len();
             let left = extent.end - offset;
-            let length = usize::try_from(left).map_or(bytes_max, |it| it.min(bytes_max - start));
+            let length =
+                usize::try_from(left).map_or(bytes_max, |left| left.min(bytes_max - start));
             piece.resize(start + length, 0);
             let file_offset = extent.file_end - left;
             extent.file.read_at(&mut piece[start..], file_offset)?;
@@ -126,7 +127,11 @@ impl RowsLayout {
             let blocks = SpilledBlocks {
                 file: Arc::clone(file),
                 start,
-                block_bytes: layout.block_bytes.iter().map(|it| *it as usize).collect(),
+                block_bytes: layout
+                    .block_bytes
+                    .iter()
+                    .map(|bytes| *bytes as usize)
+                    .collect(),
                 overhead_bytes: layout.overhead_bytes,
             };
             start += layout.bytes();
@@ -140,16 +145,21 @@ impl RowsLayout {
     /// Replaces the results whose rows cannot be attached with an error that gives `reason`.
     /// Returns `false` unless `reply` is that of a session.
     pub fn fail(&self, reply: &mut Reply, reason: &str) -> bool {
-        let last = reply.outcomes.last_mut().map(|it| &mut it.result);
+        let last = reply.outcomes.last_mut().map(|outcome| &mut outcome.result);
         let Some(StatementResult::Steps(progress)) = last else {
             return false;
         };
-        let outcomes = progress.results.iter_mut().map(|it| &mut it.outcome);
-        let is_executed = |it: &&mut StepOutcome| matches!(it, StepOutcome::Executed(_));
+        let outcomes = progress
+            .results
+            .iter_mut()
+            .map(|result| &mut result.outcome);
+        let is_executed = |outcome: &&mut StepOutcome| matches!(outcome, StepOutcome::Executed(_));
         let executed: Vec<_> = outcomes.filter(is_executed).collect();
         // Later steps have run as if these had succeeded.
-        let is_query = |it: &&mut StepOutcome| match it {
-            StepOutcome::Executed(it) => it.last_insert_id.is_none() && !it.columns.is_empty(),
+        let is_query = |outcome: &&mut StepOutcome| match outcome {
+            StepOutcome::Executed(outcome) => {
+                outcome.last_insert_id.is_none() && !outcome.columns.is_empty()
+            }
             _ => false,
         };
         let error = if executed.iter().all(is_query) {

@@ -165,7 +165,10 @@ fn uncommitted(
     // A table with a new name may have been renamed from any other.
     let is_same = |new: &str, old: &str| new == old || !old_tables.contains(new);
     let old = Orphans::find(&committed, |key| {
-        found.0.iter().any(|it| is_same(&it.key.child, &key.child))
+        found
+            .0
+            .iter()
+            .any(|reference| is_same(&reference.key.child, &key.child))
     })?;
     found.subtract(old, is_same);
     Ok(found)

@@ -103,7 +103,7 @@ pub fn missing_table<'a>(
     let objects = Object::all(&open_either(path, image, extensions)?)?;
     Ok(tables
         .iter()
-        .find(|name| !objects.iter().any(|it| it.belongs_to(name))))
+        .find(|name| !objects.iter().any(|object| object.belongs_to(name))))
 }
 
 /// Opens the source of an export.

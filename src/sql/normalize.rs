@@ -19,13 +19,13 @@ pub fn normalize(sql: &str) -> String {
 #[must_use]
 pub fn normalize_invalid(sql: &str) -> String {
     // A client that nests its JSON wrongly sends each parameter as a statement.
-    let is_verb = |word: &str| VERBS.split(' ').any(|it| it.eq_ignore_ascii_case(word));
+    let is_verb = |word: &str| VERBS.split(' ').any(|verb| verb.eq_ignore_ascii_case(word));
     if !matches!(Tokens::new(sql).next(), Some(Token::Word(word)) if is_verb(word)) {
         return "(not a statement)".to_owned();
     }
     let mut text = normalize(sql);
-    let is_plain = |it: char| it.is_alphanumeric() || " _.,*\"`".contains(it);
-    if let Some(end) = text.find(|it| !is_plain(it)) {
+    let is_plain = |character: char| character.is_alphanumeric() || " _.,*\"`".contains(character);
+    if let Some(end) = text.find(|character| !is_plain(character)) {
         text.truncate(end);
         text.push_str("...");
     }
@@ -142,7 +142,8 @@ impl<'a> Normalizer<'a> {
         let last = self.previous[1];
         self.is_in_pragma |= is_any(word, &["PRAGMA"]);
         if is_any(word, &["INTO"]) {
-            self.is_in_insert_target = !self.previous.iter().any(|it| is_any(it, &["VACUUM"]));
+            self.is_in_insert_target =
+                !self.previous.iter().any(|token| is_any(token, &["VACUUM"]));
         } else if is_any(word, &["DEFAULT", "SELECT", "VALUES", "WITH"]) {
             self.is_in_insert_target = false;
         }
@@ -209,7 +210,10 @@ impl<'a> Normalizer<'a> {
     }
 
     fn is_at_subquery(&self) -> bool {
-        let first = self.tokens.clone().find(|it| *it != Token::Symbol(b'('));
+        let first = self
+            .tokens
+            .clone()
+            .find(|token| *token != Token::Symbol(b'('));
         matches!(first, Some(Token::Word(word)) if is_any(word, &["SELECT", "WITH"]))
     }
 
@@ -217,7 +221,11 @@ impl<'a> Normalizer<'a> {
         self.is_in_insert_target = false;
         self.depth = self.depth.saturating_sub(1);
         let mut part = ")";
-        if self.values_depth.take_if(|it| *it == self.depth).is_some() {
+        if self
+            .values_depth
+            .take_if(|depth| *depth == self.depth)
+            .is_some()
+        {
             let mut ahead = self.tokens.clone();
             while ahead.skip_symbol(b',') && ahead.skip_symbol(b'(') {
                 ahead.skip_group();

@@ -127,13 +127,15 @@ impl PackedRows {
     /// Whether [`Self::take_block`] needs no disk access.
     #[must_use]
     pub fn is_in_memory(&self) -> bool {
-        self.spilled.iter().all(|it| it.file.is_in_memory())
+        self.spilled
+            .iter()
+            .all(|spilled| spilled.file.is_in_memory())
     }
 
     /// The memory that reading the rows takes: the size of the largest block.
     #[must_use]
     pub fn block_bytes_max(&self) -> usize {
-        let spilled = self.spilled.iter().flat_map(|it| &it.block_bytes);
+        let spilled = self.spilled.iter().flat_map(|spilled| &spilled.block_bytes);
         spilled.copied().max().unwrap_or(self.inline.len())
     }
 

@@ -131,7 +131,9 @@ pub(crate) fn is_on(value: &str) -> bool {
     let (digits, radix) = value
         .strip_prefix("0x")
         .map_or((&*value, 10), |hex| (hex, 16));
-    let digits = digits.split(|it: char| !it.is_digit(radix)).next();
+    let digits = digits
+        .split(|character: char| !character.is_digit(radix))
+        .next();
     match i32::from_str_radix(digits.unwrap_or_default(), radix) {
         Ok(number) => number & 0xff != 0,
         Err(_) => ["on", "yes", "true"].contains(&value.as_str()),

@@ -141,25 +141,27 @@ impl Program {
     /// Whether the program may create, alter or drop an object.
     #[must_use]
     pub fn may_change_schema(&self) -> bool {
-        let mut tokens = self.statements().flat_map(|it| Tokens::new(&it.sql));
+        let mut tokens = self
+            .statements()
+            .flat_map(|statement| Tokens::new(&statement.sql));
         tokens.any(|token| {
             ["ALTER", "CREATE", "DROP"]
                 .iter()
-                .any(|it| token.is_word(it))
+                .any(|word| token.is_word(word))
         })
     }
 
     /// Whether the first keyword of a statement shows that it writes. Other statements may too.
     #[must_use]
     pub fn has_write_keyword(&self) -> bool {
-        self.steps.iter().any(|it| it.keyword().is_write())
+        self.steps.iter().any(|step| step.keyword().is_write())
     }
 
     /// Whether the program contains an assignment to `PRAGMA foreign_keys`.
     #[must_use]
     pub fn sets_foreign_keys(&self) -> bool {
         self.statements()
-            .any(|it| tokens::sets_foreign_keys(&it.sql))
+            .any(|statement| tokens::sets_foreign_keys(&statement.sql))
     }
 
     /// Whether the program needs a batch of its own, because it contains a VACUUM, which cannot run
@@ -167,7 +169,9 @@ impl Program {
     #[must_use]
     pub fn runs_alone(&self) -> bool {
         !(self.transaction || self.is_session || self.kind == RequestKind::Query)
-            && self.statements().any(|it| tokens::has_vacuum(&it.sql))
+            && self
+                .statements()
+                .any(|statement| tokens::has_vacuum(&statement.sql))
     }
 
     /// Chooses the connection for the first step, whose condition must hold. `stop` is the reason
@@ -195,7 +199,7 @@ impl Program {
     #[must_use]
     pub fn may_commit(&self) -> bool {
         let mut boundaries = self.steps.iter().filter_map(Step::boundary);
-        boundaries.any(|it| matches!(it, Boundary::Commit | Boundary::Release))
+        boundaries.any(|boundary| matches!(boundary, Boundary::Commit | Boundary::Release))
     }
 
     /// Whether every step is a query or a ROLLBACK, and so can safely run twice.
@@ -208,7 +212,7 @@ impl Program {
     /// Removes the steps that `results` complete.
     pub fn advance(&mut self, results: &[StepResult]) {
         let before = self.statuses.len();
-        let statuses = results.iter().filter_map(|it| it.outcome.status());
+        let statuses = results.iter().filter_map(|result| result.outcome.status());
         self.statuses.extend(statuses.take(self.steps.len()));
         self.steps.drain(..self.statuses.len() - before);
         if let (Some(last), Paging::On | Paging::Resume) = (results.last(), self.paging) {

@@ -100,9 +100,9 @@ impl Reader {
             return Ok(Some(Reply::failed(failure)));
         }
         let must_rerun = match reply.progress() {
-            Some(it) => {
-                it.stop == Stop::Interrupted
-                    && it.results.is_empty()
+            Some(progress) => {
+                progress.stop == Stop::Interrupted
+                    && progress.results.is_empty()
                     && !cancel_token.is_cancelled()
             }
             None => was_preempted && !program.is_session,

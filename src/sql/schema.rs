@@ -81,7 +81,10 @@ pub(crate) fn shadow_tables(
         let owner = text_of(row, 0);
         let sql = text_of(row, 1);
         let names = match suffixes(&sql) {
-            Some(suffixes) => suffixes.iter().map(|it| format!("{owner}_{it}")).collect(),
+            Some(suffixes) => suffixes
+                .iter()
+                .map(|suffix| format!("{owner}_{suffix}"))
+                .collect(),
             None => marked_by_module(connection, schema, &owner)?,
         };
         for name in names {

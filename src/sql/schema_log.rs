@@ -95,7 +95,9 @@ fn summarize<'s>(tokens: impl Iterator<Item = Token<'s>>) -> String {
     let mut has_target = false;
     for token in tokens {
         let is_end = matches!(token, Token::Symbol(b';' | b'('))
-            || ["AS", "DEFAULT", "WHEN"].iter().any(|it| token.is_word(it))
+            || ["AS", "DEFAULT", "WHEN"]
+                .iter()
+                .any(|word| token.is_word(word))
             || (has_target && token.is_word("BEGIN"));
         if is_end || summary.len() >= SUMMARY_BYTES_MAX {
             break;

@@ -98,7 +98,7 @@ impl Script {
                 }
                 continue;
             }
-            if keyword == Keyword::Vacuum && !Tokens::new(&sql).any(|it| it.is_word("INTO")) {
+            if keyword == Keyword::Vacuum && !Tokens::new(&sql).any(|token| token.is_word("INTO")) {
                 summary.notices = vec![VACUUM_SKIPPED.to_owned()];
                 continue;
             }

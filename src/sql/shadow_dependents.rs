@@ -21,7 +21,7 @@ pub(crate) fn check(connection: &Connection, schema: &str) -> Result<(), Failure
 pub(crate) fn check_after(connection: &Connection, schema: &str, sql: &str) -> Result<(), Failure> {
     let is_create = Tokens::new(sql)
         .next()
-        .is_some_and(|it| it.is_word("CREATE"));
+        .is_some_and(|token| token.is_word("CREATE"));
     if is_create && keyword(sql) == Keyword::Define {
         return check_objects(connection, schema, "ORDER BY rowid DESC LIMIT 1");
     }
@@ -42,7 +42,7 @@ fn check_objects(connection: &Connection, schema: &str, limit: &str) -> Result<(
         let [kind, name, table, sql] = [0, 1, 2, 3].map(|column| text_of(row, column));
         let is_unique = Tokens::new(&sql)
             .nth(1)
-            .is_some_and(|it| it.is_word("UNIQUE"));
+            .is_some_and(|token| token.is_word("UNIQUE"));
         let suits_content = kind != "trigger" && !is_unique;
         let targets = if kind == "table" {
             parents(&sql)

@@ -50,7 +50,9 @@ pub(crate) fn suffixes(definition: &str) -> Option<Vec<&'static str>> {
         "fts5" => {
             let value = |name| option(&arguments, |key| fts5_option(key) == Some(name));
             let stores_unindexed = value("contentless_unindexed") == Some("1")
-                && arguments.iter().any(|it| is_unindexed_column(it));
+                && arguments
+                    .iter()
+                    .any(|argument| is_unindexed_column(argument));
             let has_content = value("content").is_none() || stores_unindexed;
             let has_sizes = value("columnsize") != Some("0");
             (vec!["data", "idx", "config"], has_content, has_sizes)

@@ -51,7 +51,9 @@ impl Splitter {
                 format!("a statement is longer than {mib} MiB; load a SQLite file instead");
             return Err(io::Error::new(ErrorKind::InvalidData, message));
         }
-        let text = String::from_utf8(text).ok().filter(|it| !it.contains('\0'));
+        let text = String::from_utf8(text)
+            .ok()
+            .filter(|text| !text.contains('\0'));
         let message = "the input is neither a SQLite file nor SQL in UTF-8";
         text.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, message))
     }

@@ -52,7 +52,9 @@ impl StatementCache {
     /// Removes a statement from the cache for execution.
     pub(crate) fn take(&mut self, sql: &str) -> Option<(String, Entry)> {
         let mut found = self.younger.remove_entry(sql);
-        self.younger_bytes -= found.as_mut().map_or(0, |(_, it)| it.1.memory_bytes());
+        self.younger_bytes -= found
+            .as_mut()
+            .map_or(0, |(_, entry)| entry.1.memory_bytes());
         found.or_else(|| self.older.remove_entry(sql))
     }
 

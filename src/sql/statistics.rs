@@ -131,7 +131,7 @@ impl StatisticsBudget {
             return;
         }
         let mut by_size: Vec<_> = all.iter().collect();
-        by_size.sort_by_cached_key(|it| it.table.lock().bytes);
+        by_size.sort_by_cached_key(|statistics| statistics.table.lock().bytes);
         let mut left = self.bytes_max / 4 * 3;
         for (done, statistics) in by_size.into_iter().enumerate() {
             statistics.change(|table| {
@@ -192,7 +192,9 @@ impl Statistics {
         self.change(|table| {
             let bytes_max = table.bytes.saturating_add(free).min(TABLE_BYTES_MAX);
             for sample in samples {
-                table.update(sample.shape.id, &sample.shape.sql, |it| it.record(sample));
+                table.update(sample.shape.id, &sample.shape.sql, |totals| {
+                    totals.record(sample)
+                });
                 if table.bytes > bytes_max {
                     // Evicting many at once spreads the cost of sorting.
                     table.shrink(bytes_max / 8 * 7);
@@ -248,7 +250,7 @@ impl Table {
         }
         let listed = self.entries.iter().filter(|(id, _)| **id != OTHERS_ID);
         let mut costs: Vec<_> = listed
-            .map(|(id, it)| (it.total_ns.max(it.lock_ns), *id))
+            .map(|(id, totals)| (totals.total_ns.max(totals.lock_ns), *id))
             .collect();
         costs.sort_unstable();
         for (_, id) in costs {
@@ -256,7 +258,9 @@ impl Table {
                 && let Some(evicted) = self.entries.remove(&id)
             {
                 self.bytes -= evicted.bytes();
-                self.update(OTHERS_ID, "(other statements)", |it| it.merge(&evicted));
+                self.update(OTHERS_ID, "(other statements)", |totals| {
+                    totals.merge(&evicted)
+                });
             }
         }
     }

@@ -62,7 +62,7 @@ impl Tables {
         let source = source.map_err(|error| Failure::new(ffi::SQLITE_IOERR, error.to_string()))?;
         let mut target = Target { connection, limits };
         let mut existing = Object::all(connection)?;
-        existing.retain(|it| it.is_user_table() && self.includes(it));
+        existing.retain(|object| object.is_user_table() && self.includes(object));
         if let Some(table) = existing.first().filter(|_| !self.may_replace) {
             let name = table.display_name();
             let message =

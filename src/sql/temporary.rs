@@ -111,7 +111,9 @@ pub(crate) fn check_discard(
     // A step before the first use may destroy the data of which the object has the only copy.
     let names = "SELECT lower(tbl_name) FROM temp.sqlite_schema";
     let names: HashSet<String> = strings(connection, names, &[])?.into_iter().collect();
-    let mut tokens = later.iter().flat_map(|it| Tokens::new(&it.statement.sql));
+    let mut tokens = later
+        .iter()
+        .flat_map(|step| Tokens::new(&step.statement.sql));
     Ok(tokens.find_map(|token| match token {
         Token::Word(word) | Token::Quoted(word) if names.contains(&word.to_ascii_lowercase()) => {
             Some(Loss::Needed(word.chars().take(64).collect()))

@@ -62,10 +62,13 @@ pub enum RequestKind {
 impl Statement {
     /// Returns the approximate memory use of the statement in bytes.
     pub(crate) fn weight(&self) -> usize {
-        let parameters = self.parameters.iter().map(|it| match &it.value {
-            Value::Blob(bytes) | Value::Text(bytes) => 64 + bytes.len(),
-            _ => 64,
-        });
+        let parameters = self
+            .parameters
+            .iter()
+            .map(|parameter| match &parameter.value {
+                Value::Blob(bytes) | Value::Text(bytes) => 64 + bytes.len(),
+                _ => 64,
+            });
         128 + self.sql.len() + parameters.sum::<usize>()
     }
 }
@@ -151,12 +154,18 @@ impl Reply {
 
     /// Returns the error of the whole request, if any, and then those of its statements.
     pub fn errors(&self) -> impl Iterator<Item = &StepError> {
-        let statements = self.outcomes.iter().filter_map(|it| match &it.result {
-            StatementResult::Failed(error) => Some(error),
-            _ => None,
-        });
-        let steps = self.progress().into_iter().flat_map(|it| &it.results);
-        let steps = steps.filter_map(|it| match &it.outcome {
+        let statements = self
+            .outcomes
+            .iter()
+            .filter_map(|outcome| match &outcome.result {
+                StatementResult::Failed(error) => Some(error),
+                _ => None,
+            });
+        let steps = self
+            .progress()
+            .into_iter()
+            .flat_map(|progress| &progress.results);
+        let steps = steps.filter_map(|step| match &step.outcome {
             StepOutcome::Failed(error) => Some(error),
             _ => None,
         });
@@ -181,10 +190,15 @@ impl Reply {
 
     /// Returns the notices (warnings) that a load produced.
     pub fn notices(&self) -> impl Iterator<Item = String> {
-        let rows = self.outcomes.iter().filter_map(|it| match &it.result {
-            StatementResult::Rows(rows) if rows.columns == [NOTICE_COLUMN] => Some(&rows.values),
-            _ => None,
-        });
+        let rows = self
+            .outcomes
+            .iter()
+            .filter_map(|outcome| match &outcome.result {
+                StatementResult::Rows(rows) if rows.columns == [NOTICE_COLUMN] => {
+                    Some(&rows.values)
+                }
+                _ => None,
+            });
         rows.flat_map(PackedRows::to_vec)
             .filter_map(|row| match row.first() {
                 Some(Value::Text(text)) => Some(String::from_utf8_lossy(text).into_owned()),
@@ -194,7 +208,7 @@ impl Reply {
 
     /// Returns the rows of each statement that has a result set.
     pub fn rows_mut(&mut self) -> impl Iterator<Item = &mut PackedRows> {
-        let results = self.outcomes.iter_mut().map(|it| &mut it.result);
+        let results = self.outcomes.iter_mut().map(|outcome| &mut outcome.result);
         results.flat_map(|result| {
             let (rows, progress) = match result {
                 StatementResult::Rows(rows) => (Some(&mut rows.values), None),

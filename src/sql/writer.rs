@@ -300,7 +300,10 @@ impl Writer {
     /// object, or before the request that causes a second abort. At least one request runs, unless
     /// the batch is empty.
     pub fn run(&mut self, connection: &Connection, batch: &[Program]) -> BatchResult {
-        let members: Vec<_> = batch.iter().map(|it| Member::new(it, None)).collect();
+        let members: Vec<_> = batch
+            .iter()
+            .map(|program| Member::new(program, None))
+            .collect();
         self.run_cancellable(connection, &members, &|_, _| {})
     }
 
@@ -318,7 +321,10 @@ impl Writer {
             before_commit,
         };
         self.foreign_keys_requested = None;
-        let end = match requests.iter().position(|it| it.program.runs_alone()) {
+        let end = match requests
+            .iter()
+            .position(|request| request.program.runs_alone())
+        {
             Some(0) => self.run_standalone(connection, batch.head(1)),
             end => self.run_batch(connection, batch.head(end.unwrap_or(requests.len()))),
         };
@@ -627,7 +633,10 @@ pub(crate) fn run_texts(
     let mut space = executor.result_space();
     scope.kind = kind;
     let mut reply = Reply::default();
-    for statement in request.statements().filter(|it| !it.sql.is_empty()) {
+    for statement in request
+        .statements()
+        .filter(|statement| !statement.sql.is_empty())
+    {
         let (outcome, failure) = executor.run(connection, statement, scope, &mut space);
         reply.outcomes.push(outcome);
         let has_ended = request.transaction && (failure.is_some() || connection.is_autocommit());

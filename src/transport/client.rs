@@ -444,7 +444,10 @@ async fn attempt(
     hello: Hello,
 ) -> Result<Live, TransportError> {
     link.is_resolving.store(true, Ordering::Relaxed);
-    let addresses = resolve(&endpoint.resolver, &link.addr, |it| endpoint.can_reach(it)).await;
+    let addresses = resolve(&endpoint.resolver, &link.addr, |address| {
+        endpoint.can_reach(address)
+    })
+    .await;
     link.is_resolving.store(false, Ordering::Relaxed);
     let handshake = |found| {
         let endpoint = Arc::clone(endpoint);

@@ -60,7 +60,7 @@ where
                 Ok(Some(dialed)) => return Ok(dialed),
                 Ok(None) => {}
                 Err(error) => {
-                    addresses.retain(|it| *it != found);
+                    addresses.retain(|address| *address != found);
                     (rejection, next_at) = (Some(error), Instant::now());
                 }
             },

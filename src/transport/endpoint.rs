@@ -267,7 +267,7 @@ impl Endpoint {
         let trust = self.inner.trust.read();
         trust
             .as_ref()
-            .map_or_else(Vec::new, |it| it.validity.clone())
+            .map_or_else(Vec::new, |trust| trust.validity.clone())
     }
 
     /// The bound address, including the selected port.

@@ -92,11 +92,13 @@ impl Validity {
         chain: &[CertificateDer<'_>],
         is_enforced: bool,
     ) -> Option<Self> {
-        let periods = || parsed(chain).map(|it| it.validity().clone());
+        let periods = || parsed(chain).map(|certificate| certificate.validity().clone());
         Some(Self {
             flag,
-            not_before: periods().map(|it| it.not_before.timestamp()).max()?,
-            not_after: periods().map(|it| it.not_after.timestamp()).min()?,
+            not_before: periods()
+                .map(|period| period.not_before.timestamp())
+                .max()?,
+            not_after: periods().map(|period| period.not_after.timestamp()).min()?,
             is_enforced,
         })
     }
@@ -110,7 +112,8 @@ impl Validity {
         chain: &[CertificateDer<'_>],
     ) -> Option<Self> {
         let ca = parsed(bundle).max_by_key(|ca| {
-            let is_issuer = parsed(chain).any(|it| it.issuer().as_raw() == ca.subject().as_raw());
+            let is_issuer = parsed(chain)
+                .any(|certificate| certificate.issuer().as_raw() == ca.subject().as_raw());
             (is_issuer, ca.validity().not_after.timestamp())
         })?;
         Some(Self {
@@ -125,5 +128,5 @@ impl Validity {
 fn parsed<'a>(certificates: &'a [CertificateDer<'a>]) -> impl Iterator<Item = X509Certificate<'a>> {
     certificates
         .iter()
-        .filter_map(|it| Some(x509_parser::parse_x509_certificate(it).ok()?.1))
+        .filter_map(|der| Some(x509_parser::parse_x509_certificate(der).ok()?.1))
 }

@@ -175,7 +175,8 @@ impl Loaded {
         let is_verified = options.verify_server || options.verify_client;
         let own = Validity::of_chain("node-cert", &self.chain, is_verified);
         let bundle = options.ca_file.as_deref().map(pem::certificates);
-        let ca = bundle.and_then(|it| Validity::of_ca("node-ca-cert", &it.ok()?, &self.chain));
+        let ca =
+            bundle.and_then(|bundle| Validity::of_ca("node-ca-cert", &bundle.ok()?, &self.chain));
         own.into_iter().chain(ca).collect()
     }
 }

@@ -154,9 +154,13 @@ impl Settings {
     /// Encodes the record.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let number = |value: Option<u64>| value.map(|it| it.to_le_bytes().to_vec());
-        let time = |time: CommitTime| number(Some(time.0).filter(|it| *it > 0));
-        let ids = |it: CatalogLocation| [it.cluster.0, it.group.0].map(u128::to_le_bytes).concat();
+        let number = |value: Option<u64>| value.map(|value| value.to_le_bytes().to_vec());
+        let time = |time: CommitTime| number(Some(time.0).filter(|time| *time > 0));
+        let ids = |location: CatalogLocation| {
+            [location.cluster.0, location.group.0]
+                .map(u128::to_le_bytes)
+                .concat()
+        };
         let fields = [
             (1, self.foreign_keys.map(|is_on| vec![is_on.into()])),
             (2, time(self.foreign_keys_time)),
@@ -166,7 +170,10 @@ impl Settings {
             (6, number(self.created_by)),
             (7, self.awaits_restore.then(Vec::new)),
             (8, time(self.last_commit)),
-            (9, number(Some(self.mount_lease.epoch).filter(|it| *it > 0))),
+            (
+                9,
+                number(Some(self.mount_lease.epoch).filter(|epoch| *epoch > 0)),
+            ),
             (10, number(self.mount_lease.holder)),
             (11, self.catalog.map(ids)),
             (12, self.restored_from.map(RestoredFrom::encode)),

@@ -26,7 +26,10 @@ pub(super) fn verify_identical(cluster: &mut Cluster, database: &str) -> Result<
     let snapshots = cluster.wait("all nodes to reach the same index", || {
         let downloads = addresses.iter().map(|address| requests::snapshot(address));
         let snapshots: Vec<Snapshot> = downloads.collect::<Result<_, _>>()?;
-        let indexes: Vec<u64> = snapshots.iter().map(|it| it.data_index).collect();
+        let indexes: Vec<u64> = snapshots
+            .iter()
+            .map(|snapshot| snapshot.data_index)
+            .collect();
         if indexes.iter().any(|index| *index != indexes[0]) {
             return Err(RequestError::IndexMismatch(indexes));
         }

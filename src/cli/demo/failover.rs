@@ -28,7 +28,7 @@ pub(super) fn run(
         ));
     };
     thread::scope(|scope| {
-        let writer = connection.map(|it| scope.spawn(move || write_to_file(&it)));
+        let writer = connection.map(|connection| scope.spawn(move || write_to_file(&connection)));
         report("HTTP", write_over_http(cluster)?);
         if let Some(writer) = writer {
             report("mount", writer.join().expect("the writer does not panic")?);

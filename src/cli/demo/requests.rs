@@ -122,7 +122,7 @@ fn run(address: &str, parameters: &str, statements: &Value) -> Result<Value, Req
     let response = connect(address)?.request(parameters, statements)?;
     let results = response["results"].as_array().into_iter().flatten();
     let mut errors = std::iter::once(&response).chain(results);
-    if let Some(message) = errors.find_map(|it| it["error"].as_str()) {
+    if let Some(message) = errors.find_map(|result| result["error"].as_str()) {
         return Err(ClientError::Sql(message.to_owned()).into());
     }
     Ok(response)

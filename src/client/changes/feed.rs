@@ -77,7 +77,10 @@ fn warn_of_missing_tables(cluster: &Cluster, tables: &str) {
         .map(str::trim)
         .filter(|name| !name.is_empty())
     {
-        if !existing.iter().any(|it| it.eq_ignore_ascii_case(name)) {
+        if !existing
+            .iter()
+            .any(|table| table.eq_ignore_ascii_case(name))
+        {
             warn(format!("the table {name:?} does not exist now"));
         }
     }
@@ -113,7 +116,9 @@ impl Feed<'_> {
             path.push_str("&follow");
             self.cluster.learn_members()?;
         }
-        let response = self.cluster.download(&path, |it| Ok(it.into_body()))?;
+        let response = self
+            .cluster
+            .download(&path, |response| Ok(response.into_body()))?;
         self.is_connected = true;
         let mut body = BufReader::with_capacity(
             CHUNK_BYTES,

@@ -32,7 +32,10 @@ pub(super) fn draw(
         Vec::new()
     };
     table.add_rows(rows);
-    let widths = fit.map_or_else(|| table.column_max_content_widths(), |it| it.widths.clone());
+    let widths = fit.map_or_else(
+        || table.column_max_content_widths(),
+        |layout| layout.widths.clone(),
+    );
     let headers = headers.zip(header_widths.iter().zip(&widths));
     let headers: Vec<String> = headers
         .map(|(header, (own, column))| {

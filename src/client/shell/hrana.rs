@@ -112,7 +112,9 @@ fn step((index, statement): (usize, &Value)) -> Value {
 }
 
 fn result(result: &Value) -> Value {
-    let columns: Vec<&Value> = elements(&result["cols"]).map(|it| &it["name"]).collect();
+    let columns: Vec<&Value> = elements(&result["cols"])
+        .map(|column| &column["name"])
+        .collect();
     let row = |row| elements(row).map(value).collect::<Value>();
     let mut converted = json!({
         // Each value keeps its storage class, so the types are not needed.
@@ -127,7 +129,7 @@ fn result(result: &Value) -> Value {
 fn value(value: &Value) -> Value {
     let content = &value["value"];
     match value["type"].as_str() {
-        Some("integer") => json!(content.as_str().and_then(|it| it.parse::<i64>().ok())),
+        Some("integer") => json!(content.as_str().and_then(|text| text.parse::<i64>().ok())),
         Some("float") => json!(content.as_f64()),
         Some("blob") => {
             let encoded = value["base64"].as_str().unwrap_or_default();

@@ -13,7 +13,9 @@ impl Pager {
         let is_capable = env::var("TERM").is_ok_and(|term| term != "dumb");
         let default = is_capable.then(|| "less".to_owned());
         let command = env::var("PAGER").ok().or(default);
-        command.filter(|it| !it.trim().is_empty()).map(Self)
+        command
+            .filter(|command| !command.trim().is_empty())
+            .map(Self)
     }
 
     /// Starts the pager, lets `feed` write to it, and waits until it exits.

@@ -16,7 +16,8 @@ pub(super) struct Plan<'a> {
 
 impl Display for Plan<'_> {
     fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
-        let last_child: HashMap<_, _> = self.steps.iter().map(|it| (&it[1], &it[0])).collect();
+        let last_child: HashMap<_, _> =
+            self.steps.iter().map(|step| (&step[1], &step[0])).collect();
         let mut indents: HashMap<&Value, String> = HashMap::new();
         out.write_str("QUERY PLAN\n")?;
         for step in self.steps {

@@ -50,12 +50,16 @@ impl<'a> Screen<'a> {
 
     /// Narrows the widest columns until the table fits.
     fn fit(&self) -> Option<Fit> {
-        let mut widths: Vec<usize> = self.headers.iter().map(|it| it.width().max(1)).collect();
+        let mut widths: Vec<usize> = self
+            .headers
+            .iter()
+            .map(|header| header.width().max(1))
+            .collect();
         let mut has_newline = false;
         let mut widest = 0;
         for row in &self.rows {
             for (cell, width) in row.iter().zip(&mut widths) {
-                let text = Some(self.label(cell)).filter(|it| it.len() <= CELL_BYTES_MAX)?;
+                let text = Some(self.label(cell)).filter(|label| label.len() <= CELL_BYTES_MAX)?;
                 let own = text.lines().map(UnicodeWidthStr::width).fold(0, usize::max);
                 (*width, widest) = (own.max(*width), own.max(widest));
                 has_newline |= text.contains('\n');
@@ -95,7 +99,7 @@ impl<'a> Screen<'a> {
         // A long name gets a line of its own, and leaves the width to the values.
         let widths = self.headers.iter().map(|header| header.width());
         let indent = widths
-            .filter(|it| *it <= self.width / 2)
+            .filter(|width| *width <= self.width / 2)
             .fold(0, usize::max);
         let continued = format!("{:indent$} | ", "");
         for (index, row) in self.rows.iter().enumerate() {

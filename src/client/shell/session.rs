@@ -268,7 +268,7 @@ impl Session {
     /// Sends statements to `/db/request`. That endpoint needs both `query` and `execute`, so a user
     /// who is denied gets a second attempt at the endpoint for this kind of statement.
     fn autocommit(&self, query: &str, statements: Vec<Value>) -> Result<Value, ClientError> {
-        let is_read = |it: &Value| it.as_str().is_some_and(statement::is_read);
+        let is_read = |sql: &Value| sql.as_str().is_some_and(statement::is_read);
         let endpoint = if statements.iter().all(is_read) {
             "query"
         } else {
@@ -381,7 +381,7 @@ impl Session {
     }
 
     fn print_rows(&mut self, text: &str, result: &Value) -> Result<(), ClientError> {
-        let Some(rows) = result["values"].as_array().filter(|it| !it.is_empty()) else {
+        let Some(rows) = result["values"].as_array().filter(|rows| !rows.is_empty()) else {
             return Ok(());
         };
         let format = self.format.clone();
@@ -422,7 +422,7 @@ impl Session {
 fn without_first_result(mut response: Value) -> Result<Value, ClientError> {
     if let Some(results) = response["results"]
         .as_array_mut()
-        .filter(|it| !it.is_empty())
+        .filter(|results| !results.is_empty())
         && let Some(error) = results.remove(0)["error"].as_str()
     {
         return Err(ClientError::Sql(error.to_owned()));

@@ -70,7 +70,7 @@ pub(super) fn kind(statement: &str) -> Kind {
 /// Returns whether a statement begins like one that only reads.
 pub(super) fn is_read(statement: &str) -> bool {
     let first = tokens(statement).find(|token| *token != SEMICOLON);
-    first.is_some_and(|it| is_any_of(it, &["EXPLAIN", "PRAGMA", "SELECT", "VALUES", "WITH"]))
+    first.is_some_and(|token| is_any_of(token, &["EXPLAIN", "PRAGMA", "SELECT", "VALUES", "WITH"]))
 }
 
 /// Returns whether a statement begins with `EXPLAIN QUERY PLAN`.

@@ -86,7 +86,8 @@ pub fn is_token(text: &str) -> bool {
     }
     text.contains(ENCODED_HEADER)
         || (text.len() <= TOKEN_BYTES_MAX
-            && dangerous::insecure_decode_claims(text).is_ok_and(|it: Issuer| it.iss == ISSUER))
+            && dangerous::insecure_decode_claims(text)
+                .is_ok_and(|claims: Issuer| claims.iss == ISSUER))
 }
 
 impl Token {
@@ -103,7 +104,7 @@ impl Token {
             sub: self.uuid.to_string(),
             generation: self.generation,
             exp: self.expires_at,
-            libsql_level: Some(self.level).filter(|it| *it != SessionLevel::default()),
+            libsql_level: Some(self.level).filter(|level| *level != SessionLevel::default()),
             iss: ISSUER.to_owned(),
         }
     }

@@ -55,9 +55,9 @@ impl Databases {
             let mut timeout = CREATE_TIMEOUT;
             if let Seed::Fork { source, at } = seed {
                 let parent = self.parent(&source, at).await?;
-                record.parent = parent.as_ref().map(|it| it.name.clone());
+                record.parent = parent.as_ref().map(|parent| parent.name.clone());
                 record.source = Some(Source::Fork {
-                    parent: parent.map(|it| it.uuid),
+                    parent: parent.map(|parent| parent.uuid),
                     at,
                 });
                 timeout = COPY_TIMEOUT;
@@ -152,14 +152,14 @@ impl Databases {
             .0
             .catalog
             .by_uuid(uuid)
-            .and_then(|it| self.0.replicas.get(it.key()?));
+            .and_then(|record| self.0.replicas.get(record.key()?));
         let mut index = 0;
         if let Some(replica) = replica {
             replica.database.catch_up(CREATE_TIMEOUT).await?;
             index = replica.database.group().applied_index();
         }
-        let finish = |it: &mut DatabaseRecord| {
-            (it.awaits_upload, it.seed_index) = (false, index.max(it.seed_index));
+        let finish = |record: &mut DatabaseRecord| {
+            (record.awaits_upload, record.seed_index) = (false, index.max(record.seed_index));
         };
         self.change(uuid, &finish).await.map(drop)
     }
@@ -171,8 +171,8 @@ impl Databases {
             Err(DatabaseError::NotFound(_)) if purge => {
                 let deleted = self.last_deleted(name)?;
                 // A client that repeats its request must not destroy an older database too.
-                let is_newer = |it: &DatabaseRecord| {
-                    it.name == deleted.name && it.deleted_at > deleted.deleted_at
+                let is_newer = |other: &DatabaseRecord| {
+                    other.name == deleted.name && other.deleted_at > deleted.deleted_at
                 };
                 if !self.0.catalog.select(is_newer).is_empty() {
                     return Err(DatabaseError::Invalid(format!(
@@ -184,12 +184,12 @@ impl Databases {
             }
             found => found?,
         };
-        let delete = |it: &mut DatabaseRecord| {
-            if purge || it.state() == DatabaseState::Creating {
-                it.purge();
+        let delete = |record: &mut DatabaseRecord| {
+            if purge || record.state() == DatabaseState::Creating {
+                record.purge();
             }
-            it.deleted_at = Some(SystemTime::now());
-            it.revoke_tokens();
+            record.deleted_at = Some(SystemTime::now());
+            record.revoke_tokens();
         };
         self.change(record.uuid, &delete).await.map(drop)
     }
@@ -200,13 +200,14 @@ impl Databases {
         if self.0.catalog.get(name).is_some() {
             return Err(DatabaseError::Exists(name.to_owned()));
         }
-        let undelete =
-            |it: &mut DatabaseRecord| it.deleted_at = it.deleted_at.filter(|_| it.is_purged);
+        let undelete = |record: &mut DatabaseRecord| {
+            record.deleted_at = record.deleted_at.filter(|_| record.is_purged)
+        };
         let record = self
             .change(self.last_deleted(name)?.uuid, &undelete)
             .await?;
         Some(record)
-            .filter(|it| !it.is_purged)
+            .filter(|record| !record.is_purged)
             .ok_or(DatabaseError::NotFound(name.to_owned()))
     }
 
@@ -216,8 +217,8 @@ impl Databases {
         name: &str,
         bytes: Option<u64>,
     ) -> Result<Arc<DatabaseRecord>> {
-        self.change(self.current(name).await?.uuid, &|it| {
-            it.size_limit_bytes = bytes;
+        self.change(self.current(name).await?.uuid, &|record| {
+            record.size_limit_bytes = bytes;
         })
         .await
     }
@@ -262,7 +263,7 @@ impl Databases {
                 let is_intact =
                     record.target.is_empty() && self.0.poll().await.has_quorum(&record.nodes, id);
                 if record.source.is_none()
-                    && (is_intact || best.as_ref().is_some_and(|it| it.1.has_quorum))
+                    && (is_intact || best.as_ref().is_some_and(|survivor| survivor.1.has_quorum))
                 {
                     return Err(invalid("it has a quorum"));
                 }
@@ -279,10 +280,11 @@ impl Databases {
                     return Err(invalid("no intact replica is reachable; use the archive"));
                 }
             };
-            let replace = |it: &mut DatabaseRecord| {
-                if it.group == group {
-                    it.tombstones.append(&mut it.attempt);
-                    (it.source, it.is_wanted, it.failure) = (Some(source.clone()), true, None);
+            let replace = |record: &mut DatabaseRecord| {
+                if record.group == group {
+                    record.tombstones.append(&mut record.attempt);
+                    (record.source, record.is_wanted, record.failure) =
+                        (Some(source.clone()), true, None);
                 }
             };
             let record = self.change(record.uuid, &replace).await?;
@@ -314,18 +316,21 @@ impl Databases {
                 let has_others = nodes
                     .0
                     .iter()
-                    .any(|(name, it)| name != node && it.member.voter);
+                    .any(|(name, other)| name != node && other.member.voter);
                 if !nodes.0.contains_key(node) || !has_others {
                     return Ok(());
                 }
-                let held = context
-                    .catalog
-                    .select(|it| it.holders().chain(&it.target).any(|it| it == node));
-                let needs_node = |it: &&Arc<DatabaseRecord>| {
-                    it.deleted_at.is_none()
-                        && it
+                let held = context.catalog.select(|record| {
+                    record
+                        .holders()
+                        .chain(&record.target)
+                        .any(|holder| holder == node)
+                });
+                let needs_node = |record: &&Arc<DatabaseRecord>| {
+                    record.deleted_at.is_none()
+                        && record
                             .key()
-                            .is_some_and(|key| !nodes.has_quorum(&it.nodes, key.id))
+                            .is_some_and(|key| !nodes.has_quorum(&record.nodes, key.id))
                 };
                 if let Some(record) = held.iter().find(needs_node) {
                     return Err(DatabaseError::Invalid(format!(
@@ -334,15 +339,21 @@ impl Databases {
                         record.name
                     )));
                 }
-                let members = context.store.attached().map(|it| it.group().members());
-                let votes =
-                    members.is_none_or(|it| it.iter().any(|it| it.name == node && it.voter));
+                let members = context
+                    .store
+                    .attached()
+                    .map(|catalog| catalog.group().members());
+                let votes = members.is_none_or(|members| {
+                    members
+                        .iter()
+                        .any(|member| member.name == node && member.voter)
+                });
                 // A deleted database that cannot move would hold the node until it is purged.
-                let is_awaited = |it: &&Arc<DatabaseRecord>| {
-                    it.deleted_at.is_none()
-                        || it
+                let is_awaited = |record: &&Arc<DatabaseRecord>| {
+                    record.deleted_at.is_none()
+                        || record
                             .key()
-                            .is_some_and(|key| nodes.has_quorum(&it.nodes, key.id))
+                            .is_some_and(|key| nodes.has_quorum(&record.nodes, key.id))
                 };
                 let left = held.iter().filter(is_awaited).count().max(votes.into());
                 if !nodes.is_reachable(node) {
@@ -374,7 +385,7 @@ impl Databases {
     async fn announce(&self, mut names: Vec<String>) -> Vec<String> {
         let context = &self.0;
         let nodes = self.0.nodes.list();
-        names.retain(|it| nodes.is_reachable(it));
+        names.retain(|name| nodes.is_reachable(name));
         let refreshed = join_all(names.iter().map(|name| {
             let local = Box::pin(service::refresh(context));
             context
@@ -382,20 +393,23 @@ impl Databases {
                 .call_or(name, &Request::Refresh, ANNOUNCE_TIMEOUT, local)
         }))
         .await;
-        let failed = names.into_iter().zip(refreshed).filter(|it| it.1.is_err());
-        failed.map(|it| it.0).collect()
+        let failed = names
+            .into_iter()
+            .zip(refreshed)
+            .filter(|refresh| refresh.1.is_err());
+        failed.map(|refresh| refresh.0).collect()
     }
 
     fn last_deleted(&self, name: &str) -> Result<Arc<DatabaseRecord>> {
-        let is_meant = |it: &DatabaseRecord| {
-            it.name.as_str() == name && it.deleted_at.is_some() && !it.is_purged
+        let is_meant = |record: &DatabaseRecord| {
+            record.name.as_str() == name && record.deleted_at.is_some() && !record.is_purged
         };
         let last = self
             .0
             .catalog
             .select(is_meant)
             .into_iter()
-            .max_by_key(|it| it.deleted_at);
+            .max_by_key(|record| record.deleted_at);
         last.ok_or(DatabaseError::NotFound(name.to_owned()))
     }
 

@@ -43,9 +43,11 @@ async fn found_unless_present(context: &Arc<Context>, is_recovery: bool) -> Resu
         return Ok(());
     }
     let list = context.poll().await;
-    let voters = list.0.values().filter(|it| it.member.voter);
-    let reachable = voters.clone().filter(|it| list.is_healthy(&it.member.name));
-    let mut nodes: Vec<String> = reachable.map(|it| it.member.name.clone()).collect();
+    let voters = list.0.values().filter(|node| node.member.voter);
+    let reachable = voters
+        .clone()
+        .filter(|node| list.is_healthy(&node.member.name));
+    let mut nodes: Vec<String> = reachable.map(|node| node.member.name.clone()).collect();
     if !default.is_leader() {
         return Err(RequestError::LeaderNotFound.into());
     } else if nodes.len() * 2 <= voters.count() {
@@ -59,7 +61,7 @@ async fn found_unless_present(context: &Arc<Context>, is_recovery: bool) -> Resu
         Source::Survivor { node, .. } => node,
         _ => &context.nodes.own,
     };
-    nodes.retain(|it| it != founder);
+    nodes.retain(|name| name != founder);
     nodes.insert(0, founder.clone());
     let key = GroupKey::generate(DatabaseUuid::CATALOG);
     tracing::info!(?source, "founding the catalog of databases");
@@ -110,14 +112,14 @@ async fn source_of(
     let is_complete = nodes
         .0
         .values()
-        .all(|it| it.is_reachable || !it.member.voter);
+        .all(|node| node.is_reachable || !node.member.voter);
     if !is_complete && !is_recovery {
         return Err(DatabaseError::unavailable(
             "a voter that may have the catalog is unreachable",
         ));
     }
     match survivors::best(context, key, nodes.0.keys().cloned().collect()).await? {
-        Some((_, it)) if it.has_quorum && context.catalog_key().is_some() => Err(
+        Some((_, survivor)) if survivor.has_quorum && context.catalog_key().is_some() => Err(
             DatabaseError::Invalid("the catalog has a quorum, and needs no recovery".to_owned()),
         ),
         Some((node, _)) => Ok(Source::Survivor { group, node }),
@@ -202,25 +204,25 @@ async fn change_members(context: &Arc<Context>) -> Result<()> {
     let wanted = nodes.0.iter().filter_map(|(name, node)| {
         let known = current
             .iter()
-            .filter(|it| it.name == *name)
-            .max_by_key(|it| it.voter);
+            .filter(|member| member.name == *name)
+            .max_by_key(|member| member.voter);
         let votes = node.member.voter && !nodes.is_draining(name);
         if nodes.is_healthy(name) {
             Some((name, node.report.catalog_raft_id, votes))
         } else {
-            known.map(|it| (name, Some(it.raft_id), it.voter && votes))
+            known.map(|member| (name, Some(member.raft_id), member.voter && votes))
         }
     });
     let wanted: BTreeSet<_> = wanted.collect();
     if wanted
         == current
             .iter()
-            .map(|it| (&it.name, Some(it.raft_id), it.voter))
+            .map(|member| (&member.name, Some(member.raft_id), member.voter))
             .collect()
     {
         return Ok(());
     }
-    let names: Vec<String> = wanted.iter().map(|it| it.0.clone()).collect();
+    let names: Vec<String> = wanted.iter().map(|member| member.0.clone()).collect();
     let mut members = moves::prepare_all(context, replica.key, &names, &current).await?;
     for (member, (_, _, votes)) in members.iter_mut().zip(wanted) {
         member.voter = votes;

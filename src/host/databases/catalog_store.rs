@@ -51,7 +51,7 @@ impl CatalogStore {
     }
 
     pub(crate) fn is_leader(&self) -> bool {
-        self.attached().is_some_and(|it| it.is_leader())
+        self.attached().is_some_and(|catalog| catalog.is_leader())
     }
 
     async fn replica(&self) -> Result<Database> {
@@ -78,7 +78,11 @@ impl CatalogStore {
             .failed_at
             .lock()
             .is_some_and(|at| at.elapsed() < TIMEOUT * 2);
-        if has_failed || self.attached().is_none_or(|it| it.group().has_leader()) {
+        if has_failed
+            || self
+                .attached()
+                .is_none_or(|catalog| catalog.group().has_leader())
+        {
             return;
         }
         if !matches!(timeout(TIMEOUT / 10, self.refresh()).await, Ok(Ok(()))) {
@@ -102,11 +106,14 @@ impl CatalogStore {
         }
         let (total, token_secret) = loop {
             let changes = tables.changes(read.version).await?;
-            read.version = changes.records.last().map_or(read.version, |it| it.version);
+            read.version = changes
+                .records
+                .last()
+                .map_or(read.version, |record| record.version);
             let records = changes.records.into_iter();
             self.copy
                 .0
-                .send_modify(|copy| records.for_each(|it| copy.insert(it)));
+                .send_modify(|copy| records.for_each(|record| copy.insert(record)));
             if !changes.has_more {
                 break (changes.total, changes.token_secret);
             }
@@ -114,7 +121,7 @@ impl CatalogStore {
         let mut removed = Vec::new();
         if usize::try_from(total) != Ok(self.copy.0.borrow().by_uuid.len()) {
             let uuids = tables.uuids().await?;
-            removed = self.copy.select(|it| !uuids.contains(&it.uuid));
+            removed = self.copy.select(|record| !uuids.contains(&record.uuid));
         }
         self.copy.0.send_modify(|copy| {
             for record in removed {

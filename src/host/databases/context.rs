@@ -59,7 +59,7 @@ impl Context {
             uuid => self
                 .catalog
                 .by_uuid(uuid)
-                .is_some_and(|it| it.key() == Some(key)),
+                .is_some_and(|record| record.key() == Some(key)),
         }
     }
 
@@ -76,7 +76,7 @@ impl Context {
             return;
         }
         let record = self.catalog.by_uuid(key.uuid);
-        database.set_size_limit(record.and_then(|it| it.size_limit_bytes));
+        database.set_size_limit(record.and_then(|record| record.size_limit_bytes));
         let mut state = replica.state.lock();
         if let (Ok(operations), None, false) = (self.operations(), &state.jobs, state.is_closed) {
             state.jobs = Some(operations.start(key.uuid, &self.catalog, database).into());
@@ -91,7 +91,7 @@ impl Context {
     pub(crate) fn report(&self) -> Report {
         let mut open = self.replicas.all();
         let status = self.default.monitor().status();
-        open.retain(|it| it.key.uuid != DatabaseUuid::CATALOG);
+        open.retain(|replica| replica.key.uuid != DatabaseUuid::CATALOG);
         let mut inventory = self.replicas.inventory.lock();
         let mut draining = self.draining.lock();
         draining.retain(|_, until| *until > Instant::now());
@@ -99,12 +99,18 @@ impl Context {
             zone: self.config.zone.clone(),
             replicas: self.config.replicas,
             has_users: self.has_users,
-            catalog_raft_id: self.store.attached().map(|it| it.group().raft_id()),
+            catalog_raft_id: self
+                .store
+                .attached()
+                .map(|catalog| catalog.group().raft_id()),
             has_inventory: inventory.is_taken,
             has_disk_problem: status.low_disk_space.is_some() || status.disk_hung.is_some(),
             open: open.len(),
-            leaders: open.iter().filter(|it| it.database.is_leader()).count(),
-            broken: inventory.broken.iter().map(|it| it.id).collect(),
+            leaders: open
+                .iter()
+                .filter(|replica| replica.database.is_leader())
+                .count(),
+            broken: inventory.broken.iter().map(|key| key.id).collect(),
             draining: draining.keys().cloned().collect(),
             problems: inventory
                 .all_problems()

@@ -35,14 +35,14 @@ impl Directory {
     pub(crate) fn has_replica(&self, id: DatabaseId) -> io::Result<bool> {
         let has_log = names(&self.replica(id).join("log"))?
             .iter()
-            .any(|it| it.contains(".log"));
+            .any(|name| name.contains(".log"));
         Ok(has_log && fs::exists(self.replica(id).join(replica::files::IDENTITY))?)
     }
 
     pub(crate) fn replicas(&self) -> io::Result<BTreeSet<DatabaseId>> {
         Ok(names(&self.0)?
             .iter()
-            .filter_map(|it| parse_id(it))
+            .filter_map(|name| parse_id(name))
             .collect())
     }
 
@@ -80,8 +80,10 @@ impl Directory {
             .unwrap_or_default()
             .saturating_sub(GRACE_PERIOD);
         for name in names(&self.0.join(TRASH))? {
-            let seconds = name.split_once('.').and_then(|(it, _)| it.parse().ok());
-            if seconds.is_some_and(|it: u64| it < oldest.as_secs()) {
+            let seconds = name
+                .split_once('.')
+                .and_then(|(prefix, _)| prefix.parse().ok());
+            if seconds.is_some_and(|seconds: u64| seconds < oldest.as_secs()) {
                 fs::remove_dir_all(self.0.join(TRASH).join(name))?;
             }
         }

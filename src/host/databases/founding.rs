@@ -81,7 +81,7 @@ pub(crate) async fn found(context: &Arc<Context>, plan: Founding) -> Result<u64>
     if let Some((file, settings)) = data {
         let record = context.catalog.by_uuid(key.uuid);
         let fork = record.filter(|_| matches!(plan.source, Source::Fork { .. }));
-        guard.set_size_limit(fork.and_then(|it| it.size_limit_bytes));
+        guard.set_size_limit(fork.and_then(|record| record.size_limit_bytes));
         let upload = guard.restoring().adopt(file).await?;
         guard
             .restoring()
@@ -162,7 +162,7 @@ async fn fetch(context: &Arc<Context>, plan: &Founding, dir: &Path) -> Result<Op
 async fn download(context: &Context, request: Download) -> Result<Option<Data>> {
     let path = request.path.clone();
     let downloaded = context.operations()?.download(request).await?;
-    Ok(downloaded.map(|it| (path, it.settings)))
+    Ok(downloaded.map(|download| (path, download.settings)))
 }
 
 /// This node has a replica of the parent, from which it takes the current state.
@@ -173,11 +173,14 @@ async fn fork(context: &Arc<Context>, request: Download) -> Result<Option<Data>>
         context
             .catalog
             .by_uuid(uuid)
-            .filter(|it| !it.is_purged)
+            .filter(|record| !record.is_purged)
             .ok_or_else(gone)
     };
     let parent = match request.source.map(record).transpose()? {
-        Some(it) => Some((waking::wake(context, &it, Purpose::Maintenance).await?, it)),
+        Some(record) => Some((
+            waking::wake(context, &record, Purpose::Maintenance).await?,
+            record,
+        )),
         None => None,
     };
     let data = match (&parent, request.at) {
@@ -194,8 +197,8 @@ async fn fork(context: &Arc<Context>, request: Download) -> Result<Option<Data>>
         (None, None) => Some(back_up(&context.default, request.path).await?),
     };
     // A fork has no consumers of changes, no catalog, and no timeline to continue.
-    let inherited = |it: Settings| Settings {
-        foreign_keys: it.foreign_keys,
+    let inherited = |settings: Settings| Settings {
+        foreign_keys: settings.foreign_keys,
         ..Settings::default()
     };
     Ok(data.map(|(file, settings)| (file, settings.map(inherited))))
@@ -246,7 +249,7 @@ async fn has_kept_nodes(context: &Context) -> Result<bool> {
     let old = context.default.group().catalog();
     let cluster = default.archiving().applied_state()?.cluster;
     let before = blocking(move || default.archiving().recovered_from(cluster)).await;
-    Ok([Some(cluster), before].contains(&old.map(|it| it.cluster)))
+    Ok([Some(cluster), before].contains(&old.map(|location| location.cluster)))
 }
 
 async fn initialize_catalog(context: &Context, tables: Tables<'_>, source: &Source) -> Result<()> {
@@ -263,7 +266,7 @@ async fn initialize_catalog(context: &Context, tables: Tables<'_>, source: &Sour
     let known = tables.uuids().await?;
     let operations = context.operations()?;
     let mut unknown = operations.list().await?;
-    unknown.retain(|it| *it != DatabaseUuid::CATALOG && !known.contains(it));
+    unknown.retain(|uuid| *uuid != DatabaseUuid::CATALOG && !known.contains(uuid));
     for uuid in unknown {
         let Some(name) = operations.label(uuid).await? else {
             continue;
@@ -285,7 +288,7 @@ pub(crate) async fn archive_now(context: &Context, key: GroupKey, names: &[Strin
     let request = Request::Archive(key);
     let calls = names
         .iter()
-        .filter(|it| nodes.is_reachable(it))
+        .filter(|name| nodes.is_reachable(name))
         .map(|name| {
             let local = Box::pin(archive_here(context, key));
             context

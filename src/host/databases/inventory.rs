@@ -36,7 +36,7 @@ impl Inventory {
             .retain(|_, (_, at)| at.elapsed() < Duration::from_secs(60));
         self.failures
             .values()
-            .map(|it| &it.0)
+            .map(|failure| &failure.0)
             .chain(self.problems.values())
     }
 }

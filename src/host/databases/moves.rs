@@ -21,7 +21,7 @@ pub(crate) async fn prepare(context: &Arc<Context>, key: GroupKey) -> Result<u64
     let is_planned = || {
         let record = context.catalog.by_uuid(key.uuid);
         key.uuid == DatabaseUuid::CATALOG
-            || record.is_some_and(|it| it.lists_replica(key.id, &context.nodes.own))
+            || record.is_some_and(|record| record.lists_replica(key.id, &context.nodes.own))
     };
     if !is_planned() {
         context.store.refresh().await?;
@@ -52,9 +52,9 @@ pub(crate) async fn prepare_all(
         let node = nodes.0.get(name).ok_or_else(unknown)?;
         let known = current
             .iter()
-            .filter(|it| it.name == *name)
-            .max_by_key(|it| it.voter);
-        let raft_id = match known.filter(|it| it.reachable || !nodes.is_healthy(name)) {
+            .filter(|member| member.name == *name)
+            .max_by_key(|member| member.voter);
+        let raft_id = match known.filter(|member| member.reachable || !nodes.is_healthy(name)) {
             Some(known) => known.raft_id,
             None => {
                 let local = Box::pin(prepare(context, key));
@@ -92,9 +92,11 @@ pub(crate) async fn flush(context: &Context, key: GroupKey) -> Result<()> {
 async fn flush_leaving(context: &Context, key: GroupKey, record: &DatabaseRecord) {
     let nodes = context.nodes.list();
     let request = Request::Flush(key);
-    let leaving = record.holders().filter(|it| !record.target.contains(it));
-    let asked = leaving.filter(|it| **it != context.nodes.own && nodes.is_healthy(it));
-    join_all(asked.map(|it| context.nodes.call::<()>(it, &request, FLUSH_TIMEOUT))).await;
+    let leaving = record
+        .holders()
+        .filter(|holder| !record.target.contains(holder));
+    let asked = leaving.filter(|holder| **holder != context.nodes.own && nodes.is_healthy(holder));
+    join_all(asked.map(|holder| context.nodes.call::<()>(holder, &request, FLUSH_TIMEOUT))).await;
 }
 
 /// Serves [`Request::Move`].
@@ -153,7 +155,7 @@ pub(crate) async fn complete(context: &Arc<Context>, uuid: DatabaseUuid) -> Resu
     record.retain_only(record.target.clone());
     // An earlier attempt may have replaced the replica of a silent member, whose node then no
     // longer reports it as broken. The move is therefore repeated when that node returns.
-    if let Some(silent) = group.members().iter().find(|it| !it.reachable) {
+    if let Some(silent) = group.members().iter().find(|member| !member.reachable) {
         if !has_moved {
             let cause = format!("the replica on node {} does not respond", silent.name);
             return Err(DatabaseError::Unavailable(cause));

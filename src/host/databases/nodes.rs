@@ -31,18 +31,18 @@ pub(crate) struct NodeList(pub(crate) BTreeMap<String, Node>);
 
 impl NodeList {
     pub(crate) fn is_reachable(&self, name: &str) -> bool {
-        self.0.get(name).is_some_and(|it| it.is_reachable)
+        self.0.get(name).is_some_and(|node| node.is_reachable)
     }
 
     /// Whether the node is reachable, and its disk neither hangs nor is almost full.
     pub(crate) fn is_healthy(&self, name: &str) -> bool {
         self.0
             .get(name)
-            .is_some_and(|it| it.is_reachable && !it.report.has_disk_problem)
+            .is_some_and(|node| node.is_reachable && !node.report.has_disk_problem)
     }
 
     pub(crate) fn has_slow_disk(&self, name: &str) -> bool {
-        self.0.get(name).is_some_and(|it| it.has_slow_disk)
+        self.0.get(name).is_some_and(|node| node.has_slow_disk)
     }
 
     /// Extends a timeout for opening replicas or electing their leader while any disk is slow.
@@ -50,7 +50,7 @@ impl NodeList {
         let is_slow = self
             .0
             .values()
-            .any(|it| it.is_reachable && it.has_slow_disk);
+            .any(|node| node.is_reachable && node.has_slow_disk);
         if is_slow {
             timeout + SLOW_SYNCS_TIME
         } else {
@@ -62,27 +62,27 @@ impl NodeList {
     pub(crate) fn replicas(&self) -> usize {
         self.0
             .values()
-            .map(|it| it.report.replicas)
+            .map(|node| node.report.replicas)
             .fold(1, usize::max)
     }
 
     pub(crate) fn is_draining(&self, name: &str) -> bool {
-        let reachable = self.0.values().filter(|it| it.is_reachable);
+        let reachable = self.0.values().filter(|node| node.is_reachable);
         reachable
-            .flat_map(|it| &it.report.draining)
-            .any(|it| it == name)
+            .flat_map(|node| &node.report.draining)
+            .any(|draining| draining == name)
     }
 
     /// Whether the replica on this node is gone for good.
     pub(crate) fn has_lost(&self, name: &str, group: DatabaseId) -> bool {
         self.0
             .get(name)
-            .is_none_or(|it| it.report.broken.contains(&group))
+            .is_none_or(|node| node.report.broken.contains(&group))
     }
 
     /// Whether a majority of the replicas on `names` can vote.
     pub(crate) fn has_quorum(&self, names: &[String], group: DatabaseId) -> bool {
-        let can_vote = |it: &&String| self.is_reachable(it) && !self.has_lost(it, group);
+        let can_vote = |name: &&String| self.is_reachable(name) && !self.has_lost(name, group);
         names.iter().filter(can_vote).count() * 2 > names.len()
     }
 
@@ -100,7 +100,7 @@ impl NodeList {
     }
 
     pub(crate) fn members(&self) -> Vec<MemberStatus> {
-        self.0.values().map(|it| it.member.clone()).collect()
+        self.0.values().map(|node| node.member.clone()).collect()
     }
 }
 
@@ -134,16 +134,16 @@ impl Nodes {
         let mut members = self.default.group().members();
         let mut list = self.list.lock();
         if !members.is_empty() {
-            members.retain(|it| it.role != MemberRole::Removed);
+            members.retain(|member| member.role != MemberRole::Removed);
             // A wiped node has the name of a voter until it replaces that one.
-            members.sort_by_key(|it| it.voter);
+            members.sort_by_key(|member| member.voter);
             let nodes = members.into_iter().map(|member| {
                 let old = list
                     .0
                     .get(&member.name)
-                    .filter(|it| it.member.raft_id == member.raft_id);
-                let is_reachable = old.is_none_or(|it| it.is_reachable);
-                let report = old.map(|it| Arc::clone(&it.report)).unwrap_or_default();
+                    .filter(|node| node.member.raft_id == member.raft_id);
+                let is_reachable = old.is_none_or(|node| node.is_reachable);
+                let report = old.map(|node| Arc::clone(&node.report)).unwrap_or_default();
                 (
                     member.name.clone(),
                     Node {
@@ -194,7 +194,7 @@ impl Nodes {
     }
 
     pub(crate) fn peer(&self, name: &str, service: DatabaseId) -> Result<Peer> {
-        let list = Some(self.list()).filter(|it| it.0.contains_key(name));
+        let list = Some(self.list()).filter(|list| list.0.contains_key(name));
         let list = list.unwrap_or_else(|| self.update());
         let unknown = || DatabaseError::Unavailable(format!("node {name} is not a member"));
         let member = &list.0.get(name).ok_or_else(unknown)?.member;

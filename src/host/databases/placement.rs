@@ -30,12 +30,12 @@ impl<'a> Placement<'a> {
         let voters = nodes
             .0
             .iter()
-            .filter(|(name, it)| it.member.voter && !nodes.is_draining(name));
-        let candidates = voters.map(|(name, it)| {
+            .filter(|(name, node)| node.member.voter && !nodes.is_draining(name));
+        let candidates = voters.map(|(name, node)| {
             let candidate = Candidate {
-                zone: it.report.zone.as_ref().unwrap_or(name),
+                zone: node.report.zone.as_ref().unwrap_or(name),
                 replicas: load.get(name).copied().unwrap_or(0),
-                is_available: it.is_reachable && !it.report.has_disk_problem,
+                is_available: node.is_reachable && !node.report.has_disk_problem,
             };
             (name.as_str(), candidate)
         });
@@ -53,11 +53,13 @@ impl<'a> Placement<'a> {
         record: &DatabaseRecord,
         founders: &[String],
     ) -> Result<Vec<String>> {
-        let reachable = founders.iter().filter(|it| self.nodes.is_reachable(it));
+        let reachable = founders
+            .iter()
+            .filter(|founder| self.nodes.is_reachable(founder));
         let load = |name: &&String| {
             self.candidates
                 .get(name.as_str())
-                .map_or(usize::MAX, |it| it.replicas)
+                .map_or(usize::MAX, |candidate| candidate.replicas)
         };
         let mut chosen = Vec::from_iter(reachable.min_by_key(load).map(String::as_str));
         if chosen.is_empty() && !founders.is_empty() {
@@ -81,13 +83,13 @@ impl<'a> Placement<'a> {
         let group = record.group?;
         // A lost replica is repaired in place only if no other node can take it.
         let has = |name: &str| {
-            record.nodes.iter().any(|it| it == name)
+            record.nodes.iter().any(|node| node == name)
                 && (!self.nodes.has_lost(name, group) || self.candidates.len() == self.wanted)
         };
         let stays = |name: &&str| {
             self.candidates
                 .get(name)
-                .is_some_and(|it| it.is_available || has(name))
+                .is_some_and(|candidate| candidate.is_available || has(name))
         };
         let mut chosen: Vec<&str> = record
             .planned()
@@ -98,7 +100,7 @@ impl<'a> Placement<'a> {
         self.fill(record, &mut chosen);
         while chosen.len() > self.wanted && self.is_stable() {
             let worst =
-                (0..chosen.len()).max_by_key(|it| self.cost(record, &chosen, chosen[*it]))?;
+                (0..chosen.len()).max_by_key(|index| self.cost(record, &chosen, chosen[*index]))?;
             chosen.remove(worst);
         }
         // A draining node keeps its replica until another one can take it.
@@ -109,10 +111,11 @@ impl<'a> Placement<'a> {
             }
         }
         chosen.sort_unstable();
-        let is_broken = |it: &&str| self.nodes.is_healthy(it) && self.nodes.has_lost(it, group);
+        let is_broken =
+            |name: &&str| self.nodes.is_healthy(name) && self.nodes.has_lost(name, group);
         let is_needed = chosen != record.nodes || chosen.iter().any(is_broken);
         let is_possible = self.nodes.has_quorum(&record.nodes, group);
-        let waits = record.is_repair() && !chosen.iter().all(|it| self.nodes.is_reachable(it));
+        let waits = record.is_repair() && !chosen.iter().all(|name| self.nodes.is_reachable(name));
         let moves = (is_needed && is_possible) || !(record.target.is_empty() || waits);
         (moves && !chosen.is_empty()).then(|| self.count(record, &chosen))
     }
@@ -122,9 +125,9 @@ impl<'a> Placement<'a> {
         let current: Vec<&str> = record.nodes.iter().map(String::as_str).collect();
         let worst = *current
             .iter()
-            .max_by_key(|it| self.cost(record, &current, it))?;
+            .max_by_key(|name| self.cost(record, &current, name))?;
         let mut chosen = current.clone();
-        chosen.retain(|it| *it != worst);
+        chosen.retain(|name| *name != worst);
         self.fill(record, &mut chosen);
         let from = self.candidates.get(worst)?;
         let to = self.candidates.get(chosen.last()?)?;
@@ -143,7 +146,7 @@ impl<'a> Placement<'a> {
             self.nodes
                 .0
                 .get(*name)
-                .is_some_and(|it| it.is_reachable && it.report.has_inventory)
+                .is_some_and(|node| node.is_reachable && node.report.has_inventory)
         };
         self.candidates.keys().all(is_ready)
     }
@@ -155,13 +158,13 @@ impl<'a> Placement<'a> {
         while chosen.len() < self.wanted {
             // A node with a tombstone is about to remove the replica that it would get.
             let has_tombstone = |name: &str| {
-                record
-                    .tombstones
-                    .iter()
-                    .any(|it| it.node == name && Some(it.group) == record.key().map(|it| it.id))
+                record.tombstones.iter().any(|tombstone| {
+                    tombstone.node == name
+                        && Some(tombstone.group) == record.key().map(|key| key.id)
+                })
             };
-            let free = self.candidates.iter().filter(|(name, it)| {
-                it.is_available && !chosen.contains(name) && !has_tombstone(name)
+            let free = self.candidates.iter().filter(|(name, candidate)| {
+                candidate.is_available && !chosen.contains(name) && !has_tombstone(name)
             });
             match free.min_by_key(|(name, _)| self.cost(record, chosen, name)) {
                 Some((name, _)) => chosen.push(name),
@@ -179,11 +182,11 @@ impl<'a> Placement<'a> {
     ) -> (bool, usize, usize, u64) {
         let neighbors = chosen
             .iter()
-            .filter(|it| **it != name && self.zone(it) == self.zone(name));
+            .filter(|other| **other != name && self.zone(other) == self.zone(name));
         let replicas = self
             .candidates
             .get(name)
-            .map_or(usize::MAX, |it| it.replicas);
+            .map_or(usize::MAX, |candidate| candidate.replicas);
         (
             !self.nodes.is_reachable(name),
             neighbors.count(),
@@ -193,20 +196,20 @@ impl<'a> Placement<'a> {
     }
 
     fn zone(&self, name: &str) -> Option<&str> {
-        self.candidates.get(name).map(|it| it.zone)
+        self.candidates.get(name).map(|candidate| candidate.zone)
     }
 
     fn zones(&self, names: &[&str]) -> usize {
         names
             .iter()
-            .map(|it| self.zone(it))
+            .map(|name| self.zone(name))
             .collect::<BTreeSet<_>>()
             .len()
     }
 
     fn count(&mut self, record: &DatabaseRecord, chosen: &[&str]) -> Vec<String> {
         for (name, candidate) in &mut self.candidates {
-            let had = record.planned().iter().any(|it| it == name);
+            let had = record.planned().iter().any(|node| node == name);
             let replicas = candidate.replicas + usize::from(chosen.contains(name));
             candidate.replicas = replicas.saturating_sub(had.into());
         }

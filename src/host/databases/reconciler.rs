@@ -65,7 +65,10 @@ async fn lead(context: &Arc<Context>) {
     while context.store.is_leader() {
         for (record, step) in schedule.plan(context, std::mem::take(&mut searches)) {
             let uuid = record.uuid;
-            let failures = schedule.backoffs.get(&uuid).map_or(0, |it| it.failures);
+            let failures = schedule
+                .backoffs
+                .get(&uuid)
+                .map_or(0, |backoff| backoff.failures);
             let performing = perform(context, record, step, failures);
             steps.push(performing.map(move |is_done| (uuid, is_done)).boxed());
         }
@@ -94,9 +97,11 @@ impl Schedule {
         }
         let load = context.catalog.0.borrow().load.clone();
         let mut placement = Placement::new(&nodes, &load);
-        let is_urgent = |it: &DatabaseRecord| it.source.is_some() && it.is_wanted;
-        let mut records = context.catalog.select(|it| searches || is_urgent(it));
-        let searched = records.partition_point(|it| Some(it.uuid) <= self.cursor);
+        let is_urgent = |record: &DatabaseRecord| record.source.is_some() && record.is_wanted;
+        let mut records = context
+            .catalog
+            .select(|record| searches || is_urgent(record));
+        let searched = records.partition_point(|record| Some(record.uuid) <= self.cursor);
         records.rotate_left(searched);
         // Balancing comes after everything else.
         for balances in [false, true] {
@@ -105,7 +110,11 @@ impl Schedule {
             }
             for record in &records {
                 let is_urgent = is_urgent(record);
-                let running = self.running.values().filter(|it| **it == is_urgent).count();
+                let running = self
+                    .running
+                    .values()
+                    .filter(|urgent| **urgent == is_urgent)
+                    .count();
                 let limit = if is_urgent {
                     URGENT_STEPS_MAX
                 } else {
@@ -116,7 +125,7 @@ impl Schedule {
                     || self
                         .backoffs
                         .get(&record.uuid)
-                        .is_some_and(|it| !it.is_due())
+                        .is_some_and(|backoff| !backoff.is_due())
                 {
                     continue;
                 }
@@ -134,7 +143,10 @@ impl Schedule {
                 }
             }
         }
-        if searches && self.running.is_empty() && self.backoffs.values().all(|it| it.is_due()) {
+        if searches
+            && self.running.is_empty()
+            && self.backoffs.values().all(|backoff| backoff.is_due())
+        {
             self.backoffs.clear();
             self.idle = Some((Instant::now(), Arc::clone(&nodes)));
         }
@@ -144,11 +156,11 @@ impl Schedule {
 
 fn is_same(one: &NodeList, other: &NodeList) -> bool {
     let [one, other] = [one, other].map(|list| {
-        list.0.iter().map(|(name, it)| {
-            let report = &it.report;
+        list.0.iter().map(|(name, node)| {
+            let report = &node.report;
             let flags = [
-                it.member.voter,
-                it.is_reachable,
+                node.member.voter,
+                node.is_reachable,
                 report.has_inventory,
                 report.has_disk_problem,
             ];
@@ -176,10 +188,10 @@ fn next_step(
         let has_replicas = record
             .tombstones
             .iter()
-            .any(|it| nodes.0.contains_key(&it.node));
+            .any(|tombstone| nodes.0.contains_key(&tombstone.node));
         // The client of a failed creation must find the reason, and that of a purge may repeat it.
-        let is_namesake = |it: &DatabaseRecord| {
-            it.name == record.name && it.deleted_at.is_some() && !it.is_purged
+        let is_namesake = |other: &DatabaseRecord| {
+            other.name == record.name && other.deleted_at.is_some() && !other.is_purged
         };
         let is_awaited = || {
             deleted_for < Some(IDLE_INTERVAL)
@@ -199,8 +211,11 @@ fn next_step(
         }) => {
             let parent = context.catalog.by_uuid(*parent);
             let intact = parent.iter().flat_map(|parent| {
-                let is_intact =
-                    |name: &&String| parent.group.is_some_and(|it| !nodes.has_lost(name, it));
+                let is_intact = |name: &&String| {
+                    parent
+                        .group
+                        .is_some_and(|group| !nodes.has_lost(name, group))
+                };
                 parent.nodes.iter().filter(is_intact)
             });
             intact.cloned().collect()
@@ -233,14 +248,14 @@ async fn perform(
     };
     tracing::info!(database = %record.name, %error, "a change of replicas has failed");
     let is_permanent = matches!(error, DatabaseError::Invalid(_));
-    let note = |it: &mut DatabaseRecord| {
-        if it.source == record.source {
-            it.failure = Some(error.to_string());
-            it.tombstones.append(&mut it.attempt);
-            if is_permanent && it.state() == DatabaseState::Creating {
-                it.purge();
-            } else if is_permanent && it.group.is_some() && it.source.take().is_some() {
-                it.target.clone_from(&it.nodes);
+    let note = |current: &mut DatabaseRecord| {
+        if current.source == record.source {
+            current.failure = Some(error.to_string());
+            current.tombstones.append(&mut current.attempt);
+            if is_permanent && current.state() == DatabaseState::Creating {
+                current.purge();
+            } else if is_permanent && current.group.is_some() && current.source.take().is_some() {
+                current.target.clone_from(&current.nodes);
             }
         }
     };
@@ -267,11 +282,12 @@ async fn found(
         return Ok(());
     };
     let seed_index = founding::delegate(context, Founding { key, source, nodes }).await?;
-    let publish = |it: &mut DatabaseRecord| {
-        if it.attempt == record.attempt {
-            it.retain_only(Vec::new());
-            (it.group, it.nodes, it.seed_index) = (Some(key.id), record.target.clone(), seed_index);
-            (it.source, it.attempt, it.failure) = (None, Vec::new(), None);
+    let publish = |current: &mut DatabaseRecord| {
+        if current.attempt == record.attempt {
+            current.retain_only(Vec::new());
+            (current.group, current.nodes, current.seed_index) =
+                (Some(key.id), record.target.clone(), seed_index);
+            (current.source, current.attempt, current.failure) = (None, Vec::new(), None);
         }
     };
     context.store.update(record.uuid, &publish).await.map(drop)
@@ -285,7 +301,7 @@ async fn move_to(
     if record.target != target {
         let new = target
             .iter()
-            .filter(|name| !record.holders().any(|it| it == *name));
+            .filter(|name| !record.holders().any(|holder| holder == *name));
         let new: Vec<String> = new.cloned().collect();
         record.joining.extend(new);
         record.target = target;

@@ -116,7 +116,7 @@ impl Replicas {
         let lock = {
             let mut locks = self.locks.lock();
             if locks.len() > 4 * self.open_max {
-                locks.retain(|_, it| it.strong_count() > 0);
+                locks.retain(|_, lock| lock.strong_count() > 0);
             }
             let listed = locks.entry(key).or_default();
             let lock = listed.upgrade().unwrap_or_default();
@@ -191,7 +191,7 @@ impl Replicas {
     async fn open_or_replace(&self, key: GroupKey, if_broken: IfBroken) -> Result<Database> {
         let mut opened = self.open_slot(key, false).await;
         let is_broken =
-            |it: &Result<_, Error>| it.as_ref().is_err_and(ClaimedDirectory::is_corrupt);
+            |opened: &Result<_, Error>| opened.as_ref().is_err_and(ClaimedDirectory::is_corrupt);
         let replaces = if_broken == IfBroken::Replace || mutants::is(Bug::MissingReplicaRecreated);
         if replaces && is_broken(&opened) {
             opened = self.open_slot(key, true).await;

@@ -36,7 +36,7 @@ pub(crate) fn start(context: &Arc<Context>) {
                 .catalog
                 .0
                 .subscribe()
-                .wait_for(|it| it.token_secret.is_some())
+                .wait_for(|records| records.token_secret.is_some())
                 .await,
         );
         tasks.spawn("reconcile", reconciler::run(context()));
@@ -56,7 +56,9 @@ impl Handler for Service {
         let serving = self.0.tasks.adopt("serve a host", serving.boxed());
         let reply = async { serving.await? };
         Box::pin(
-            reply.map(|it: Result<Bytes>| it.unwrap_or_else(|error| encode(&Err::<(), _>(error)))),
+            reply.map(|reply: Result<Bytes>| {
+                reply.unwrap_or_else(|error| encode(&Err::<(), _>(error)))
+            }),
         )
     }
 

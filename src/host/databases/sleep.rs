@@ -73,7 +73,7 @@ pub(crate) async fn lead(
     let is_served = context
         .catalog
         .by_uuid(key.uuid)
-        .is_some_and(|it| it.is_served_by(key));
+        .is_some_and(|record| record.is_served_by(key));
     let (idle_min, is_patient) = match reason {
         Reason::Idle if is_served => (context.config.sleep_after, true),
         Reason::Idle => (Duration::ZERO, context.is_published(key)),
@@ -85,7 +85,13 @@ pub(crate) async fn lead(
     (replica.archive(ARCHIVE_TIMEOUT).await || !is_patient).then_some(())?;
     let lock = context.replicas.lock(key).await;
     is_idle()?;
-    let data = || database.archiving().applied_state().ok().map(|it| it.data);
+    let data = || {
+        database
+            .archiving()
+            .applied_state()
+            .ok()
+            .map(|applied| applied.data)
+    };
     let last_commit = data();
     let applied_index = database.group().applied_index();
     let proposal = Proposal {
@@ -99,7 +105,7 @@ pub(crate) async fn lead(
         .and_then(|()| is_idle())?;
     let have_all = followers
         .iter()
-        .all(|it| matches!(it, Some((Answer::Ready, ..))));
+        .all(|follower| matches!(follower, Some((Answer::Ready, ..))));
     if !replica.archive(ANSWER_TIMEOUT / 10).await {
         let cause = "It was closed before its last commits were archived.";
         let problem = Problem::warning(cause, "The cluster retries. Check the object store.");
@@ -115,7 +121,7 @@ pub(crate) async fn lead(
     let decision = Decision {
         is_settled: (have_all || mutants::is(Bug::LaggingReplicaForgotten))
             && !context.replicas.has_problem(key),
-        archived: (database.monitor().status().archive).map(|it| (it.url, it.index)),
+        archived: (database.monitor().status().archive).map(|archive| (archive.url, archive.index)),
     };
     database.admin().compact().await;
     // On a slow disk the close outlasts the lease, and the followers would elect another leader.
@@ -148,7 +154,9 @@ async fn ask_followers(
 ) -> Option<Vec<Option<(Answer, FrameWriter, FrameReader)>>> {
     let members = leader.database.group().members();
     let nodes = &context.nodes.list();
-    let others = members.iter().filter(|it| it.name != context.nodes.own);
+    let others = members
+        .iter()
+        .filter(|member| member.name != context.nodes.own);
     let answers = others.map(|member| async move {
         let exchange = async {
             (member.reachable || nodes.is_reachable(&member.name)).then_some(())?;
@@ -197,10 +205,10 @@ pub(crate) async fn follow(
     replies.send(&encode(&answer), &[]).await.ok()?;
     let decision = timeout(DECISION_TIMEOUT, frames.next()).await;
     let decision: Decision = decode(&decision.ok()?.ok()??).ok()?;
-    database.archiving().update_archive_status(|it| {
+    database.archiving().update_archive_status(|status| {
         // While `-archive` is being changed, the leader's archive may not be this node's.
-        if let Some((_, index)) = decision.archived.filter(|(url, _)| *url == it.url) {
-            it.index = it.index.max(index);
+        if let Some((_, index)) = decision.archived.filter(|(url, _)| *url == status.url) {
+            status.index = status.index.max(index);
         }
     });
     database.admin().compact().await;

@@ -21,10 +21,10 @@ pub(crate) async fn take_inventory(context: Arc<Context>) {
         // A replica is created before the catalog lists it, so the catalog is read first.
         let expected = context
             .catalog
-            .select(|it| it.nodes.contains(&context.nodes.own));
+            .select(|record| record.nodes.contains(&context.nodes.own));
         let directory = replicas.directory.clone();
         let is_first = !replicas.inventory.lock().is_taken;
-        let keys: Vec<GroupKey> = expected.iter().filter_map(|it| it.key()).collect();
+        let keys: Vec<GroupKey> = expected.iter().filter_map(|record| record.key()).collect();
         let archive = match &context.default.config().backups.archive {
             BackupSetting::On { value, .. } => value.clone(),
             BackupSetting::Off | BackupSetting::Unset => String::new(),
@@ -44,7 +44,7 @@ pub(crate) async fn take_inventory(context: Arc<Context>) {
         match listed.await {
             Ok((found, unsettled)) => {
                 let mut inventory = replicas.inventory.lock();
-                let keys = expected.iter().filter_map(|it| it.key());
+                let keys = expected.iter().filter_map(|record| record.key());
                 let is_missing =
                     |key: &GroupKey| !found.contains(&key.id) && replicas.get(*key).is_none();
                 inventory.broken.extend(keys.filter(is_missing));
@@ -65,7 +65,9 @@ pub(crate) async fn take_inventory(context: Arc<Context>) {
 /// The record of a published group in which this node has a replica.
 fn own_record(context: &Context, key: GroupKey) -> Option<Arc<DatabaseRecord>> {
     let record = context.catalog.by_uuid(key.uuid);
-    record.filter(|it| it.key() == Some(key) && it.holders().any(|it| *it == context.nodes.own))
+    record.filter(|record| {
+        record.key() == Some(key) && record.holders().any(|holder| *holder == context.nodes.own)
+    })
 }
 
 /// Removes the replicas that have a tombstone. Runs until the host closes.
@@ -73,10 +75,12 @@ pub(crate) async fn remove_tombstoned(context: Arc<Context>) {
     let mut changes = context.catalog.0.subscribe();
     let own = &context.nodes.own;
     loop {
-        for record in context
-            .catalog
-            .select(|it| it.tombstones.iter().any(|it| it.node == *own))
-        {
+        for record in context.catalog.select(|record| {
+            record
+                .tombstones
+                .iter()
+                .any(|tombstone| tombstone.node == *own)
+        }) {
             if let Err(error) = remove(&context, record.uuid).await {
                 tracing::debug!(database = %record.name, %error, "cannot remove a replica yet");
                 changes.mark_changed();
@@ -96,7 +100,7 @@ async fn remove(context: &Context, uuid: DatabaseUuid) -> Result<()> {
         .by_uuid(uuid)
         .ok_or(DatabaseError::NotFound(uuid.to_string()))?;
     let mut own = record.tombstones.clone();
-    own.retain(|it| it.node == context.nodes.own);
+    own.retain(|tombstone| tombstone.node == context.nodes.own);
     for tombstone in &own {
         context
             .replicas
@@ -109,7 +113,11 @@ async fn remove(context: &Context, uuid: DatabaseUuid) -> Result<()> {
             )
             .await?;
     }
-    let clear = |it: &mut DatabaseRecord| it.tombstones.retain(|it| !own.contains(it));
+    let clear = |record: &mut DatabaseRecord| {
+        record
+            .tombstones
+            .retain(|tombstone| !own.contains(tombstone))
+    };
     context.store.update(uuid, &clear).await.map(drop)
 }
 
@@ -123,7 +131,7 @@ pub(crate) async fn settle(context: Arc<Context>) {
         let idle = replicas
             .all()
             .into_iter()
-            .filter(|it| it.idle_for() == Some(Duration::MAX));
+            .filter(|replica| replica.idle_for() == Some(Duration::MAX));
         let places = WAKES_MAX
             .saturating_sub(idle.count())
             .min(replicas.free_places());
@@ -150,13 +158,17 @@ pub(crate) async fn settle(context: Arc<Context>) {
         }
         let guards = join_all(
             due.iter()
-                .map(|it| waking::wake(&context, it, Purpose::Maintenance)),
+                .map(|record| waking::wake(&context, record, Purpose::Maintenance)),
         )
         .await;
         let has_problem = |key| replicas.has_problem(key);
         if due.is_empty() {
             sleep(INTERVAL).await;
-        } else if due.iter().filter_map(|it| it.key()).any(has_problem) {
+        } else if due
+            .iter()
+            .filter_map(|record| record.key())
+            .any(has_problem)
+        {
             sleep(waking::HEALTH_CHECK_WAIT).await;
         }
         drop(guards);
@@ -171,11 +183,14 @@ pub(crate) async fn visit(context: Arc<Context>) {
     loop {
         sleep(INVENTORY_INTERVAL / 4).await;
         let last = std::mem::replace(&mut visited, minute());
-        let is_due = |it: &DatabaseRecord| {
-            let week = |minute| (minute + it.uuid.hash_with("") % WEEK_MINUTES) / WEEK_MINUTES;
+        let is_due = |record: &DatabaseRecord| {
+            let week = |minute| (minute + record.uuid.hash_with("") % WEEK_MINUTES) / WEEK_MINUTES;
             week(visited) > week(last)
-                && it.nodes.contains(&context.nodes.own)
-                && it.created_at.elapsed().is_ok_and(|age| age > VISIT_TIMEOUT)
+                && record.nodes.contains(&context.nodes.own)
+                && record
+                    .created_at
+                    .elapsed()
+                    .is_ok_and(|age| age > VISIT_TIMEOUT)
         };
         for record in context.catalog.select(is_due) {
             // A replica that cannot be opened has reported that.

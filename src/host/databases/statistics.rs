@@ -112,7 +112,7 @@ impl NodeStatistics {
         named.retain(|uuid, statistics| {
             if catalog
                 .by_uuid(*uuid)
-                .is_none_or(|it| it.deleted_at.is_some())
+                .is_none_or(|record| record.deleted_at.is_some())
             {
                 statistics.reset();
             }
@@ -123,13 +123,15 @@ impl NodeStatistics {
     /// Takes milliseconds if there are many databases.
     pub(crate) fn apply(&self, scope: StatisticsScope, action: StatisticsAction) -> Listing {
         let named = self.named.lock();
-        let all = named.iter().map(|(uuid, it)| (Some(*uuid), it));
+        let all = named
+            .iter()
+            .map(|(uuid, statistics)| (Some(*uuid), statistics));
         let selected: Vec<_> = all
             .chain([(None, &self.default)])
             .filter(|(uuid, _)| {
                 [StatisticsScope::All, StatisticsScope::One(*uuid)].contains(&scope)
             })
-            .map(|(uuid, it)| (uuid, Arc::clone(it)))
+            .map(|(uuid, statistics)| (uuid, Arc::clone(statistics)))
             .collect();
         drop(named);
         let mut top = BTreeMap::new();
@@ -144,7 +146,9 @@ impl NodeStatistics {
                 }),
             }
         }
-        top.into_iter().map(|((_, key), it)| (key, it)).collect()
+        top.into_iter()
+            .map(|((_, key), totals)| (key, totals))
+            .collect()
     }
 }
 

@@ -57,13 +57,13 @@ pub(crate) fn summarize(context: &Context) -> DatabasesSummary {
     let mut summary = DatabasesSummary::default();
     let mut problems = catalog_problems(context, &nodes);
     problems.extend(differing_flag(&nodes));
-    let records = context.catalog.select(|it| !it.is_purged);
+    let records = context.catalog.select(|record| !record.is_purged);
     let mut replicas = BTreeMap::new();
     let voters = nodes
         .0
         .values()
-        .filter(|it| it.member.voter && !nodes.is_draining(&it.member.name));
-    let voters: Vec<&String> = voters.map(|it| &it.member.name).collect();
+        .filter(|node| node.member.voter && !nodes.is_draining(&node.member.name));
+    let voters: Vec<&String> = voters.map(|node| &node.member.name).collect();
     let wanted = nodes.replicas().min(voters.len());
     for record in &records {
         let state = record.state();
@@ -73,7 +73,7 @@ pub(crate) fn summarize(context: &Context) -> DatabasesSummary {
         summary.restoring += usize::from(state == DatabaseState::Restoring);
         let must_move = !record.target.is_empty()
             || record.nodes.len() != wanted
-            || record.nodes.iter().any(|it| nodes.is_draining(it));
+            || record.nodes.iter().any(|node| nodes.is_draining(node));
         summary.moving += usize::from(must_move && record.key().is_some());
         for name in &record.nodes {
             *replicas.entry(name).or_default() += 1;
@@ -84,14 +84,15 @@ pub(crate) fn summarize(context: &Context) -> DatabasesSummary {
         }
     }
     // The default database reports the disk of such a node.
-    let is_known =
-        |it: &DatabaseProblem| it.check == Check::DiskHung.name() && !nodes.is_healthy(&it.node);
+    let is_known = |problem: &DatabaseProblem| {
+        problem.check == Check::DiskHung.name() && !nodes.is_healthy(&problem.node)
+    };
     for (name, node) in &nodes.0 {
         problems.extend(
             node.report
                 .problems
                 .iter()
-                .filter(|it| node.is_reachable && !is_known(it))
+                .filter(|problem| node.is_reachable && !is_known(problem))
                 .cloned(),
         );
         summary.nodes.push(NodeSummary {
@@ -103,9 +104,9 @@ pub(crate) fn summarize(context: &Context) -> DatabasesSummary {
             leaders: node.report.leaders,
         });
     }
-    problems.sort_by_key(|it| Reverse(it.problem.severity));
+    problems.sort_by_key(|finding| Reverse(finding.problem.severity));
     let mut named = BTreeSet::new();
-    problems.retain(|it| named.insert(it.database.clone()));
+    problems.retain(|finding| named.insert(finding.database.clone()));
     problems.truncate(PROBLEMS_MAX);
     DatabasesSummary {
         with_problems: named.len(),
@@ -115,9 +116,9 @@ pub(crate) fn summarize(context: &Context) -> DatabasesSummary {
 }
 
 fn problem_of(record: &DatabaseRecord, nodes: &NodeList, own: &String) -> Option<DatabaseProblem> {
-    let group = record.key().map(|it| it.id);
-    let lost = group.and_then(|group| record.nodes.iter().find(|it| nodes.has_lost(it, group)));
-    let (check, problem) = if group.is_some_and(|it| !nodes.has_quorum(&record.nodes, it)) {
+    let group = record.key().map(|key| key.id);
+    let lost = group.and_then(|group| record.nodes.iter().find(|node| nodes.has_lost(node, group)));
+    let (check, problem) = if group.is_some_and(|group| !nodes.has_quorum(&record.nodes, group)) {
         let names = record.nodes.join(", ");
         let cause = format!("No majority of its replicas on {names} is reachable and intact.");
         ("quorum", Problem::critical(cause, QUORUM_REMEDY))
@@ -141,7 +142,7 @@ fn problem_of(record: &DatabaseRecord, nodes: &NodeList, own: &String) -> Option
         let cause = format!("Its replica on node {} is lost.", lost?);
         ("replicas", Problem::warning(cause, REPAIR_REMEDY))
     };
-    let down = || record.nodes.iter().find(|it| !nodes.is_reachable(it));
+    let down = || record.nodes.iter().find(|node| !nodes.is_reachable(node));
     Some(DatabaseProblem {
         database: record.name.to_string(),
         node: lost.or_else(down).unwrap_or(own).clone(),
@@ -158,8 +159,11 @@ fn missing_replica(
     wanted: usize,
 ) -> Option<DatabaseProblem> {
     let count = record.nodes.len();
-    let mut others = voters.iter().filter(|it| !record.nodes.contains(it));
-    if record.key().is_none() || count >= wanted || others.clone().any(|it| nodes.is_healthy(it)) {
+    let mut others = voters.iter().filter(|voter| !record.nodes.contains(voter));
+    if record.key().is_none()
+        || count >= wanted
+        || others.clone().any(|voter| nodes.is_healthy(voter))
+    {
         return None;
     }
     let node = *others.next()?;
@@ -180,12 +184,12 @@ fn differing_flag(nodes: &NodeList) -> Option<DatabaseProblem> {
     let mut reported = nodes
         .0
         .iter()
-        .filter(|(_, it)| it.is_reachable && it.report.has_inventory);
-    let has_users = reported.clone().any(|(_, it)| it.report.has_users);
-    reported.find_map(|(name, it)| {
-        let cause = if it.report.has_users != has_users {
+        .filter(|(_, node)| node.is_reachable && node.report.has_inventory);
+    let has_users = reported.clone().any(|(_, node)| node.report.has_users);
+    reported.find_map(|(name, other)| {
+        let cause = if other.report.has_users != has_users {
             format!("Node {name} has no -auth, so anyone can get tokens for all nodes there.")
-        } else if it.report.replicas < nodes.replicas() {
+        } else if other.report.replicas < nodes.replicas() {
             format!("Node {name} has a lower -database-replicas than another, which prevails.")
         } else {
             return None;
@@ -212,8 +216,8 @@ fn catalog_problems(context: &Context, nodes: &NodeList) -> Vec<DatabaseProblem>
             .catalog_founding
             .try_lock()
             .ok()
-            .and_then(|it| it.clone());
-        let error = error.map(|it| format!(": {it}")).unwrap_or_default();
+            .and_then(|error| error.clone());
+        let error = error.map(|error| format!(": {error}")).unwrap_or_default();
         let cause = format!("The catalog of databases is not restored yet{error}.");
         let remedy = "Start all voters, with -auto-restore if the cluster comes from an archive.";
         return vec![of(&context.nodes.own, Problem::critical(cause, remedy))];
@@ -221,17 +225,17 @@ fn catalog_problems(context: &Context, nodes: &NodeList) -> Vec<DatabaseProblem>
     let voters = nodes
         .0
         .values()
-        .filter(|it| it.member.voter)
-        .map(|it| it.member.name.clone());
+        .filter(|node| node.member.voter)
+        .map(|node| node.member.name.clone());
     let has_leader = context
         .store
         .attached()
-        .is_some_and(|it| it.group().has_leader());
+        .is_some_and(|catalog| catalog.group().has_leader());
     let voters: Vec<String> = voters.collect();
     if !has_leader
         && context
             .catalog_key()
-            .is_some_and(|it| !nodes.has_quorum(&voters, it.id))
+            .is_some_and(|key| !nodes.has_quorum(&voters, key.id))
     {
         let cause = "No majority of its replicas is reachable and intact.";
         return vec![of(
@@ -242,14 +246,14 @@ fn catalog_problems(context: &Context, nodes: &NodeList) -> Vec<DatabaseProblem>
     let members = context
         .store
         .attached()
-        .map(|it| it.group().members())
+        .map(|catalog| catalog.group().members())
         .unwrap_or_default();
     let incomplete = nodes.0.iter().filter(|(name, node)| {
         let member = members
             .iter()
-            .find(|it| Some(it.raft_id) == node.report.catalog_raft_id);
-        let has_joined =
-            member.is_some_and(|it| it.voter || !node.member.voter || nodes.is_draining(name));
+            .find(|member| Some(member.raft_id) == node.report.catalog_raft_id);
+        let has_joined = member
+            .is_some_and(|member| member.voter || !node.member.voter || nodes.is_draining(name));
         node.is_reachable && !(has_joined && node.report.has_inventory)
     });
     let problem =

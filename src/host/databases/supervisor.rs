@@ -58,7 +58,7 @@ pub(crate) fn enforce_catalog(context: &Arc<Context>) {
         let is_withdrawn = context
             .catalog
             .by_uuid(key.uuid)
-            .is_some_and(|it| !it.is_served_by(key));
+            .is_some_and(|record| !record.is_served_by(key));
         let failure = database.failure().borrow().clone();
         if let Some(cause) = &failure {
             let problem =
@@ -99,7 +99,7 @@ async fn close_alone(
 ) {
     let lock = context.replicas.lock(replica.key).await;
     let open = context.replicas.get(replica.key);
-    if open.is_some_and(|it| Arc::ptr_eq(&it, replica)) && may_close(context, replica) {
+    if open.is_some_and(|open| Arc::ptr_eq(&open, replica)) && may_close(context, replica) {
         drop(context.replicas.close_alone(lock).await);
     }
 }
@@ -112,11 +112,14 @@ fn wake_missing_peers(context: &Arc<Context>, replica: &OpenReplica, nodes: &Nod
         let state = replica.state.lock();
         (state.guards, state.clients)
     };
-    let silent = group.members().into_iter().filter(|it| !it.reachable);
-    let mut names: Vec<String> = silent.map(|it| it.name).collect();
+    let silent = group
+        .members()
+        .into_iter()
+        .filter(|member| !member.reachable);
+    let mut names: Vec<String> = silent.map(|member| member.name).collect();
     if guards > 0 && !group.has_leader() {
         let record = context.catalog.by_uuid(key.uuid);
-        names.extend(record.iter().flat_map(|it| it.holders()).cloned());
+        names.extend(record.iter().flat_map(|record| record.holders()).cloned());
         names.sort_unstable();
         names.dedup();
     } else if !replica.database.is_leader() {
@@ -141,14 +144,14 @@ fn record_health(context: &Context, replica: &OpenReplica) {
         Some(context.replicas.problem(key, Check::Leader, problem))
     } else if replica.database.is_leader() {
         let mut findings = replica.database.monitor().health().findings.into_iter();
-        let is_of_node = |check: &str| NODE_CHECKS.iter().any(|it| it.name() == check);
+        let is_of_node = |check: &str| NODE_CHECKS.iter().any(|known| known.name() == check);
         findings
-            .find(|it| !is_of_node(&it.check))
-            .map(|it| DatabaseProblem {
+            .find(|finding| !is_of_node(&finding.check))
+            .map(|finding| DatabaseProblem {
                 database: context.catalog.describe(key.uuid),
-                node: it.node,
-                check: it.check,
-                problem: it.problem,
+                node: finding.node,
+                check: finding.check,
+                problem: finding.problem,
             })
     } else {
         None
@@ -162,23 +165,26 @@ fn record_health(context: &Context, replica: &OpenReplica) {
 
 /// Gives one database to a node that leads clearly fewer, as one does after its restart.
 fn spread_leaders(context: &Context, open: &[Arc<OpenReplica>], nodes: &NodeList) {
-    let led = open
-        .iter()
-        .filter(|it| it.key.uuid != DatabaseUuid::CATALOG && it.database.is_leader());
+    let led = open.iter().filter(|replica| {
+        replica.key.uuid != DatabaseUuid::CATALOG && replica.database.is_leader()
+    });
     let count = led.clone().count();
     let leads_fewer = |name: &str| {
-        let report = nodes.0.get(name).map(|it| &it.report);
-        report.is_some_and(|it| {
-            !it.has_disk_problem
+        let report = nodes.0.get(name).map(|node| &node.report);
+        report.is_some_and(|report| {
+            !report.has_disk_problem
                 && !nodes.has_slow_disk(name)
-                && it.leaders.saturating_mul(3) / 2 + LEADERS_MARGIN < count
+                && report.leaders.saturating_mul(3) / 2 + LEADERS_MARGIN < count
         })
     };
-    for replica in led.filter(|it| it.moving.try_lock().is_ok() && context.is_published(it.key)) {
+    for replica in
+        led.filter(|replica| replica.moving.try_lock().is_ok() && context.is_published(replica.key))
+    {
         let database = replica.database.clone();
         let mut members = database.group().members().into_iter();
-        let successor =
-            members.find(|it| it.voter && it.reachable && !it.leader && leads_fewer(&it.name));
+        let successor = members.find(|member| {
+            member.voter && member.reachable && !member.leader && leads_fewer(&member.name)
+        });
         if let Some(successor) = successor.filter(|_| !database.group().has_transactions()) {
             let transfer = async move {
                 database
@@ -196,7 +202,7 @@ fn close_idle(context: &Arc<Context>, mut open: Vec<Arc<OpenReplica>>) {
     let replicas = &context.replicas;
     let running = open
         .iter()
-        .filter(|it| it.state.lock().next_attempt.is_none())
+        .filter(|replica| replica.state.lock().next_attempt.is_none())
         .count();
     let wanted = replicas.open_max / 8 + replicas.waiting();
     let mut shortage = wanted.saturating_sub(replicas.free_places() + running);
@@ -205,13 +211,14 @@ fn close_idle(context: &Arc<Context>, mut open: Vec<Arc<OpenReplica>>) {
     } else {
         INSPECTION_INTERVAL
     };
-    open.retain(|it| {
-        it.state
+    open.retain(|replica| {
+        replica
+            .state
             .lock()
             .next_attempt
             .is_some_and(|at| at <= Instant::now())
     });
-    open.sort_by_cached_key(|it| Reverse(it.idle_for()));
+    open.sort_by_cached_key(|replica| Reverse(replica.idle_for()));
     let attempts = open.into_iter().filter_map(|replica| {
         let idle = replica.idle_for()?;
         let is_evicted = shortage > 0 && idle >= idle_min;
@@ -265,7 +272,7 @@ fn is_orphan(context: &Context, replica: &OpenReplica) -> bool {
     led_at.elapsed() > leaderless_max
         && replica
             .idle_for()
-            .is_some_and(|it| it > INSPECTION_INTERVAL)
+            .is_some_and(|idle| idle > INSPECTION_INTERVAL)
 }
 
 /// These fail for a whole node, and the default database reports them.

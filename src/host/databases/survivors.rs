@@ -20,7 +20,7 @@ pub(crate) async fn best(
 ) -> Result<Option<(String, Survivor)>> {
     let nodes = context.poll().await;
     let request = Request::Inspect(key);
-    names.retain(|it| nodes.is_reachable(it));
+    names.retain(|name| nodes.is_reachable(name));
     let calls = names.iter().map(|name| {
         let local = Box::pin(inspect(context, key));
         context
@@ -29,7 +29,7 @@ pub(crate) async fn best(
     });
     let found = try_join_all(calls).await?.into_iter().zip(names);
     let found = found.filter_map(|(survivor, name)| Some((name, survivor?)));
-    Ok(found.max_by_key(|(_, it)| (it.has_quorum, it.last)))
+    Ok(found.max_by_key(|(_, survivor)| (survivor.has_quorum, survivor.last)))
 }
 
 /// Serves [`Request::Inspect`].
@@ -52,7 +52,7 @@ pub(crate) async fn inspect(context: &Arc<Context>, key: GroupKey) -> Result<Opt
     let last = guard
         .group()
         .last_position()
-        .map(|it| (it.term, it.node, it.index));
+        .map(|last| (last.term, last.node, last.index));
     Ok(last.map(|last| Survivor { last, has_quorum }))
 }
 

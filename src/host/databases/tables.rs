@@ -176,7 +176,11 @@ impl Tables<'_> {
         if let Some(error) = response.reply.errors().next() {
             return Err(unavailable(error));
         }
-        let mut results = response.reply.outcomes.into_iter().map(|it| it.result);
+        let mut results = response
+            .reply
+            .outcomes
+            .into_iter()
+            .map(|outcome| outcome.result);
         Ok([(); N].map(|()| match results.next() {
             Some(StatementResult::Rows(rows)) => rows.values.to_vec(),
             _ => Vec::new(),

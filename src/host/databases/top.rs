@@ -88,7 +88,7 @@ pub(crate) async fn gather(
         for (key, totals) in listing.unwrap_or_default() {
             merged
                 .entry(key)
-                .and_modify(|it| it.merge(&totals))
+                .and_modify(|sum| sum.merge(&totals))
                 .or_insert(totals);
         }
     }
@@ -103,7 +103,7 @@ pub(crate) async fn gather(
     if let StatisticsAction::List(order) = action {
         result
             .statements
-            .sort_by_cached_key(|(_, it)| order.key(it));
+            .sort_by_cached_key(|(_, totals)| order.key(totals));
     }
     result
 }

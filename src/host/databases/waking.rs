@@ -110,7 +110,7 @@ pub(crate) async fn wake_for_peer(
 ) -> Result<()> {
     let is_withdrawn = || {
         let record = context.catalog.by_uuid(key.uuid);
-        purpose == Purpose::Client && record.is_none_or(|it| !it.is_served_by(key))
+        purpose == Purpose::Client && record.is_none_or(|record| !record.is_served_by(key))
     };
     // The copy of the catalog is out of date on one of the two nodes.
     if is_withdrawn() && context.store.refresh().await.map(|()| is_withdrawn())? {
@@ -146,7 +146,7 @@ pub(crate) fn wake_peers(
         join_all(
             names
                 .iter()
-                .map(|it| owned.nodes.call::<()>(it, &request, PEER_TIMEOUT)),
+                .map(|name| owned.nodes.call::<()>(name, &request, PEER_TIMEOUT)),
         )
         .await;
     });
@@ -155,8 +155,8 @@ pub(crate) fn wake_peers(
 /// The voters stand one after another, so that the vote is not split.
 fn campaign(context: &Context, replica: &OpenReplica) {
     let group = replica.database.group();
-    let voters = group.members().into_iter().filter(|it| it.voter);
-    let mut voters: Vec<String> = voters.map(|it| it.name).collect();
+    let voters = group.members().into_iter().filter(|member| member.voter);
+    let mut voters: Vec<String> = voters.map(|member| member.name).collect();
     context
         .nodes
         .list()

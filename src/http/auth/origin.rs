@@ -175,7 +175,10 @@ impl OriginPolicy {
                 is_private(&host)
                     || host.parse::<IpAddr>().is_ok()
                     || self.hosts.contains(&host)
-                    || self.suffix.as_ref().is_some_and(|it| host.ends_with(it))
+                    || self
+                        .suffix
+                        .as_ref()
+                        .is_some_and(|suffix| host.ends_with(suffix))
             })
     }
 

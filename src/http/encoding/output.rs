@@ -138,7 +138,8 @@ impl Output {
 
     /// Whether the next chunk may have to be read from disk.
     pub(crate) fn needs_disk(&self) -> bool {
-        let is_on_disk = |part: &Part| matches!(part, Part::Rows(it) if !it.rows.is_in_memory());
+        let is_on_disk =
+            |part: &Part| matches!(part, Part::Rows(part) if !part.rows.is_in_memory());
         // Encoding stops before rows on disk, unless only text precedes them.
         self.parts.iter().take(2).any(is_on_disk)
     }
@@ -151,10 +152,10 @@ impl Output {
         for part in &self.parts {
             match part {
                 Part::Bytes { bytes, .. } => held += bytes.capacity(),
-                Part::Rows(it) if it.rows.is_spilled() => {
-                    block_max = block_max.max(it.rows.block_bytes_max());
+                Part::Rows(part) if part.rows.is_spilled() => {
+                    block_max = block_max.max(part.rows.block_bytes_max());
                 }
-                Part::Rows(it) => held += it.block.len() + it.rows.block_bytes_max(),
+                Part::Rows(part) => held += part.block.len() + part.rows.block_bytes_max(),
             }
         }
         held + block_max
@@ -187,8 +188,8 @@ impl Output {
                     encoding,
                     offset,
                 } => encoding.write(&mut out, bytes, offset),
-                Part::Rows(it) if out.is_empty() || may_use_disk || it.rows.is_in_memory() => {
-                    it.encode(&mut out)?
+                Part::Rows(part) if out.is_empty() || may_use_disk || part.rows.is_in_memory() => {
+                    part.encode(&mut out)?
                 }
                 Part::Rows(_) => false,
             };

@@ -130,7 +130,7 @@ pub(crate) fn token_lifetime(text: Option<&str>) -> Result<Option<Duration>, Dat
         let hours = |days: &str| days.parse::<u32>().ok().map(|days| u64::from(days) * 24);
         duration::parse(&format!("{}h{rest}", hours(weeks)? * 7 + hours(days)?))
     };
-    let lifetime = lifetime().filter(|it| !it.is_zero()).map(Some);
+    let lifetime = lifetime().filter(|lifetime| !lifetime.is_zero()).map(Some);
     lifetime.ok_or_else(|| invalid("expiration", text, "never, or a duration like 2w1d30m"))
 }
 

@@ -104,7 +104,11 @@ fn write_result(out: &mut Output, mut outcome: Outcome, envelope: &Envelope) {
 
 /// Writes the fields that follow the results, and closes the response.
 fn end(out: &mut Vec<u8>, reply: &Reply, envelope: &Envelope) {
-    if let Some(error) = reply.error.as_ref().filter(|it| !it.message.is_empty()) {
+    if let Some(error) = reply
+        .error
+        .as_ref()
+        .filter(|error| !error.message.is_empty())
+    {
         out.extend_from_slice(b",\"error\":");
         json::string(out, &error.message);
     }

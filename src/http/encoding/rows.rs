@@ -176,7 +176,10 @@ mod tests {
             b"\xf0\x9f\x98a",
             b"\xe2\x80",
         ];
-        for (sample, shift) in samples.iter().flat_map(|it| (0..12).map(move |n| (it, n))) {
+        for (sample, shift) in samples
+            .iter()
+            .flat_map(|sample| (0..12).map(move |n| (sample, n)))
+        {
             let text = [&vec![b'a'; PIECE_BYTES - shift][..], sample, b"tail"].concat();
             let mut whole = Vec::new();
             let mut divided = Vec::new();

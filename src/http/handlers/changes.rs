@@ -206,7 +206,7 @@ fn message(database: &Database, error: &FeedError) -> String {
             .monitor()
             .change_status()
             .ok()
-            .and_then(|it| it.oldest_time)
+            .and_then(|status| status.oldest_time)
         {
             Some(time) => {
                 let time = timestamp::text(time);
@@ -311,7 +311,7 @@ impl FeedSender {
     fn charge(&mut self, batch: &[ChangeEvent]) -> Result<(), FeedError> {
         let events = batch
             .iter()
-            .map(|it| ENVELOPE_BYTES + it.change.values_bytes());
+            .map(|event| ENVELOPE_BYTES + event.change.values_bytes());
         let bytes = self.feed.buffered_bytes() + events.sum::<usize>();
         if bytes < UNCHARGED_BYTES {
             self.lease.release();

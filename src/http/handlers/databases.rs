@@ -244,7 +244,8 @@ impl Call<'_> {
         let hostname = match &self.server.options.database_domain {
             Some(domain) => {
                 let authority = self.authority.parse::<Authority>().ok();
-                let port = authority.and_then(|it| Some(format!(":{}", it.port_u16()?)));
+                let port =
+                    authority.and_then(|authority| Some(format!(":{}", authority.port_u16()?)));
                 format!("{}.{domain}{}", record.name, port.unwrap_or_default())
             }
             None => format!("{}/d/{}/", self.authority, record.name),

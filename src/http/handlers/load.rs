@@ -49,8 +49,12 @@ pub(crate) async fn handle(
         let message = "the database does not await an upload; to replace its data, use /db/load";
         return respond::text(StatusCode::BAD_REQUEST, message);
     }
-    let raw_key = idempotency_key::from_headers(request.headers()).map_err(|it| it.to_string());
-    let (raw_key, options) = match (raw_key, options(parameters).map_err(|it| it.to_string())) {
+    let raw_key =
+        idempotency_key::from_headers(request.headers()).map_err(|error| error.to_string());
+    let (raw_key, options) = match (
+        raw_key,
+        options(parameters).map_err(|error| error.to_string()),
+    ) {
         (Ok(raw_key), Ok(options)) => (raw_key, options),
         (Err(message), _) | (_, Err(message)) => {
             body::ignore(request).await;

@@ -230,7 +230,7 @@ impl Queue {
         let is_placed_here = || {
             let record = self.host.databases().catalog().by_uuid(uuid);
             let own = self.host.database().monitor().status().name;
-            record.is_some_and(|it| it.nodes.contains(&own))
+            record.is_some_and(|record| record.nodes.contains(&own))
         };
         match self.host.databases().locate(uuid).await {
             Ok(Location::Elsewhere(_)) if is_placed_here() => Ok(None),
@@ -409,7 +409,8 @@ impl Worker {
             let number = first.sequence_number;
             // A flush completes only after the writes before it, including their retries.
             let writes = waiting.iter().take(run_length);
-            let writes = writes.take_while(|it| !it.request.steps.is_empty() && it.can_join(first));
+            let writes =
+                writes.take_while(|write| !write.request.steps.is_empty() && write.can_join(first));
             let sent: Vec<_> = waiting.drain(..writes.count()).collect();
             let start = Instant::now();
             let outcomes = self.attempt(&sent, &client).await;
@@ -461,7 +462,10 @@ impl Worker {
         sent: &[Queued],
         client: &Client,
     ) -> Vec<Result<WriteSummary, RequestError>> {
-        let requests = sent.iter().map(|it| (it.request.clone(), it.key)).collect();
+        let requests = sent
+            .iter()
+            .map(|write| (write.request.clone(), write.key))
+            .collect();
         let result = self.execute(requests, client).await;
         // An error means that the whole batch was rejected, or that its outcome is unknown.
         let mut outcomes = result.unwrap_or_else(|error| vec![Err(error); sent.len()]);
@@ -482,13 +486,13 @@ impl Worker {
             return Err(RequestError::NotPermitted("Execute".to_owned()));
         }
         let caller = client.caller().cloned();
-        let mut steps = requests.iter().flat_map(|(it, _)| &it.steps);
+        let mut steps = requests.iter().flat_map(|(program, _)| &program.steps);
         let info = RequestInfo {
             client: client.address().unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
             caller: caller.clone(),
             request: None,
             statements: steps.clone().count(),
-            sql: RequestInfo::excerpt(steps.next().map_or("", |it| &it.statement.sql)),
+            sql: RequestInfo::excerpt(steps.next().map_or("", |step| &step.statement.sql)),
             is_traced: false,
         };
         let (guard, gone, timeout) = match self.queue.locate().await {
@@ -502,7 +506,7 @@ impl Worker {
             Ok((_, Some(executed))) => {
                 let or_gone = |error| gone.clone().unwrap_or(error);
                 let outcomes = executed.map_err(or_gone)?.into_iter();
-                Ok(outcomes.map(|it| it.map_err(or_gone)).collect())
+                Ok(outcomes.map(|outcome| outcome.map_err(or_gone)).collect())
             }
             // This error ends the retries.
             Ok((_, None)) => Err(RequestError::InvalidInput(CANCELLED.to_owned())),
@@ -526,7 +530,7 @@ impl Worker {
                 counter.fetch_add(failed, Ordering::Relaxed);
                 // The reason for rejecting a whole request contains no SQL.
                 let reason = summary.error.as_ref().filter(|_| summary.rejected);
-                let reason = reason.map(|it| it.message.as_str());
+                let reason = reason.map(|reason| reason.message.as_str());
                 tracing::warn!(
                     sequence_number,
                     failed,
@@ -534,7 +538,7 @@ impl Worker {
                     reason,
                     "queued statements failed"
                 );
-                let error = summary.error.as_ref().map(|it| &it.message);
+                let error = summary.error.as_ref().map(|error| &error.message);
                 tracing::debug!(sequence_number, ?error, "first statement error");
             }
             Ok(_) => {}
@@ -559,7 +563,7 @@ impl Worker {
             Ok(summary) if summary.rejected => (
                 1,
                 Err(RequestError::Failed(
-                    summary.error.map(|it| it.message).unwrap_or_default(),
+                    summary.error.map(|error| error.message).unwrap_or_default(),
                 )),
             ),
             Ok(_) if statements == 0 => {

@@ -39,7 +39,7 @@ impl Queues {
         }
         let catalog = self.host.databases().catalog();
         queues.retain(|uuid, queue| {
-            Arc::strong_count(queue) > 1 || uuid.is_none_or(|it| catalog.by_uuid(it).is_some())
+            Arc::strong_count(queue) > 1 || uuid.is_none_or(|uuid| catalog.by_uuid(uuid).is_some())
         });
         let queue = Queue::new(&self.host, database, self.options, Arc::clone(&self.bytes));
         Arc::clone(queues.entry(database).or_insert(Arc::new(queue)))

@@ -99,8 +99,8 @@ pub(crate) async fn handle(
         return redirect;
     }
     // An empty statement has no result.
-    let texts = request.statements().map(|it| it.sql.as_str());
-    let info = (info, Excerpts::new(texts.filter(|it| !it.is_empty())));
+    let texts = request.statements().map(|statement| statement.sql.as_str());
+    let info = (info, Excerpts::new(texts.filter(|sql| !sql.is_empty())));
     let serving = serve(server, &context, level, &parameters, (request, key), caller);
     // Each layer that receives the future by value would otherwise store and copy it.
     let served = run_cancellable(server, info, (kind, started), Box::pin(serving)).await;

@@ -203,7 +203,7 @@ async fn run(
         .counters
         .add(HttpCounter::LibsqlStatements, statements);
     let held_write_lock = request.session.holds_write_lock();
-    let excerpts = Excerpts::new(request.steps.iter().map(|it| it.statement.sql.as_str()));
+    let excerpts = Excerpts::new(request.steps.iter().map(|step| step.statement.sql.as_str()));
     let running = server.database.run_session(request);
     let served = if may_write {
         running.await
@@ -227,7 +227,8 @@ async fn run(
     }
     let elapsed = started.elapsed();
     let results = &served.results;
-    let has_written = held_write_lock || executions(results).any(|it| it.last_insert_id.is_some());
+    let has_written =
+        held_write_lock || executions(results).any(|execution| execution.last_insert_id.is_some());
     // Only the request that ends a transaction waits for the quorum.
     if has_written && served.session.is_autocommit() {
         server.history.record_write(elapsed);
@@ -239,7 +240,7 @@ async fn run(
         server.history.record_error();
     }
     let costs = results.iter().map(|result| match &result.outcome {
-        StepOutcome::Executed(it) => Ok((it.elapsed, it.rows.len())),
+        StepOutcome::Executed(execution) => Ok((execution.elapsed, execution.rows.len())),
         StepOutcome::Failed(error) => Err(error.code),
         _ => Ok((Duration::ZERO, 0)),
     });

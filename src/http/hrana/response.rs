@@ -152,7 +152,9 @@ fn write_response(
         }
         Slot::Sequence(steps) => {
             // Takes all outcomes of the sequence, and keeps the first error.
-            let ran = outcomes.take(steps).map(|it| execution(Some(it)).map(drop));
+            let ran = outcomes
+                .take(steps)
+                .map(|outcome| execution(Some(outcome)).map(drop));
             ran.reduce(Result::and).unwrap_or(Ok(())).map_err(failed)?;
             begin("sequence");
         }

@@ -161,8 +161,9 @@ impl Activity {
         let stalled_since = is_stalled.then_some(state.progressed_at);
         let is_unread = exceeds(state.blocked_since.or(stalled_since), REVOKED_FEED_TIMEOUT);
         // A feed that is being read ends by itself, with a message.
-        let is_revoked = |it: &Download| {
-            (is_unread || it.route.endpoint != Endpoint::Changes) && !it.route.permits(&it.client)
+        let is_revoked = |download: &Download| {
+            (is_unread || download.route.endpoint != Endpoint::Changes)
+                && !download.route.permits(&download.client)
         };
         if state.downloads.iter().any(is_revoked) {
             Some(ConnectionTimeout::Revoked)
@@ -471,7 +472,7 @@ impl Drop for RequestGuard {
             let request = &self.context.is_evictable;
             state
                 .downloads
-                .retain(|it| !Arc::ptr_eq(&it.request, request));
+                .retain(|download| !Arc::ptr_eq(&download.request, request));
             state.responding -= usize::from(self.is_responding);
             state.idle_since = if self.is_responding {
                 // The final bytes are written right after this, which updates `idle_since` again.

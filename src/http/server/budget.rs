@@ -268,7 +268,10 @@ impl Lease {
     /// The part of the budget that must stay available after the lease has grown by `amount`.
     fn reserve_to_leave(&self, state: &BudgetState, amount: usize) -> usize {
         let reserve = self.pool.total / 4;
-        let client_held = state.clients.get(&self.client).map_or(0, |it| it.held);
+        let client_held = state
+            .clients
+            .get(&self.client)
+            .map_or(0, |client| client.held);
         let may_take_reserve = self.pool.resource == Resource::Other
             || client_held + amount <= reserve
             || self.held + amount <= reserve / 32

@@ -59,7 +59,7 @@ pub(crate) fn validate(
             "tables" if has_tables => return Err(UrlError::TablesRepeated),
             "tables" => has_tables = true,
             name if !RQLITE_PARAMETERS.contains(&name)
-                && !used.split(", ").any(|it| it == name) =>
+                && !used.split(", ").any(|parameter| parameter == name) =>
             {
                 return Err(UrlError::Unknown(name.to_owned(), used));
             }

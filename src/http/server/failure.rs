@@ -38,7 +38,9 @@ pub(crate) fn of_request(route: &Route, cause: &RequestError) -> Response<Body> 
 pub(crate) fn of_interruption(route: Option<&Route>, reason: String) -> Response<Body> {
     let cause = RequestError::Unknown(reason);
     match route {
-        Some(it) if it.is_hrana() || it.endpoint == Endpoint::Databases => of_request(it, &cause),
+        Some(route) if route.is_hrana() || route.endpoint == Endpoint::Databases => {
+            of_request(route, &cause)
+        }
         _ => respond::plain_error(&cause),
     }
 }

@@ -82,7 +82,7 @@ pub(crate) async fn unless_here(
         };
         attempts += 1;
         match (exchange(tunnel, route, sent).await, copy) {
-            (Ok(response), _) => return Err(response.map(|it| body::holding(it, share))),
+            (Ok(response), _) => return Err(response.map(|content| body::holding(content, share))),
             (Err(_), Some(copy)) if attempts < READ_ATTEMPTS => request = copy,
             (Err(error), _) => {
                 tracing::debug!(%error, "a forwarded HTTP request got no response");
@@ -198,7 +198,7 @@ async fn exchange(
     });
     let mut response = sender.send_request(request).await?;
     remove_hop_headers(response.headers_mut());
-    Ok(response.map(|it| body::holding(it.map_err(Into::into).boxed_unsync(), tasks)))
+    Ok(response.map(|content| body::holding(content.map_err(Into::into).boxed_unsync(), tasks)))
 }
 
 /// Removes the headers that concern only one connection (RFC 9110 section 7.6.1).

@@ -185,7 +185,10 @@ impl Route {
     /// Whether `client` has the permissions for this route now.
     pub(crate) fn permits(&self, client: &Client) -> bool {
         if self.is_hrana() {
-            return self.permissions.iter().any(|it| client.permits(&[*it]));
+            return self
+                .permissions
+                .iter()
+                .any(|permission| client.permits(&[*permission]));
         }
         if self.endpoint == Endpoint::ActiveRequests {
             // Only a user has requests of their own to list.

@@ -242,8 +242,8 @@ async fn refresh(server: Arc<Server>) {
         let tls = server.options.tls.clone();
         let reload = move || {
             (
-                users.and_then(|it| it.refresh()),
-                tls.and_then(|it| it.refresh()),
+                users.and_then(|users| users.refresh()),
+                tls.and_then(|tls| tls.refresh()),
             )
         };
         let (users, certificate) = blocking(reload).await;

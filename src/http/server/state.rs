@@ -153,6 +153,7 @@ impl Server {
 
     /// Returns the write queue of this database.
     pub(crate) fn queue(&self) -> Arc<Queue> {
-        self.queues.of(self.named.as_ref().map(|it| it.record.uuid))
+        self.queues
+            .of(self.named.as_ref().map(|named| named.record.uuid))
     }
 }

@@ -37,7 +37,9 @@ pub(crate) fn report(server: &Server) {
         .as_secs()
         .cast_signed();
     for (check, verifiers, files) in in_use(server) {
-        let problems = files.iter().filter_map(|it| problem(it, verifiers, now));
+        let problems = files
+            .iter()
+            .filter_map(|file| problem(file, verifiers, now));
         let merged = problems.reduce(|first, second| Problem {
             severity: first.severity.max(second.severity),
             cause: format!("{} {}", first.cause, second.cause),

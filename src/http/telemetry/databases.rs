@@ -8,7 +8,8 @@ use host::DatabasesSummary;
 /// Adds the gauges of the cluster, and those of the node named `own_name`.
 pub(crate) fn register(registry: &mut Registry, summary: &DatabasesSummary, own_name: &str) {
     let own = summary.nodes.iter().find(|node| node.name == own_name);
-    let (replicas, open, leaders) = own.map_or((0, 0, 0), |it| (it.replicas, it.open, it.leaders));
+    let (replicas, open, leaders) =
+        own.map_or((0, 0, 0), |node| (node.replicas, node.open, node.leaders));
     #[rustfmt::skip]
     let gauges = [
         ("databases", "Named databases in the cluster", summary.total),

@@ -58,7 +58,7 @@ pub(crate) fn section(health: &ClusterHealth) -> Value {
     let pending = health
         .pending
         .iter()
-        .map(|it| json!({ "check": it.check, "node": it.node }));
+        .map(|pending| json!({ "check": pending.check, "node": pending.node }));
     let passing = if health.pending.is_empty() {
         "ok"
     } else {

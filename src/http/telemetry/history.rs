@@ -71,7 +71,9 @@ impl History {
 pub(crate) async fn to_json(recent: Recent<'_>) -> String {
     let parse = |samples: Vec<String>| -> Value {
         let samples = samples.iter().take(POINTS_MAX);
-        samples.filter_map(|it| it.parse::<Value>().ok()).collect()
+        samples
+            .filter_map(|sample| sample.parse::<Value>().ok())
+            .collect()
     };
     let nodes = recent.samples().await.into_iter();
     let mut nodes = nodes.map(|(id, samples)| json!({ "id": id, "points": samples.map(parse) }));
@@ -83,10 +85,16 @@ pub(crate) async fn to_json(recent: Recent<'_>) -> String {
 
 /// Ends the current interval, in which the node has applied this many log `entries`.
 pub(crate) fn sample(history: &History, recent: Recent<'_>, status: &NodeStatus, entries: u64) {
-    let [reads, writes] = [&history.reads, &history.writes]
-        .map(|counts| counts.each_ref().map(|it| it.swap(0, Ordering::Relaxed)));
-    let progress = status.members.iter().filter_map(|it| it.progress.as_ref());
-    let reachable = progress.filter(|it| it.unreachable_since.is_none());
+    let [reads, writes] = [&history.reads, &history.writes].map(|counts| {
+        counts
+            .each_ref()
+            .map(|count| count.swap(0, Ordering::Relaxed))
+    });
+    let progress = status
+        .members
+        .iter()
+        .filter_map(|member| member.progress.as_ref());
+    let reachable = progress.filter(|progress| progress.unreachable_since.is_none());
     let point = json!({
         "at": UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
         "read_requests": total(&reads),
@@ -97,7 +105,7 @@ pub(crate) fn sample(history: &History, recent: Recent<'_>, status: &NodeStatus,
         "write_ms_p99": quantile(&writes, 99),
         "errors": history.errors.swap(0, Ordering::Relaxed),
         "writes": entries,
-        "lag_entries": reachable.map(|it| it.lag_entries).max().unwrap_or(0),
+        "lag_entries": reachable.map(|progress| progress.lag_entries).max().unwrap_or(0),
         "memory_bytes": MemoryUsage::now().resident_bytes,
         "data_bytes": status.disk_usage.dir_bytes,
         "free_bytes": status.disk_usage.free_and_total_bytes.map(|(free, _)| free),

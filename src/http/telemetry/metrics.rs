@@ -86,7 +86,10 @@ fn registry(server: &Server, status: &NodeStatus) -> Registry {
         registry.register(name, help, ConstCounter::new(value));
     }
     let queues = server.queues.all();
-    let queued = queues.iter().map(|it| it.status().waiting).sum::<u64>() as f64;
+    let queued = queues
+        .iter()
+        .map(|queue| queue.status().waiting)
+        .sum::<u64>() as f64;
     let queue = (
         "http_queued_requests",
         "Queued writes waiting to be executed",
@@ -177,7 +180,7 @@ fn gauges(status: &NodeStatus) -> Vec<GaugeValue> {
     let leads = status
         .leader
         .as_ref()
-        .is_some_and(|it| it.raft_id == status.raft_id);
+        .is_some_and(|leader| leader.raft_id == status.raft_id);
     vec![
         (
             "ready",
@@ -305,7 +308,7 @@ fn members(registry: &mut Registry, status: &NodeStatus) {
         };
         let is_up = progress
             .as_ref()
-            .is_some_and(|it| it.unreachable_since.is_none());
+            .is_some_and(|progress| progress.unreachable_since.is_none());
         up.get_or_create(&member).set(is_up.into());
         let Some(progress) = progress else { continue };
         let whole = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);

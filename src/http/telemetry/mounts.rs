@@ -62,12 +62,12 @@ pub(crate) fn register(registry: &mut Registry, status: &MountsStatus) {
     registry.register("mounts", "Connected mounts, by state", states);
     let help = "1 for the connected mount that holds the lease";
     registry.register("mount_lease_holder", help, holder);
-    let waiting = mounts().filter(|it| it.wants_lease && !it.has_lease);
+    let waiting = mounts().filter(|mount| mount.wants_lease && !mount.has_lease);
     for (name, help, value) in [
         (
             "mount_lag_entries",
             "Raft entries that the slowest mount has not applied",
-            mounts().map(|it| it.lag_entries).max().unwrap_or(0) as f64,
+            mounts().map(|mount| mount.lag_entries).max().unwrap_or(0) as f64,
         ),
         (
             "mount_lease_waiting",

@@ -41,7 +41,7 @@ impl Excerpts {
         let Some(&(end, is_whole)) = self.ends.get(index) else {
             return ("", false);
         };
-        let start = self.ends[..index].last().map_or(0, |it| it.0);
+        let start = self.ends[..index].last().map_or(0, |end| end.0);
         (&self.text[start..end], is_whole)
     }
 }
@@ -56,13 +56,15 @@ pub(crate) fn log(
     elapsed: Duration,
     served: Result<&SqlResponse, &RequestError>,
 ) {
-    let outcomes = served.into_iter().flat_map(|it| &it.reply.outcomes);
+    let outcomes = served
+        .into_iter()
+        .flat_map(|response| &response.reply.outcomes);
     let costs = outcomes.map(|outcome| match &outcome.result {
         StatementResult::Failed(error) => Err(error.code),
         StatementResult::Rows(rows) => Ok((outcome.elapsed, rows.values.len())),
         _ => Ok((outcome.elapsed, 0)),
     });
-    let outcome = served.map(|it| it.reply.errors().next().map(|it| it.code));
+    let outcome = served.map(|response| response.reply.errors().next().map(|error| error.code));
     log_with(server, request, elapsed, costs, outcome);
 }
 
@@ -110,7 +112,10 @@ pub(crate) fn log_with(
     let user = info.caller.as_ref().map_or("", |caller| &caller.username);
     // The JSON log format would write a `u128` as a string.
     let milliseconds = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
-    let database = server.named.as_ref().map(|it| it.record.name.as_str());
+    let database = server
+        .named
+        .as_ref()
+        .map(|named| named.record.name.as_str());
     // Strings without `%` are quoted, so a client cannot forge other fields.
     tracing::info!(
         milliseconds, rows, database, %client, user, statements, statement, sql, %outcome,

@@ -69,9 +69,14 @@ fn find_reserved(
     written: Option<TimelineId>,
 ) -> Result<Option<Session>, ArchiveError> {
     let cluster = context.database.archiving().applied_state()?.cluster;
-    let eligible = catalog.timelines().filter(|it| catalog.is_eligible(it));
+    let eligible = catalog
+        .timelines()
+        .filter(|timeline| catalog.is_eligible(timeline));
     for timeline in eligible.rev() {
-        let Some(state) = timeline.reserved_for().filter(|it| it.cluster == cluster) else {
+        let Some(state) = timeline
+            .reserved_for()
+            .filter(|state| state.cluster == cluster)
+        else {
             continue;
         };
         // This node may not have applied the state yet.
@@ -112,11 +117,13 @@ fn start_timeline(
         (None, Some(parent)) if !started_empty => {
             let is_unchanged = state
                 .data()
-                .is_some_and(|it| context.database.archiving().is_first_commit(it));
+                .is_some_and(|commit| context.database.archiving().is_first_commit(commit));
             (Reason::Restore, Some(parent), !is_unchanged)
         }
         (None, _) => {
-            let has_catalog = state.settings.is_some_and(|it| it.catalog.is_some());
+            let has_catalog = state
+                .settings
+                .is_some_and(|settings| settings.catalog.is_some());
             (Reason::New, None, has_catalog || snapshot.page_count() > 1)
         }
     };

@@ -19,7 +19,9 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     let Context {
         database, options, ..
     } = context;
-    let verify_retry = options.verify_interval.map(|it| it.min(VERIFY_RETRY));
+    let verify_retry = options
+        .verify_interval
+        .map(|interval| interval.min(VERIFY_RETRY));
     let mut verify_at = verify_retry.map(|delay| Instant::now() + delay);
     let mut audit = Audit::default();
     let mut audit_at = Instant::now();
@@ -58,7 +60,7 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
             let problem = problem_of(result);
             database.monitor().report(Check::ArchiveIntegrity, problem);
         }
-        let is_acknowledged = earlier.is_none_or(|it| it.2 != progress.acknowledged);
+        let is_acknowledged = earlier.is_none_or(|earlier| earlier.2 != progress.acknowledged);
         if verify_at.is_some_and(|at| started >= at || (has_verify_failed && is_acknowledged)) {
             has_verify_failed = !verify_and_report(context, progress.timeline);
             let delay = if has_verify_failed {
@@ -154,7 +156,7 @@ impl Audit {
                 || is_deleted
                 || timeline
                     .indexes(TagKind::Acknowledged)
-                    .any(|it| it == *index)
+                    .any(|tagged| tagged == *index)
         });
         if let (Some(own), Some((_, defect))) = (windows.last_mut(), &self.corrupt) {
             own.defects.insert(0, defect.clone());
@@ -188,8 +190,11 @@ fn survey(
 /// Summarizes the defects that no operator has acknowledged.
 fn describe(windows: &[Window]) -> Option<String> {
     let mut defects = windows.iter().flat_map(|window| {
-        let open = window.defects.iter().filter(|it| !it.is_acknowledged);
-        open.map(|it| format!("timeline {}: {}", window.timeline, it.description))
+        let open = window
+            .defects
+            .iter()
+            .filter(|defect| !defect.is_acknowledged);
+        open.map(|defect| format!("timeline {}: {}", window.timeline, defect.description))
     });
     let first = defects.next()?;
     Some(match defects.filter(|other| *other != first).count() {

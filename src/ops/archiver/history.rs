@@ -36,9 +36,10 @@ pub(super) fn closest<'a>(
             continue;
         };
         let certainty = compare(context, &state)?;
-        let is_known_ancestor = |it: &Common<'_>| {
-            let mut lineage = catalog.lineage(it.timeline).into_iter();
-            catalog.is_eligible(it.timeline) && lineage.any(|(it, _)| it.id() == timeline.id())
+        let is_known_ancestor = |common: &Common<'_>| {
+            let mut lineage = catalog.lineage(common.timeline).into_iter();
+            catalog.is_eligible(common.timeline)
+                && lineage.any(|(ancestor, _)| ancestor.id() == timeline.id())
         };
         if certainty != Match::No {
             found.push(Common {
@@ -50,22 +51,22 @@ pub(super) fn closest<'a>(
             found.extend(branch_point(context, timeline)?);
         }
     }
-    let is_previous = |it: &Common<'_>| Some(it.timeline.id()) == previous;
-    found.sort_by_key(|it| {
-        let confirmed_index = (it.certainty == Match::Yes).then(|| it.state.data_index());
+    let is_previous = |common: &Common<'_>| Some(common.timeline.id()) == previous;
+    found.sort_by_key(|common| {
+        let confirmed_index = (common.certainty == Match::Yes).then(|| common.state.data_index());
         (
             confirmed_index,
-            is_previous(it),
-            catalog.is_eligible(it.timeline),
-            it.timeline.id(),
+            is_previous(common),
+            catalog.is_eligible(common.timeline),
+            common.timeline.id(),
         )
     });
     // A guess between diverging timelines could make a clone the successor of production.
     Ok(found.pop().filter(|best| {
-        let mut others = found.iter().map(|it| it.timeline);
+        let mut others = found.iter().map(|common| common.timeline);
         best.certainty == Match::Yes
             || is_previous(best)
-            || others.all(|it| catalog.contains(best.timeline, it))
+            || others.all(|other| catalog.contains(best.timeline, other))
     }))
 }
 
@@ -102,7 +103,7 @@ pub(super) fn compare(context: &Context, state: &State) -> Result<Match, Archive
             .status()
             .members
             .iter()
-            .any(|it| it.raft_id == commit.node)
+            .any(|member| member.raft_id == commit.node)
     };
     Ok(match is_same {
         Some(true) => Match::Yes,
@@ -175,7 +176,7 @@ fn bisect<'a>(
     let mut common = None;
     for state in last
         .iter()
-        .flat_map(|it| std::iter::once(it.begin).chain(it.commits()))
+        .flat_map(|batch| std::iter::once(batch.begin).chain(batch.commits()))
     {
         match compare(context, &state)? {
             Match::No => break,

@@ -27,10 +27,10 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
         let skew = progress.map_or(Duration::ZERO, |progress| progress.clock_skew);
         database.monitor().report(
             Check::Clock,
-            applied.and_then(|it| clock_problem(&it, skew)),
+            applied.and_then(|applied| clock_problem(&applied, skew)),
         );
         match applied
-            .and_then(|it| it.data)
+            .and_then(|applied| applied.data)
             .filter(|_| context.is_active())
         {
             Some(commit)

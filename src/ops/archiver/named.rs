@@ -87,7 +87,7 @@ impl NamedArchiver {
         let Ok(applied) = self.context.database.archiving().applied_state() else {
             return false;
         };
-        let commit = applied.data.map_or(0, |it| it.index);
+        let commit = applied.data.map_or(0, |commit| commit.index);
         let mut pause = Duration::ZERO;
         loop {
             // A snapshot that every sleep cancelled would never be stored.
@@ -228,7 +228,7 @@ impl NamedArchiver {
             }
             let stored = self.writer.lock().await.stored_snapshot();
             let interval = self.context.options.verify_interval;
-            let verifies = interval.is_some_and(|it| verified_at.elapsed() >= it);
+            let verifies = interval.is_some_and(|interval| verified_at.elapsed() >= interval);
             if stored != audited || verifies || Instant::now() >= audit_at {
                 let has_passed = self.audit(verifies).await;
                 let pause = if has_passed {

@@ -170,12 +170,19 @@ impl PageUploads {
         let store = session.store.clone();
         let is_first = session.is_new;
         let directory = context.database.config().data_dir.clone();
-        let limits = context.named.as_ref().map(|it| Arc::clone(&it.limits));
+        let limits = context
+            .named
+            .as_ref()
+            .map(|named| Arc::clone(&named.limits));
         let runtime = context.runtime.clone();
         let upload = move || {
             let is_small = page_count.0 as usize <= SMALL_BYTES / page_size.len();
-            let _permit = limits.map(|it| {
-                let limit = if is_small { &it.small } else { &it.large };
+            let _permit = limits.map(|limits| {
+                let limit = if is_small {
+                    &limits.small
+                } else {
+                    &limits.large
+                };
                 runtime.block_on(limit.acquire())
             });
             let mut result =

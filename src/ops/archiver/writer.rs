@@ -130,7 +130,10 @@ impl Writer {
         self.previous = match result {
             Err(ArchiveError::Deleted) => Previous::Deleted,
             Err(ArchiveError::Detached | ArchiveError::Store(archive::Error::Exists(_))) => {
-                let timeline = self.session.as_ref().map(|it| it.store.timeline());
+                let timeline = self
+                    .session
+                    .as_ref()
+                    .map(|session| session.store.timeline());
                 timeline.map_or(self.previous, Previous::Detached)
             }
             Err(ArchiveError::Store(archive::Error::OtherCluster { .. })) => {
@@ -193,7 +196,7 @@ impl Writer {
             snapshot,
             acknowledged: catalog
                 .timelines()
-                .flat_map(|it| it.indexes(TagKind::Acknowledged))
+                .flat_map(|timeline| timeline.indexes(TagKind::Acknowledged))
                 .count(),
         });
         context
@@ -235,9 +238,10 @@ impl Writer {
         };
         self.follower_probes.finish(true);
         let is_default = self.context.named.is_none();
-        let counts = |it: &&Timeline| is_default || it.tagged(TagKind::WindowStart).is_some();
+        let counts =
+            |timeline: &&Timeline| is_default || timeline.tagged(TagKind::WindowStart).is_some();
         let timelines = catalog.timelines().filter(counts);
-        let heads = timelines.filter_map(|it| it.head?.state);
+        let heads = timelines.filter_map(|timeline| timeline.head?.state);
         let own =
             heads.filter(|state| history::can_continue(&self.context, state).unwrap_or(false));
         if let Some(index) = own.map(|state| state.index).max() {
@@ -255,7 +259,7 @@ impl Writer {
         let is_leader = self.context.is_active();
         // Losing the leadership in mid-attempt is not a failure of the archive. A node learns
         // that it cannot commit before it learns of its successor.
-        let error = error.filter(|it| match it {
+        let error = error.filter(|error| match error {
             ArchiveError::Node(replica::RequestError::LeaderNotFound) => false,
             ArchiveError::Node(_) => is_leader,
             _ => true,
@@ -292,8 +296,9 @@ impl Writer {
 /// idle cluster this is also what detects an outage of the store.
 fn probe(catalog: &mut Catalog, session: &mut Session) -> Result<(), ArchiveError> {
     let id = session.store.timeline();
-    let is_listed =
-        |it: &Timeline| it.record.is_some() || it.tagged(TagKind::WindowStart).is_some();
+    let is_listed = |timeline: &Timeline| {
+        timeline.record.is_some() || timeline.tagged(TagKind::WindowStart).is_some()
+    };
     let was_listed = catalog.choose(Some(id)).is_ok_and(is_listed);
     let is_stored = session.check_stored()?;
     catalog.set_head(id, session.head());

@@ -55,17 +55,26 @@ impl Archives {
             Ok(default) => Window::of_lineage(&catalog, default, Depth::Listing)?,
             Err(_) => Vec::new(),
         };
-        for timeline in catalog.timelines().filter(|it| !it.is_expired()) {
-            if windows.iter().all(|it| it.timeline != timeline.id()) {
+        for timeline in catalog
+            .timelines()
+            .filter(|timeline| !timeline.is_expired())
+        {
+            if windows
+                .iter()
+                .all(|window| window.timeline != timeline.id())
+            {
                 windows.push(Window::of(timeline, u64::MAX, Depth::Listing)?);
             }
         }
-        windows.sort_by_key(|it| it.timeline);
+        windows.sort_by_key(|window| window.timeline);
         Ok(Some(windows_json(&catalog, &windows)))
     }
 
     pub(super) fn record_recovery(&self, uuid: DatabaseUuid, group: DatabaseId) {
-        record_successor(self.own().and_then(|it| timelines(it, Some(uuid))), group);
+        record_successor(
+            self.own().and_then(|store| timelines(store, Some(uuid))),
+            group,
+        );
     }
 
     /// Whether the archive has the default database's commits up to `time`, or all of `applied`.
@@ -78,17 +87,17 @@ impl Archives {
             return Ok(false);
         };
         let timeline = catalog.choose(None)?;
-        let commit = applied.data.map_or(0, |it| it.index);
+        let commit = applied.data.map_or(0, |commit| commit.index);
         let end = timeline.head.and_then(|head| head.state);
         let end = end.filter(|state| state.cluster == applied.cluster);
         Ok(
-            end.is_some_and(|it| it.index >= commit || it.time > time)
+            end.is_some_and(|end| end.index >= commit || end.time > time)
                 && timeline.had_snapshot()?,
         )
     }
 
     fn own_ids(&self) -> Result<BTreeSet<String>, Error> {
-        let ids = self.own()?.map(|it| it.database_ids()).transpose()?;
+        let ids = self.own()?.map(|store| store.database_ids()).transpose()?;
         Ok(ids.into_iter().flatten().collect())
     }
 
@@ -104,7 +113,9 @@ impl Archives {
             ids.extend(source.database_ids()?);
         }
         let uuids = ids.iter().filter_map(|id| id.parse().ok());
-        Ok(uuids.filter(|it| *it != DatabaseUuid::CATALOG).collect())
+        Ok(uuids
+            .filter(|uuid| *uuid != DatabaseUuid::CATALOG)
+            .collect())
     }
 
     /// `None` also for a database that was lost before its first snapshot was stored.
@@ -118,7 +129,7 @@ impl Archives {
 
     fn read_label(&self, uuid: DatabaseUuid) -> Result<Option<DatabaseName>, Error> {
         for open in [Self::own, Self::source] {
-            let Some(store) = open(self)?.map(|it| it.database(&uuid.to_string())) else {
+            let Some(store) = open(self)?.map(|store| store.database(&uuid.to_string())) else {
                 continue;
             };
             for timeline in Catalog::load(&store)?.timelines() {
@@ -132,7 +143,7 @@ impl Archives {
 
     pub(super) fn remove(&self, uuid: DatabaseUuid) -> Result<(), Error> {
         let own = self.own()?;
-        own.map_or(Ok(()), |it| it.remove_database(&uuid.to_string()))
+        own.map_or(Ok(()), |store| store.remove_database(&uuid.to_string()))
     }
 
     fn own(&self) -> Result<Option<Store>, Error> {
@@ -163,7 +174,7 @@ fn timelines(root: Option<Store>, uuid: Option<DatabaseUuid>) -> Result<Option<C
         (Some(root), None) => root,
         (Some(root), Some(uuid)) => root.database(&uuid.to_string()),
     };
-    Ok(Some(Catalog::load(&store.cached())?).filter(|it| !it.tips().is_empty()))
+    Ok(Some(Catalog::load(&store.cached())?).filter(|catalog| !catalog.tips().is_empty()))
 }
 
 fn restore(catalog: Option<&Catalog>, request: &Download) -> Result<Option<Downloaded>, Error> {
@@ -204,7 +215,7 @@ fn record_successor(catalog: Result<Option<Catalog>, Error>, group: DatabaseId) 
         let index = parent.head.map_or(0, |head| head.data_index());
         Tag::create(&parent.store, index, TagKind::Restored(ClusterId(group.0)))
     };
-    if let Err(error) = catalog.and_then(|it| it.map_or(Ok(()), tag)) {
+    if let Err(error) = catalog.and_then(|catalog| catalog.map_or(Ok(()), tag)) {
         tracing::warn!(%error, "cannot record the recovery of a database in the archive");
     }
 }

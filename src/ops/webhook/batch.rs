@@ -77,7 +77,10 @@ struct Reset {
 impl OpenMessage {
     /// Adds a reset of `tables`, or of the whole database if there are none.
     fn add_reset(&mut self, reason: &'static str, tables: Vec<String>) {
-        let was_total = self.reset.as_ref().is_some_and(|it| it.tables.is_empty());
+        let was_total = self
+            .reset
+            .as_ref()
+            .is_some_and(|reset| reset.tables.is_empty());
         let is_total = was_total || tables.is_empty();
         let reset = self.reset.get_or_insert(Reset {
             reason,
@@ -262,7 +265,7 @@ impl Unsent {
         };
         let fitting = self
             .messages
-            .partition_point(|it| up_to(it).bytes() <= bytes_max);
+            .partition_point(|message| up_to(message).bytes() <= bytes_max);
         let messages = &self.messages[..fitting.max(1)];
         Some((up_to(messages.last()?), messages))
     }
@@ -298,7 +301,10 @@ fn row(out: &mut impl Write, change: &Change, ids_only: bool) -> io::Result<()> 
     string(out, &table.name)?;
     for (name, image) in [("new_row_id", after), ("old_row_id", before)] {
         // rqlite omits a rowid of zero too.
-        if let Some(rowid) = image.and_then(|it| it.rowid).filter(|&rowid| rowid != 0) {
+        if let Some(rowid) = image
+            .and_then(|image| image.rowid)
+            .filter(|&rowid| rowid != 0)
+        {
             write!(out, r#","{name}":{rowid}"#)?;
         }
     }

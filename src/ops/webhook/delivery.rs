@@ -318,7 +318,7 @@ async fn read_ahead(mut feed: ChangeFeed, chunks: mpsc::Sender<Chunk>) -> Infall
         let events = feed.next().await;
         let has_failed = events.is_err();
         let index = feed.position().index();
-        let mut changes = events.iter().flatten().flatten().map(|it| &it.change);
+        let mut changes = events.iter().flatten().flatten().map(|event| &event.change);
         let has_large_row = changes.any(is_large);
         slot.send(events.map(|events| (events.unwrap_or_default(), index)));
         if has_failed {

@@ -48,7 +48,9 @@ fn parse(text: &str, inode: u64) -> Vec<Lock> {
 
 fn holders_of(locks: &[Lock], bytes: Range<u64>) -> BTreeSet<u32> {
     let overlaps = |(first, last): (u64, u64)| first < bytes.end && last >= bytes.start;
-    let locks = locks.iter().filter(|it| it.record.is_some_and(overlaps));
+    let locks = locks
+        .iter()
+        .filter(|lock| lock.record.is_some_and(overlaps));
     locks.filter_map(|lock| lock.holder.0).collect()
 }
 

@@ -45,7 +45,9 @@ impl CorruptPrefix {
     /// Fails with the corruption, unless a checkpoint at `recorded` covers all skipped entries.
     pub fn covered_by(self, recorded: Option<Position>) -> Result<Self, LogError> {
         let is_covered = self.last.is_none_or(|last| {
-            recorded.is_some_and(|it| last.index < it.index || position_of(&last) == it)
+            recorded.is_some_and(|recorded| {
+                last.index < recorded.index || position_of(&last) == recorded
+            })
         });
         if is_covered || mutants::is(Bug::NeededPrefixDiscarded) {
             Ok(self)
@@ -91,7 +93,8 @@ impl LogQueue {
     pub(super) fn report(&self, segment: &SegmentFile, error: &LogError) {
         let number = segment.segment_id.number;
         self.corrupt.send_if_modified(|known| {
-            let is_new = error.is_corruption() && known.as_ref().is_none_or(|it| it.0 < number);
+            let is_new =
+                error.is_corruption() && known.as_ref().is_none_or(|known| known.0 < number);
             if is_new {
                 *known = Some((number, error.finding()));
             }
@@ -106,8 +109,10 @@ impl Log {
         let (number, finding) = self.shared.corrupt.borrow().clone()?;
         let last_index = self.last().map_or(0, |last| last.index);
         let segments = self.shared.segments.lock();
-        let prefix = segments.iter().take_while(|it| it.number() <= number);
-        let highest_index = prefix.map(|it| it.highest_index).max()?;
+        let prefix = segments
+            .iter()
+            .take_while(|segment| segment.number() <= number);
+        let highest_index = prefix.map(|segment| segment.highest_index).max()?;
         Some(CorruptSegment {
             finding,
             last_index: last_index.min(highest_index.unwrap_or(0)),
@@ -153,9 +158,9 @@ impl LogScrub {
     pub fn step(&mut self, bytes: u64) -> Option<u64> {
         let number = *self.numbers.front()?;
         let start = self.offset;
-        let is_next = |it: &&Segment| it.number() == number;
+        let is_next = |segment: &&Segment| segment.number() == number;
         let segment = self.shared.segments.lock().iter().find(is_next).cloned();
-        while let Some(segment) = segment.as_ref().filter(|it| self.offset < it.end) {
+        while let Some(segment) = segment.as_ref().filter(|segment| self.offset < segment.end) {
             if self.offset - start > bytes {
                 return Some(self.offset - start);
             }
@@ -182,7 +187,7 @@ impl LogScrub {
         let start = offset + BATCH_HEADER_BYTES as u64;
         let header = file.read(offset, BATCH_HEADER_BYTES)?;
         let header = BatchHeader::decode_at(&header, offset, file.segment_id)
-            .filter(|it| start + it.bytes as u64 <= segment.end)
+            .filter(|header| start + header.bytes as u64 <= segment.end)
             .ok_or_else(corrupt)?;
         let records = file.read(start, header.bytes)?;
         let chain = header.verify(&records, file.segment_id, self.chain);

@@ -206,7 +206,7 @@ fn replay_from(
                 LogError::Corrupt { what, file, offset },
             ));
         }
-        found.push(OpenedSegment::open(files, *name, identity).map_err(|it| (position, it))?);
+        found.push(OpenedSegment::open(files, *name, identity).map_err(|error| (position, error))?);
     }
     let mut replay = Replay::new(&found[0], options);
     for (step, segment) in found.iter().enumerate() {

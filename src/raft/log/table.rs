@@ -259,7 +259,11 @@ impl Table {
         let row_offset = |index: u64| usize::try_from(index.saturating_sub(self.base)).unwrap_or(0);
         let end = row_offset(to.saturating_add(1)).min(self.rows.len());
         let begin = row_offset(after.saturating_add(1)).min(end);
-        let offset = |row| self.rows.get(row).map_or(self.end_offset(), |it| it.offset);
+        let offset = |row| {
+            self.rows
+                .get(row)
+                .map_or(self.end_offset(), |row| row.offset)
+        };
         offset(end) - offset(begin)
     }
 

@@ -267,7 +267,8 @@ impl Writer {
         let mut published = self.shared.segments.lock();
         // Only the last segment changes. Closing a deleted file can block, so unlock first.
         let replaced = published.pop_back();
-        let purged = published.partition_point(|it| it.number() < self.segments[0].number());
+        let purged =
+            published.partition_point(|segment| segment.number() < self.segments[0].number());
         let purged: Vec<_> = published.drain(..purged).collect();
         let unchanged = published.len();
         published.extend(self.segments.range(unchanged..).cloned());

@@ -218,14 +218,14 @@ impl ActiveRequests {
     /// When the oldest write began that a client of this node is waiting for.
     pub(crate) fn oldest_write(&self) -> Option<Instant> {
         self.all()
-            .filter_map(|(_, it)| *it.writing_since.lock())
+            .filter_map(|(_, request)| *request.writing_since.lock())
             .min()
     }
 
     /// The id and the client of the request that runs on this node with `cancel_token`.
     pub(crate) fn find_local(&self, cancel_token: &CancelToken) -> Option<(String, String)> {
         let (number, active) = self.all().find(|(_, active)| {
-            matches!(&*active.stage.lock(), RequestStage::Local(it) if it.is_same(cancel_token))
+            matches!(&*active.stage.lock(), RequestStage::Local(token) if token.is_same(cancel_token))
         })?;
         Some((self.id(number), active.client()))
     }
@@ -234,7 +234,7 @@ impl ActiveRequests {
     pub(crate) fn slow_writes(&self) -> Vec<SlowWrite> {
         let mut slow: Vec<_> = self
             .all()
-            .filter(|(_, it)| it.since.elapsed() >= SLOW_AFTER)
+            .filter(|(_, request)| request.since.elapsed() >= SLOW_AFTER)
             .collect();
         slow.sort_by_key(|(number, _)| *number);
         let writes = slow.iter().filter_map(|(number, active)| {
@@ -328,7 +328,9 @@ pub(crate) fn execution() -> Execution {
         // A request that someone has cancelled did not fail through the server's fault.
         _ if active.cancel.is_aborted() => Execution::Running,
         RequestStage::Forwarded(_) => Execution::Unknown,
-        RequestStage::Local(it) if it.has_started() && !it.is_uncancellable() => Execution::Running,
+        RequestStage::Local(token) if token.has_started() && !token.is_uncancellable() => {
+            Execution::Running
+        }
         RequestStage::Arrived | RequestStage::Local(_) => Execution::Waiting,
     });
     execution.unwrap_or(Execution::Unknown)

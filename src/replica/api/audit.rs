@@ -136,7 +136,9 @@ impl AuditLog {
         let mut state = self.state.lock();
         let mut reports = Vec::new();
         for ((kind, _), budgets) in &mut state.budgets {
-            let suppressed = budgets.values_mut().filter_map(|it| it.suppressed.take());
+            let suppressed = budgets
+                .values_mut()
+                .filter_map(|budget| budget.suppressed.take());
             reports.extend(suppressed.map(|suppressed| (*kind, suppressed)));
         }
         if state.window_start.elapsed() >= WINDOW {
@@ -173,8 +175,9 @@ impl State {
             return Some(line);
         }
         let earlier = budget.suppressed.take();
-        let (count, first_index) =
-            earlier.map_or((0, line.raft_index), |it| (it.count, it.first_index));
+        let (count, first_index) = earlier.map_or((0, line.raft_index), |earlier| {
+            (earlier.count, earlier.first_index)
+        });
         budget.suppressed = Some(Suppressed {
             count: count + 1,
             first_index,

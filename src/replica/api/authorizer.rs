@@ -136,7 +136,11 @@ impl Authorizer {
 
     /// Whether a caller who has logged in has all of `permissions` on this node.
     pub(crate) fn permits(&self, caller: Option<&Credentials>, permissions: &[Permission]) -> bool {
-        let are_among = |set: &[Permission]| permissions.iter().all(|it| set.contains(it));
+        let are_among = |set: &[Permission]| {
+            permissions
+                .iter()
+                .all(|permission| set.contains(permission))
+        };
         let scope = self.scope.as_deref();
         if let Some((_, token)) = caller.and_then(Credentials::token) {
             return are_among(scope.map_or(&[], |scope| scope.token_permissions(token)));

@@ -86,7 +86,7 @@ impl Client {
     #[must_use]
     pub fn has_token(&self) -> bool {
         let credentials = self.0.credentials.as_ref();
-        credentials.is_some_and(|it| it.token().is_some())
+        credentials.is_some_and(|credentials| credentials.token().is_some())
     }
 
     /// Whether the client has a token, or is a user who is limited to some databases.
@@ -147,7 +147,8 @@ impl Client {
     #[must_use]
     pub fn permits_on(&self, name: &str, permissions: &[Permission]) -> bool {
         let store = self.0.authorizer.store();
-        !self.has_token() && store.is_none_or(|it| it.permits_on(name, self.caller(), permissions))
+        !self.has_token()
+            && store.is_none_or(|store| store.permits_on(name, self.caller(), permissions))
     }
 
     /// How long the statements of one request may run.
@@ -167,8 +168,13 @@ impl Client {
     pub fn session_level(&self) -> SessionLevel {
         let authorizer = &self.0.authorizer;
         let level = match self.caller().and_then(Credentials::token) {
-            Some((_, token)) => authorizer.scope.as_ref().map(|it| it.token_level(token)),
-            None => authorizer.store().map(|it| it.session_level(self.user())),
+            Some((_, token)) => authorizer
+                .scope
+                .as_ref()
+                .map(|scope| scope.token_level(token)),
+            None => authorizer
+                .store()
+                .map(|store| store.session_level(self.user())),
         };
         level.unwrap_or_default()
     }

@@ -55,7 +55,7 @@ impl Consumers {
         let open = self.open.lock();
         open.iter()
             .filter_map(Weak::upgrade)
-            .map(|it| it.load(Ordering::Relaxed))
+            .map(|index| index.load(Ordering::Relaxed))
             .collect()
     }
 }

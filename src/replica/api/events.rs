@@ -74,7 +74,7 @@ impl Events {
     /// Adds the events that another node has sent.
     pub(crate) fn merge(&self, mut events: Vec<Event>) {
         events.truncate(TRIM_AT);
-        events.retain(|it| it.text.chars().nth(TEXT_CHARS_MAX).is_none());
+        events.retain(|event| event.text.chars().nth(TEXT_CHARS_MAX).is_none());
         let mut all = self.all.lock();
         for event in events {
             insert(&mut all, event);

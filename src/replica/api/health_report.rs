@@ -121,6 +121,9 @@ impl ClusterHealth {
     /// The highest severity of all findings; `None` if no check fails.
     #[must_use]
     pub fn severity(&self) -> Option<Severity> {
-        self.findings.iter().map(|it| it.problem.severity).max()
+        self.findings
+            .iter()
+            .map(|finding| finding.problem.severity)
+            .max()
     }
 }

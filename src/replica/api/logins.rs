@@ -343,7 +343,11 @@ impl State {
         self.waiting.retain(|(_, sender)| !sender.is_closed());
         self.waiting.push_back((lane, sender));
         if self.waiting.len() > WAITERS_MAX {
-            let failures = |at: &usize| self.lanes.get(&self.waiting[*at].0).map(|it| it.failures);
+            let failures = |at: &usize| {
+                self.lanes
+                    .get(&self.waiting[*at].0)
+                    .map(|lane| lane.failures)
+            };
             let victim = (0..self.waiting.len()).rev().max_by_key(failures);
             self.waiting.remove(victim.unwrap_or(0));
         }
@@ -354,7 +358,8 @@ impl State {
     fn next_waiter(&mut self, key: Key) -> Option<oneshot::Sender<Turn>> {
         let lane = self.lanes.get_mut(&key)?;
         lane.took_newest = !lane.took_newest;
-        let is_next = |it: &(Key, oneshot::Sender<Turn>)| it.0 == key && !it.1.is_closed();
+        let is_next =
+            |waiter: &(Key, oneshot::Sender<Turn>)| waiter.0 == key && !waiter.1.is_closed();
         let next = if lane.took_newest {
             self.waiting.iter().rposition(is_next)
         } else {

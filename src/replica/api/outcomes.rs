@@ -142,11 +142,14 @@ impl Attempt<'_> {
             Ok(summaries) => summaries,
             Err(error) => return self.fail(error),
         };
-        if let Some(error) = summaries.iter().find_map(|it| it.as_ref().err()) {
+        if let Some(error) = summaries.iter().find_map(|summary| summary.as_ref().err()) {
             return self.fail(error);
         }
         self.end(first_fault(
-            summaries.iter().flatten().flat_map(|it| &it.error),
+            summaries
+                .iter()
+                .flatten()
+                .flat_map(|summary| &summary.error),
         ));
     }
 
@@ -211,8 +214,8 @@ impl Drop for Attempt<'_> {
 /// The message of the first error that is no fault of the client.
 pub(crate) fn first_fault<'a>(mut errors: impl Iterator<Item = &'a StepError>) -> Option<&'a str> {
     let is_unavailable = |code| matches!(code, ErrorCode::BUSY | ErrorCode::OutcomeUnknown);
-    let fault = errors.find(|it| is_unavailable(it.code) || it.is_resource_error());
-    fault.map(|it| it.message.as_str())
+    let fault = errors.find(|error| is_unavailable(error.code) || error.is_resource_error());
+    fault.map(|error| error.message.as_str())
 }
 
 /// A client that waits less cannot expect a response.

@@ -42,7 +42,7 @@ async fn step_down_for_disk_space(cluster: &Arc<Cluster>) {
         let has_margin = cluster
             .progress
             .offered(id)
-            .is_some_and(|it| it.free_bytes >= wanted_bytes);
+            .is_some_and(|offered| offered.free_bytes >= wanted_bytes);
         cluster.is_responsive(id) && cluster.progress.has_disk_space(id) && has_margin
     };
     let successor = config
@@ -51,7 +51,7 @@ async fn step_down_for_disk_space(cluster: &Arc<Cluster>) {
     let Some(successor) = successor else { return };
     // The successor's report may be seconds old. A purge request makes it measure again.
     let members = cluster.known_members();
-    if let Some(member) = members.iter().find(|it| it.raft_id == successor) {
+    if let Some(member) = members.iter().find(|member| member.raft_id == successor) {
         cluster.purge_member(member, 1).await;
     }
     if !is_suitable(successor) {

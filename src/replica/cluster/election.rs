@@ -57,7 +57,7 @@ impl Election {
     /// Follows the local vote, and returns the time that its election has left.
     async fn time_left(&mut self, cluster: &Cluster) -> Duration {
         let lease = cluster.options.election_timeout();
-        let term = |vote: Option<Vote>| vote.map(|it| it.leader_id.term);
+        let term = |vote: Option<Vote>| vote.map(|vote| vote.leader_id.term);
         while self.vote != cluster.log.vote() {
             let previous = std::mem::replace(&mut self.vote, cluster.log.vote());
             if term(previous) != term(self.vote) {
@@ -150,7 +150,7 @@ fn watch_transfer(cluster: &Cluster) {
         && cluster
             .log
             .vote()
-            .is_some_and(|it| it.leader_id.term == transfer_term)
+            .is_some_and(|vote| vote.leader_id.term == transfer_term)
         && cluster.contact.since_transfer() > Some(step_time(cluster) * 3);
     let switches = cluster.raft.runtime_config();
     if switches.is_elect_enabled() != is_overdue {
@@ -160,11 +160,11 @@ fn watch_transfer(cluster: &Cluster) {
 
 /// How long the leader has been silent, unless this node has voted for a later candidate.
 fn leader_silence(cluster: &Cluster) -> Option<Duration> {
-    let voted = cluster.log.vote().map(|it| it.leader_id);
+    let voted = cluster.log.vote().map(|vote| vote.leader_id);
     let leader = cluster
         .contact
         .last_sender()
-        .filter(|it| Some(*it) >= voted)?;
+        .filter(|sender| Some(*sender) >= voted)?;
     cluster.contact.since_contact_with(leader.node_id)
 }
 

@@ -63,9 +63,15 @@ impl JoinAuthorizer {
         caller: Option<&Credentials>,
         one_of: &'static [Permission],
     ) -> Result<(), JoinAuthError> {
-        let address = raft_addr.parse().ok().map(|it: SocketAddr| it.ip());
+        let address = raft_addr
+            .parse()
+            .ok()
+            .map(|address: SocketAddr| address.ip());
         let client = self.authorizer.log_in(caller.cloned(), address).await;
-        if one_of.iter().any(|it| client.permits(&[*it])) {
+        if one_of
+            .iter()
+            .any(|permission| client.permits(&[*permission]))
+        {
             return Ok(());
         }
         let is_non_voter_only = client.permits(&[Permission::JoinReadOnly]);

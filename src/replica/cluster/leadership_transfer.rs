@@ -146,7 +146,9 @@ pub(super) async fn wait_for_archive(cluster: &Cluster, timeout: Duration) {
     };
     // The archived index does not advance over entries that are not commits.
     let commit = cluster.applied_state.positions().data;
-    let needed = commit.map_or(0, |it| it.index.min(cluster.transfers.newest_sent_index()));
+    let needed = commit.map_or(0, |commit| {
+        commit.index.min(cluster.transfers.newest_sent_index())
+    });
     let is_pending = || {
         let status = archive.lock();
         status.index < needed && status.failure.is_none()

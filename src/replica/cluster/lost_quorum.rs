@@ -39,7 +39,7 @@ pub(super) async fn check(cluster: &Cluster) {
                 Some(TransportError::Rejected { cluster: None, .. })
             )
     });
-    join_all(suspects.map(|it| identify(cluster, &it.raft_addr))).await;
+    join_all(suspects.map(|member| identify(cluster, &member.raft_addr))).await;
     cluster.health.reported.set(Check::Leader, problem(cluster));
 }
 
@@ -58,12 +58,12 @@ async fn identify(cluster: &Cluster, addr: &str) {
 /// The problem of a member without a leader, if the voters that may have data are no majority.
 pub(crate) fn problem(cluster: &Cluster) -> Option<Problem> {
     let members = cluster.known_members();
-    let voters = || members.iter().filter(|it| it.voter);
-    let wiped = voters().filter(|it| cluster.progress.health(it.raft_id).is_wiped);
-    let mut names: Vec<&str> = wiped.map(|it| it.name.as_str()).collect();
+    let voters = || members.iter().filter(|member| member.voter);
+    let wiped = voters().filter(|voter| cluster.progress.health(voter.raft_id).is_wiped);
+    let mut names: Vec<&str> = wiped.map(|voter| voter.name.as_str()).collect();
     let lost = names.len();
     let total = voters().count();
-    if lost == 0 || 2 * lost < total || members.iter().any(|it| it.leader) {
+    if lost == 0 || 2 * lost < total || members.iter().any(|member| member.leader) {
         return None;
     }
     names.sort_unstable();

@@ -447,7 +447,10 @@ impl Membership {
         let mut pause = JOIN_INTERVAL;
         while let Some(mine) = self.cluster() {
             let config = membership(raft);
-            let member_addrs: Vec<_> = config.nodes().map(|(_, it)| it.raft_addr.clone()).collect();
+            let member_addrs: Vec<_> = config
+                .nodes()
+                .map(|(_, member)| member.raft_addr.clone())
+                .collect();
             let (replies, members) = tokio::join!(
                 self.greet_all(endpoint, &self.search.join),
                 self.greet_all(endpoint, &member_addrs)

@@ -150,9 +150,10 @@ impl MembersProgress {
     /// Returns whether a member last reported a slow disk.
     pub(crate) fn is_disk_slow(&self, id: u64) -> bool {
         let health = self.health.lock();
-        let report = health.get(&id).and_then(|it| it.report.as_ref());
-        report.is_some_and(|it| {
-            it.problems
+        let report = health.get(&id).and_then(|health| health.report.as_ref());
+        report.is_some_and(|report| {
+            report
+                .problems
                 .iter()
                 .any(|(name, _)| name == Check::DiskSlow.name())
         })
@@ -163,7 +164,7 @@ impl MembersProgress {
         let polled = self.polled.lock();
         let healthy = polled
             .iter()
-            .filter(|(_, it)| it.unreachable_since.is_none() && !it.progress.is_disk_stalled);
+            .filter(|(_, peer)| peer.unreachable_since.is_none() && !peer.progress.is_disk_stalled);
         healthy.map(|(id, _)| *id).collect()
     }
 
@@ -264,7 +265,12 @@ impl Cluster {
     /// Polls all other members concurrently.
     pub(crate) async fn poll_all_progress(&self, timeout: Duration) {
         let members = self.known_members();
-        join_all(members.iter().map(|it| self.poll_progress(it, timeout))).await;
+        join_all(
+            members
+                .iter()
+                .map(|member| self.poll_progress(member, timeout)),
+        )
+        .await;
     }
 
     /// Polls one member and records its report or its failure to reply.
@@ -327,7 +333,7 @@ impl Cluster {
             data_index: progress.data,
             database_hash: format!("{:032x}", progress.hash),
             is_low_on_disk: progress.is_low_on_disk,
-            free_bytes: Some(progress.offered.free_bytes).filter(|it| *it < u64::MAX),
+            free_bytes: Some(progress.offered.free_bytes).filter(|bytes| *bytes < u64::MAX),
             last_contact,
             unreachable_since,
         }

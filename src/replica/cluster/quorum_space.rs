@@ -85,7 +85,7 @@ pub(super) fn deduct(
         block_on(cluster, async move {
             let purges = short
                 .iter()
-                .map(|it| asking.purge_member(it, required.all()));
+                .map(|member| asking.purge_member(member, required.all()));
             join_all(purges).await;
         });
         cluster.disk_space.measure();

@@ -51,7 +51,11 @@ pub(crate) async fn publish_events(cluster: Arc<Cluster>, events: Arc<Events>) {
 pub(crate) async fn inherit_events(cluster: Arc<Cluster>, events: Arc<Events>) {
     // A new node knows no members before it has the database.
     let mut applied = cluster.applied_state.watch();
-    if applied.wait_for(|it| it.data.is_some()).await.is_ok() {
+    if applied
+        .wait_for(|applied| applied.data.is_some())
+        .await
+        .is_ok()
+    {
         fetch_events(&cluster, &events).await;
     }
 }
@@ -70,9 +74,11 @@ pub(crate) async fn ask_others<C: Call + Sync>(
 ) -> Vec<(String, Option<C::Response>)> {
     let mut members = cluster.known_members();
     members.retain(|member| member.raft_id != cluster.membership.raft_id());
-    let calls = members.into_iter().map(|it| async move {
-        let peer = cluster.endpoint.peer(&it.raft_addr, Some(it.raft_id));
-        (it.name, call(&peer, request, TIMEOUT).await.ok())
+    let calls = members.into_iter().map(|member| async move {
+        let peer = cluster
+            .endpoint
+            .peer(&member.raft_addr, Some(member.raft_id));
+        (member.name, call(&peer, request, TIMEOUT).await.ok())
     });
     join_all(calls).await
 }

@@ -50,7 +50,7 @@ pub(crate) async fn check_original_stopped(
             return Err(Error::Configuration(duplicate_message(options, &recorded)));
         }
     }
-    let is_closed = || matches!(CheckpointRecord::load(dir), Ok(Some(it)) if it.is_closed);
+    let is_closed = || matches!(CheckpointRecord::load(dir), Ok(Some(record)) if record.is_closed);
     if has_moved && is_copy && !options.is_move_confirmed && !is_closed() {
         return Err(Error::Configuration(format!(
             "{} is a copy of the data directory of the member at {recorded}, made while that node \

@@ -147,7 +147,9 @@ async fn check_majority(
         return Ok(());
     }
     let voters = rest.len();
-    let probes = rest.into_iter().map(|it| cluster.probe(it, PROBE_TIMEOUT));
+    let probes = rest
+        .into_iter()
+        .map(|member| cluster.probe(member, PROBE_TIMEOUT));
     let probed = futures_util::future::join_all(probes).await;
     let reachable = probed.iter().filter(|member| member.reachable).count();
     if reachable * 2 > voters {

@@ -161,7 +161,7 @@ impl Pacing {
         // The estimate rises slowly, so that it follows a leader that has moved away.
         let ceiling = self
             .fastest
-            .map(|it| it + it / 16 + Duration::from_micros(20));
+            .map(|fastest| fastest + fastest / 16 + Duration::from_micros(20));
         self.fastest = Some(ceiling.map_or(took, |ceiling| ceiling.min(took)));
     }
 

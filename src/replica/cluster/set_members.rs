@@ -24,13 +24,15 @@ pub(crate) async fn set_members(
         let _guard = cluster.member_changes.change_lock.lock().await;
         // The caller's plan may be older than what another leader has done.
         match cluster.leading() {
-            Some(it) if it.term == term => Ok(change(&cluster.raft, step, true).await?),
+            Some(leader) if leader.term == term => Ok(change(&cluster.raft, step, true).await?),
             _ => Err(MemberChangeError::NotLeader),
         }
     };
     let config = membership(&cluster.raft);
     let old_voters: BTreeSet<u64> = config.voter_ids().collect();
-    let voters = wanted.iter().filter(|(_, it)| it.role == Role::Voter);
+    let voters = wanted
+        .iter()
+        .filter(|(_, member)| member.role == Role::Voter);
     let voters: BTreeSet<u64> = voters.map(|(id, _)| *id).collect();
     apply(ChangeMembers::AddNodes(wanted.clone())).await?;
     for id in voters.difference(&old_voters) {

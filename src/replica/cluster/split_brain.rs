@@ -58,7 +58,9 @@ pub(super) fn replacement_message(dial: &MisdirectedDial) -> String {
 pub(super) fn check(cluster: &Cluster) {
     let membership = &cluster.membership;
     let members = cluster.known_members();
-    let own = members.iter().find(|it| it.raft_id == membership.raft_id());
+    let own = members
+        .iter()
+        .find(|member| member.raft_id == membership.raft_id());
     cluster.endpoint.set_role(match own {
         Some(own) if own.role == MemberRole::Leader => DialerRole::Leader,
         Some(own) if own.voter => DialerRole::Voter,

@@ -78,7 +78,10 @@ impl Archiving<'_> {
             .read_blocking(index + 1, upto, bytes_max);
         let read = read.map_err(|error| {
             RequestError::Failed(match replica.cluster.log.corrupt_segment() {
-                Some(it) => format!("{}; a snapshot will replace this log segment", it.finding),
+                Some(segment) => format!(
+                    "{}; a snapshot will replace this log segment",
+                    segment.finding
+                ),
                 None => error.to_string(),
             })
         })?;
@@ -131,8 +134,8 @@ impl Archiving<'_> {
             let deltas = self.deltas_after(at.index - 1, at.index, 1).ok()??;
             DeltaHeader::peek(&deltas.entries.first()?.1)
         };
-        let previous = header(commit).and_then(|it| header(it.base?));
-        previous.is_some_and(|it| it.base.is_none())
+        let previous = header(commit).and_then(|delta| header(delta.base?));
+        previous.is_some_and(|delta| delta.base.is_none())
     }
 
     /// The file content of an empty database.

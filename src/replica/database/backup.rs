@@ -147,7 +147,7 @@ pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup
     };
     let permits = limits
         .into_iter()
-        .map(|it| Arc::clone(it).try_acquire_owned());
+        .map(|limit| Arc::clone(limit).try_acquire_owned());
     let permits = permits.collect::<Result<_, _>>().map_err(|_| {
         RequestError::Busy(format!(
             "{count} backups are already in progress; retry later"

@@ -241,7 +241,8 @@ impl ChangeFeed {
         if replica.settings.get().capture_index.is_none() {
             return Err(FeedError::Disabled);
         }
-        let committed = applied.wait_for(|it| it.data.is_some_and(|data| data.index > index));
+        let committed =
+            applied.wait_for(|applied| applied.data.is_some_and(|data| data.index > index));
         drop(tokio::time::timeout(IDLE_INTERVAL, committed).await);
         Ok(())
     }

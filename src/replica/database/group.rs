@@ -38,8 +38,8 @@ impl<'a> Group<'a> {
             return Vec::new();
         };
         let mut members = replica.cluster.known_members();
-        for it in &mut members {
-            it.reachable = it.leader || replica.cluster.is_responsive(it.raft_id);
+        for member in &mut members {
+            member.reachable = member.leader || replica.cluster.is_responsive(member.raft_id);
         }
         members
     }
@@ -115,11 +115,11 @@ impl<'a> Group<'a> {
 
     /// Waits until an entry after `index` is applied, but at most for `timeout`.
     pub fn wait_applied_after(self, index: u64, timeout: Duration) -> BoxFuture<'a, ()> {
-        let watch = (self.slot.cell.get()).map(|it| it.cluster.applied_state.watch());
+        let watch = (self.slot.cell.get()).map(|replica| replica.cluster.applied_state.watch());
         Box::pin(async move {
             let applied = async {
                 watch?
-                    .wait_for(|it| it.index() > index)
+                    .wait_for(|applied| applied.index() > index)
                     .await
                     .ok()
                     .map(drop)
@@ -194,11 +194,13 @@ impl<'a> Group<'a> {
         let metrics = cluster.raft.server_metrics();
         let config = metrics.borrow_watched().membership_config.clone();
         let moved = config.nodes().filter_map(|(id, known)| {
-            let current = member_of(nodes.iter().find(|it| it.name == known.name)?);
+            let current = member_of(nodes.iter().find(|node| node.name == known.name)?);
             (!known.has_same_name_and_addrs(&current)).then_some((*id, current))
         });
         let moved: BTreeMap<u64, Member> = moved.collect();
-        let addrs = moved.iter().map(|(id, it)| (*id, it.raft_addr.clone()));
+        let addrs = moved
+            .iter()
+            .map(|(id, member)| (*id, member.raft_addr.clone()));
         cluster.endpoint.redirect(addrs.collect());
         if !moved.is_empty() && cluster.leading().is_some() {
             let recording = set_members::record_addresses(cluster.clone(), moved);
@@ -211,8 +213,10 @@ impl<'a> Group<'a> {
         Box::pin(async move {
             match (self.slot.cell.get(), to) {
                 (None, _) => {}
-                (Some(it), None) => transfer_leadership_on_shutdown(&it.cluster).await,
-                (Some(it), to) => drop(step_down(&it.cluster, to, true, WRITE_TIMEOUT).await),
+                (Some(replica), None) => transfer_leadership_on_shutdown(&replica.cluster).await,
+                (Some(replica), to) => {
+                    drop(step_down(&replica.cluster, to, true, WRITE_TIMEOUT).await)
+                }
             }
         })
     }
@@ -238,7 +242,9 @@ impl<'a> Group<'a> {
         Box::pin(self.slot.cell.wait_for(move |replica| {
             let mut settings = replica.settings.watch();
             async move {
-                let is_new = |it: &wal::Settings| it.catalog.is_some() && it.catalog != known;
+                let is_new = |settings: &wal::Settings| {
+                    settings.catalog.is_some() && settings.catalog != known
+                };
                 settings.wait_for(is_new).await.ok()?.catalog
             }
         }))
@@ -272,7 +278,9 @@ impl<'a> Group<'a> {
 
 fn by_raft_id(members: &[MemberStatus]) -> BTreeMap<u64, Member> {
     let members = members.iter();
-    members.map(|it| (it.raft_id, member_of(it))).collect()
+    members
+        .map(|member| (member.raft_id, member_of(member)))
+        .collect()
 }
 
 fn member_of(status: &MemberStatus) -> Member {

@@ -54,7 +54,7 @@ impl Monitor<'_> {
         };
         health
             .findings
-            .sort_by_key(|it| (Reverse(it.problem.severity), it.node.clone()));
+            .sort_by_key(|finding| (Reverse(finding.problem.severity), finding.node.clone()));
         health
     }
 

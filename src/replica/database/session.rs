@@ -196,7 +196,8 @@ impl Database {
         Box::pin(async move {
             // A node that is shutting down still authenticates, so that it can report a step error.
             let replica = self.slot.cell.get();
-            if let Some(secret) = replica.and_then(|it| it.settings.get().session_secret) {
+            if let Some(secret) = replica.and_then(|replica| replica.settings.get().session_secret)
+            {
                 return Ok(secret.0);
             }
             let attempt = self.outcomes().begin(RequestClass::Write, timeout);
@@ -278,7 +279,7 @@ impl Runner {
     /// session may still hold it.
     fn record_progress(&mut self, progress: Progress, handle: Option<TransactionHandle>) {
         let last = progress.results.last();
-        let is_open = last.map_or(!self.is_autocommit(), |it| !it.is_autocommit);
+        let is_open = last.map_or(!self.is_autocommit(), |result| !result.is_autocommit);
         self.segment.advance(&progress.results);
         self.segment.state = progress.state;
         let is_suspended = self.segment.paging == Paging::Resume;

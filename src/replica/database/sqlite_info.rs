@@ -36,7 +36,10 @@ impl Monitor<'_> {
             return known.clone();
         }
         let names = PRAGMAS_SHOWN.iter().copied().chain(["compile_options"]);
-        let request = Program::of_sql(RequestKind::Query, names.map(|it| format!("PRAGMA {it}")));
+        let request = Program::of_sql(
+            RequestKind::Query,
+            names.map(|name| format!("PRAGMA {name}")),
+        );
         let result = replica
             .reads
             .read_internal(request, Instant::now() + TIMEOUT)

@@ -150,7 +150,8 @@ impl Monitor<'_> {
             return Vec::new();
         };
         let members = replica.cluster.known_members().into_iter();
-        futures_util::future::join_all(members.map(|it| replica.cluster.probe(it, timeout))).await
+        futures_util::future::join_all(members.map(|member| replica.cluster.probe(member, timeout)))
+            .await
     }
 
     /// The status of this node after its removal, when it no longer knows the other members.
@@ -183,8 +184,10 @@ impl Monitor<'_> {
 
     /// Whether there is a leader, after any leadership transfer or waking that is in progress.
     pub async fn has_leader_soon(self) -> bool {
-        self.await_leader(|it| it.cluster.options.is_named || it.router.expects_leader())
-            .await
+        self.await_leader(|replica| {
+            replica.cluster.options.is_named || replica.router.expects_leader()
+        })
+        .await
     }
 
     async fn await_leader(self, is_expected: fn(&Replica) -> bool) -> bool {
@@ -271,7 +274,10 @@ impl Monitor<'_> {
             return TransactionStats::default();
         };
         let transactions = &replica.cluster.transactions;
-        let ages = transactions.all().into_iter().map(|it| it.since.elapsed());
+        let ages = transactions
+            .all()
+            .into_iter()
+            .map(|transaction| transaction.since.elapsed());
         TransactionStats {
             writing: transactions.lock_holder().iter().count(),
             reading: transactions.readers().len(),

@@ -43,8 +43,10 @@ impl BackupFlag {
             }
         };
         [
-            load(Check::ArchiveConfig, "archive", |it| &it.archive),
-            load(Check::AutoBackupConfig, "auto-backup", |it| &it.auto_backup),
+            load(Check::ArchiveConfig, "archive", |backups| &backups.archive),
+            load(Check::AutoBackupConfig, "auto-backup", |backups| {
+                &backups.auto_backup
+            }),
         ]
     }
 
@@ -59,11 +61,13 @@ impl BackupFlag {
         let own = (self.select)(own);
         let peers = peers
             .iter()
-            .filter_map(|(name, it)| Some((name, (self.select)(it).value()?)));
+            .filter_map(|(name, backups)| Some((name, (self.select)(backups).value()?)));
         let peers: Vec<_> = peers.collect();
-        let users = |value: &str| peers.iter().filter(|(_, it)| *it == value).count();
-        let others = peers.iter().filter(|(_, it)| Some(*it) != own.value());
-        let other = others.min_by_key(|(_, it)| Reverse(users(it)));
+        let users = |value: &str| peers.iter().filter(|(_, other)| *other == value).count();
+        let others = peers
+            .iter()
+            .filter(|(_, value)| Some(*value) != own.value());
+        let other = others.min_by_key(|(_, value)| Reverse(users(value)));
         let cause = match (own, other) {
             (BackupSetting::On { value, .. }, Some((peer, other))) => {
                 // The value of -auto-backup is a local file name, which may differ between nodes.
@@ -104,9 +108,17 @@ impl BackupFlag {
         let enabled = members
             .iter()
             .map(self.select)
-            .filter(|it| it.value().is_some());
-        let users = |value| enabled.clone().filter(|it| it.value() == value).count();
-        match enabled.clone().min_by_key(|it| Reverse(users(it.value()))) {
+            .filter(|setting| setting.value().is_some());
+        let users = |value| {
+            enabled
+                .clone()
+                .filter(|setting| setting.value() == value)
+                .count()
+        };
+        match enabled
+            .clone()
+            .min_by_key(|setting| Reverse(users(setting.value())))
+        {
             Some(BackupSetting::On { arguments, .. }) => arguments,
             _ => &[],
         }
@@ -118,7 +130,7 @@ impl BackupFlag {
         let remembered = self.remembered.lock().clone();
         let wanted = match (self.select)(own) {
             BackupSetting::Unset => {
-                let inherited = leader.and_then(|it| (self.select)(it).value());
+                let inherited = leader.and_then(|backups| (self.select)(backups).value());
                 inherited.or(remembered.as_deref())
             }
             own => own.value(),

@@ -51,7 +51,7 @@ impl Changes {
             retained: cluster
                 .budgets
                 .as_ref()
-                .map(|it| it.retained_entries.share()),
+                .map(|budgets| budgets.retained_entries.share()),
             cluster: Arc::clone(cluster),
             settings: Arc::clone(settings),
             hash_chain: Arc::clone(hash_chain),

@@ -90,8 +90,9 @@ impl HealthMonitor {
         members.sort_by_key(|member| !member.leader);
         let own_id = cluster.membership.raft_id();
         let has_quorum = self.reaches_majority();
-        let rejected =
-            |it: &MemberStatus| observed::rejected(it, &cluster.progress.health(it.raft_id));
+        let rejected = |member: &MemberStatus| {
+            observed::rejected(member, &cluster.progress.health(member.raft_id))
+        };
         if let Some(mut problem) = observed::leader(&members, own_id, has_quorum) {
             if let Some(obstacle) = members.iter().find_map(rejected).filter(|_| !has_quorum) {
                 problem.remedy = obstacle.remedy;
@@ -130,7 +131,8 @@ impl HealthMonitor {
             for (check, problem) in report.problems {
                 add_named(&mut health, &check, &member.name, problem);
             }
-            let observed = progress.map(|it| observed::replication(&it, leader.as_ref()));
+            let observed =
+                progress.map(|progress| observed::replication(&progress, leader.as_ref()));
             for (check, problem) in observed.unwrap_or_default() {
                 add(&mut health, check, &member.name, problem);
             }
@@ -159,7 +161,7 @@ fn add_named(health: &mut ClusterHealth, check: &str, node: &str, problem: Probl
     let findings = &mut health.findings;
     if !findings
         .iter()
-        .any(|it| it.check == check && it.node == node)
+        .any(|finding| finding.check == check && finding.node == node)
     {
         let check = check.to_owned();
         let node = node.to_owned();

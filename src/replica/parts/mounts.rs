@@ -93,9 +93,9 @@ impl Mounts {
         let cluster = &self.cluster;
         let may_write = request.client.permits(&[Permission::Mount]);
         // The lease's clock starts when the election is published.
-        let is_published = |it: &LeaderId| {
+        let is_published = |leader: &LeaderId| {
             let view = *cluster.leader_view.borrow();
-            view.leader.is_some() && view.vote == (it.term, it.node_id)
+            view.leader.is_some() && view.vote == (leader.term, leader.node_id)
         };
         let Some(leader) = cluster.leading().filter(is_published) else {
             if request.reclaims && may_write {
@@ -108,7 +108,10 @@ impl Mounts {
         let mounts_max = cluster.options.memory.mounts();
         let has_capacity = may_write || self.capacity.available_permits() > mounts_max / 4;
         let permit = Arc::clone(&self.capacity).try_acquire_owned().ok();
-        let shared = cluster.budgets.as_ref().map(|it| Arc::clone(&it.mounts));
+        let shared = cluster
+            .budgets
+            .as_ref()
+            .map(|budgets| Arc::clone(&budgets.mounts));
         let permit = permit.zip(shared.map(Semaphore::try_acquire_owned).transpose().ok());
         let permit = permit.filter(|_| has_capacity).ok_or_else(|| {
             RequestError::Busy(format!(
@@ -147,6 +150,6 @@ impl Mounts {
     /// The index of the last commit that this node has applied.
     fn last_commit(&self) -> u64 {
         let applied = self.cluster.applied_state.positions();
-        applied.data.map_or(0, |it| it.index)
+        applied.data.map_or(0, |commit| commit.index)
     }
 }

@@ -414,9 +414,11 @@ impl Reads {
     /// The commit position, if this node holds the lease.
     async fn leased(&self) -> Result<Position, LeaderError> {
         let committed = self.committed().await;
-        let leased = self.leader_id_if_leased().map(|it| (it.term, it.node_id));
+        let leased = self
+            .leader_id_if_leased()
+            .map(|leader| (leader.term, leader.node_id));
         committed
-            .filter(|it| Some((it.term, it.node)) == leased)
+            .filter(|committed| Some((committed.term, committed.node)) == leased)
             .ok_or(LeaderError::NotLeader)
     }
 

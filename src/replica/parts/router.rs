@@ -113,7 +113,11 @@ impl Router {
     ) -> Option<T> {
         let mut led = self.cluster.leader_view.subscribe();
         // While Raft waits for the disk, its view is older than the route; see `known_leader`.
-        let term = self.cluster.contact.last_sender().map_or(0, |it| it.term);
+        let term = self
+            .cluster
+            .contact
+            .last_sender()
+            .map_or(0, |sender| sender.term);
         let succeeded =
             led.wait_for(|led| led.vote.0 >= term && led.leader.is_some_and(|now| now != leader));
         let lost = async {
@@ -122,7 +126,7 @@ impl Router {
                 .cluster
                 .contact
                 .since_contact_with(leader)
-                .filter(|it| *it < lease)
+                .filter(|silence| *silence < lease)
             {
                 tokio::time::sleep(lease - since_contact).await;
             }

@@ -161,7 +161,7 @@ impl SettingsLeader {
 
     async fn enable_capture(&self, timeout: Duration) -> Result<(), LeaderError> {
         if !self.settings.includes(Change::EnableCapture)
-            && let Some(name) = self.cluster.mounts.find(|it| it.writes)
+            && let Some(name) = self.cluster.mounts.find(|mount| mount.writes)
         {
             return Err(LeaderError::Rejected(RequestError::InvalidInput(format!(
                 "the mount {name} writes to the database, and change data capture cannot record \
@@ -174,8 +174,9 @@ impl SettingsLeader {
     async fn disable_capture(&self, timeout: Duration) -> Result<(), LeaderError> {
         if !self.settings.includes(Change::DisableCapture) {
             let members = self.cluster.known_members();
-            let reports = join_all(members.iter().map(|it| self.report_of(it))).await;
-            let has_webhook = |it: &Option<SettingsReply>| it.is_some_and(|it| it.has_webhook);
+            let reports = join_all(members.iter().map(|member| self.report_of(member))).await;
+            let has_webhook =
+                |report: &Option<SettingsReply>| report.is_some_and(|report| report.has_webhook);
             if let Some(offset) = reports.iter().position(has_webhook) {
                 let name = &members[offset].name;
                 return Err(LeaderError::Rejected(RequestError::InvalidInput(format!(
@@ -194,9 +195,12 @@ impl SettingsLeader {
         }
         let members = self.cluster.known_members();
         let voters = members.iter().filter(|member| member.voter);
-        let reports = join_all(voters.map(|it| self.report_of(it))).await;
+        let reports = join_all(voters.map(|voter| self.report_of(voter))).await;
         let have_restarted = 2 * reports.iter().flatten().count() > reports.len()
-            && !reports.iter().flatten().any(|it| it.has_seen_pragma);
+            && !reports
+                .iter()
+                .flatten()
+                .any(|report| report.has_seen_pragma);
         if have_restarted {
             self.commit(change, WRITE_TIMEOUT).await
         } else {

@@ -110,7 +110,7 @@ impl AppendFeed {
     fn is_stuck(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         let sent = request.prev_log_id.map(|id| id.index);
         request.entries.is_empty()
-            && (self.log.corrupt_segment()).is_some_and(|it| sent < Some(it.last_index))
+            && (self.log.corrupt_segment()).is_some_and(|segment| sent < Some(segment.last_index))
     }
 }
 

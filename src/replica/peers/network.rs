@@ -273,7 +273,9 @@ impl RaftNetworkV2<TypeConfig> for Link {
             // tight reconnect loop when the peer rejects connections.
             let mut input = input.peekable();
             let first = Pin::new(&mut input).peek().await;
-            if first.is_some_and(|it| self.health.disk.has_resigned(it.vote.leader_id.term)) {
+            if first
+                .is_some_and(|request| self.health.disk.has_resigned(request.vote.leader_id.term))
+            {
                 return Err(disk_hung());
             }
             // openraft waits for this stream even after it has stopped, and keeps the log open.

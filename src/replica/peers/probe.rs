@@ -54,7 +54,7 @@ impl Prober {
         nearest.truncate(needed);
         (nearest.len() == needed).then(|| Probe {
             leader,
-            round_trip: nearest.last().map_or(Duration::ZERO, |it| it.0),
+            round_trip: nearest.last().map_or(Duration::ZERO, |peer| peer.0),
             peers: nearest.into_iter().map(|(_, peer)| peer).collect(),
         })
     }
@@ -63,9 +63,14 @@ impl Prober {
 impl Probe {
     /// Whether all peers reply in time, and still follow the leader.
     pub(crate) async fn confirms(&self, timeout: Duration) -> bool {
-        let votes = try_join_all(self.peers.iter().map(|it| call(it, &CurrentVote, timeout)));
-        let follows =
-            |vote: Option<WireVote>| vote.is_some_and(|it| Vote::from(it).leader_id == self.leader);
+        let votes = try_join_all(
+            self.peers
+                .iter()
+                .map(|peer| call(peer, &CurrentVote, timeout)),
+        );
+        let follows = |vote: Option<WireVote>| {
+            vote.is_some_and(|vote| Vote::from(vote).leader_id == self.leader)
+        };
         votes
             .await
             .is_ok_and(|votes| votes.into_iter().all(follows))

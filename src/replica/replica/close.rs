@@ -60,7 +60,7 @@ impl Replica {
     pub(crate) async fn wait_released(&self) {
         self.cluster.applied_state.wait_stopped().await;
         let page_check = self.cluster.repairs.page_check();
-        while page_check.is_some_and(|it| it.has_connections()) {
+        while page_check.is_some_and(|check| check.has_connections()) {
             // A request that was already running may have begun another read transaction.
             self.abort_transactions(FAILURE_REASON);
             sleep(POLL_INTERVAL).await;

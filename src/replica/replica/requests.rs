@@ -263,7 +263,8 @@ impl Replica {
         };
         let loading = self.loads.load_as_leader(&upload, &options, key, timeout);
         let served = client.serve(&[Permission::Load], Box::pin(loading)).await;
-        let served = served.unwrap_or_else(|it| Err(RequestError::Unknown(it.to_string()).into()));
+        let served =
+            served.unwrap_or_else(|error| Err(RequestError::Unknown(error.to_string()).into()));
         Ok(served.map(OperationResult::Sql))
     }
 

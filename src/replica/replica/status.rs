@@ -58,7 +58,8 @@ impl Replica {
             &status.start_blocked,
             &status.disk_hung,
         ];
-        status.ready = state.fence.last_data.is_some() && blockers.iter().all(|it| it.is_none());
+        status.ready =
+            state.fence.last_data.is_some() && blockers.iter().all(|blocker| blocker.is_none());
         let readers = self.cluster.watches.readers.get();
         status.readers = readers.map(Readers::load).unwrap_or_default();
         status.checkpoint_blocked = self.maintenance.checkpoint_blocked();

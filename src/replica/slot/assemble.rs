@@ -267,7 +267,9 @@ impl<'a> Assembly<'a> {
             transactions: Transactions::new(
                 self.slot.options.transactions,
                 &self.slot.resources.counters,
-                self.slot.budgets().map(|it| it.idle_readers.share()),
+                self.slot
+                    .budgets()
+                    .map(|budgets| budgets.idle_readers.share()),
             ),
             applied_state: Arc::clone(&gate_state.applied_state),
             counters: Arc::clone(&self.slot.resources.counters),
@@ -423,7 +425,10 @@ impl<'a> Assembly<'a> {
             hash_chain: Arc::clone(&self.hash_chain),
             validator: Arc::clone(&self.validator) as Arc<dyn ReplyValidator>,
             snapshots: SnapshotSender {
-                turns: self.slot.budgets().map(|it| Arc::clone(&it.sent_snapshots)),
+                turns: self
+                    .slot
+                    .budgets()
+                    .map(|budgets| Arc::clone(&budgets.sent_snapshots)),
                 writer_thread: Arc::clone(writer_thread),
                 reply_cache: Arc::clone(&machine.reply_cache),
                 transfers: Arc::clone(&self.slot.snapshots.transfers),

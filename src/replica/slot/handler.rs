@@ -81,7 +81,10 @@ impl Handler for PeerHandler {
             });
         }
         let replica = peers.replica();
-        let tasks = replica.as_ref().ok().map(|it| it.cluster.tasks.clone());
+        let tasks = replica
+            .as_ref()
+            .ok()
+            .map(|replica| replica.cluster.tasks.clone());
         let serve = async move {
             let served = async {
                 let request = admit(&peer, kind, first)?;
@@ -190,31 +193,40 @@ impl PeerHandler {
     /// Serves a call. The parameter of each handler determines the request's type.
     async fn serve_call(&self, peer: &PeerReplica, call: Incoming) -> Result<Vec<u8>, Rejection> {
         match call.kind {
-            Kind::Greeting => call.serve(|it| self.handle_greeting(it)).await,
-            Kind::Adopt => call.serve(|it| self.adopt(peer, it)).await,
-            Kind::Join => call.serve(|it| self.join(peer, it)).await,
-            Kind::Vote => call.serve(|it| self.vote(peer, it, false)).await,
-            Kind::PreVote => call.serve(|PreVote(it)| self.vote(peer, it, true)).await,
-            Kind::Transfer => call.serve(|it| self.transfer(peer, it)).await,
-            Kind::Heartbeat => call.serve(|it| self.heartbeat(peer, it)).await,
+            Kind::Greeting => call.serve(|request| self.handle_greeting(request)).await,
+            Kind::Adopt => call.serve(|request| self.adopt(peer, request)).await,
+            Kind::Join => call.serve(|request| self.join(peer, request)).await,
+            Kind::Vote => call.serve(|request| self.vote(peer, request, false)).await,
+            Kind::PreVote => {
+                call.serve(|PreVote(request)| self.vote(peer, request, true))
+                    .await
+            }
+            Kind::Transfer => call.serve(|request| self.transfer(peer, request)).await,
+            Kind::Heartbeat => call.serve(|request| self.heartbeat(peer, request)).await,
             Kind::CurrentVote => {
                 let vote = self.replica()?.cluster.log.vote().map(WireVote::from);
                 call.serve(|CurrentVote| ready(Ok(vote))).await
             }
             Kind::Forward => self.serve_forwarded(call).await,
-            Kind::Progress => call.serve(|it| progress(self.replica(), it)).await,
-            Kind::LogPage => call.serve(|it| log_page(self.replica(), it)).await,
+            Kind::Progress => {
+                call.serve(|request| progress(self.replica(), request))
+                    .await
+            }
+            Kind::LogPage => {
+                call.serve(|request| log_page(self.replica(), request))
+                    .await
+            }
             Kind::MatchIndex => {
                 let node = self.replica()?;
-                call.serve(|it| ready(Ok(Repairs::match_index(&node.cluster.raft, it))))
+                call.serve(|request| ready(Ok(Repairs::match_index(&node.cluster.raft, request))))
                     .await
             }
             Kind::MissingPages => {
-                call.serve(|it| self.repair(Repairs::missing_pages, it))
+                call.serve(|request| self.repair(Repairs::missing_pages, request))
                     .await
             }
             Kind::Pages => {
-                call.serve(|it| self.repair(Repairs::matching_pages, it))
+                call.serve(|request| self.repair(Repairs::matching_pages, request))
                     .await
             }
             Kind::AppliedIndex => {
@@ -223,17 +235,18 @@ impl PeerHandler {
             }
             Kind::ResultRows => {
                 let node = self.replica()?;
-                call.serve(|it| node.router.large_results.serve(it).map(Ok))
+                call.serve(|request| node.router.large_results.serve(request).map(Ok))
                     .await
             }
             Kind::ActiveRequests => {
                 let node = self.replica()?;
-                call.serve(|it| report_active_requests(&node, it).map(Ok))
+                call.serve(|request| report_active_requests(&node, request).map(Ok))
                     .await
             }
             Kind::Events => {
                 let events = &self.0.resources.authorizer.events;
-                call.serve(|it| ready(Ok(serve_events(events, it)))).await
+                call.serve(|request| ready(Ok(serve_events(events, request))))
+                    .await
             }
             Kind::Samples => {
                 let samples = self.0.samples.lock().clone();
@@ -333,7 +346,7 @@ impl PeerHandler {
                 .0
                 .cell
                 .get()
-                .and_then(|it| leader_addr(&it.cluster.raft)),
+                .and_then(|replica| leader_addr(&replica.cluster.raft)),
             catch_up: self.0.snapshots.transfers.catch_up(),
             ..self.0.membership.handle_greeting(&greeting, rejected)
         })

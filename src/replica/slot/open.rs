@@ -88,7 +88,9 @@ pub(super) async fn open_replica(
     let options = &slot.options;
     let endpoint = &slot.endpoint;
     let membership = &slot.membership;
-    let pristine = recovered.as_ref().is_none_or(|it| it.log.last().is_none());
+    let pristine = recovered
+        .as_ref()
+        .is_none_or(|recovered| recovered.log.last().is_none());
     let (id, settled) = membership.find_or_bootstrap(endpoint, pristine).await?;
     let recovered = match recovered {
         Some(recovered) => recovered,

@@ -69,7 +69,7 @@ impl ReplicaCell {
             let mut view = cluster.leader_view.subscribe();
             let id = cluster.membership.raft_id();
             async move {
-                view.wait_for(|it| it.leader == Some(id))
+                view.wait_for(|view| view.leader == Some(id))
                     .await
                     .ok()
                     .map(drop)

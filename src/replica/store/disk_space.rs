@@ -195,7 +195,11 @@ impl DiskSpace {
     /// Describes the operation that is waiting for space, if there is one.
     fn blocked(&self) -> Option<String> {
         let blocked = self.blocked.lock().values().next().cloned();
-        blocked.or_else(|| self.snapshot_shortage.lock().map(|it| it.to_string()))
+        blocked.or_else(|| {
+            self.snapshot_shortage
+                .lock()
+                .map(|shortage| shortage.to_string())
+        })
     }
 
     /// Completes when an operation is waiting for space although a purge has had time to free some.
@@ -400,7 +404,7 @@ impl DiskSpace {
         let (wal, disk) = disk_call(DiskTarget::Directory, || {
             (wal.metadata(), rustix::fs::statvfs(&self.data_dir))
         });
-        let disk_bytes = disk.map_or(u64::MAX, |it| it.f_blocks.saturating_mul(it.f_frsize));
+        let disk_bytes = disk.map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize));
         self.measure();
         let measured = self.measured.get();
         let (dir, free_bytes) = match self.log_dir.as_ref().zip(measured.log_free) {
@@ -485,7 +489,7 @@ impl DiskSpace {
     /// Rejects a transfer that would only fill the disk again. Blocks.
     pub(crate) fn check_snapshot_retry(&self) -> Result<(), SnapshotShortage> {
         let last = *self.snapshot_shortage.lock();
-        let recent = last.filter(|it| it.since.elapsed() < SNAPSHOT_RETRY_INTERVAL);
+        let recent = last.filter(|shortage| shortage.since.elapsed() < SNAPSHOT_RETRY_INTERVAL);
         if let Some(shortage) = recent {
             if self.unclaimed_bytes() <= shortage.retry_bytes {
                 self.purge_requests.request(shortage.retry_bytes);

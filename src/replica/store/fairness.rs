@@ -67,7 +67,9 @@ pub(crate) fn largest_holder(
     let (user, _) = users
         .into_iter()
         .max_by_key(|(user, held)| (*held, *user == newcomer.user))?;
-    let of_user = clients.into_iter().filter(|(it, _)| it.user == user);
+    let of_user = clients
+        .into_iter()
+        .filter(|(client, _)| client.user == user);
     let (client, _) = of_user.max_by_key(|(client, held)| (*held, *client == newcomer))?;
     (client != newcomer).then_some(client)
 }
@@ -86,7 +88,7 @@ mod tests {
     use super::*;
 
     fn client(user: &str, host: u8) -> ClientKey {
-        let user = Some(user).filter(|it| !it.is_empty());
+        let user = Some(user).filter(|user| !user.is_empty());
         ClientKey::new(user, Some(Ipv4Addr::new(10, 0, 0, host).into()))
     }
 

@@ -213,7 +213,9 @@ impl Gate for QuorumGate {
         self.1.host.expect_write_back(time);
         let ticket = self.0.state.lock().ticket.clone();
         // Without a batch, the commit is discarded.
-        ticket.map_or(Ok(()), |it| it.consensus.reserve(required, database_bytes))
+        ticket.map_or(Ok(()), |ticket| {
+            ticket.consensus.reserve(required, database_bytes)
+        })
     }
 
     fn size_limit(&self) -> u64 {

@@ -108,7 +108,7 @@ impl InFlight {
         let current = self.current.lock();
         let proposal = current
             .as_ref()
-            .filter(|it| it.is_chunked && it.leader == leader)?;
+            .filter(|proposal| proposal.is_chunked && proposal.leader == leader)?;
         Some(if proposal.decided {
             ChunkedPhase::Decided
         } else {

@@ -42,7 +42,9 @@ impl MemberList {
             let id = u64::from_str_radix(words.next()?, 16).ok()?;
             Some((id, words.nth(1)?.to_owned()))
         };
-        let recorded = text.lines().find_map(|it| it.strip_prefix("directory "));
+        let recorded = text
+            .lines()
+            .find_map(|line| line.strip_prefix("directory "));
         Self {
             addrs: text.lines().filter_map(member).collect(),
             is_copy: recorded.zip(fingerprint(dir)).map(|(old, new)| old != new),

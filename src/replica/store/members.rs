@@ -76,17 +76,17 @@ pub(crate) fn active_member(config: &Membership, id: u64) -> Option<&Member> {
 /// Describes a change of the membership for operators, without its intermediate steps.
 pub(crate) fn describe_changes(old: &Membership, new: &Membership) -> Vec<String> {
     let role = |config: &Membership, id: u64| match config.get_node(&id)?.role {
-        _ if config.voter_ids().any(|it| it == id) => Some("voter"),
+        _ if config.voter_ids().any(|voter| voter == id) => Some("voter"),
         Role::Replica => Some("read replica"),
         Role::Leaving | Role::Voter => None,
     };
     let changed = new.nodes().filter_map(|(id, Member { name, .. })| {
-        let role = role(new, *id).filter(|it| Some(*it) != role(old, *id))?;
+        let role = role(new, *id).filter(|new_role| Some(*new_role) != role(old, *id))?;
         Some(format!("node {name} became a {role}"))
     });
     let gone = old.nodes().filter(|(id, _)| new.get_node(id).is_none());
     let gone = gone.map(|(_, Member { name, .. })| {
-        if new.nodes().any(|(_, it)| it.name == *name) {
+        if new.nodes().any(|(_, member)| member.name == *name) {
             format!("node {name} was replaced by a new node of that name")
         } else {
             format!("node {name} was removed")

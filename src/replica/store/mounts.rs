@@ -60,7 +60,7 @@ impl ConnectedMount {
         due_index: u64,
     ) -> Self {
         let may_write = client.permits(&[Permission::Mount]);
-        let printable = name.chars().filter(|it| !it.is_control());
+        let printable = name.chars().filter(|character| !character.is_control());
         Self {
             id,
             name: printable.take(NAME_CHARACTERS_MAX).collect(),
@@ -148,7 +148,7 @@ impl MountRegistry {
         self.silent.lock().retain(|(name, _)| *name != mount.name);
         let connection = self.connections.fetch_add(1, Ordering::Relaxed);
         self.mounts.send_modify(|all| {
-            all.retain(|_, it| it.id != mount.id || it.may_write && !mount.may_write);
+            all.retain(|_, other| other.id != mount.id || other.may_write && !mount.may_write);
             all.insert(connection, mount);
         });
         MountRegistration {
@@ -169,19 +169,19 @@ impl MountRegistry {
     /// The name of a mount that matches.
     pub(crate) fn find(&self, matches: impl Fn(&ConnectedMount) -> bool) -> Option<String> {
         let mounts = self.mounts.borrow();
-        Some(mounts.values().find(|it| matches(it))?.name.clone())
+        Some(mounts.values().find(|mount| matches(mount))?.name.clone())
     }
 
     /// The name of the mount that holds the write lock.
     pub(crate) fn lock_holder(&self) -> Option<String> {
-        self.find(|it| it.has_write_lock)
+        self.find(|mount| mount.has_write_lock)
     }
 
     /// Gives the holder of the write lock until `deadline` to finish its transaction.
     pub(crate) async fn recall_lock(&self, deadline: Instant) {
         self.recall.notify_waiters();
         let mut mounts = self.mounts.subscribe();
-        let returned = mounts.wait_for(|all| !all.values().any(|it| it.has_write_lock));
+        let returned = mounts.wait_for(|all| !all.values().any(|mount| mount.has_write_lock));
         drop(tokio::time::timeout_at(deadline.into(), returned).await);
     }
 
@@ -192,7 +192,10 @@ impl MountRegistry {
     pub(crate) async fn wait_applied(&self, index: u64) {
         self.wait_for_group(index, true, APPLY_TIMEOUT).await;
         let now = Instant::now();
-        let full_at = self.allowance_full_at.lock().map_or(now, |it| it.max(now));
+        let full_at = self
+            .allowance_full_at
+            .lock()
+            .map_or(now, |full_at| full_at.max(now));
         let allowance = APPLY_TIMEOUT.saturating_sub((full_at - now) / ALLOWANCE_RATIO);
         self.wait_for_group(index, false, FREE_DELAY + allowance)
             .await;
@@ -201,14 +204,15 @@ impl MountRegistry {
     }
 
     async fn wait_for_group(&self, index: u64, may_write: bool, timeout: Duration) {
-        let is_awaited = |it: &ConnectedMount| it.may_write == may_write && it.is_awaited(index);
+        let is_awaited =
+            |mount: &ConnectedMount| mount.may_write == may_write && mount.is_awaited(index);
         let mut mounts = self.mounts.subscribe();
         let applied = mounts.wait_for(|all| !all.values().any(is_awaited));
         if tokio::time::timeout(timeout, applied).await.is_ok() {
             return;
         }
         self.mounts.send_modify(|all| {
-            for late in all.values_mut().filter(|it| is_awaited(it)) {
+            for late in all.values_mut().filter(|mount| is_awaited(mount)) {
                 late.set_state(MountState::Late);
                 late.due_index = index;
             }
@@ -224,24 +228,24 @@ impl MountRegistry {
     /// Any other commit would invalidate its transaction, which a program cannot retry.
     pub(crate) async fn wait_for_reclaim(&self) {
         let until = *self.reclaim_until.lock();
-        if let Some(until) = until.filter(|it| *it > Instant::now()) {
+        if let Some(until) = until.filter(|until| *until > Instant::now()) {
             Box::pin(tokio::time::sleep_until(until.into())).await;
         }
     }
 
     pub(crate) fn status(&self, lease: MountLease, index: u64) -> MountsStatus {
         let age = |(text, at): &(String, Instant)| (text.clone(), at.elapsed());
-        let status = |it: ConnectedMount| MountStatus {
-            name: it.name,
-            address: it.address,
-            state: it.state,
-            state_age: it.state_since.elapsed(),
-            applied_index: it.applied_index,
-            lag_entries: index.saturating_sub(it.applied_index),
-            has_write_lock: it.has_write_lock,
-            wants_lease: it.wants_lease,
-            has_lease: lease.holder == Some(it.id.0),
-            rejection: it.rejection.as_ref().map(age),
+        let status = |mount: ConnectedMount| MountStatus {
+            name: mount.name,
+            address: mount.address,
+            state: mount.state,
+            state_age: mount.state_since.elapsed(),
+            applied_index: mount.applied_index,
+            lag_entries: index.saturating_sub(mount.applied_index),
+            has_write_lock: mount.has_write_lock,
+            wants_lease: mount.wants_lease,
+            has_lease: lease.holder == Some(mount.id.0),
+            rejection: mount.rejection.as_ref().map(age),
         };
         MountsStatus {
             mounts: self.mounts.borrow().values().cloned().map(status).collect(),

@@ -97,7 +97,9 @@ pub(crate) fn recover(
     sync_names(dir)?;
     let record = CheckpointRecord::load(dir)?;
     let recorded = record.as_ref().map(|record| record.applied);
-    let prefix = prefix.map(|it| it.covered_by(recorded)).transpose()?;
+    let prefix = prefix
+        .map(|prefix| prefix.covered_by(recorded))
+        .transpose()?;
     let mut recovered = recover_database(options, log, files, record, prefix.is_some())?;
     if let Some(prefix) = prefix {
         // The prefix may have the only intact copy of a corrupt page.

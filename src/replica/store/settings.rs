@@ -76,45 +76,49 @@ impl Change {
         }
     }
 
-    fn applied_to(self, mut it: Settings) -> Settings {
+    fn applied_to(self, mut settings: Settings) -> Settings {
         let start = |index: Option<u64>| index.or(Some(Settings::THIS_ENTRY));
         match self {
             Self::ForeignKeys(is_on, time) => {
-                (it.foreign_keys, it.foreign_keys_time) = (Some(is_on), time);
+                (settings.foreign_keys, settings.foreign_keys_time) = (Some(is_on), time);
             }
-            Self::RestoreForeignKeys(time) if time != it.foreign_keys_time => {}
-            Self::RestoreForeignKeys(_) => it.foreign_keys = Some(true),
-            Self::EnableCapture => it.capture_index = start(it.capture_index),
-            Self::DisableCapture => (it.capture_index, it.webhook_index) = (None, None),
+            Self::RestoreForeignKeys(time) if time != settings.foreign_keys_time => {}
+            Self::RestoreForeignKeys(_) => settings.foreign_keys = Some(true),
+            Self::EnableCapture => settings.capture_index = start(settings.capture_index),
+            Self::DisableCapture => (settings.capture_index, settings.webhook_index) = (None, None),
             Self::StartWebhook => {
-                it.capture_index = start(it.capture_index);
-                it.webhook_index = start(it.webhook_index);
+                settings.capture_index = start(settings.capture_index);
+                settings.webhook_index = start(settings.webhook_index);
             }
-            Self::Acknowledge(index) => it.webhook_index = it.webhook_index.map(|it| it.max(index)),
-            Self::CreateSecret(secret) => it.session_secret = it.session_secret.or(Some(secret)),
+            Self::Acknowledge(index) => {
+                settings.webhook_index = settings.webhook_index.map(|known| known.max(index))
+            }
+            Self::CreateSecret(secret) => {
+                settings.session_secret = settings.session_secret.or(Some(secret))
+            }
             Self::MountLease(next) => {
-                if next.epoch == it.mount_lease.epoch.wrapping_add(1) {
-                    it.mount_lease = next;
+                if next.epoch == settings.mount_lease.epoch.wrapping_add(1) {
+                    settings.mount_lease = next;
                 }
             }
-            Self::Catalog { from, .. } if from != it.catalog => {}
-            Self::Catalog { to, .. } => it.catalog = Some(to),
+            Self::Catalog { from, .. } if from != settings.catalog => {}
+            Self::Catalog { to, .. } => settings.catalog = Some(to),
             Self::Load {
                 foreign_keys,
                 capture,
                 catalog,
                 restored_from,
             } => {
-                it.restored_from = it.restored_from.or(restored_from);
-                it.catalog = it.catalog.or(catalog);
-                (it.created_by, it.awaits_restore) = (None, false);
-                it.foreign_keys = foreign_keys.then_some(true).or(it.foreign_keys);
-                it.capture_index = start(it.capture_index)
+                settings.restored_from = settings.restored_from.or(restored_from);
+                settings.catalog = settings.catalog.or(catalog);
+                (settings.created_by, settings.awaits_restore) = (None, false);
+                settings.foreign_keys = foreign_keys.then_some(true).or(settings.foreign_keys);
+                settings.capture_index = start(settings.capture_index)
                     .filter(|_| capture)
-                    .or(it.capture_index);
+                    .or(settings.capture_index);
             }
         }
-        it
+        settings
     }
 }
 
@@ -155,7 +159,7 @@ pub(crate) struct Proposal<'a>(&'a SettingsStore, Change);
 impl Drop for Proposal<'_> {
     fn drop(&mut self) {
         let mut proposed = self.0.proposed.lock();
-        if let Some(offset) = proposed.iter().position(|it| *it == self.1) {
+        if let Some(offset) = proposed.iter().position(|change| *change == self.1) {
             proposed.remove(offset);
         }
     }
@@ -234,7 +238,7 @@ impl SettingsStore {
     /// Makes commits carry an acknowledgement until the next one replaces it.
     pub(crate) fn propose_acknowledgement(&self, index: u64) {
         let mut proposed = self.proposed.lock();
-        proposed.retain(|it| !matches!(it, Change::Acknowledge(_)));
+        proposed.retain(|change| !matches!(change, Change::Acknowledge(_)));
         proposed.push(Change::Acknowledge(index));
     }
 
@@ -296,9 +300,9 @@ impl SettingsStore {
         self.clock.observe(time);
         // A malformed record is rejected before its entry is appended.
         let carried = Settings::from_metadata(metadata, index).ok().flatten();
-        let carried = carried.map(|it| Settings {
-            session_secret: it.session_secret.or(self.get().session_secret),
-            ..it
+        let carried = carried.map(|carried| Settings {
+            session_secret: carried.session_secret.or(self.get().session_secret),
+            ..carried
         });
         let legacy = || legacy_settings::apply(self.get(), index, time, metadata);
         self.publish(index, carried.unwrap_or_else(legacy));

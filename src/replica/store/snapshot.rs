@@ -65,7 +65,7 @@ impl SnapshotRegistry {
         Ok(PinnedSnapshot {
             image,
             is_released: AtomicBool::new(false),
-            settings: settings.export(state.fence.last_applied.map_or(0, |it| it.index)),
+            settings: settings.export(state.fence.last_applied.map_or(0, |applied| applied.index)),
             state,
             page_size,
             page_count,

@@ -229,7 +229,11 @@ impl Transaction {
             node: node.to_owned(),
             age_ms: u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX),
             client: self.owner.client.to_string(),
-            user: self.owner.caller.as_ref().map(|it| it.username.clone()),
+            user: self
+                .owner
+                .caller
+                .as_ref()
+                .map(|caller| caller.username.clone()),
             request: None,
             statements: 1,
             sql: state.sql.clone(),

@@ -75,7 +75,8 @@ impl Transactions {
             Ending::RolledBack => NodeCounter::TransactionsRolledBack,
             Ending::Aborted(_) | Ending::Unknown => NodeCounter::TransactionsAborted,
         });
-        if matches!(&ending, Ending::Aborted(it) if it.code == ErrorCode::TransactionTimeout) {
+        if matches!(&ending, Ending::Aborted(error) if error.code == ErrorCode::TransactionTimeout)
+        {
             self.counters.count(NodeCounter::TransactionTimeouts);
         }
         let mut state = self.state.lock();
@@ -105,14 +106,14 @@ impl Transactions {
         let is_writer = |location: &mut Location| matches!(location, Location::Writer);
         self.all()
             .into_iter()
-            .find(|it| it.with_location(is_writer))
+            .find(|transaction| transaction.with_location(is_writer))
     }
 
     /// The transactions that hold a read connection.
     pub(crate) fn readers(&self) -> Vec<Arc<Transaction>> {
         let is_reader = |location: &mut Location| matches!(location, Location::Reader(_));
         let mut readers = self.all();
-        readers.retain(|it| it.with_location(is_reader));
+        readers.retain(|reader| reader.with_location(is_reader));
         readers
     }
 
@@ -169,15 +170,19 @@ impl Transactions {
         };
         let readers = self.readers();
         let idlest = readers.iter().max_by_key(|reader| reader.idle());
-        if let Some(idlest) = idlest.filter(|it| it.idle() >= Some(self.limits.idle_timeout)) {
+        if let Some(idlest) =
+            idlest.filter(|reader| reader.idle() >= Some(self.limits.idle_timeout))
+        {
             let reason =
                 "it was idle while all read connections were in use (-transaction-max-readers)";
             return evict(idlest, timed_out(reason));
         }
-        let holdings = readers.iter().map(|it| (it.client_key(), 1));
+        let holdings = readers.iter().map(|reader| (reader.client_key(), 1));
         let client = largest_holder(holdings, newcomer, 1)?;
-        let owned = readers.iter().filter(|it| it.client_key() == client);
-        let victim = owned.max_by_key(|it| it.idle());
+        let owned = readers
+            .iter()
+            .filter(|reader| reader.client_key() == client);
+        let victim = owned.max_by_key(|reader| reader.idle());
         let reason = "its client held most of the read connections (-transaction-max-readers)";
         evict(victim?, lost(reason))
     }
@@ -194,12 +199,12 @@ impl Transactions {
         };
         let all = self.all().into_iter();
         let mut idle: Vec<_> = all
-            .filter_map(|it| Some((it.with_location(bytes)?, it)))
+            .filter_map(|transaction| Some((transaction.with_location(bytes)?, transaction)))
             .collect();
         idle.sort_by_key(|(bytes, _)| *bytes);
         let share = self.idle_heap.as_ref();
         let budget = heap_bytes_max / IDLE_HEAP_DIVISOR;
-        let bytes_max = share.map_or(budget, |it| it.limit(budget, GUARANTEED_IDLE_BYTES));
+        let bytes_max = share.map_or(budget, |share| share.limit(budget, GUARANTEED_IDLE_BYTES));
         let mut total = 0;
         for (bytes, reader) in idle {
             total += bytes;
@@ -299,7 +304,9 @@ mod tests {
             insert(3, Location::Writer),
         ];
         transactions.expire(1101, 1000);
-        let has_ended = all.each_ref().map(|it| it.ending().is_some());
+        let has_ended = all
+            .each_ref()
+            .map(|transaction| transaction.ending().is_some());
         assert_eq!(has_ended, [true, false, false]);
         assert!(matches!(
             transactions.find(TransactionId(1)),

@@ -276,11 +276,14 @@ impl WriteQueue {
         let Some((since, Waiters(waiters))) = running else {
             return activity;
         };
-        let mut waiters = waiters.iter().filter(|it| !it.has_result());
-        let is_running = |it: &CancelToken| it.has_started() && !it.is_uncancellable();
-        if let Some(running) = waiters.clone().find(|it| is_running(&it.cancel_token)) {
+        let mut waiters = waiters.iter().filter(|waiter| !waiter.has_result());
+        let is_running = |token: &CancelToken| token.has_started() && !token.is_uncancellable();
+        if let Some(running) = waiters
+            .clone()
+            .find(|waiter| is_running(&waiter.cancel_token))
+        {
             if waiters.any(|other| !other.is_pipelined_with(running)) {
-                activity.waiting_since = Some(oldest.map_or(since, |it| it.min(since)));
+                activity.waiting_since = Some(oldest.map_or(since, |oldest| oldest.min(since)));
             }
             activity.executing = Some(Executing {
                 since,
@@ -303,7 +306,10 @@ impl WriteQueue {
         let client = ClientKey::current();
         let since = Instant::now();
         let bytes = writes.iter().map(|(program, _)| program.weight()).sum();
-        let alone: Vec<bool> = writes.iter().map(|(it, _)| it.runs_alone()).collect();
+        let alone: Vec<bool> = writes
+            .iter()
+            .map(|(program, _)| program.runs_alone())
+            .collect();
         let mut state = self.state.lock();
         let mut reserved = self.reserve(&mut state, client, bytes)?;
         let pending = |((program, key), runs_alone): ((Program, _), _)| {
@@ -481,9 +487,9 @@ impl WriteQueue {
         );
         let must_stop = has_failed || now - batch.since >= PIPELINE_TIME_MAX;
         let last = ran.last().filter(|_| must_stop);
-        let is_left_out = |it: &&Pending| last.is_some_and(|last| is_pipelined(last, it));
+        let is_left_out = |request: &&Pending| last.is_some_and(|last| is_pipelined(last, request));
         let left_out = rest.iter().take_while(is_left_out).count();
-        let has_started = |it: &&Pending| it.waiter.cancel_token.has_started();
+        let has_started = |request: &&Pending| request.waiter.cancel_token.has_started();
         let kept = left_out + rest[left_out..].iter().take_while(has_started).count();
 
         let mut state = self.state.lock();
@@ -556,7 +562,7 @@ impl WriteQueue {
             Outcome::NotCommitted(error) => return waiters.fail(&error),
             Outcome::Unknown(reason) => return waiters.report_unknown(&reason),
         };
-        let Some(runtime) = waiters.0.first().map(|it| it.runtime.clone()) else {
+        let Some(runtime) = waiters.0.first().map(|waiter| waiter.runtime.clone()) else {
             return;
         };
         let leadership = Arc::clone(&self.leadership);

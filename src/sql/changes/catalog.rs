@@ -176,7 +176,7 @@ impl Catalog {
         by_kind.sort_by_key(|object| object.kind);
         let mut seen = BTreeSet::new();
         by_kind.retain(|object| seen.insert(object.owner.to_ascii_lowercase()));
-        let owners: BTreeSet<_> = by_kind.iter().map(|it| it.owner.clone()).collect();
+        let owners: BTreeSet<_> = by_kind.iter().map(|table| table.owner.clone()).collect();
         Some(Difference {
             object: changed().map(|object| object.kind).min()?,
             tables: owners.into_iter().collect(),
@@ -223,7 +223,11 @@ impl Catalog {
             if !key.is_empty() || !strings(connection, &indexes, &[])?.is_empty() {
                 continue;
             }
-            let is_alias = |alias: &&str| !columns.iter().any(|it| it.eq_ignore_ascii_case(alias));
+            let is_alias = |alias: &&str| {
+                !columns
+                    .iter()
+                    .any(|column| column.eq_ignore_ascii_case(alias))
+            };
             let has_gaps = match ["rowid", "_rowid_", "oid"].into_iter().find(is_alias) {
                 Some(rowid) => {
                     let table = identifier(name);

@@ -440,7 +440,8 @@ impl Fields<'_> {
         let length = self.number()?;
         self.left = self.left.checked_sub(length)?;
         let mut string = Vec::with_capacity(length);
-        self.input.take(length, |it| string.extend_from_slice(it));
+        self.input
+            .take(length, |bytes| string.extend_from_slice(bytes));
         Some(string)
     }
 

@@ -56,7 +56,10 @@ impl Capture {
     /// The size in bytes of the changes that have been recorded and not yet taken.
     pub fn pending_bytes(&self) -> u64 {
         let recorder = self.recorder();
-        recorder.transaction.as_ref().map_or(0, |it| it.spool.len())
+        recorder
+            .transaction
+            .as_ref()
+            .map_or(0, |transaction| transaction.spool.len())
     }
 
     /// Takes the changes of the transaction that is committing, or returns `None` if capture is
@@ -66,14 +69,14 @@ impl Capture {
             return None;
         }
         let recorded = self.recorder().transaction.take();
-        let recorded = recorded.filter(|it| it.state.failure.is_none());
+        let recorded = recorded.filter(|transaction| transaction.state.failure.is_none());
         Some(recorded.map_or_else(
             || {
                 let mut reset = Recording::new(Arc::default(), RowSpool::default(), 0);
                 RecordWriter::reset(reset.output(), ResetReason::Other, &[]);
                 reset.spool
             },
-            |it| it.spool,
+            |transaction| transaction.spool,
         ))
     }
 
@@ -118,7 +121,12 @@ impl Recorder {
         old: Option<Image<'_, '_>>,
         new: Option<Image<'_, '_>>,
     ) {
-        let bytes = |recorder: &Self| recorder.transaction.as_ref().map_or(0, |it| it.spool.len());
+        let bytes = |recorder: &Self| {
+            recorder
+                .transaction
+                .as_ref()
+                .map_or(0, |transaction| transaction.spool.len())
+        };
         let before = bytes(self);
         let weight = if new.is_none() { 1 } else { -2 };
         self.write(|recording| {
@@ -254,7 +262,10 @@ impl Recording {
         old: Option<Image<'_, '_>>,
         new: Option<Image<'_, '_>>,
     ) -> Result<(), Failure> {
-        let known = self.tables.iter().rposition(|it| Arc::ptr_eq(it, table));
+        let known = self
+            .tables
+            .iter()
+            .rposition(|known| Arc::ptr_eq(known, table));
         let number = known.unwrap_or_else(|| {
             RecordWriter::table(self.output(), &table.layout);
             self.tables.push(Arc::clone(table));

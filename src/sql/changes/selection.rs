@@ -39,10 +39,15 @@ impl Change {
                 object: ObjectKind::Table,
                 tables,
                 ddl,
-            } if tokens(ddl).next().is_some_and(|it| it.is_word("DROP")) => {
+            } if tokens(ddl)
+                .next()
+                .is_some_and(|token| token.is_word("DROP")) =>
+            {
                 Some((ResetReason::Drop, tables.clone()))
             }
-            _ => self.rename().map(|it| (ResetReason::Rename, it.into())),
+            _ => self
+                .rename()
+                .map(|names| (ResetReason::Rename, names.into())),
         }
     }
 
@@ -53,14 +58,14 @@ impl Change {
         };
         let mut tokens = tokens(ddl);
         for keyword in ["ALTER", "TABLE"] {
-            tokens.next_if(|it| it.is_word(keyword))?;
+            tokens.next_if(|token| token.is_word(keyword))?;
         }
         let mut old = name(&mut tokens, tables);
         if tokens.next_if_eq(&Token::Symbol(b'.')).is_some() {
             old = name(&mut tokens, tables);
         }
         for keyword in ["RENAME", "TO"] {
-            tokens.next_if(|it| it.is_word(keyword))?;
+            tokens.next_if(|token| token.is_word(keyword))?;
         }
         Some([old, name(&mut tokens, tables)])
     }
@@ -75,7 +80,8 @@ fn tokens(ddl: &str) -> Peekable<Tokens<'_>> {
 /// Reads a name, and returns it as `tables` spells it: a filter may distinguish case.
 fn name(tokens: &mut Peekable<Tokens<'_>>, tables: &[String]) -> String {
     let mut pieces = Vec::new();
-    while let Some(Token::Quoted(piece)) = tokens.next_if(|it| matches!(it, Token::Quoted(_))) {
+    while let Some(Token::Quoted(piece)) = tokens.next_if(|token| matches!(token, Token::Quoted(_)))
+    {
         pieces.push(piece);
     }
     if pieces.is_empty()
@@ -85,7 +91,11 @@ fn name(tokens: &mut Peekable<Tokens<'_>>, tables: &[String]) -> String {
     }
     // The pieces are divided by doubled quotes, of a kind that the lexer does not report.
     let spellings = ["\"", "'", "`"].map(|quote| pieces.join(quote));
-    let is_spelled = |table: &&String| spellings.iter().any(|it| it.eq_ignore_ascii_case(table));
+    let is_spelled = |table: &&String| {
+        spellings
+            .iter()
+            .any(|spelling| spelling.eq_ignore_ascii_case(table))
+    };
     let found = tables.iter().find(is_spelled);
     found.unwrap_or(&spellings[0]).clone()
 }

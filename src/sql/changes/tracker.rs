@@ -89,7 +89,7 @@ impl Tracker {
         let enlisted = statements.enlist.step();
         statements.enlist.reset();
         enlisted?;
-        if self.with(|it| it.is_enlisted) != Some(true) {
+        if self.with(|transaction| transaction.is_enlisted) != Some(true) {
             // A loaded database has a table that hides the virtual one. Each commit is a reset.
             self.discard();
         }
@@ -98,12 +98,12 @@ impl Tracker {
 
     /// Notes that the following statements belong to another transaction of a client.
     pub(crate) fn divide(&self) {
-        self.with(|it| it.state.starts_transaction |= !it.is_undivided);
+        self.with(|transaction| transaction.state.starts_transaction |= !transaction.is_undivided);
     }
 
     /// Notes that the whole SQLite transaction is one transaction of a client.
     pub(crate) fn keep_undivided(&self) {
-        self.with(|it| it.is_undivided = true);
+        self.with(|transaction| transaction.is_undivided = true);
     }
 
     /// Records that a load replaces `tables`, or the whole database if there are none. Nothing else
@@ -125,7 +125,7 @@ impl Tracker {
     ) -> Result<(), Failure> {
         if !connection.is_autocommit() {
             if is_definition(keyword) {
-                self.with(|it| it.is_changing_schema = true);
+                self.with(|transaction| transaction.is_changing_schema = true);
             }
             return Ok(());
         }
@@ -136,7 +136,9 @@ impl Tracker {
         } else if keyword == Keyword::Vacuum {
             let tables = self.catalog.renumbered_by_vacuum(connection)?;
             if !tables.is_empty() {
-                self.with(|it| RecordWriter::reset(it.output(), ResetReason::Vacuum, &tables));
+                self.with(|transaction| {
+                    RecordWriter::reset(transaction.output(), ResetReason::Vacuum, &tables)
+                });
             }
         }
         Ok(())
@@ -147,8 +149,9 @@ impl Tracker {
         if connection.is_autocommit() {
             return self.discard();
         }
-        let catalog = self.with(|it| {
-            std::mem::take(&mut it.is_changing_schema).then(|| Arc::clone(&it.state.catalog))
+        let catalog = self.with(|transaction| {
+            std::mem::take(&mut transaction.is_changing_schema)
+                .then(|| Arc::clone(&transaction.state.catalog))
         });
         if let Some(before) = catalog.flatten()
             && let Err(failure) = self.record_schema_change(connection, statement, &before)
@@ -166,22 +169,22 @@ impl Tracker {
         let version = self.statements.as_mut().map(Statements::schema_version);
         let Some(version) = version
             .transpose()?
-            .filter(|it| Some(*it) != before.version)
+            .filter(|version| Some(*version) != before.version)
         else {
             return Ok(());
         };
         let after = Arc::new(before.reload(connection, version)?);
         let difference = after.difference(before);
-        self.with(|it| it.state.catalog = after);
+        self.with(|transaction| transaction.state.catalog = after);
         let Some(difference) = difference else {
             return Ok(());
         };
         let (ddl, table) = difference
             .created
             .unwrap_or_else(|| (statement.sql(), None));
-        self.capture.recorder().write(|it| {
+        self.capture.recorder().write(|transaction| {
             RecordWriter::schema(
-                it.output(),
+                transaction.output(),
                 difference.object,
                 &difference.tables,
                 ddl.trim(),
@@ -198,30 +201,32 @@ impl Tracker {
         let mut rowid = 0;
         each_row(connection, format!("SELECT * FROM main.{name}"), |row| {
             let values: Vec<_> = (0..row.column_count())
-                .map(|it| borrow(row.value_ref(it)))
+                .map(|column| borrow(row.value_ref(column)))
                 .collect();
             let value = |column: i32| {
-                let value = usize::try_from(column).ok().and_then(|it| values.get(it));
+                let value = usize::try_from(column)
+                    .ok()
+                    .and_then(|index| values.get(index));
                 Ok(value.copied())
             };
             rowid += 1;
             self.capture
                 .recorder()
-                .write(|it| it.row(table, None, Some((rowid, &value))));
+                .write(|transaction| transaction.row(table, None, Some((rowid, &value))));
             self.check()
         })
     }
 
     /// Fails if the open transaction must not commit, because some of its changes are missing.
     pub(crate) fn check(&self) -> Result<(), Failure> {
-        let failure = self.with(|it| it.state.failure.clone());
+        let failure = self.with(|transaction| transaction.state.failure.clone());
         failure.flatten().map_or(Ok(()), Err)
     }
 
     /// Whether there are changes that no commit has carried. SQLite commits nothing if each row was
     /// overwritten with identical content.
     pub(crate) fn has_changes(&self) -> bool {
-        self.with(|it| !it.spool.is_empty()) == Some(true)
+        self.with(|transaction| !transaction.spool.is_empty()) == Some(true)
     }
 
     /// Whether the latest transaction has recorded many deleted rows, and little else.

@@ -47,7 +47,7 @@ pub(crate) fn export<S: Sink>(
     if tables.is_empty() {
         export.header_fields()?;
     }
-    let mut by_name: Vec<_> = wanted().filter(|it| it.is_user_table()).collect();
+    let mut by_name: Vec<_> = wanted().filter(|object| object.is_user_table()).collect();
     by_name.sort_by_key(|table| &table.name);
     // An index over external content comes last, because its content may be a view.
     let is_index = |table: &&Object| table.external_content(objects).is_some();
@@ -61,11 +61,12 @@ pub(crate) fn export<S: Sink>(
     for table in others {
         export.sequence(table)?;
     }
-    if let Some(statistics) = wanted().find(|it| it.is_named("sqlite_stat1")) {
+    if let Some(statistics) = wanted().find(|object| object.is_named("sqlite_stat1")) {
         export.statement(&[b"ANALYZE \"sqlite_master\""])?;
         export.rows(statistics, None)?;
     }
-    for object in wanted().filter(|it| matches!(it.kind, Kind::View | Kind::IndexOrTrigger)) {
+    for object in wanted().filter(|object| matches!(object.kind, Kind::View | Kind::IndexOrTrigger))
+    {
         export.statement(&[&object.sql])?;
     }
     text_indexes
@@ -162,8 +163,9 @@ impl<S: Sink> Export<'_, S> {
     fn rowid_name(&self, table: &Object) -> Result<Option<&'static [u8]>, Failure> {
         let columns = "SELECT lower(name) FROM pragma_table_xinfo(?1)";
         let columns = strings(self.connection, columns, &[&table.display_name()])?;
-        let is_free =
-            |name: &&str| columns.len() < COLUMNS_MAX && !columns.iter().any(|it| it == name);
+        let is_free = |name: &&str| {
+            columns.len() < COLUMNS_MAX && !columns.iter().any(|column| column == name)
+        };
         Ok(["rowid", "_rowid_", "oid"]
             .into_iter()
             .find(is_free)
@@ -227,7 +229,7 @@ impl<S: Sink> Export<'_, S> {
         let opened = self.value(&[b"PRAGMA table_info(", &quoted(&table.name), b")"]);
         let has_hidden_data = ["languageid", "locale", "compress"]
             .iter()
-            .any(|it| table.option(it).is_some());
+            .any(|option| table.option(option).is_some());
         match table.module().as_str() {
             _ if opened.is_err() || has_hidden_data => false,
             "fts3" | "fts4" | "fts5" => {

@@ -108,7 +108,8 @@ impl Object {
         }
         let sql = String::from_utf8_lossy(&self.sql);
         let tokens: Vec<_> = Tokens::new(&sql).collect();
-        let is_option = |it: &&[Token<'_>]| it[0].is_word(name) && it[1] == Token::Symbol(b'=');
+        let is_option =
+            |tokens: &&[Token<'_>]| tokens[0].is_word(name) && tokens[1] == Token::Symbol(b'=');
         Some(match tokens.windows(3).find(is_option)?[2] {
             Token::Word(value) | Token::Quoted(value) => value.to_owned(),
             Token::Symbol(_) => String::new(),
@@ -120,7 +121,7 @@ impl Object {
         let name = self.option("content").filter(|name| !name.is_empty())?;
         objects
             .iter()
-            .find(|it| it.kind != Kind::IndexOrTrigger && it.is_named(&name))
+            .find(|object| object.kind != Kind::IndexOrTrigger && object.is_named(&name))
     }
 
     /// The statement that sends a command to a full-text table.
@@ -141,12 +142,12 @@ impl Object {
     /// The shadow tables of a virtual table. If the names of several virtual tables are prefixes of
     /// a shadow table's name, the longest one owns it.
     pub(super) fn shadows<'a>(&'a self, objects: &'a [Self]) -> impl Iterator<Item = &'a Self> {
-        let shadows = objects.iter().filter(|it| it.kind == Kind::Shadow);
+        let shadows = objects.iter().filter(|object| object.kind == Kind::Shadow);
         shadows.filter(move |shadow| {
             let owners = objects
                 .iter()
-                .filter(|it| it.kind == Kind::Virtual && it.is_prefix_of(shadow));
-            let owner = owners.max_by_key(|it| it.name.len());
+                .filter(|object| object.kind == Kind::Virtual && object.is_prefix_of(shadow));
+            let owner = owners.max_by_key(|owner| owner.name.len());
             owner.is_some_and(|owner| owner.name == self.name)
         })
     }

@@ -107,7 +107,7 @@ impl Queue {
 
     /// Removes a closed lane. Returns `false` if one of its jobs is still running.
     pub(super) fn try_remove_lane(&mut self, id: LaneId) -> bool {
-        let is_idle = self.lanes.get(&id).is_none_or(|it| it.running.all == 0);
+        let is_idle = self.lanes.get(&id).is_none_or(|lane| lane.running.all == 0);
         if is_idle {
             self.lanes.remove(&id);
         }

@@ -165,7 +165,7 @@ pub(super) fn run(mut job: Job, limit: TimeLimit) -> Option<Job> {
         // The open may have failed on a corrupt page, such as a schema page.
         Err(error) => {
             let check = source.page_check.as_ref();
-            let page = check.and_then(|it| it.corrupt_pages().first().copied());
+            let page = check.and_then(|check| check.corrupt_pages().first().copied());
             done(page.map_or_else(|| Ok((Reply::failed(error.to_string()), None)), Err));
             return None;
         }
@@ -178,12 +178,13 @@ pub(super) fn run(mut job: Job, limit: TimeLimit) -> Option<Job> {
     let read = reader.read(program, cancel_token, time_slice);
     let reply = read.as_ref().ok().and_then(Option::as_ref);
     reader.end_program(reply.is_none());
-    if reply.is_some_and(|it| is_complete(program, it)) && !was_held && reader.is_autocommit() {
+    if reply.is_some_and(|reply| is_complete(program, reply)) && !was_held && reader.is_autocommit()
+    {
         source
             .fast_path
             .record(program.statements(), started.elapsed());
     }
-    let has_failed = read.is_err() || reply.is_some_and(|it| it.error.is_some());
+    let has_failed = read.is_err() || reply.is_some_and(|reply| reply.error.is_some());
     let mut held = None;
     if !program.is_session || (!has_failed && reader.is_autocommit()) {
         source.connections.put_back(reader);
@@ -203,5 +204,8 @@ pub(super) fn run(mut job: Job, limit: TimeLimit) -> Option<Job> {
 
 /// Whether a connection has run all the steps that it can run.
 fn is_complete(program: &Program, reply: &Reply) -> bool {
-    !program.is_session || reply.progress().is_some_and(|it| it.stop == Stop::Finished)
+    !program.is_session
+        || reply
+            .progress()
+            .is_some_and(|progress| progress.stop == Stop::Finished)
 }

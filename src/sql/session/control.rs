@@ -92,7 +92,7 @@ impl Step {
 
     /// Whether `word` is among the first `count` tokens.
     fn has_word(&self, count: usize, word: &str) -> bool {
-        let tokens = Tokens::new(&self.statement.sql).filter(|it| *it != Token::Symbol(b';'));
+        let tokens = Tokens::new(&self.statement.sql).filter(|token| *token != Token::Symbol(b';'));
         tokens.take(count).any(|token| token.is_word(word))
     }
 }

@@ -55,7 +55,7 @@ pub struct Progress {
 impl Progress {
     /// Returns the rows of each step that was executed.
     pub(crate) fn rows_mut(&mut self) -> impl Iterator<Item = &mut PackedRows> {
-        let outcomes = self.results.iter_mut().map(|it| &mut it.outcome);
+        let outcomes = self.results.iter_mut().map(|result| &mut result.outcome);
         outcomes.filter_map(|outcome| match outcome {
             StepOutcome::Executed(execution) => Some(&mut execution.rows),
             _ => None,

@@ -83,10 +83,10 @@ impl Condition {
                 Term::Not => stack.pop() == Some(false),
                 Term::And(count) => stack
                     .drain(stack.len().saturating_sub(count)..)
-                    .all(|it| it),
+                    .all(|holds| holds),
                 Term::Or(count) => stack
                     .drain(stack.len().saturating_sub(count)..)
-                    .any(|it| it),
+                    .any(|holds| holds),
             };
             stack.push(value);
         }
@@ -171,8 +171,8 @@ pub struct Description {
 impl Description {
     /// Returns the approximate memory use of the description in bytes.
     pub(crate) fn weight(&self) -> usize {
-        let types = self.columns.iter().flat_map(|it| &it.declared_type);
-        let names = self.columns.iter().map(|it| &it.name).chain(types);
+        let types = self.columns.iter().flat_map(|column| &column.declared_type);
+        let names = self.columns.iter().map(|column| &column.name).chain(types);
         let texts = names.chain(self.parameters.iter().flatten());
         let lists = size_of_val(&self.columns[..]) + size_of_val(&self.parameters[..]);
         lists + texts.map(String::len).sum::<usize>()

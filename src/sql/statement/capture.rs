@@ -27,7 +27,7 @@ impl Executor {
     pub(crate) fn begin_write(&mut self, connection: &Connection) -> Result<(), Failure> {
         self.begin_captured(connection).or_else(|failure| {
             let schema = self.control.refresh_schema();
-            if !schema.is_err_and(|it| it.code & 0xff == ffi::SQLITE_CORRUPT) {
+            if !schema.is_err_and(|error| error.code & 0xff == ffi::SQLITE_CORRUPT) {
                 return Err(failure);
             }
             // Settings must commit although the schema is unreadable. Such a commit is a reset.

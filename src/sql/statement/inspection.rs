@@ -92,7 +92,9 @@ fn compile_description(
     };
     let parameters = 1..=prepared.parameter_count();
     Ok(Description {
-        parameters: parameters.map(|it| prepared.parameter_name(it)).collect(),
+        parameters: parameters
+            .map(|index| prepared.parameter_name(index))
+            .collect(),
         columns: (0..prepared.column_count()).map(column).collect(),
         is_explain: prepared.is_explain(),
         is_read_only: prepared.is_read_only() && !executor.guard.is_change(),

@@ -137,7 +137,7 @@ impl ProtectionUpdater {
         let is_word = |index, word| {
             Tokens::new(&sql)
                 .nth(index)
-                .is_some_and(|it| it.is_word(word))
+                .is_some_and(|token| token.is_word(word))
         };
         let is_drop = is_word(0, "DROP") && !(foreign_keys && is_word(1, "TABLE"));
         if is_drop || is_word(0, "PRAGMA") {

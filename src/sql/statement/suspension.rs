@@ -34,7 +34,7 @@ pub(crate) fn resume(
         .count(prepared.take_scan_steps(), result.as_ref().ok(), None);
     executor.meter.finish_page(elapsed, result.is_err());
     let result =
-        result.map_err(|it| executor.translate_error(connection, it, RequestKind::Query))?;
+        result.map_err(|error| executor.translate_error(connection, error, RequestKind::Query))?;
     executor.suspended = prepared.is_suspended().then_some(prepared);
     Ok(Outcome { result, elapsed })
 }

@@ -206,7 +206,7 @@ impl Meter {
     pub(crate) fn publish(&mut self) {
         if !self.pending.is_empty() {
             self.statistics.record(&self.pending);
-            self.last = self.pending.pop().map(|it| it.shape);
+            self.last = self.pending.pop().map(|sample| sample.shape);
             self.rewind(0);
         }
     }

@@ -131,7 +131,7 @@ fn apply_script(
         // In case the statement set the pragma in a form that the script does not recognize.
         executor.settings.enforce_foreign_keys(connection, false)?;
         // The reply to a forwarded load cannot carry spilled rows.
-        if !matches!(&outcome.result, StatementResult::Rows(it) if it.values.is_spilled()) {
+        if !matches!(&outcome.result, StatementResult::Rows(rows) if rows.values.is_spilled()) {
             *result = outcome.result;
         }
         failure.map_or(Ok(executor.has_open_transaction()), Err)

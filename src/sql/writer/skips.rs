@@ -44,9 +44,11 @@ impl Skip {
             Self::Request(_) => usize::MAX,
             Self::Statements(texts) => texts.len(),
             Self::Steps(steps) => {
-                let outcomes = steps.results.iter().map(|it| &it.outcome);
+                let outcomes = steps.results.iter().map(|result| &result.outcome);
                 outcomes
-                    .filter(|it| matches!(it, StepOutcome::Executed(_) | StepOutcome::Failed(_)))
+                    .filter(|outcome| {
+                        matches!(outcome, StepOutcome::Executed(_) | StepOutcome::Failed(_))
+                    })
                     .count()
             }
         }

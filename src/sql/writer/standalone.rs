@@ -73,7 +73,7 @@ impl Writer {
         self.ran_out_of_space = false;
         let counters = self.executor.counters.current();
         let mut reply = Reply::default();
-        let attempt = if matches!(import, Import::Script(it) if it.has_disallowed_pragma) {
+        let attempt = if matches!(import, Import::Script(script) if script.has_disallowed_pragma) {
             Attempt::Failed(Failure::new(ffi::SQLITE_AUTH, "disallowed pragma"))
         } else {
             self.executor.set_cancel_token(Some(cancel_token));
@@ -156,7 +156,7 @@ impl Writer {
         let mut reply = Reply::default();
         let rejected = reject_request(&self.executor, request);
         let is_cancelled =
-            cancel_token.is_some_and(|it| it.make_uncancellable() == Transition::Cancelled);
+            cancel_token.is_some_and(|token| token.make_uncancellable() == Transition::Cancelled);
         if let Some(rejected) = rejected.or_else(|| is_cancelled.then(cancelled_reply)) {
             return BatchResult::single(rejected, SqlCommit::Done);
         }
@@ -232,7 +232,7 @@ impl Writer {
         let end_result = self.executor.end_request(connection, &mut reply.outcomes);
         let end_failure = self.executor.time_limit_failure().or(end_result.err());
         reply.error = end_failure.map(Into::into);
-        let is_rejected = failure.is_some_and(|it| it.code == ffi::SQLITE_IOERR_FSYNC);
+        let is_rejected = failure.is_some_and(|failure| failure.code == ffi::SQLITE_IOERR_FSYNC);
         (reply, is_rejected)
     }
 }

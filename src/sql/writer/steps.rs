@@ -25,7 +25,7 @@ pub(super) fn run(
         return Ok(Err(Skip::Steps(run.into_aborted())));
     }
     let mut progress = run.into_progress();
-    if let Some(aborted) = aborted.filter(|it| it.first == progress.results.len()) {
+    if let Some(aborted) = aborted.filter(|aborted| aborted.first == progress.results.len()) {
         progress.results.extend_from_slice(&aborted.results);
         progress.state = aborted.state;
         progress.stop = Stop::Finished;

@@ -406,7 +406,8 @@ fn record_text(record: &LogRecord) -> (&'static str, String) {
 fn delta_text(payload: &Bytes) -> String {
     match Delta::decode(payload.clone()) {
         Ok(delta) => {
-            let rows = Delta::peek_rows_bytes(payload).map(|it| format!(", {it} bytes of rows"));
+            let rows =
+                Delta::peek_rows_bytes(payload).map(|bytes| format!(", {bytes} bytes of rows"));
             let pages = delta.len();
             let rows = rows.unwrap_or_default();
             format!("{pages} pages, {} bytes{rows}", payload.len())

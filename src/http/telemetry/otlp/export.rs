@@ -120,7 +120,9 @@ impl Task {
     async fn take_finished_spans(&self) -> Vec<Span> {
         let (stages, stages_lost) = self.server.database.monitor().traced();
         let tracer = self.server.traced.as_ref();
-        let (requests, requests_lost) = tracer.map(|it| it.finished.take()).unwrap_or_default();
+        let (requests, requests_lost) = tracer
+            .map(|tracer| tracer.finished.take())
+            .unwrap_or_default();
         self.count_lost(stages_lost + requests_lost);
         if stages.is_empty() && requests.is_empty() {
             return Vec::new();
@@ -130,9 +132,9 @@ impl Task {
         let batch = |(database, index)| BatchTrace::of(&cluster, database, index);
         let stages = stages
             .iter()
-            .map(|it| batch((it.database, it.index)).span(&self.node, it, &clock));
+            .map(|stage| batch((stage.database, stage.index)).span(&self.node, stage, &clock));
         let requests = requests.into_iter().map(|(mut span, batches)| {
-            span.links = batches.iter().map(|it| batch(*it).link()).collect();
+            span.links = batches.iter().map(|id| batch(*id).link()).collect();
             span
         });
         stages.chain(requests).collect()

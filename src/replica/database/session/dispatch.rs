@@ -86,12 +86,15 @@ impl Runner {
         let error = match dispatched {
             Err(error) => return attempt.fail(error),
             Ok((SessionReply::Failed(error), _)) => first_fault([error].into_iter()),
-            Ok((SessionReply::Ran(progress, _), _)) => {
-                first_fault(progress.results.iter().filter_map(|it| match &it.outcome {
-                    StepOutcome::Failed(error) => Some(error),
-                    _ => None,
-                }))
-            }
+            Ok((SessionReply::Ran(progress, _), _)) => first_fault(
+                progress
+                    .results
+                    .iter()
+                    .filter_map(|result| match &result.outcome {
+                        StepOutcome::Failed(error) => Some(error),
+                        _ => None,
+                    }),
+            ),
             Ok(_) => None,
         };
         // A transaction that could begin may still be unable to commit.
@@ -154,7 +157,12 @@ impl Runner {
         let id = TransactionId(replica.router.keys.generate(false).id);
         let transaction = cluster.transactions.insert(id, self.owner.clone(), reader);
         cluster.transactions.limit_memory();
-        transaction.show(self.segment.steps.last().map_or("", |it| &it.statement.sql));
+        transaction.show(
+            self.segment
+                .steps
+                .last()
+                .map_or("", |step| &step.statement.sql),
+        );
         TransactionHandle::new(id, Some(cluster.membership.raft_id()), 0)
     }
 

@@ -173,7 +173,11 @@ impl CommitScanner {
             return;
         }
         let mut confirmed = None;
-        while self.candidates.front().is_some_and(|it| it.index <= index) {
+        while self
+            .candidates
+            .front()
+            .is_some_and(|candidate| candidate.index <= index)
+        {
             let rejected = std::mem::replace(&mut confirmed, self.candidates.pop_front());
             let rejected = rejected.filter(|_| mutants::is(Bug::RejectedRowsDelivered));
             self.commits.extend(rejected.map(Ok));
@@ -181,7 +185,7 @@ impl CommitScanner {
         let confirmed = confirmed.filter(|commit| commit.index == index);
         let is_next = confirmed
             .as_ref()
-            .is_some_and(|it| it.base_index() <= self.found_index);
+            .is_some_and(|commit| commit.base_index() <= self.found_index);
         if !is_next && !mutants::is(Bug::FeedGapIgnored) {
             let index = self.found_index;
             let unreachable = self.unreachable.take();

@@ -68,7 +68,10 @@ impl CommitEvents {
     /// The memory that the undelivered part of the commit occupies, including all of a row that
     /// has been read in part.
     pub(crate) fn buffered_bytes(&self) -> usize {
-        let held = self.held.as_ref().map_or(0, |it| it.change.values_bytes());
+        let held = self
+            .held
+            .as_ref()
+            .map_or(0, |event| event.change.values_bytes());
         self.commit.buffered_bytes() + self.decoder.capacity() + held
     }
 
@@ -90,8 +93,9 @@ impl CommitEvents {
         budget_bytes: &mut usize,
     ) -> Result<bool, FeedError> {
         let index = self.commit.index;
-        let is_selected =
-            |name: &str| tables.is_empty() || tables.iter().any(|it| it.eq_ignore_ascii_case(name));
+        let is_selected = |name: &str| {
+            tables.is_empty() || tables.iter().any(|table| table.eq_ignore_ascii_case(name))
+        };
         while *budget_bytes > 0 {
             let buffered = self.decoder.len();
             let next = self

@@ -94,9 +94,11 @@ impl Changes {
         let mut unreachable = None;
         let mut members = self.cluster.known_members();
         members.retain(|member| member.raft_id != own_id);
-        let peers = members
-            .iter()
-            .map(|it| self.cluster.endpoint.peer(&it.raft_addr, Some(it.raft_id)));
+        let peers = members.iter().map(|member| {
+            self.cluster
+                .endpoint
+                .peer(&member.raft_addr, Some(member.raft_id))
+        });
         let mut replies: FuturesUnordered<_> = peers
             .zip(&members)
             .map(
@@ -125,7 +127,9 @@ fn read_intact(log: &Log, mut first: u64, upto: u64) -> Result<Vec<Entry>, LogEr
     loop {
         let read = log.read_blocking(first, upto, PAGE_BYTES);
         match log.corrupt_segment() {
-            Some(it) if read.is_err() && first <= it.last_index => first = it.last_index + 1,
+            Some(segment) if read.is_err() && first <= segment.last_index => {
+                first = segment.last_index + 1
+            }
             _ => return read,
         }
     }

@@ -32,7 +32,7 @@ impl<'a> RetainedLog<'a> {
             .max(TAIL_ENTRIES_MAX);
         if let Some(share) = &source.retained {
             let ends = [cluster.log.purged(), cluster.log.last()];
-            let [purged, last] = ends.map(|end| end.map_or(0, |it| it.index));
+            let [purged, last] = ends.map(|end| end.map_or(0, |end| end.index));
             share.set(
                 settings
                     .capture_index
@@ -63,7 +63,7 @@ impl<'a> RetainedLog<'a> {
             retained_index: log.purged().map_or(0, |purged| purged.index),
             oldest_time: settings
                 .capture_index
-                .and_then(|it| log.next_commit_time(it)),
+                .and_then(|index| log.next_commit_time(index)),
             retention: self.cluster.options.changes.retention,
             backlog_max: self.backlog_max(),
             commit_index,

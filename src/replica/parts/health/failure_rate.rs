@@ -83,14 +83,18 @@ impl FailureRate {
 
     fn many_fail(&self) -> Option<(String, bool)> {
         let has_failures = |sample: &&Tally| sample.failed > 0;
-        let failed: u64 = self.samples.iter().map(|it| it.failed).sum();
-        let all: u64 = self.samples.iter().map(|it| it.failed + it.served).sum();
+        let failed: u64 = self.samples.iter().map(|sample| sample.failed).sum();
+        let all: u64 = self
+            .samples
+            .iter()
+            .map(|sample| sample.failed + sample.served)
+            .sum();
         let is_persistent = self.samples.iter().filter(has_failures).count() >= FAILING_SAMPLES_MIN;
         let is_current = self
             .samples
             .iter()
             .take(RECENT_SAMPLES)
-            .any(|it| it.failed > 0);
+            .any(|sample| sample.failed > 0);
         let percent = (failed * 100).checked_div(all)?;
         let noun = self.noun();
         let seconds = self.samples.len();

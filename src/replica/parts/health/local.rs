@@ -42,7 +42,10 @@ async fn monitor_requests(monitor: &HealthMonitor) {
             writes.note_stall(since);
         }
         let problems = [&mut reads, &mut writes].map(|rate| rate.sample(&health.outcomes));
-        let worst = problems.into_iter().flatten().max_by_key(|it| it.severity);
+        let worst = problems
+            .into_iter()
+            .flatten()
+            .max_by_key(|problem| problem.severity);
         health.reported.set(Check::RequestFailures, worst);
         let lag = RetainedLog::of(&monitor.maintenance.changes).lag_problem();
         health.reported.set(Check::ChangeLag, lag);
@@ -110,7 +113,10 @@ impl HealthMonitor {
         let archive = archive.map(|archive| summary(&archive.lock()));
         let unarchived_ms = archive.as_ref().and_then(|archive| archive.unarchived_ms);
         let corrupt = cluster.repairs.status(&cluster.options).corrupt_pages;
-        let snapshot = cluster.transfers.catch_up().map(|it| snapshot(it.percent));
+        let snapshot = cluster
+            .transfers
+            .catch_up()
+            .map(|catch_up| snapshot(catch_up.percent));
         // Peers take `auto_restore` to mean that this node can perform the restore.
         let restores = self.restore.is_own();
         let awaits_peer = !restores && self.restore.cluster_awaits_restore();
@@ -143,7 +149,7 @@ impl HealthMonitor {
         // The host takes `disk_space` from the default database, which may have enough.
         if cluster.options.is_named {
             let problem = cluster.disk_space.snapshot_problem();
-            problems.extend(problem.map(|it| (Check::ReplicationLag, it)));
+            problems.extend(problem.map(|problem| (Check::ReplicationLag, problem)));
         }
         let pending = |on_leader| {
             let checks = background_checks(&cluster.options, on_leader).filter(|check| {
@@ -159,7 +165,7 @@ impl HealthMonitor {
             slow_writes: self.active_requests.slow_writes(),
             problems: problems
                 .into_iter()
-                .map(|(check, it)| (check.name().to_owned(), it))
+                .map(|(check, problem)| (check.name().to_owned(), problem))
                 .collect(),
             backups: cluster.options.backups.clone(),
             archive,

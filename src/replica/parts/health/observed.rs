@@ -63,8 +63,8 @@ pub(super) fn unreachable(
     let MemberStatus {
         name, raft_addr, ..
     } = member;
-    let since_contact = progress.and_then(|it| it.last_contact?.elapsed().ok());
-    let contact = since_contact.map(|it| format!(" (last contact {} s ago)", it.as_secs()));
+    let since_contact = progress.and_then(|progress| progress.last_contact?.elapsed().ok());
+    let contact = since_contact.map(|time| format!(" (last contact {} s ago)", time.as_secs()));
     // Removing a member needs a quorum.
     let remedy = if has_quorum {
         format!("run: wallaby members remove {name}")

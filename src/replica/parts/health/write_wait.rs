@@ -29,11 +29,11 @@ impl WriteWait {
         let cluster = &monitor.cluster;
         let leader = cluster
             .leader()
-            .map(|it| cluster.progress.health(it.raft_id));
+            .map(|leader| cluster.progress.health(leader.raft_id));
         let leader = leader
-            .filter(|it| !it.is_unreachable)
-            .and_then(|it| it.report);
-        if is_writer_busy(monitor) || leader.is_some_and(|it| it.is_writer_busy) {
+            .filter(|leader| !leader.is_unreachable)
+            .and_then(|leader| leader.report);
+        if is_writer_busy(monitor) || leader.is_some_and(|report| report.is_writer_busy) {
             self.explained_at = Instant::now();
         }
         let is_long = |since: &Instant| since.elapsed() >= WAIT_MAX;
@@ -63,8 +63,8 @@ pub(super) fn is_writer_busy(monitor: &HealthMonitor) -> bool {
         .cluster
         .transactions
         .lock_holder()
-        .map(|it| it.since);
-    let statement = activity.executing.map(|it| it.since);
+        .map(|holder| holder.since);
+    let statement = activity.executing.map(|statement| statement.since);
     let mut starts = [statement, transaction, activity.waiting_since]
         .into_iter()
         .flatten();
@@ -135,7 +135,10 @@ fn find_request(monitor: &HealthMonitor, executing: &Executing) -> Option<(Strin
     let key = executing.key?;
     cluster.known_members().into_iter().find_map(|member| {
         let report = cluster.progress.health(member.raft_id).report?;
-        let write = report.slow_writes.into_iter().find(|it| it.key == key.id)?;
+        let write = report
+            .slow_writes
+            .into_iter()
+            .find(|write| write.key == key.id)?;
         Some((
             write.id,
             format!("{} on node {}", write.client, member.name),

@@ -31,7 +31,8 @@ pub(crate) async fn run(maintenance: Arc<Maintenance>) {
 async fn discard(maintenance: &Maintenance) {
     let cluster = &maintenance.cluster;
     let found_at = Instant::now();
-    let recorded = || (cluster.watches.recorded.borrow().as_ref()).map_or(0, |it| it.applied.index);
+    let recorded =
+        || (cluster.watches.recorded.borrow().as_ref()).map_or(0, |record| record.applied.index);
     let mut is_verified = false;
     let mut stuck_rounds = 0;
     while let Some(segment) = cluster.log.corrupt_segment() {
@@ -56,7 +57,7 @@ async fn discard(maintenance: &Maintenance) {
         }
         // The segment may have the only intact copy of a corrupt page.
         let is_intact =
-            (cluster.repairs.page_check()).is_some_and(|it| it.corrupt_pages().is_empty());
+            (cluster.repairs.page_check()).is_some_and(|check| check.corrupt_pages().is_empty());
         let upto = segment.last_index.min(recorded());
         if is_intact && (upto <= purge_limit(maintenance) || found_at.elapsed() > READER_GRACE) {
             if let Err(error) = maintenance.force_purge(recorded(), upto).await {
@@ -74,7 +75,8 @@ async fn discard(maintenance: &Maintenance) {
 /// Seals a large segment if the checkpoint record at index `recorded` covers the whole log.
 pub(super) async fn seal_if_idle(cluster: &Cluster, recorded: Option<u64>) {
     let bytes_min = SEALED_BYTES_MIN.max(cluster.options.log_options().segment_bytes / 4);
-    if recorded == cluster.log.last().map(|it| it.index) && cluster.log.unsealed_bytes() > bytes_min
+    if recorded == cluster.log.last().map(|last| last.index)
+        && cluster.log.unsealed_bytes() > bytes_min
     {
         seal(cluster).await;
     }
@@ -87,7 +89,7 @@ pub(crate) async fn seal_before_close(cluster: &Cluster) {
         if cluster.log.unsealed_bytes() > SEALED_BYTES_MIN && seal(cluster).await {
             let last = cluster.log.last().map_or(0, |last| last.index);
             let mut applied = cluster.applied_state.watch();
-            drop(applied.wait_for(|it| it.index() >= last).await);
+            drop(applied.wait_for(|applied| applied.index() >= last).await);
         }
     };
     drop(timeout(CLOSE_WAIT, sealing).await);

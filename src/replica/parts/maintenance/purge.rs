@@ -33,7 +33,7 @@ pub(crate) async fn run(maintenance: Arc<Maintenance>) {
         let mut upto = recorded
             .borrow_and_update()
             .as_ref()
-            .map(|it| it.applied.index);
+            .map(|record| record.applied.index);
         if mutants::is(Bug::PurgedBeforeRecord) {
             upto = Some(cluster.applied_state.positions().index());
         }
@@ -144,7 +144,7 @@ pub(crate) async fn compact(maintenance: &Maintenance) -> io::Result<()> {
         && cluster.health.failure().is_none()
         && log.bytes() > SLEEPING_BYTES_MAX;
     let recorded = cluster.watches.recorded.borrow().clone();
-    let Some(recorded) = recorded.filter(|_| is_wanted).map(|it| it.applied) else {
+    let Some(recorded) = recorded.filter(|_| is_wanted).map(|record| record.applied) else {
         return Ok(());
     };
     // After an interrupted snapshot installation, the entries may be from another history.

@@ -76,11 +76,14 @@ fn welcome(mounts: &Mounts, output: &Output) -> Result<PageSize, Disconnect> {
     let page_bytes = cluster.watches.db_stats.borrow().page_size;
     let known = cluster.membership.cluster().zip(PageSize::new(page_bytes));
     let (id, page_size) = known.ok_or(LeaderError::NotLeader)?;
-    let voters = cluster.known_members().into_iter().filter(|it| it.voter);
+    let voters = cluster
+        .known_members()
+        .into_iter()
+        .filter(|member| member.voter);
     output.send(&LeaderMessage::Welcome(Welcome {
         cluster: id.0,
         page_bytes,
-        voters: voters.map(|it| it.http_addr).collect(),
+        voters: voters.map(|voter| voter.http_addr).collect(),
     }))?;
     Ok(page_size)
 }
@@ -109,30 +112,36 @@ async fn dispatch(
     write: mpsc::Sender<MountMessage>,
     lease: watch::Sender<LeaseRequest>,
 ) -> Result<Infallible, Disconnect> {
-    use MountMessage as It;
     let mount = &link.registration;
     // The receivers live as long as this function runs.
     loop {
         match input.next().await? {
-            It::Hello { .. } => return Err(Disconnect::Unexpected),
-            It::Heartbeat(Activity::Busy) => *link.busy_at.lock() = Instant::now(),
-            It::Heartbeat(Activity::Computing) => *link.computing_at.lock() = Instant::now(),
-            It::Heartbeat(Activity::Idle) => {}
-            It::Applied(index) => drop(mount.update(|it| it.record_applied(index))),
-            message @ It::Follow(index) => {
-                mount.update(|it| it.record_follow(index));
+            MountMessage::Hello { .. } => return Err(Disconnect::Unexpected),
+            MountMessage::Heartbeat(Activity::Busy) => *link.busy_at.lock() = Instant::now(),
+            MountMessage::Heartbeat(Activity::Computing) => {
+                *link.computing_at.lock() = Instant::now()
+            }
+            MountMessage::Heartbeat(Activity::Idle) => {}
+            MountMessage::Applied(index) => drop(mount.update(|state| state.record_applied(index))),
+            message @ MountMessage::Follow(index) => {
+                mount.update(|state| state.record_follow(index));
                 drop(follow.send(message).await);
             }
-            message @ It::Pause => {
-                mount.update(|it| it.set_state(MountState::Blocked));
+            message @ MountMessage::Pause => {
+                mount.update(|state| state.set_state(MountState::Blocked));
                 drop(follow.send(message).await);
             }
-            message @ It::Hashes(_) => drop(follow.send(message).await),
-            message @ (It::Lock { .. } | It::Pages(_) | It::Submit(_) | It::Unlock) => {
+            message @ MountMessage::Hashes(_) => drop(follow.send(message).await),
+            message @ (MountMessage::Lock { .. }
+            | MountMessage::Pages(_)
+            | MountMessage::Submit(_)
+            | MountMessage::Unlock) => {
                 drop(write.send(message).await);
             }
-            It::Renew(sent) => drop(lease.send(LeaseRequest::Renew(sent, Instant::now()))),
-            It::Release => drop(lease.send(LeaseRequest::Release)),
+            MountMessage::Renew(sent) => {
+                drop(lease.send(LeaseRequest::Renew(sent, Instant::now())))
+            }
+            MountMessage::Release => drop(lease.send(LeaseRequest::Release)),
         }
     }
 }
@@ -141,7 +150,7 @@ async fn send_heartbeats(link: &Link<'_>) -> Result<Infallible, Disconnect> {
     loop {
         sleep(HEARTBEAT_INTERVAL).await;
         let index = link.mounts.last_commit();
-        let is_current = link.registration.update(|it| it.advance_due(index));
+        let is_current = link.registration.update(|mount| mount.advance_due(index));
         let is_current = is_current.ok_or(Disconnect::Replaced)?;
         link.output
             .send(&LeaderMessage::Heartbeat { index, is_current })?;
@@ -168,7 +177,7 @@ async fn stop_after_transaction(
     stop: BoxFuture<'static, ()>,
 ) -> Result<Infallible, Disconnect> {
     stop.await;
-    if link.registration.update(|it| it.has_write_lock) == Some(true) {
+    if link.registration.update(|mount| mount.has_write_lock) == Some(true) {
         let registry = &link.mounts.cluster.mounts;
         registry.recall_lock(Instant::now() + STOP_TIMEOUT).await;
     }

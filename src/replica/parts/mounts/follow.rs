@@ -39,8 +39,8 @@ pub(super) async fn serve(
         let receiving = async {
             loop {
                 match messages.recv().await.ok_or(Disconnect::Closed)? {
-                    MountMessage::Hashes(it) => {
-                        hashes.try_send(it).map_err(|_| Disconnect::Unexpected)?;
+                    MountMessage::Hashes(run) => {
+                        hashes.try_send(run).map_err(|_| Disconnect::Unexpected)?;
                     }
                     next => return Ok::<_, Disconnect>(next),
                 }
@@ -60,7 +60,7 @@ async fn send_updates(
     mut hashes: mpsc::Receiver<Vec<u128>>,
 ) -> Result<Infallible, Disconnect> {
     link.output.send(&LeaderMessage::Following)?;
-    let mut index = index.filter(|it| *it <= link.mounts.last_commit());
+    let mut index = index.filter(|index| *index <= link.mounts.last_commit());
     loop {
         let start = match index.take() {
             Some(index) => index,
@@ -79,7 +79,8 @@ async fn send_commits(link: &Link<'_>, mut index: u64) -> Result<Infallible, Dis
     let mut scanner = CommitScanner::after(index);
     let mut applied = link.mounts.cluster.applied_state.watch();
     loop {
-        let committed = applied.wait_for(|it| it.data.is_some_and(|data| data.index > index));
+        let committed =
+            applied.wait_for(|applied| applied.data.is_some_and(|data| data.index > index));
         committed.await.map(drop).map_err(|_| Disconnect::Stopped)?;
         // The next commit exists, so it is the mount's own only if the mount has submitted it by
         // now.
@@ -115,12 +116,16 @@ async fn send_snapshot(
         link.output.send_update(compare).await?;
         let theirs = timeout(COMPARE_TIMEOUT, replies.recv()).await;
         let theirs = theirs.map_err(|_| Disconnect::Silent)?;
-        let theirs = theirs.filter(|it| it.len() == count as usize);
+        let theirs = theirs.filter(|hashes| hashes.len() == count as usize);
         let theirs = theirs.ok_or(Disconnect::Unexpected)?;
         let numbers = first..=first + (count - 1);
         let pairs = snapshot.hashes(numbers.clone())?.into_iter().zip(theirs);
-        let differing = numbers.zip(pairs).filter(|(_, (ours, it))| ours.0 != *it);
-        let differing: Vec<_> = differing.filter_map(|it| PageNumber::new(it.0)).collect();
+        let differing = numbers
+            .zip(pairs)
+            .filter(|(_, (ours, theirs))| ours.0 != *theirs);
+        let differing: Vec<_> = differing
+            .filter_map(|page| PageNumber::new(page.0))
+            .collect();
         for pages in differing.chunks(PAGES_BYTES_MAX / link.page_size.len()) {
             let snapshot = Arc::clone(&snapshot);
             let pages = pages.to_vec();
@@ -128,7 +133,7 @@ async fn send_snapshot(
             link.output.send_update(Update::Pages(pages)).await?;
         }
     }
-    let index = manifest.data.map_or(0, |it| it.index);
+    let index = manifest.data.map_or(0, |commit| commit.index);
     let hash = manifest.hash.0;
     let complete = Update::Complete { index, hash };
     link.output.send_update(complete).await?;

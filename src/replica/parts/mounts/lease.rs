@@ -60,8 +60,8 @@ pub(super) async fn serve(
 /// Returns the reply, unless the quorum is slow to confirm it.
 async fn renew(link: &Link<'_>, sent: Duration) -> Result<Option<LeaderMessage>, Disconnect> {
     let mounts = link.mounts;
-    let not_leased = |it| Ok(Some(LeaderMessage::NotLeased(it)));
-    link.registration.update(|it| it.wants_lease = true);
+    let not_leased = |reason| Ok(Some(LeaderMessage::NotLeased(reason)));
+    link.registration.update(|mount| mount.wants_lease = true);
     if !link.may_write() {
         return not_leased(Rejection::NotPermitted.to_string());
     }
@@ -81,7 +81,7 @@ async fn renew(link: &Link<'_>, sent: Duration) -> Result<Option<LeaderMessage>,
         let name = mounts
             .cluster
             .mounts
-            .find(|it| lease.holder == Some(it.id.0));
+            .find(|mount| lease.holder == Some(mount.id.0));
         let name = name.as_deref().unwrap_or("a mount that is not connected");
         return not_leased(format!("it is held by {name}"));
     }
@@ -100,7 +100,7 @@ async fn acquire(mounts: Arc<Mounts>, mount: MountId) -> Result<MountLease, Lead
     let lease = mounts.settings.get().mount_lease;
     if lease.holder != Some(mount.0) {
         let elected_at = *mounts.cluster.mounts.leader_changed_at.lock();
-        let since = elected_at.map_or(*renewed_at, |it| it.max(*renewed_at));
+        let since = elected_at.map_or(*renewed_at, |elected_at| elected_at.max(*renewed_at));
         if lease.holder.is_some() && since.elapsed() < term(&mounts) {
             return Ok(lease);
         }
@@ -133,7 +133,10 @@ async fn pass_on(
     let epoch = lease.epoch.wrapping_add(1);
     let change = Change::MountLease(MountLease { epoch, holder });
     mounts.settings_leader.commit(change, WRITE_TIMEOUT).await?;
-    let name = mounts.cluster.mounts.find(|it| holder == Some(it.id.0));
+    let name = mounts
+        .cluster
+        .mounts
+        .find(|mount| holder == Some(mount.id.0));
     tracing::info!(epoch, holder = name, "the lease of the mounts has changed");
     Ok(())
 }

@@ -35,7 +35,8 @@ pub(super) async fn serve(
             }
             let lock = Arc::new(acquire(link, reclaims).await?);
             hold(link, &lock, &mut messages).await?;
-            link.registration.update(|it| it.has_write_lock = false);
+            link.registration
+                .update(|mount| mount.has_write_lock = false);
         }
     }
 }
@@ -47,7 +48,7 @@ fn notify(link: &Link<'_>, event: LockEvent) -> Result<(), Disconnect> {
 /// Shows a rejection in the status, and returns its text.
 fn record(link: &Link<'_>, rejection: &Rejection) -> String {
     let shown = Some((rejection.to_string(), Instant::now()));
-    link.registration.update(|it| it.rejection = shown);
+    link.registration.update(|mount| mount.rejection = shown);
     rejection.to_string()
 }
 
@@ -81,7 +82,8 @@ async fn hold(
             () = recall => {}
         }
     });
-    link.registration.update(|it| it.has_write_lock = true);
+    link.registration
+        .update(|mount| mount.has_write_lock = true);
     notify(link, LockEvent::Granted(link.mounts.last_commit()))?;
     let mut upload = PageUpload::new(link);
     let mut recalled_at = None;
@@ -170,9 +172,9 @@ async fn commit(
         Ok(None) => return Err(LeaderError::NotLeader.into()),
         Ok(Some(index)) => {
             *own_index = index;
-            link.registration.update(|it| {
-                (it.writes, it.rejection) = (true, None);
-                it.record_applied(index);
+            link.registration.update(|mount| {
+                (mount.writes, mount.rejection) = (true, None);
+                mount.record_applied(index);
             });
             link.mounts.cluster.mounts.wait_applied(index).await;
             LeaderMessage::Committed(index)

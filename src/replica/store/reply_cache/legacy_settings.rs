@@ -23,26 +23,28 @@ pub(in crate::store) fn read(data_dir: &Path) -> Result<Settings, Error> {
 
 /// The settings after the entry at `index`, which has this timestamp and metadata.
 pub(in crate::store) fn apply(
-    mut it: Settings,
+    mut settings: Settings,
     index: u64,
     time: CommitTime,
     metadata: &[u8],
 ) -> Settings {
     for cached in MetadataReader(metadata) {
         match (cached.key.id, cached.key.content) {
-            (1, value) => (it.foreign_keys, it.foreign_keys_time) = (Some(value == ON), time),
-            (2, time) => it.last_commit = CommitTime(time),
-            (4, LOADED) => (it.created_by, it.awaits_restore) = (None, false),
-            (4, cluster) => it.created_by = Some(cluster),
-            (5, cluster) => it.awaits_restore = it.created_by == Some(cluster),
-            (6, _) => it.session_secret = cached.reply().try_into().ok().map(SessionSecret),
-            (7, value) => it.capture_index = (value == ON).then_some(index),
-            (8, value @ INDEX_ZERO..) => it.webhook_index = Some(value - INDEX_ZERO),
-            (8, value) => it.webhook_index = (value == ON).then_some(index),
+            (1, value) => {
+                (settings.foreign_keys, settings.foreign_keys_time) = (Some(value == ON), time)
+            }
+            (2, time) => settings.last_commit = CommitTime(time),
+            (4, LOADED) => (settings.created_by, settings.awaits_restore) = (None, false),
+            (4, cluster) => settings.created_by = Some(cluster),
+            (5, cluster) => settings.awaits_restore = settings.created_by == Some(cluster),
+            (6, _) => settings.session_secret = cached.reply().try_into().ok().map(SessionSecret),
+            (7, value) => settings.capture_index = (value == ON).then_some(index),
+            (8, value @ INDEX_ZERO..) => settings.webhook_index = Some(value - INDEX_ZERO),
+            (8, value) => settings.webhook_index = (value == ON).then_some(index),
             _ => {}
         }
     }
-    it
+    settings
 }
 
 const ON: u64 = 2;

@@ -22,7 +22,7 @@ enum StoredResult<'a> {
 
 /// Returns `None` if the encoding is longer than `bytes_max`.
 pub(super) fn encode(reply: &Reply, bytes_max: usize) -> Option<Vec<u8>> {
-    let results = reply.outcomes.iter().map(|it| match &it.result {
+    let results = reply.outcomes.iter().map(|outcome| match &outcome.result {
         StatementResult::Failed(error) => StoredResult::Failed(Cow::Borrowed(&error.message)),
         StatementResult::Rows(rows) => StoredResult::Rows(Cow::Borrowed(rows)),
         StatementResult::Written {
@@ -31,7 +31,10 @@ pub(super) fn encode(reply: &Reply, bytes_max: usize) -> Option<Vec<u8>> {
         } => StoredResult::Written(*last_insert_id, *rows_affected),
         StatementResult::Steps(progress) => StoredResult::Steps(Cow::Borrowed(progress)),
     });
-    let stored: StoredReply<'_> = (results.map(|it| (it, Duration::ZERO)).collect(), None);
+    let stored: StoredReply<'_> = (
+        results.map(|result| (result, Duration::ZERO)).collect(),
+        None,
+    );
     message::encode_within(&stored, bytes_max)
 }
 
@@ -45,7 +48,7 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Reply> {
                 last_insert_id,
                 rows_affected,
             },
-            StoredResult::Steps(it) => StatementResult::Steps(Box::new(it.into_owned())),
+            StoredResult::Steps(steps) => StatementResult::Steps(Box::new(steps.into_owned())),
         };
         Outcome { result, elapsed }
     };

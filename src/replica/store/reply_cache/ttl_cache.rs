@@ -139,7 +139,8 @@ impl TtlCache {
 
     /// The part of `budget` that this cache may fill.
     pub(super) fn limit(&self, budget: usize) -> usize {
-        let limit = |it: &Share| usize::try_from(it.limit(budget as u64, GUARANTEED_BYTES)).ok();
+        let limit =
+            |share: &Share| usize::try_from(share.limit(budget as u64, GUARANTEED_BYTES)).ok();
         self.share.get().and_then(limit).unwrap_or(budget)
     }
 
@@ -238,7 +239,10 @@ impl TtlCache {
                 }
             })?;
             let Generations { young, old, .. } = &mut *self.state.lock();
-            if let Some(written) = [young, old].into_iter().find(|it| it.number == number) {
+            if let Some(written) = [young, old]
+                .into_iter()
+                .find(|generation| generation.number == number)
+            {
                 written.unwritten = written.unwritten.split_off(frames.len());
             }
         }
@@ -247,7 +251,9 @@ impl TtlCache {
             disk_call(DiskTarget::Checkpoint, || journal.sync())?;
         }
         let numbers = journals.keys().copied();
-        let expired: Vec<_> = numbers.filter(|it| !unwritten.contains_key(it)).collect();
+        let expired: Vec<_> = numbers
+            .filter(|number| !unwritten.contains_key(number))
+            .collect();
         for journal in expired.iter().filter_map(|number| journals.remove(number)) {
             let context = format!("remove {}", journal.path().display());
             let remove = move || fs::remove_file(journal.path());
@@ -405,7 +411,8 @@ mod tests {
             cache.resume_after_sleep();
             cache.insert(2, &MetadataReader(&metadata(name)).collect::<Vec<_>>());
             cache.sync().unwrap();
-            let is_cached = [1, 2, 3].map(|it| matches!(cache.find(key(it)), Found::Hit { .. }));
+            let is_cached =
+                [1, 2, 3].map(|name| matches!(cache.find(key(name)), Found::Hit { .. }));
             assert_eq!(is_cached, [false, true, true]);
         }
     }

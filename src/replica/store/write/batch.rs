@@ -133,16 +133,18 @@ impl Batch {
         let mut ready = 0;
         let mut is_repeated = false;
         let mut seen_keys = HashSet::new();
-        self.requests.retain(|it| {
-            if let Some(key) = it.waiter.key.filter(|_| !is_repeated) {
-                match reply_cache.lookup_request(key, it.runs_alone) {
+        self.requests.retain(|request| {
+            if let Some(key) = request.waiter.key.filter(|_| !is_repeated) {
+                match reply_cache.lookup_request(key, request.runs_alone) {
                     CacheLookup::Miss => is_repeated = !seen_keys.insert(key.id),
-                    CacheLookup::Hit(reply, index) => it.waiter.respond(Ok((reply, Some(index)))),
-                    CacheLookup::Rejected(error) => it.waiter.respond(Err(error.into())),
+                    CacheLookup::Hit(reply, index) => {
+                        request.waiter.respond(Ok((reply, Some(index))))
+                    }
+                    CacheLookup::Rejected(error) => request.waiter.respond(Err(error.into())),
                 }
             }
             // This includes a request that was told that the outcome of its batch is unknown.
-            let is_pending = !it.waiter.has_result();
+            let is_pending = !request.waiter.has_result();
             ready += usize::from(is_pending && !is_repeated);
             is_pending
         });
@@ -160,11 +162,21 @@ impl Batch {
 
     /// Removes the first `count` requests, and returns their waiters.
     pub(super) fn take(&mut self, count: usize) -> Waiters {
-        Waiters(self.requests.drain(..count).map(|it| it.waiter).collect())
+        Waiters(
+            self.requests
+                .drain(..count)
+                .map(|request| request.waiter)
+                .collect(),
+        )
     }
 }
 
 /// The waiters of `requests`.
 pub(crate) fn waiters_of(requests: &[Pending]) -> Waiters {
-    Waiters(requests.iter().map(|it| Arc::clone(&it.waiter)).collect())
+    Waiters(
+        requests
+            .iter()
+            .map(|request| Arc::clone(&request.waiter))
+            .collect(),
+    )
 }

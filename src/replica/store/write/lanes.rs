@@ -41,14 +41,21 @@ struct Lane {
 
 impl Lane {
     fn oldest(&self) -> Option<Instant> {
-        let write = self.writes.front().map(|it| it[0].since);
+        let write = self.writes.front().map(|write| write[0].since);
         let begin = self.begins.front().map(|(.., since)| *since);
         write.into_iter().chain(begin).min()
     }
 
     fn bytes(&self) -> usize {
-        let begins = self.begins.iter().map(|(_, it, _)| it.num_permits());
-        self.writes.iter().map(|it| bytes(it)).chain(begins).sum()
+        let begins = self
+            .begins
+            .iter()
+            .map(|(_, permit, _)| permit.num_permits());
+        self.writes
+            .iter()
+            .map(|write| bytes(write))
+            .chain(begins)
+            .sum()
     }
 
     fn is_batch_due(&self) -> bool {
@@ -69,8 +76,8 @@ impl Lanes {
     /// The number of pipelines and transactions whose clients still wait.
     pub(super) fn waiting(&self) -> usize {
         let waiting = |lane: &Lane| {
-            let writes = lane.writes.iter().filter(|it| !is_cancelled(it));
-            let begins = lane.begins.iter().filter(|it| !it.0.is_cancelled());
+            let writes = lane.writes.iter().filter(|write| !is_cancelled(write));
+            let begins = lane.begins.iter().filter(|begin| !begin.0.is_cancelled());
             writes.count() + begins.count()
         };
         self.lanes.values().map(waiting).sum()
@@ -97,8 +104,11 @@ impl Lanes {
     /// Returns requests that a batch has not started to the front of their lanes.
     pub(super) fn put_back(&mut self, mut requests: Vec<Pending>) {
         while let Some(last) = requests.last() {
-            let is_other = |it: &Pending| !it.waiter.is_pipelined_with(&last.waiter);
-            let first = requests.iter().rposition(is_other).map_or(0, |it| it + 1);
+            let is_other = |other: &Pending| !other.waiter.is_pipelined_with(&last.waiter);
+            let first = requests
+                .iter()
+                .rposition(is_other)
+                .map_or(0, |index| index + 1);
             let lane = self.lanes.entry(last.client).or_default();
             lane.writes.push_front(requests.drain(first..).collect());
             self.writes += 1;
@@ -118,7 +128,10 @@ impl Lanes {
     pub(super) fn take_begin(&mut self) -> Option<LockRequest> {
         while self.begins > 0 {
             let first = *self.order().first()?;
-            let lane = self.lanes.get_mut(&first).filter(|it| !it.is_batch_due())?;
+            let lane = self
+                .lanes
+                .get_mut(&first)
+                .filter(|lane| !lane.is_batch_due())?;
             let mut begins = std::iter::from_fn(|| lane.begins.pop_front());
             let begin = begins.find(|(begin, ..)| !begin.is_cancelled());
             self.recount();
@@ -141,7 +154,7 @@ impl Lanes {
                     continue;
                 }
                 total_bytes += bytes(&write);
-                let is_alone = write.iter().any(|it| it.runs_alone);
+                let is_alone = write.iter().any(|request| request.runs_alone);
                 let is_full = requests.len() >= BATCH_REQUESTS_MAX || total_bytes > BATCH_BYTES_MAX;
                 if !requests.is_empty() && (is_alone || is_full) {
                     lane.writes.push_front(write);
@@ -164,7 +177,7 @@ impl Lanes {
     /// Drops the requests of clients that have gone. They stay queued while the writer is busy.
     pub(super) fn remove_cancelled(&mut self) {
         for lane in self.lanes.values_mut() {
-            lane.writes.retain(|it| !is_cancelled(it));
+            lane.writes.retain(|write| !is_cancelled(write));
             lane.begins.retain(|(begin, ..)| !begin.is_cancelled());
         }
         self.recount();
@@ -212,7 +225,10 @@ impl Lanes {
         newcomer: ClientKey,
         amount: usize,
     ) -> Option<&mut Lane> {
-        let holdings = self.lanes.iter().map(|(client, it)| (*client, held(it)));
+        let holdings = self
+            .lanes
+            .iter()
+            .map(|(client, lane)| (*client, held(lane)));
         let client = largest_holder(holdings, newcomer, amount)?;
         self.lanes.get_mut(&client)
     }
@@ -220,20 +236,24 @@ impl Lanes {
     /// The waiting clients, in the order in which they are served.
     fn order(&self) -> Vec<ClientKey> {
         let mut clients: Vec<_> = self.lanes.keys().copied().collect();
-        clients.sort_by_cached_key(|it| (self.usage.rank(*it), self.lanes[it].oldest()));
+        clients
+            .sort_by_cached_key(|client| (self.usage.rank(*client), self.lanes[client].oldest()));
         clients
     }
 
     /// Restores the invariants after requests have been removed.
     fn recount(&mut self) {
         self.lanes.retain(|_, lane| lane.oldest().is_some());
-        self.writes = self.lanes.values().map(|it| it.writes.len()).sum();
-        self.begins = self.lanes.values().map(|it| it.begins.len()).sum();
+        self.writes = self.lanes.values().map(|lane| lane.writes.len()).sum();
+        self.begins = self.lanes.values().map(|lane| lane.begins.len()).sum();
     }
 }
 
 fn bytes(write: &[Pending]) -> usize {
-    write.iter().map(|it| it.permit.num_permits()).sum()
+    write
+        .iter()
+        .map(|request| request.permit.num_permits())
+        .sum()
 }
 
 fn is_cancelled(write: &[Pending]) -> bool {

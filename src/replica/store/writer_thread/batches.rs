@@ -103,7 +103,8 @@ fn attempt(
     let is_set = Cell::new(false);
     let annotate = |replies: &[Reply], foreign_keys: Option<bool>| {
         let cached = requests.iter().zip(replies);
-        let cached = cached.map(|(it, reply)| (it.waiter.key, it.program.transaction, reply));
+        let cached =
+            cached.map(|(request, reply)| (request.waiter.key, request.program.transaction, reply));
         let mut metadata = batch_metadata(cached);
         let settings = &gate_state.settings;
         let pragma = foreign_keys.and_then(|is_on| settings.pragma(is_on));
@@ -112,7 +113,8 @@ fn attempt(
     };
     let writer = &mut open.writer;
     let members = requests.iter();
-    let members = members.map(|it| Member::new(&it.program, Some(&it.waiter.cancel_token)));
+    let members =
+        members.map(|request| Member::new(&request.program, Some(&request.waiter.cancel_token)));
     let mut end = writer.run_cancellable(connection, &members.collect::<Vec<_>>(), &annotate);
     let is_full = writer.ran_out_of_space() && !is_stepwise;
     if is_stepwise || gate_state.has_metadata() {
@@ -122,7 +124,7 @@ fn attempt(
     }
     // A write that changed nothing could change something when retried, so its idempotency key
     // must be committed anyway.
-    let mut keys = requests.iter().filter_map(|it| it.waiter.key);
+    let mut keys = requests.iter().filter_map(|request| request.waiter.key);
     let is_named = keys.any(|key| !key.is_generated());
     if (is_named || is_set.get()) && end.sql_commit == SqlCommit::Done && gate_state.has_metadata()
     {

@@ -82,7 +82,7 @@ pub(super) fn run(storage: &mut Storage<'_>, submit: Submit) -> SubmitResult {
         return Err(Rejection::Capture);
     }
     let checks_base = !mutants::is(Bug::MountBaseIgnored);
-    if checks_base && latest.map(|it| it.index) != Some(submission.base_index) {
+    if checks_base && latest.map(|commit| commit.index) != Some(submission.base_index) {
         return Err(Rejection::Conflict);
     }
     let pages = submit.pages?;

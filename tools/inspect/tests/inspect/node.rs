@@ -41,7 +41,10 @@ fn reads_log_of_archiving_node() {
     }
     let (_, out, _) = inspect(&["list", dir, "--json"]);
     let entries = objects(&out, "entry");
-    assert!(entries.iter().any(|it| it["content"] == "mark"), "{out}");
+    assert!(
+        entries.iter().any(|entry| entry["content"] == "mark"),
+        "{out}"
+    );
 }
 
 #[test]

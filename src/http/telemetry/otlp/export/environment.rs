@@ -15,9 +15,11 @@ const SUPPORTED: [&str; 4] = [ATTRIBUTES, HEADERS, SERVICE_NAME, "OTEL_SDK_DISAB
 
 /// The attributes of the resource. Each source overrides the ones before it.
 pub(super) fn resource(defaults: &[(&str, &str)]) -> BTreeMap<String, String> {
-    let defaults = defaults.iter().map(|&(key, it)| (key.into(), it.into()));
+    let defaults = defaults
+        .iter()
+        .map(|&(key, value)| (key.into(), value.into()));
     let attributes = pairs(ATTRIBUTES, |key, value| Some((key, value)));
-    let name = env::var(SERVICE_NAME).ok().filter(|it| !it.is_empty());
+    let name = env::var(SERVICE_NAME).ok().filter(|name| !name.is_empty());
     let name = name.map(|name| ("service.name".to_owned(), name));
     defaults.chain(attributes).chain(name).collect()
 }
@@ -42,7 +44,10 @@ pub(super) fn warn_of_unsupported() {
 /// Parses a variable of the form `key=value,key=value`.
 fn pairs<T>(name: &str, convert: impl Fn(String, String) -> Option<T>) -> Vec<T> {
     let list = env::var(name).unwrap_or_default();
-    let pairs = list.split(',').map(str::trim).filter(|it| !it.is_empty());
+    let pairs = list
+        .split(',')
+        .map(str::trim)
+        .filter(|pair| !pair.is_empty());
     let pairs = pairs.map(|pair| {
         let (key, value) = pair.split_once('=').filter(|(key, _)| !key.is_empty())?;
         convert(decode(key)?, decode(value)?)

@@ -19,7 +19,12 @@ pub(super) fn convert(registry: &Registry, period: &Range<SystemTime>) -> Vec<Me
     let families = encode(registry).expect("labels are strings and numbers, which always encode");
     let metrics = families.iter().map(|family| {
         let series = family.metric.iter();
-        let numbers = || series.clone().map(|it| number_point(it, period)).collect();
+        let numbers = || {
+            series
+                .clone()
+                .map(|metric| number_point(metric, period))
+                .collect()
+        };
         let aggregation_temporality = AggregationTemporality::Cumulative.into();
         let (name, data) = match family.r#type() {
             // The suffix is Prometheus' convention; a collector adds it back when it needs it.
@@ -35,7 +40,7 @@ pub(super) fn convert(registry: &Registry, period: &Range<SystemTime>) -> Vec<Me
                 family.name.as_str(),
                 Data::Histogram(Histogram {
                     data_points: series
-                        .filter_map(|it| histogram_point(it, period))
+                        .filter_map(|metric| histogram_point(metric, period))
                         .collect(),
                     aggregation_temporality,
                 }),
@@ -93,7 +98,9 @@ fn histogram_point(
 
 fn attributes(series: &model::Metric) -> Vec<KeyValue> {
     let labels = series.label.iter();
-    labels.map(|it| attribute(&it.name, &it.value)).collect()
+    labels
+        .map(|label| attribute(&label.name, &label.value))
+        .collect()
 }
 
 #[cfg(test)]
@@ -119,9 +126,12 @@ mod tests {
         registry.register("h", "A histogram", family);
 
         let metrics = convert(&registry, &(SystemTime::UNIX_EPOCH..SystemTime::now()));
-        let names: Vec<_> = metrics.iter().map(|it| it.name.as_str()).collect();
+        let names: Vec<_> = metrics.iter().map(|metric| metric.name.as_str()).collect();
         assert_eq!(names, ["p_c", "p_g", "p_h"]);
-        let data: Vec<_> = metrics.into_iter().filter_map(|it| it.data).collect();
+        let data: Vec<_> = metrics
+            .into_iter()
+            .filter_map(|metric| metric.data)
+            .collect();
         let [
             Data::Sum(sum),
             Data::Gauge(gauge),

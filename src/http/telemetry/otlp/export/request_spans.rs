@@ -79,7 +79,8 @@ impl RequestTracer {
     fn samples(&self, request: &Request<Body>) -> bool {
         let route = routes::find(request.uri().path());
         let writes = [RequestKind::Execute, RequestKind::Unified].map(Endpoint::Statements);
-        let can_write = |it| writes.contains(it) || matches!(it, Endpoint::Hrana(_));
+        let can_write =
+            |endpoint| writes.contains(endpoint) || matches!(endpoint, Endpoint::Hrana(_));
         if !route.is_some_and(|route| can_write(&route.endpoint)) {
             return false;
         }

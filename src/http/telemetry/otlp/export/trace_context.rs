@@ -86,7 +86,8 @@ mod tests {
         let state = [("tracestate", "a=1"), ("tracestate", "b=2")];
         let whole = [&[("traceparent", sampled.as_str())], &state[..]].concat();
         assert_eq!(parent(&whole), Some(expected));
-        let is_sampled = |text: &str| parent(&[("traceparent", text)]).map(|it| it.is_sampled);
+        let is_sampled =
+            |text: &str| parent(&[("traceparent", text)]).map(|context| context.is_sampled);
         assert_eq!(is_sampled(&sampled.replace("-01", "-02")), Some(false));
         assert_eq!(is_sampled(&sampled.replace("00-", "cc-")), Some(true));
         let later = sampled.replace("00-", "cc-") + "-what-comes";
