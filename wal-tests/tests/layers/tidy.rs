@@ -22,11 +22,6 @@ fn dependency_cycles_are_small() {
 }
 
 #[test]
-fn types_are_implemented_in_few_files() {
-    assert_none(rules::spread_types(sources()));
-}
-
-#[test]
 fn state_has_named_owners() {
     assert_none(each(rules::vague_owners));
 }

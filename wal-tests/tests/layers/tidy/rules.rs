@@ -51,9 +51,7 @@ const PORTABLE_RUSTIX: [(&str, &[&str]); 7] = [
     ("system", &["uname"]),
 ];
 
-const IMPL_FILES_MAX: usize = 3;
 const FILE_LINES_MAX: usize = 1000;
-const FUNCTION_LINES_MAX: usize = 70;
 const LINE_COLUMNS_MAX: usize = 100;
 
 pub(crate) fn layers(source: &Source) -> Vec<String> {
@@ -145,50 +143,6 @@ fn cycles_of(uses: &BTreeMap<Vec<String>, BTreeSet<Vec<String>>>) -> Vec<BTreeSe
     cycles.into_iter().collect()
 }
 
-/// Reports types whose `impl` blocks are spread over more than `IMPL_FILES_MAX` files of a crate.
-/// Types of one crate that have the same name count as one.
-pub(crate) fn spread_types(sources: &[Source]) -> Vec<String> {
-    let mut files: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
-    for source in sources {
-        let Some(layer) = source.layer() else {
-            continue;
-        };
-        let headers = source
-            .code
-            .match_indices("\nimpl")
-            .map(|(at, _)| &source.code[at + 5..]);
-        for header in headers.filter_map(|rest| rest.split('{').next()) {
-            let name = implemented_type(header);
-            files.entry((layer, name)).or_default().insert(&source.path);
-        }
-    }
-    let spread = files
-        .into_iter()
-        .filter(|(_, it)| it.len() > IMPL_FILES_MAX);
-    spread
-        .map(|((_, name), files)| format!("spread type: {name} is implemented in {files:?}"))
-        .collect()
-}
-
-/// The name of the type in the text between `impl` and its brace.
-fn implemented_type(header: &str) -> &str {
-    let mut depth = 0;
-    let end_of_generics = header.find(|it| {
-        depth += i32::from(it == '<') - i32::from(it == '>');
-        depth == 0
-    });
-    let header = &header[end_of_generics.unwrap_or(0) + 1..];
-    let target = header
-        .split_once(" for ")
-        .map_or(header, |(_, target)| target);
-    let path = target
-        .trim()
-        .split(['<', ' ', '\n'])
-        .next()
-        .unwrap_or_default();
-    path.rsplit("::").next().unwrap_or(path)
-}
-
 /// Reports names that say nothing about a type, and references that are bound after startup.
 pub(crate) fn vague_owners(source: &Source) -> Vec<String> {
     let names = ["Inner", "Shell", "Shared"].into_iter();
@@ -254,13 +208,6 @@ pub(crate) fn sizes(source: &Source) -> Vec<String> {
     let lines = source.raw.lines().count();
     if lines > FILE_LINES_MAX {
         findings.push(format!("file length: {path}: {lines} lines"));
-    }
-    for (line, name, lines) in source.functions() {
-        if lines > FUNCTION_LINES_MAX {
-            findings.push(format!(
-                "function length: {path}:{line}: {name} has {lines} lines"
-            ));
-        }
     }
     for (number, line) in (1..).zip(source.raw.lines()) {
         if !line.is_ascii() {

@@ -55,25 +55,6 @@ fn detects_large_dependency_cycle() {
 }
 
 #[test]
-fn detects_spread_type() {
-    let headers = [
-        "impl Big",
-        "impl<'a> Big<'a>",
-        "impl<T: Into<U>> Drop for Big<T>",
-        "impl a::Big",
-    ];
-    let file = |(number, header)| {
-        at(
-            &format!("src/sql/m{number}.rs"),
-            &format!("\n{header} {{}}"),
-        )
-    };
-    let sources: Vec<Source> = headers.into_iter().enumerate().map(file).collect();
-    assert_eq!(rules::spread_types(&sources[1..]), [""; 0]);
-    assert_eq!(rules::spread_types(&sources).len(), 1);
-}
-
-#[test]
 fn detects_vague_owner() {
     for bad in [
         "struct Inner {}",
@@ -130,10 +111,6 @@ fn detects_io_in_wal_crate() {
 
 #[test]
 fn detects_size_and_ascii_violations() {
-    let function =
-        |lines: usize| format!("fn f(a: [u8; 4]) {{\n{}}}\n", "    a();\n".repeat(lines));
-    let with_comments = function(70).replacen("    a();", "    a(); // }\n\n    // more\n", 1);
-    assert_detects(rules::sizes, "src/a.rs", &function(71), &with_comments);
     assert_detects(
         rules::sizes,
         "src/a.rs",

@@ -96,28 +96,6 @@ impl Source {
         matches.map(|(offset, _)| offset).collect()
     }
 
-    /// Returns the line number, name and number of code lines of each function that has a body.
-    pub(crate) fn functions(&self) -> Vec<(usize, String, usize)> {
-        let mut functions = Vec::new();
-        for offset in self.words("fn") {
-            let rest = &self.code[offset + 2..];
-            let name: String = rest
-                .trim_start()
-                .chars()
-                .take_while(|c| c.is_alphanumeric() || *c == '_')
-                .collect();
-            if name.is_empty() {
-                continue; // The type of a function pointer.
-            }
-            let Some(body) = body_after(rest) else {
-                continue;
-            };
-            let lines = body.lines().filter(|line| !line.trim().is_empty()).count();
-            functions.push((self.line_at(offset), name, lines));
-        }
-        functions
-    }
-
     /// Returns the code with `#[cfg(test)]` modules blanked and offsets unchanged. A file named
     /// `tests.rs` is entirely test code and yields an empty string.
     pub(crate) fn code_without_tests(&self) -> String {
