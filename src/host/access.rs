@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Once};
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::{Catalog, DatabaseError, DatabaseRecord, DatabaseUuid, Databases, Host};
+use crate::{Catalog, DatabaseError, DatabaseId, DatabaseRecord, Databases, Host};
 use replica::{Authorizer, Client, Credentials, DatabaseScope, LoginError};
 use replica::{Permission, SessionLevel, UserDatabases};
 use token::Token;
@@ -34,7 +34,7 @@ pub struct Identity {
 
 struct Scope {
     catalog: Catalog,
-    uuid: DatabaseUuid,
+    uuid: DatabaseId,
 }
 
 impl Host {
@@ -171,7 +171,7 @@ impl Identity {
 pub(crate) fn authorizer(
     users: &Arc<Authorizer>,
     catalog: &Catalog,
-    uuid: DatabaseUuid,
+    uuid: DatabaseId,
 ) -> Arc<Authorizer> {
     let catalog = catalog.clone();
     Arc::new(users.scoped(Box::new(Scope { catalog, uuid })))

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use crate::record::{DatabaseName, DatabaseRecord, DatabaseUuid};
+use crate::record::{DatabaseId, DatabaseName, DatabaseRecord};
 
 /// The named databases, as far as this node has applied the catalog's log. Clones share the copy.
 #[derive(Clone, Default)]
@@ -15,7 +15,7 @@ pub struct Catalog(pub(crate) watch::Sender<Records>);
 /// The content of a [`Catalog`].
 #[derive(Default)]
 pub(crate) struct Records {
-    pub(crate) by_uuid: BTreeMap<DatabaseUuid, Arc<DatabaseRecord>>,
+    pub(crate) by_uuid: BTreeMap<DatabaseId, Arc<DatabaseRecord>>,
     by_name: BTreeMap<DatabaseName, Arc<DatabaseRecord>>,
     /// The number of planned replicas of each node.
     pub(crate) load: BTreeMap<String, usize>,
@@ -32,7 +32,7 @@ impl Catalog {
 
     /// The database with this ID, even if it is deleted.
     #[must_use]
-    pub fn by_uuid(&self, uuid: DatabaseUuid) -> Option<Arc<DatabaseRecord>> {
+    pub fn by_uuid(&self, uuid: DatabaseId) -> Option<Arc<DatabaseRecord>> {
         self.0.borrow().by_uuid.get(&uuid).cloned()
     }
 
@@ -61,10 +61,10 @@ impl Catalog {
     }
 
     /// How logs and health reports refer to a database.
-    pub(crate) fn describe(&self, uuid: DatabaseUuid) -> String {
+    pub(crate) fn describe(&self, uuid: DatabaseId) -> String {
         match self.by_uuid(uuid) {
             Some(record) => record.name.to_string(),
-            None if uuid == DatabaseUuid::CATALOG => CATALOG_NAME.to_owned(),
+            None if uuid == DatabaseId::CATALOG => CATALOG_NAME.to_owned(),
             None => uuid.to_string(),
         }
     }
@@ -90,7 +90,7 @@ impl Records {
         self.by_uuid.insert(record.uuid, record);
     }
 
-    pub(crate) fn remove(&mut self, uuid: DatabaseUuid) {
+    pub(crate) fn remove(&mut self, uuid: DatabaseId) {
         let Some(old) = self.by_uuid.remove(&uuid) else {
             return;
         };

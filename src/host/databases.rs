@@ -52,14 +52,14 @@ use tokio::sync::Semaphore;
 use crate::catalog::{Catalog, Records};
 use crate::config::HostConfig;
 use crate::error::{DatabaseError, Result};
-use crate::record::{DatabaseRecord, DatabaseUuid};
+use crate::record::{DatabaseId, DatabaseRecord};
 use crate::slots::Slots;
 use catalog_store::CatalogStore;
 use context::Context;
 use messages::Purpose;
 use nodes::Nodes;
 use open_replica::DatabaseGuard;
-use replica::{Database, DatabaseId, Resources, blocking};
+use replica::{Database, GroupId, Resources, blocking};
 use replicas::Replicas;
 use statistics::{StatisticsAction, StatisticsScope};
 use summary::DatabasesSummary;
@@ -167,7 +167,7 @@ impl Databases {
     }
 
     /// Wakes the database if this node is to serve it, and otherwise names the nodes that are.
-    pub fn locate(&self, uuid: DatabaseUuid) -> BoxFuture<'_, Result<Location>> {
+    pub fn locate(&self, uuid: DatabaseId) -> BoxFuture<'_, Result<Location>> {
         Box::pin(async move {
             let context = &self.0;
             let own = &self.0.nodes.own;
@@ -257,7 +257,7 @@ impl Databases {
     }
 
     /// The record of a database that has a group. One that awaits its restore gets it now.
-    async fn founded(&self, uuid: DatabaseUuid) -> Result<Arc<DatabaseRecord>> {
+    async fn founded(&self, uuid: DatabaseId) -> Result<Arc<DatabaseRecord>> {
         let missing = || DatabaseError::NotFound(self.0.catalog.describe(uuid));
         let current = || {
             self.0
@@ -331,13 +331,13 @@ impl Databases {
 
     /// A service on the host of the named member, which has a reserved database ID.
     #[must_use]
-    pub fn peer(&self, node: &str, service: DatabaseId) -> Option<Peer> {
+    pub fn peer(&self, node: &str, service: GroupId) -> Option<Peer> {
         self.0.nodes.peer(node, service).ok()
     }
 
     /// The endpoint on which this host offers such a service.
     #[must_use]
-    pub fn endpoint(&self, service: DatabaseId) -> Endpoint {
+    pub fn endpoint(&self, service: GroupId) -> Endpoint {
         self.0.nodes.endpoint(service)
     }
 }

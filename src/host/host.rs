@@ -14,7 +14,7 @@ use crate::disk_watch::DiskWatch;
 use crate::listen::listen;
 use crate::slots::{Slots, open_or_rebuild};
 use pages::SpillOptions;
-use replica::{Authorizer, BACKUPS_MAX, ClaimedDirectory, Database, DatabaseConfig, DatabaseId};
+use replica::{Authorizer, BACKUPS_MAX, ClaimedDirectory, Database, DatabaseConfig, GroupId};
 use replica::{Error, HostHealth, Resources, blocking};
 use sql::{ReaderThreads, STACK_BYTES};
 use transport::BoxFuture;
@@ -125,7 +125,7 @@ impl Host {
     /// As for [`Self::open`], or the database is open already.
     pub fn open_database(
         &self,
-        id: DatabaseId,
+        id: GroupId,
         config: DatabaseConfig,
     ) -> BoxFuture<'static, Result<Database, Error>> {
         let slots = Arc::clone(&self.slots);
@@ -144,7 +144,7 @@ impl Host {
     /// # Errors
     ///
     /// The database is not open, is the default one, or the host has been closed.
-    pub fn close_database(&self, id: DatabaseId) -> BoxFuture<'static, Result<(), Error>> {
+    pub fn close_database(&self, id: GroupId) -> BoxFuture<'static, Result<(), Error>> {
         let slots = Arc::clone(&self.slots);
         let closing = self.runtime.spawn(async move { slots.close(id).await });
         Box::pin(async { closing.await.unwrap_or_else(|error| Err(stopped(&error))) })
@@ -196,7 +196,7 @@ impl Host {
             let leaves = self.config.database.leaves_on_close && self.drain_self(half()).await;
             self.databases.close(Instant::now() + half()).await;
             // The other databases need the endpoint, which closes with the default one.
-            let default = self.slots.get(DatabaseId::DEFAULT);
+            let default = self.slots.get(GroupId::DEFAULT);
             let mut others = self.slots.seal();
             others.retain(|slot| {
                 default
@@ -279,7 +279,7 @@ async fn open_default(
     slots: Arc<Slots>,
     health: Arc<HostHealth>,
 ) -> Result<(Resources, Database, Databases), Error> {
-    let id = DatabaseId::DEFAULT;
+    let id = GroupId::DEFAULT;
     let claimed = ClaimedDirectory::claim(id, config.node.clone(), config.database.clone()).await?;
     // A slot writes to the audit log, and must not keep itself alive through it.
     let listed = Arc::downgrade(&slots);

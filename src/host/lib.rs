@@ -70,4 +70,4 @@ pub use databases::{Databases, Location};
 pub use error::DatabaseError;
 pub use host::Host;
 pub use operations::{Download, Downloaded, Jobs, Operations};
-pub use record::{DatabaseName, DatabaseRecord, DatabaseState, DatabaseUuid};
+pub use record::{DatabaseId, DatabaseName, DatabaseRecord, DatabaseState};

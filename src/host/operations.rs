@@ -6,14 +6,14 @@ use std::time::SystemTime;
 
 use crate::catalog::Catalog;
 use crate::error::DatabaseError;
-use crate::record::{DatabaseName, DatabaseUuid};
-use replica::{Database, DatabaseId};
+use crate::record::{DatabaseId, DatabaseName};
+use replica::{Database, GroupId};
 use transport::BoxFuture;
 
 /// The archive of the named databases and of their catalog. No method may block.
 pub trait Operations: Debug + Send + Sync {
     /// Starts the jobs of an open replica, whether or not it leads.
-    fn start(&self, uuid: DatabaseUuid, catalog: &Catalog, database: &Database) -> Box<dyn Jobs>;
+    fn start(&self, uuid: DatabaseId, catalog: &Catalog, database: &Database) -> Box<dyn Jobs>;
 
     /// Restores a database into a file. Returns `None` if the archive has nothing of it. Only
     /// [`DatabaseError::Invalid`] is not retried.
@@ -26,34 +26,32 @@ pub trait Operations: Debug + Send + Sync {
     /// `None` if this node has no archive.
     fn timelines(
         &self,
-        source: Option<DatabaseUuid>,
+        source: Option<DatabaseId>,
     ) -> BoxFuture<'_, Result<Option<serde_json::Value>, DatabaseError>>;
 
     /// The databases in the archive that the cluster is restored from.
-    fn list(&self) -> BoxFuture<'_, Result<Vec<DatabaseUuid>, DatabaseError>>;
+    fn list(&self) -> BoxFuture<'_, Result<Vec<DatabaseId>, DatabaseError>>;
 
     /// The name that is stored beside an archived database.
-    fn label(
-        &self,
-        uuid: DatabaseUuid,
-    ) -> BoxFuture<'_, Result<Option<DatabaseName>, DatabaseError>>;
+    fn label(&self, uuid: DatabaseId)
+    -> BoxFuture<'_, Result<Option<DatabaseName>, DatabaseError>>;
 
     /// Lets `group`, which starts from a surviving replica, continue the database's archive.
-    fn record_recovery(&self, uuid: DatabaseUuid, group: DatabaseId) -> BoxFuture<'_, ()>;
+    fn record_recovery(&self, uuid: DatabaseId, group: GroupId) -> BoxFuture<'_, ()>;
 
     /// Deletes everything that is archived of a database.
-    fn remove(&self, uuid: DatabaseUuid) -> BoxFuture<'_, Result<(), DatabaseError>>;
+    fn remove(&self, uuid: DatabaseId) -> BoxFuture<'_, Result<(), DatabaseError>>;
 }
 
 /// The request of [`Operations::download`].
 #[derive(Clone, Debug)]
 pub struct Download {
     /// The database, or with `None` the default one.
-    pub source: Option<DatabaseUuid>,
+    pub source: Option<DatabaseId>,
     /// The point in time, or with `None` the newest state.
     pub at: Option<SystemTime>,
     /// The group that will continue the archive. A fork has none.
-    pub successor: Option<DatabaseId>,
+    pub successor: Option<GroupId>,
     /// The file to create.
     pub path: PathBuf,
 }

@@ -20,7 +20,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use crate::error::DatabaseError;
 use mutants::Bug;
-use replica::DatabaseId;
+use replica::GroupId;
 
 /// The name of a database other than the default one. It is safe in paths, URLs and host names.
 #[derive(Clone, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
@@ -69,9 +69,9 @@ impl fmt::Display for DatabaseName {
 
 /// Identifies a database for its whole life, also across a restore. It is never used again.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
-pub struct DatabaseUuid(Uuid);
+pub struct DatabaseId(Uuid);
 
-impl DatabaseUuid {
+impl DatabaseId {
     /// The catalog itself.
     pub const CATALOG: Self = Self(Uuid::nil());
 
@@ -88,19 +88,19 @@ impl DatabaseUuid {
     }
 }
 
-impl From<u128> for DatabaseUuid {
+impl From<u128> for DatabaseId {
     fn from(number: u128) -> Self {
         Self(Uuid::from_u128(number))
     }
 }
 
-impl From<DatabaseUuid> for u128 {
-    fn from(uuid: DatabaseUuid) -> Self {
+impl From<DatabaseId> for u128 {
+    fn from(uuid: DatabaseId) -> Self {
         uuid.0.as_u128()
     }
 }
 
-impl FromStr for DatabaseUuid {
+impl FromStr for DatabaseId {
     type Err = uuid::Error;
 
     fn from_str(text: &str) -> Result<Self, uuid::Error> {
@@ -108,7 +108,7 @@ impl FromStr for DatabaseUuid {
     }
 }
 
-impl fmt::Display for DatabaseUuid {
+impl fmt::Display for DatabaseId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
@@ -117,13 +117,13 @@ impl fmt::Display for DatabaseUuid {
 /// A Raft group, and the database whose data it holds.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 pub(crate) struct GroupKey {
-    pub(crate) uuid: DatabaseUuid,
-    pub(crate) id: DatabaseId,
+    pub(crate) uuid: DatabaseId,
+    pub(crate) id: GroupId,
 }
 
 impl GroupKey {
-    pub(crate) fn generate(uuid: DatabaseUuid) -> Self {
-        let id = DatabaseId(Uuid::new_v4().as_u128());
+    pub(crate) fn generate(uuid: DatabaseId) -> Self {
+        let id = GroupId(Uuid::new_v4().as_u128());
         Self { uuid, id }
     }
 }
@@ -134,7 +134,7 @@ pub(crate) enum Source {
     Empty,
     /// Another database, or with `None` the default one. Without a time, its current state.
     Fork {
-        parent: Option<DatabaseUuid>,
+        parent: Option<DatabaseId>,
         at: Option<SystemTime>,
     },
     /// The newest archived state of the same database.
@@ -144,7 +144,7 @@ pub(crate) enum Source {
     Undecided,
     /// This node's replica of an earlier group of the same database.
     Survivor {
-        group: DatabaseId,
+        group: GroupId,
         node: String,
     },
 }
@@ -152,7 +152,7 @@ pub(crate) enum Source {
 /// Permits a node to remove its replica of a group. Nothing else does.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) struct Tombstone {
-    pub(crate) group: DatabaseId,
+    pub(crate) group: GroupId,
     pub(crate) node: String,
 }
 
@@ -160,7 +160,7 @@ pub(crate) struct Tombstone {
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct DatabaseRecord {
     /// The permanent ID.
-    pub uuid: DatabaseUuid,
+    pub uuid: DatabaseId,
     /// The name, which a deleted database may share with others.
     pub name: DatabaseName,
     /// The size beyond which the database does not grow.
@@ -176,7 +176,7 @@ pub struct DatabaseRecord {
     /// The names of the nodes that have a replica, in order.
     pub nodes: Vec<String>,
     /// The Raft group, once there is one.
-    pub group: Option<DatabaseId>,
+    pub group: Option<GroupId>,
     /// A replica has the group's initial data once it has applied this index.
     pub(crate) seed_index: u64,
     /// Set while the database waits for a new group.
@@ -233,7 +233,7 @@ impl DatabaseState {
 }
 
 impl DatabaseRecord {
-    pub(crate) fn new(uuid: DatabaseUuid, name: DatabaseName, source: Source) -> Self {
+    pub(crate) fn new(uuid: DatabaseId, name: DatabaseName, source: Source) -> Self {
         Self {
             uuid,
             name,
@@ -293,7 +293,7 @@ impl DatabaseRecord {
     }
 
     /// Whether the node may have a replica of `group`, and gets a tombstone when that ends.
-    pub(crate) fn lists_replica(&self, group: DatabaseId, node: &str) -> bool {
+    pub(crate) fn lists_replica(&self, group: GroupId, node: &str) -> bool {
         let mut attempt = self.attempt.iter();
         attempt.any(|replica| replica.group == group && replica.node == node)
             || (self.group == Some(group) && self.holders().any(|holder| holder == node))

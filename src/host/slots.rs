@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use replica::{ClaimedDirectory, Database, DatabaseConfig, DatabaseId, Error, NodeConfig};
+use replica::{ClaimedDirectory, Database, DatabaseConfig, Error, GroupId, NodeConfig};
 use replica::{Resources, Slot, blocking};
 
 /// An id is listed from before its directory is claimed until that directory is unlocked again, so
@@ -16,7 +16,7 @@ pub(crate) struct Slots(watch::Sender<List>);
 
 #[derive(Default)]
 struct List {
-    entries: HashMap<DatabaseId, Entry>,
+    entries: HashMap<GroupId, Entry>,
     /// Whether the host is closing, so that no slot may be added.
     is_sealed: bool,
 }
@@ -31,7 +31,7 @@ struct Entry {
 }
 
 impl Slots {
-    pub(crate) fn get(&self, id: DatabaseId) -> Option<Arc<Slot>> {
+    pub(crate) fn get(&self, id: GroupId) -> Option<Arc<Slot>> {
         self.0.borrow().entries.get(&id)?.slot.clone()
     }
 
@@ -51,7 +51,7 @@ impl Slots {
     }
 
     /// Lists `id`, unless it is listed already.
-    fn reserve(&self, id: DatabaseId) -> Result<(), Error> {
+    fn reserve(&self, id: GroupId) -> Result<(), Error> {
         let reserved = self.change(|list| {
             let is_new = !list.entries.contains_key(&id);
             is_new.then(|| drop(list.entries.insert(id, Entry::default())))
@@ -62,7 +62,7 @@ impl Slots {
     /// Opens the replica in a claimed directory. After a failure, the slot is closed again.
     pub(crate) async fn fill(
         &self,
-        id: DatabaseId,
+        id: GroupId,
         claimed: ClaimedDirectory,
         resources: &Resources,
     ) -> Result<Database, Error> {
@@ -81,7 +81,7 @@ impl Slots {
         Ok(Database::new(slot))
     }
 
-    fn mark_open(&self, id: DatabaseId) {
+    fn mark_open(&self, id: GroupId) {
         self.change(|list| {
             list.entries
                 .get_mut(&id)
@@ -90,7 +90,7 @@ impl Slots {
     }
 
     /// Returns the slot to the one caller that may close and remove it.
-    fn begin_closing(&self, id: DatabaseId) -> Result<Arc<Slot>, Error> {
+    fn begin_closing(&self, id: GroupId) -> Result<Arc<Slot>, Error> {
         let slot = self.change(|list| {
             let entry = list.entries.get_mut(&id)?;
             std::mem::take(&mut entry.is_closable).then(|| entry.slot.clone())?
@@ -98,7 +98,7 @@ impl Slots {
         slot.ok_or_else(|| rejection(id, "is not open, or is the default one"))
     }
 
-    fn remove(&self, id: DatabaseId) {
+    fn remove(&self, id: GroupId) {
         self.change(|list| list.entries.remove(&id));
     }
 
@@ -111,7 +111,7 @@ impl Slots {
     /// Opens a database other than the default one. The future must not be dropped.
     pub(crate) async fn open(
         &self,
-        id: DatabaseId,
+        id: GroupId,
         node: &NodeConfig,
         config: &DatabaseConfig,
         resources: &Resources,
@@ -129,7 +129,7 @@ impl Slots {
     }
 
     /// Closes such a database, and unlocks its directory. The future must not be dropped.
-    pub(crate) async fn close(&self, id: DatabaseId) -> Result<(), Error> {
+    pub(crate) async fn close(&self, id: GroupId) -> Result<(), Error> {
         let slot = self.begin_closing(id)?;
         slot.close(Instant::now() + CLOSE_TIMEOUT)
             .await
@@ -163,7 +163,7 @@ pub(crate) async fn open_or_rebuild<T, F: Future<Output = Result<T, Error>>>(
     open().await
 }
 
-fn rejection(id: DatabaseId, reason: &str) -> Error {
+fn rejection(id: GroupId, reason: &str) -> Error {
     Error::io(format!("the database {id}"))(std::io::Error::other(format!("it {reason}")))
 }
 

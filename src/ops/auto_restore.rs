@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use archive::{BackupStore, Catalog, ClusterName, Store, Tag, TagKind, Target};
-use host::DatabaseUuid;
+use host::DatabaseId;
 use tokio::runtime::Handle;
 use wal::{CatalogLocation, ClusterId, Settings};
 
@@ -205,7 +205,7 @@ impl Task {
     /// catalog. Any location in another cluster makes the host restore them.
     fn with_catalog(&self, settings: Option<Settings>) -> Result<Option<Settings>, archive::Error> {
         let mut known = settings.unwrap_or_default();
-        let is_database = |id: &String| id.parse::<DatabaseUuid>().is_ok();
+        let is_database = |id: &String| id.parse::<DatabaseId>().is_ok();
         if let RestoreSource::Archive(store) | RestoreSource::OwnArchive(store) = &self.source
             && known.catalog.is_none()
             && store.database_ids()?.iter().any(is_database)

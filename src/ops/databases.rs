@@ -10,7 +10,7 @@ use std::time::Duration;
 use archive::{Store, timestamp};
 use futures_util::future::BoxFuture;
 use host::{
-    Catalog, DatabaseError, DatabaseName, DatabaseUuid, Download, Downloaded, Jobs, Operations,
+    Catalog, DatabaseError, DatabaseId, DatabaseName, Download, Downloaded, Jobs, Operations,
 };
 use tokio::time::{Instant, sleep};
 
@@ -20,7 +20,7 @@ use crate::{ArchiveOptions, MaintenanceOptions};
 use archives::Archives;
 pub use archives::SourceArchive;
 use jobs::ReplicaJobs;
-use replica::{Database, DatabaseId, MemoryLimit};
+use replica::{Database, GroupId, MemoryLimit};
 
 /// The [`Operations`] of `wallaby serve`.
 pub struct DatabaseOperations {
@@ -83,7 +83,7 @@ impl DatabaseOperations {
 }
 
 impl Operations for DatabaseOperations {
-    fn start(&self, uuid: DatabaseUuid, catalog: &Catalog, database: &Database) -> Box<dyn Jobs> {
+    fn start(&self, uuid: DatabaseId, catalog: &Catalog, database: &Database) -> Box<dyn Jobs> {
         let archiver = self.archives.own.as_ref().map(|(store, options)| {
             let catalog = catalog.clone();
             let limits = Arc::clone(&self.limits);
@@ -95,7 +95,7 @@ impl Operations for DatabaseOperations {
             let store = store.database(&uuid.to_string());
             NamedArchiver::new(database, store, options.clone(), named)
         });
-        let maintenance = Some(self.maintenance).filter(|_| uuid != DatabaseUuid::CATALOG);
+        let maintenance = Some(self.maintenance).filter(|_| uuid != DatabaseId::CATALOG);
         let maintenance = maintenance.unwrap_or_default();
         Box::new(ReplicaJobs::start(database, archiver, maintenance))
     }
@@ -127,31 +127,31 @@ impl Operations for DatabaseOperations {
 
     fn timelines(
         &self,
-        source: Option<DatabaseUuid>,
+        source: Option<DatabaseId>,
     ) -> BoxFuture<'_, Result<Option<serde_json::Value>, DatabaseError>> {
         Box::pin(self.run(&self.limits.listings, move |archives| {
             archives.windows(source)
         }))
     }
 
-    fn list(&self) -> BoxFuture<'_, Result<Vec<DatabaseUuid>, DatabaseError>> {
+    fn list(&self) -> BoxFuture<'_, Result<Vec<DatabaseId>, DatabaseError>> {
         Box::pin(self.run(&self.limits.small, Archives::list))
     }
 
     fn label(
         &self,
-        uuid: DatabaseUuid,
+        uuid: DatabaseId,
     ) -> BoxFuture<'_, Result<Option<DatabaseName>, DatabaseError>> {
         Box::pin(self.run(&self.limits.small, move |archives| archives.label(uuid)))
     }
 
-    fn record_recovery(&self, uuid: DatabaseUuid, group: DatabaseId) -> BoxFuture<'_, ()> {
+    fn record_recovery(&self, uuid: DatabaseId, group: GroupId) -> BoxFuture<'_, ()> {
         let archives = Arc::clone(&self.archives);
         let record = move || archives.record_recovery(uuid, group);
         Box::pin(self.limits.small.run(record))
     }
 
-    fn remove(&self, uuid: DatabaseUuid) -> BoxFuture<'_, Result<(), DatabaseError>> {
+    fn remove(&self, uuid: DatabaseId) -> BoxFuture<'_, Result<(), DatabaseError>> {
         Box::pin(self.run(&self.limits.audits, move |archives| archives.remove(uuid)))
     }
 }

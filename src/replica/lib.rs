@@ -110,5 +110,5 @@ pub use sql::{
 };
 pub use transport::{
     CertificateOptions, ClientTls, ClientTlsError, ClusterKey, CommonNameClientVerifier,
-    DatabaseId, FileWatcher, pem,
+    FileWatcher, GroupId, pem,
 };

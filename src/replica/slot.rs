@@ -45,7 +45,7 @@ use claim::ClaimedDirectory;
 use raft::log::Files;
 use sql::ReaderThreads;
 use state::{ReplicaCell, SlotState, UsedReplica};
-use transport::{DatabaseId, Endpoint};
+use transport::{Endpoint, GroupId};
 
 /// The maximum number of concurrent backups of the default database. Each keeps a copy on disk.
 pub const BACKUPS_MAX: usize = 4;
@@ -76,7 +76,7 @@ pub struct Resources {
 /// What a database keeps on a host while its replica is opened, reopened and closed. The host owns
 /// the slot. Clients use it through a [`Database`](crate::Database).
 pub struct Slot {
-    pub(crate) id: DatabaseId,
+    pub(crate) id: GroupId,
     pub(crate) node: NodeConfig,
     pub(crate) options: DatabaseConfig,
     pub(crate) resources: Resources,
@@ -200,7 +200,7 @@ impl Slot {
 
     fn closed_reason(&self) -> &'static str {
         match self.id {
-            DatabaseId::DEFAULT => "this node is shutting down",
+            GroupId::DEFAULT => "this node is shutting down",
             _ => "the database is closed on this node",
         }
     }

@@ -32,7 +32,7 @@ use super::frame::Role;
 use super::hello::{self, Hello};
 use super::limits::{DATA_REQUESTS_MAX, LONG_STREAMS_MAX, NAMED_REQUESTS_MAX, NAMED_STREAMS_MAX};
 use super::stream::{FrameReader, FrameWriter};
-use super::stream_header::{DatabaseId, StreamHeader};
+use super::stream_header::{GroupId, StreamHeader};
 use super::trust::Side;
 use super::version::ProtocolVersion;
 use super::{PeerIdentity, TransportError};
@@ -203,7 +203,7 @@ impl Peer {
     ) -> Result<(FrameWriter, FrameReader, ProtocolVersion), TransportError> {
         let (live, send, recv) = self.open().await?;
         let permits = match self.header.database {
-            DatabaseId::DEFAULT => &live.long_streams,
+            GroupId::DEFAULT => &live.long_streams,
             _ => &live.named_streams,
         };
         let Ok(permit) = permits.clone().try_acquire_owned() else {
@@ -226,7 +226,7 @@ impl Peer {
     async fn admit_request(&self, priority: Priority) -> [Option<OwnedSemaphorePermit>; 2] {
         let own = match (priority, self.header.database) {
             (Priority::Control, _) => return [None, None],
-            (_, DatabaseId::DEFAULT) => None,
+            (_, GroupId::DEFAULT) => None,
             (_, named) => self.link.requests_of(named).acquire_owned().await.ok(),
         };
         let shared = self.link.data_requests.clone().acquire_owned().await;
@@ -333,7 +333,7 @@ impl Link {
     }
 
     /// The permits of one database. They exist only while it has requests.
-    fn requests_of(&self, database: DatabaseId) -> Arc<Semaphore> {
+    fn requests_of(&self, database: GroupId) -> Arc<Semaphore> {
         let mut all = self.named_requests.lock();
         all.retain(|_, permits| Arc::strong_count(permits) > 1);
         let new = || Arc::new(Semaphore::new(NAMED_REQUESTS_MAX));

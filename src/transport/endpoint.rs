@@ -25,7 +25,7 @@ use super::rejection_log::RejectionLog;
 use super::reload::CertificateReloader;
 use super::server::{self, Handler};
 use super::sockets::{Resolver, Sockets, SystemSockets};
-use super::stream_header::{DatabaseId, StreamHeader};
+use super::stream_header::{GroupId, StreamHeader};
 use super::tls::{BoxError, Tls};
 use super::trust::{Side, Trust, chain_of};
 use super::version::{ProtocolVersion, VersionRange};
@@ -87,7 +87,7 @@ pub struct PeerIdentity {
 #[derive(Clone)]
 pub struct Endpoint {
     inner: Arc<EndpointState>,
-    database: DatabaseId,
+    database: GroupId,
     raft_id: u64,
     /// See [`Self::redirect`].
     redirects: Arc<RwLock<HashMap<u64, String>>>,
@@ -138,7 +138,7 @@ impl Endpoint {
         }
         Ok(Self {
             inner,
-            database: DatabaseId::DEFAULT,
+            database: GroupId::DEFAULT,
             raft_id: options.node,
             redirects: Arc::default(),
         })
@@ -146,7 +146,7 @@ impl Endpoint {
 
     /// The handle for this node's replica of another database than the default one.
     #[must_use]
-    pub fn for_replica(&self, database: DatabaseId, raft_id: u64) -> Self {
+    pub fn for_replica(&self, database: GroupId, raft_id: u64) -> Self {
         Self {
             inner: Arc::clone(&self.inner),
             database,
@@ -161,7 +161,7 @@ impl Endpoint {
     }
 
     fn is_default(&self) -> bool {
-        self.database == DatabaseId::DEFAULT
+        self.database == GroupId::DEFAULT
     }
 
     /// Passes the requests for this handle's database to `handler`, until [`Self::close`]. The
@@ -327,7 +327,7 @@ pub(super) struct EndpointState {
     registry: Mutex<Registry>,
     links: Mutex<Links>,
     /// The replicas of the databases other than the default one.
-    pub(super) replicas: RwLock<HashMap<DatabaseId, LocalReplica>>,
+    pub(super) replicas: RwLock<HashMap<GroupId, LocalReplica>>,
     /// The size of the large requests that the handler holds, and its limit.
     request_bytes: AtomicUsize,
     request_bytes_max: AtomicUsize,

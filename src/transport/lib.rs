@@ -76,6 +76,6 @@ pub use pki::CertificateOptions;
 pub use server::{BoxFuture, Handler};
 pub use sockets::{Resolver, Sockets, SystemSockets};
 pub use stream::{FrameReader, FrameWriter};
-pub use stream_header::{DatabaseId, PeerReplica, StreamHeader, StreamRejection};
+pub use stream_header::{GroupId, PeerReplica, StreamHeader, StreamRejection};
 pub use verifiers::CommonNameClientVerifier;
 pub use version::{ProtocolVersion, VersionRange};

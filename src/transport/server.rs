@@ -18,7 +18,7 @@ use super::limits::{
 };
 use super::misdirected::MisdirectedDial;
 use super::stream::{FrameReader, FrameWriter};
-use super::stream_header::{DatabaseId, PeerReplica, StreamHeader, StreamRejection};
+use super::stream_header::{GroupId, PeerReplica, StreamHeader, StreamRejection};
 use super::trust::Side;
 use super::{PeerIdentity, TransportError};
 
@@ -298,14 +298,14 @@ impl Exchange {
         let mut payload = payload.unwrap_or_default();
         let header = StreamHeader::take(&mut payload).map_err(|error| self.failed(&error))?;
         let replica = match header.database {
-            DatabaseId::DEFAULT => Some((self.endpoint.node, Arc::clone(&self.handler))),
+            GroupId::DEFAULT => Some((self.endpoint.node, Arc::clone(&self.handler))),
             database => self.endpoint.replicas.read().get(&database).cloned(),
         };
         let replica = replica.ok_or(StreamRejection::UnknownDatabase);
         match replica.and_then(|(own, handler)| Ok((handler, header.validate(self.peer, own)?))) {
             Ok((handler, peer)) => Ok((handler, peer, payload)),
             // The replica sleeps, or has been replaced.
-            Err(rejection) if header.database != DatabaseId::DEFAULT => Err(rejection.into()),
+            Err(rejection) if header.database != GroupId::DEFAULT => Err(rejection.into()),
             Err(rejection) => {
                 let reason = format!("invalid stream header: {rejection}");
                 self.endpoint

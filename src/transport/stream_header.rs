@@ -5,7 +5,7 @@
 //!
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
-//! | 0 | 16 | database | see [`DatabaseId`] |
+//! | 0 | 16 | database | see [`GroupId`] |
 //! | 16 | 8 | from | the Raft id of the sending replica |
 //! | 24 | 8 | to | the Raft id of the addressed replica; zero: any replica |
 //!
@@ -22,16 +22,16 @@ use super::{PeerIdentity, TransportError};
 
 /// Identifies a database, and its Raft group, within a cluster.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
-pub struct DatabaseId(pub u128);
+pub struct GroupId(pub u128);
 
 /// 32 hexadecimal digits.
-impl fmt::Display for DatabaseId {
+impl fmt::Display for GroupId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.0)
     }
 }
 
-impl DatabaseId {
+impl GroupId {
     /// The database that every node has. The Raft id of its replica is also the id of the node.
     pub const DEFAULT: Self = Self(0);
 }
@@ -40,7 +40,7 @@ impl DatabaseId {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct StreamHeader {
     /// The database of both replicas.
-    pub database: DatabaseId,
+    pub database: GroupId,
     /// The Raft id of the sending replica.
     pub from: u64,
     /// The Raft id of the addressed replica; `None`: whichever the peer has.
@@ -53,7 +53,7 @@ pub struct PeerReplica {
     /// The node at the other end of the connection.
     pub host: PeerIdentity,
     /// The replica's database.
-    pub database: DatabaseId,
+    pub database: GroupId,
     /// The replica's Raft id.
     pub raft_id: u64,
 }
@@ -92,7 +92,7 @@ impl StreamHeader {
             return Err(TransportError::corrupt("the stream header is incomplete"));
         }
         Ok(Self {
-            database: DatabaseId(payload.get_u128_le()),
+            database: GroupId(payload.get_u128_le()),
             from: payload.get_u64_le(),
             to: Some(payload.get_u64_le()).filter(|raft_id| *raft_id != 0),
         })
@@ -106,7 +106,7 @@ impl StreamHeader {
     ) -> Result<PeerReplica, StreamRejection> {
         // Any member of the cluster may hold a replica of the other databases, under any Raft id.
         let is_plausible = match self.database {
-            DatabaseId::DEFAULT => self.from == host.node,
+            GroupId::DEFAULT => self.from == host.node,
             _ => host.cluster.is_some(),
         };
         if !is_plausible {

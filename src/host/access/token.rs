@@ -19,7 +19,7 @@ use ring::digest;
 use serde::{Deserialize, Serialize};
 
 use super::ed25519;
-use crate::DatabaseUuid;
+use crate::DatabaseId;
 use replica::{Permission, SessionLevel};
 
 /// What a token allows on its database.
@@ -47,7 +47,7 @@ impl TokenAccess {
 #[derive(Debug, Eq, PartialEq)]
 pub(super) struct Token {
     pub(super) name: String,
-    pub(super) uuid: DatabaseUuid,
+    pub(super) uuid: DatabaseId,
     pub(super) generation: u64,
     pub(super) access: TokenAccess,
     pub(super) level: SessionLevel,
@@ -175,7 +175,7 @@ mod tests {
     fn token() -> Token {
         Token {
             name: "acme".to_owned(),
-            uuid: DatabaseUuid::CATALOG,
+            uuid: DatabaseId::CATALOG,
             generation: 3,
             access: TokenAccess::ReadOnly,
             level: SessionLevel::Weak,

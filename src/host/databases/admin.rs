@@ -10,7 +10,7 @@ use super::messages::Request;
 use super::{Databases, catalog_group, founding, service, survivors};
 use crate::catalog::CATALOG_NAME;
 use crate::error::{DatabaseError, Result};
-use crate::record::{DatabaseName, DatabaseRecord, DatabaseState, DatabaseUuid, GroupKey, Source};
+use crate::record::{DatabaseId, DatabaseName, DatabaseRecord, DatabaseState, GroupKey, Source};
 use replica::RequestError;
 use transport::BoxFuture;
 
@@ -48,8 +48,7 @@ impl Databases {
         size_limit_bytes: Option<u64>,
     ) -> BoxFuture<'_, Result<Arc<DatabaseRecord>>> {
         Box::pin(async move {
-            let mut record =
-                DatabaseRecord::new(DatabaseUuid::generate(&name), name, Source::Empty);
+            let mut record = DatabaseRecord::new(DatabaseId::generate(&name), name, Source::Empty);
             (record.size_limit_bytes, record.awaits_upload) =
                 (size_limit_bytes, seed == Seed::Upload);
             let mut timeout = CREATE_TIMEOUT;
@@ -147,7 +146,7 @@ impl Databases {
     }
 
     /// Lets clients use a database that was created with [`Seed::Upload`].
-    pub async fn finish_upload(&self, uuid: DatabaseUuid) -> Result<()> {
+    pub async fn finish_upload(&self, uuid: DatabaseId) -> Result<()> {
         let replica = self
             .0
             .catalog
@@ -416,7 +415,7 @@ impl Databases {
     /// Changes a record, and waits briefly until all reachable nodes and the archive have it.
     fn change<'a>(
         &'a self,
-        uuid: DatabaseUuid,
+        uuid: DatabaseId,
         change: &'a (dyn Fn(&mut DatabaseRecord) + Sync),
     ) -> BoxFuture<'a, Result<Arc<DatabaseRecord>>> {
         Box::pin(async move {

@@ -16,8 +16,8 @@ use super::open_replica::DatabaseGuard;
 use super::replicas::IfBroken;
 use super::{founding, moves, survivors, waking};
 use crate::error::{DatabaseError, Result};
-use crate::record::{DatabaseUuid, GroupKey, Source};
-use replica::{DatabaseId, RequestError};
+use crate::record::{DatabaseId, GroupKey, Source};
+use replica::{GroupId, RequestError};
 use wal::{CatalogLocation, ClusterId};
 
 /// Serves `Request::FoundCatalog` on the leader of the default database.
@@ -54,7 +54,7 @@ async fn found_unless_present(context: &Arc<Context>, is_recovery: bool) -> Resu
         return Err(DatabaseError::unavailable(super::placement::TOO_FEW_VOTERS));
     }
     let source = match old {
-        Some(old) => source_of(context, DatabaseId(old.group.0), &list, is_recovery).await?,
+        Some(old) => source_of(context, GroupId(old.group.0), &list, is_recovery).await?,
         None => Source::Empty,
     };
     let founder = match &source {
@@ -63,7 +63,7 @@ async fn found_unless_present(context: &Arc<Context>, is_recovery: bool) -> Resu
     };
     nodes.retain(|name| name != founder);
     nodes.insert(0, founder.clone());
-    let key = GroupKey::generate(DatabaseUuid::CATALOG);
+    let key = GroupKey::generate(DatabaseId::CATALOG);
     tracing::info!(?source, "founding the catalog of databases");
     let plan = Founding {
         key,
@@ -92,7 +92,7 @@ async fn found_unless_present(context: &Arc<Context>, is_recovery: bool) -> Resu
 
 /// Serves [`Request::Discard`].
 pub(crate) async fn discard(context: &Context, key: GroupKey) -> Result<()> {
-    if key.uuid == DatabaseUuid::CATALOG && !context.is_published(key) {
+    if key.uuid == DatabaseId::CATALOG && !context.is_published(key) {
         context.replicas.remove(key, true).await
     } else {
         Ok(())
@@ -101,12 +101,12 @@ pub(crate) async fn discard(context: &Context, key: GroupKey) -> Result<()> {
 
 async fn source_of(
     context: &Arc<Context>,
-    group: DatabaseId,
+    group: GroupId,
     nodes: &NodeList,
     is_recovery: bool,
 ) -> Result<Source> {
     let key = GroupKey {
-        uuid: DatabaseUuid::CATALOG,
+        uuid: DatabaseId::CATALOG,
         id: group,
     };
     let is_complete = nodes

@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout};
 use super::tables::{Tables, unavailable};
 use crate::catalog::Catalog;
 use crate::error::{DatabaseError, Result};
-use crate::record::{DatabaseRecord, DatabaseUuid};
+use crate::record::{DatabaseId, DatabaseRecord};
 use replica::Database;
 
 /// The only writer of the [`Catalog`] in memory.
@@ -145,7 +145,7 @@ impl CatalogStore {
     /// Applies `change` to the current record atomically. It is called again after a conflict.
     pub(crate) async fn update(
         &self,
-        uuid: DatabaseUuid,
+        uuid: DatabaseId,
         change: &(dyn Fn(&mut DatabaseRecord) + Sync),
     ) -> Result<Arc<DatabaseRecord>> {
         let current = || {
@@ -165,7 +165,7 @@ impl CatalogStore {
         }
     }
 
-    pub(crate) async fn remove(&self, uuid: DatabaseUuid) -> Result<()> {
+    pub(crate) async fn remove(&self, uuid: DatabaseId) -> Result<()> {
         Tables(&self.replica().await?).remove(uuid).await?;
         self.refresh().await
     }

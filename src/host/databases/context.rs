@@ -17,8 +17,8 @@ use crate::catalog::Catalog;
 use crate::config::DatabasesConfig;
 use crate::error::{DatabaseError, Result};
 use crate::operations::Operations;
-use crate::record::{DatabaseUuid, GroupKey};
-use replica::{Database, DatabaseId, Tasks};
+use crate::record::{DatabaseId, GroupKey};
+use replica::{Database, GroupId, Tasks};
 
 /// The parts of a host that manage named databases. None of them refers back to this.
 pub(crate) struct Context {
@@ -45,17 +45,17 @@ impl Context {
     /// The group of the catalog, unless there is none or it is that of an earlier cluster.
     pub(crate) fn catalog_key(&self) -> Option<GroupKey> {
         let location = self.default.group().catalog()?;
-        let cluster = self.nodes.endpoint(DatabaseId::DEFAULT).cluster();
+        let cluster = self.nodes.endpoint(GroupId::DEFAULT).cluster();
         (Some(location.cluster) == cluster).then_some(GroupKey {
-            uuid: DatabaseUuid::CATALOG,
-            id: DatabaseId(location.group.0),
+            uuid: DatabaseId::CATALOG,
+            id: GroupId(location.group.0),
         })
     }
 
     /// Whether the group holds the current data of its database, which may be deleted.
     pub(crate) fn is_published(&self, key: GroupKey) -> bool {
         match key.uuid {
-            DatabaseUuid::CATALOG => self.catalog_key() == Some(key),
+            DatabaseId::CATALOG => self.catalog_key() == Some(key),
             uuid => self
                 .catalog
                 .by_uuid(uuid)
@@ -91,7 +91,7 @@ impl Context {
     pub(crate) fn report(&self) -> Report {
         let mut open = self.replicas.all();
         let status = self.default.monitor().status();
-        open.retain(|replica| replica.key.uuid != DatabaseUuid::CATALOG);
+        open.retain(|replica| replica.key.uuid != DatabaseId::CATALOG);
         let mut inventory = self.replicas.inventory.lock();
         let mut draining = self.draining.lock();
         draining.retain(|_, until| *until > Instant::now());

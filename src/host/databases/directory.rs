@@ -16,7 +16,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use crate::record::GroupKey;
 use pages::{DiskTarget, disk_call};
-use replica::DatabaseId;
+use replica::GroupId;
 
 /// The directory of the named databases, which exists only once there is one.
 #[derive(Clone)]
@@ -27,19 +27,19 @@ impl Directory {
         Self(data_dir.join("databases"))
     }
 
-    pub(crate) fn replica(&self, id: DatabaseId) -> PathBuf {
+    pub(crate) fn replica(&self, id: GroupId) -> PathBuf {
         self.0.join(id.to_string())
     }
 
     /// Without its log, a replica has forgotten its vote and must not use its Raft id again.
-    pub(crate) fn has_replica(&self, id: DatabaseId) -> io::Result<bool> {
+    pub(crate) fn has_replica(&self, id: GroupId) -> io::Result<bool> {
         let has_log = names(&self.replica(id).join("log"))?
             .iter()
             .any(|name| name.contains(".log"));
         Ok(has_log && fs::exists(self.replica(id).join(replica::files::IDENTITY))?)
     }
 
-    pub(crate) fn replicas(&self) -> io::Result<BTreeSet<DatabaseId>> {
+    pub(crate) fn replicas(&self) -> io::Result<BTreeSet<GroupId>> {
         Ok(names(&self.0)?
             .iter()
             .filter_map(|name| parse_id(name))
@@ -47,7 +47,7 @@ impl Directory {
     }
 
     /// Creates an empty directory for a replica durably, in place of whatever is there.
-    pub(crate) fn create_replica(&self, id: DatabaseId) -> io::Result<()> {
+    pub(crate) fn create_replica(&self, id: GroupId) -> io::Result<()> {
         if !fs::exists(self.0.join(UNSETTLED))? {
             fs::create_dir_all(&self.0)?;
             self.0.parent().map_or(Ok(()), sync)?;
@@ -59,7 +59,7 @@ impl Directory {
     }
 
     /// Moves a replica to the trash in one step, and returns its new path.
-    pub(crate) fn trash(&self, id: DatabaseId) -> io::Result<Option<PathBuf>> {
+    pub(crate) fn trash(&self, id: GroupId) -> io::Result<Option<PathBuf>> {
         if !fs::exists(self.replica(id))? {
             return Ok(None);
         }
@@ -161,8 +161,8 @@ fn names(dir: &Path) -> io::Result<Vec<String>> {
     }
 }
 
-fn parse_id(name: &str) -> Option<DatabaseId> {
-    u128::from_str_radix(name, 16).ok().map(DatabaseId)
+fn parse_id(name: &str) -> Option<GroupId> {
+    u128::from_str_radix(name, 16).ok().map(GroupId)
 }
 
 fn sync(path: &Path) -> io::Result<()> {

@@ -21,7 +21,7 @@ use super::tables::Tables;
 use super::{moves, waking};
 use crate::error::{DatabaseError, Result};
 use crate::operations::Download;
-use crate::record::{DatabaseRecord, DatabaseUuid, GroupKey, Source};
+use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
 use replica::{BackupFormat, BackupRequest, Database, blocking};
 use wal::{ClusterId, RestoredFrom, Settings};
 
@@ -52,7 +52,7 @@ pub(crate) async fn delegate(context: &Arc<Context>, plan: Founding) -> Result<u
 /// Serves [`Request::Found`].
 pub(crate) async fn found(context: &Arc<Context>, plan: Founding) -> Result<u64> {
     let key = plan.key;
-    let is_catalog = plan.key.uuid == DatabaseUuid::CATALOG;
+    let is_catalog = plan.key.uuid == DatabaseId::CATALOG;
     let dir = context
         .replicas
         .directory
@@ -266,7 +266,7 @@ async fn initialize_catalog(context: &Context, tables: Tables<'_>, source: &Sour
     let known = tables.uuids().await?;
     let operations = context.operations()?;
     let mut unknown = operations.list().await?;
-    unknown.retain(|uuid| *uuid != DatabaseUuid::CATALOG && !known.contains(uuid));
+    unknown.retain(|uuid| *uuid != DatabaseId::CATALOG && !known.contains(uuid));
     for uuid in unknown {
         let Some(name) = operations.label(uuid).await? else {
             continue;

@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use super::statistics::{StatisticsAction, StatisticsScope};
 use crate::error::{DatabaseError, Result};
-use crate::record::{DatabaseUuid, GroupKey, Source};
-use replica::{DatabaseId, Problem};
+use crate::record::{DatabaseId, GroupKey, Source};
+use replica::{GroupId, Problem};
 
-pub(crate) const HOSTS: DatabaseId = DatabaseId(u128::MAX);
+pub(crate) const HOSTS: GroupId = GroupId(u128::MAX);
 
 /// A request with one response, which is `()` unless stated.
 #[derive(Deserialize, Serialize)]
@@ -37,7 +37,7 @@ pub(crate) enum Request {
     /// Removes the replica of a catalog whose founding has failed. No record has its tombstone.
     Discard(GroupKey),
     /// Completes the move in the database's record. A follower returns the name of its leader.
-    Move(DatabaseUuid),
+    Move(DatabaseId),
     /// Has a follower that a move will remove send its queued writes, and accept no more.
     Flush(GroupKey),
     /// Returns a [`Survivor`] if the node has an intact replica.
@@ -91,7 +91,7 @@ pub(crate) struct Report {
     pub(crate) open: usize,
     pub(crate) leaders: usize,
     /// The groups whose replica on this node is missing or corrupt.
-    pub(crate) broken: BTreeSet<DatabaseId>,
+    pub(crate) broken: BTreeSet<GroupId>,
     /// The nodes that a client of this node is removing.
     pub(crate) draining: Vec<String>,
     pub(crate) problems: Vec<DatabaseProblem>,

@@ -13,14 +13,14 @@ use super::messages::{Purpose, Request};
 use super::replicas::IfBroken;
 use super::waking;
 use crate::error::{DatabaseError, Result};
-use crate::record::{DatabaseRecord, DatabaseUuid, GroupKey};
+use crate::record::{DatabaseId, DatabaseRecord, GroupKey};
 use replica::{MemberStatus, RequestError};
 
 /// Serves [`Request::Prepare`].
 pub(crate) async fn prepare(context: &Arc<Context>, key: GroupKey) -> Result<u64> {
     let is_planned = || {
         let record = context.catalog.by_uuid(key.uuid);
-        key.uuid == DatabaseUuid::CATALOG
+        key.uuid == DatabaseId::CATALOG
             || record.is_some_and(|record| record.lists_replica(key.id, &context.nodes.own))
     };
     if !is_planned() {
@@ -100,7 +100,7 @@ async fn flush_leaving(context: &Context, key: GroupKey, record: &DatabaseRecord
 }
 
 /// Serves [`Request::Move`].
-pub(crate) async fn complete(context: &Arc<Context>, uuid: DatabaseUuid) -> Result<Option<String>> {
+pub(crate) async fn complete(context: &Arc<Context>, uuid: DatabaseId) -> Result<Option<String>> {
     let current = || async {
         context.store.refresh().await?;
         context

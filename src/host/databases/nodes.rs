@@ -10,8 +10,8 @@ use serde::de::DeserializeOwned;
 
 use super::messages::{HOSTS, Report, Request, decode, encode};
 use crate::error::{DatabaseError, Result};
-use crate::record::DatabaseUuid;
-use replica::{Database, DatabaseId, MemberRole, MemberStatus};
+use crate::record::DatabaseId;
+use replica::{Database, GroupId, MemberRole, MemberStatus};
 use transport::{Endpoint, Peer, Priority};
 
 /// A member of the cluster.
@@ -74,21 +74,21 @@ impl NodeList {
     }
 
     /// Whether the replica on this node is gone for good.
-    pub(crate) fn has_lost(&self, name: &str, group: DatabaseId) -> bool {
+    pub(crate) fn has_lost(&self, name: &str, group: GroupId) -> bool {
         self.0
             .get(name)
             .is_none_or(|node| node.report.broken.contains(&group))
     }
 
     /// Whether a majority of the replicas on `names` can vote.
-    pub(crate) fn has_quorum(&self, names: &[String], group: DatabaseId) -> bool {
+    pub(crate) fn has_quorum(&self, names: &[String], group: GroupId) -> bool {
         let can_vote = |name: &&String| self.is_reachable(name) && !self.has_lost(name, group);
         names.iter().filter(can_vote).count() * 2 > names.len()
     }
 
     /// Sorts the holders of a database by their turn to lead it. That spreads the leaders, and
     /// lets a node without a replica guess the leader.
-    pub(crate) fn sort_by_preference(&self, uuid: DatabaseUuid, names: &mut [String]) {
+    pub(crate) fn sort_by_preference(&self, uuid: DatabaseId, names: &mut [String]) {
         names.sort_by_key(|name| {
             (
                 !self.is_reachable(name),
@@ -181,7 +181,7 @@ impl Nodes {
     }
 
     /// Corrects the last reports of reachable nodes, so that a repair is not repeated.
-    pub(crate) fn mark_repaired(&self, group: DatabaseId) {
+    pub(crate) fn mark_repaired(&self, group: GroupId) {
         for node in Arc::make_mut(&mut self.list.lock()).0.values_mut() {
             if node.is_reachable && node.report.broken.contains(&group) {
                 Arc::make_mut(&mut node.report).broken.remove(&group);
@@ -189,11 +189,11 @@ impl Nodes {
         }
     }
 
-    pub(crate) fn endpoint(&self, service: DatabaseId) -> Endpoint {
+    pub(crate) fn endpoint(&self, service: GroupId) -> Endpoint {
         self.endpoint.for_replica(service, self.own_id)
     }
 
-    pub(crate) fn peer(&self, name: &str, service: DatabaseId) -> Result<Peer> {
+    pub(crate) fn peer(&self, name: &str, service: GroupId) -> Result<Peer> {
         let list = Some(self.list()).filter(|list| list.0.contains_key(name));
         let list = list.unwrap_or_else(|| self.update());
         let unknown = || DatabaseError::Unavailable(format!("node {name} is not a member"));

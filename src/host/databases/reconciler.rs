@@ -19,7 +19,7 @@ use super::moves;
 use super::nodes::NodeList;
 use super::placement::Placement;
 use crate::error::{DatabaseError, Result};
-use crate::record::{DatabaseRecord, DatabaseState, DatabaseUuid, GroupKey, Source, Tombstone};
+use crate::record::{DatabaseId, DatabaseRecord, DatabaseState, GroupKey, Source, Tombstone};
 
 /// The next thing to do for a database.
 enum Step {
@@ -36,10 +36,10 @@ enum Step {
 #[derive(Default)]
 struct Schedule {
     /// For each running step, whether a client waits for it.
-    running: BTreeMap<DatabaseUuid, bool>,
-    backoffs: BTreeMap<DatabaseUuid, Backoff>,
+    running: BTreeMap<DatabaseId, bool>,
+    backoffs: BTreeMap<DatabaseId, Backoff>,
     /// The last database that got a background step. The next search starts there.
-    cursor: Option<DatabaseUuid>,
+    cursor: Option<DatabaseId>,
     /// When the search for background steps last found none, and in which state of the cluster.
     idle: Option<(Instant, Arc<NodeList>)>,
 }
@@ -341,7 +341,7 @@ async fn move_to(
     Err(failure.unwrap_or_else(|| DatabaseError::unavailable("the database has no leader")))
 }
 
-async fn forget(context: &Context, uuid: DatabaseUuid) -> Result<()> {
+async fn forget(context: &Context, uuid: DatabaseId) -> Result<()> {
     if let Ok(operations) = context.operations() {
         // A restored catalog must not list a database whose archive is gone.
         let catalog = context

@@ -18,12 +18,12 @@ use super::statistics::NodeStatistics;
 use crate::catalog::Catalog;
 use crate::config::HostConfig;
 use crate::error::{DatabaseError, Result};
-use crate::record::{DatabaseUuid, GroupKey};
+use crate::record::{DatabaseId, GroupKey};
 use crate::slots::Slots;
 use crate::{access, sizing};
 use mutants::Bug;
 use replica::{Authorizer, BackupSettings, Check, ClaimedDirectory, Database, DatabaseConfig};
-use replica::{DatabaseId, Error, NodeConfig, Problem, Resources, Tasks, blocking};
+use replica::{Error, GroupId, NodeConfig, Problem, Resources, Tasks, blocking};
 
 /// The right to open or close the replica of a group, and to hand out its first guard.
 pub(crate) struct GroupLock {
@@ -146,7 +146,7 @@ impl Replicas {
             ));
         }
         let permit = match key.uuid {
-            DatabaseUuid::CATALOG => None,
+            DatabaseId::CATALOG => None,
             _ => Some(self.take_place().await?),
         };
         let this = Arc::clone(self);
@@ -248,7 +248,7 @@ impl Replicas {
         }
         let authorizer = match key.uuid {
             // Only hosts can address the catalog.
-            DatabaseUuid::CATALOG => Arc::new(Authorizer::new(None, self.config.memory, || 0)),
+            DatabaseId::CATALOG => Arc::new(Authorizer::new(None, self.config.memory, || 0)),
             uuid => access::authorizer(&self.resources.authorizer, &self.catalog, uuid),
         };
         let resources = Resources {
@@ -262,7 +262,7 @@ impl Replicas {
     }
 
     /// The flags of the default database, without those that concern the cluster.
-    pub(crate) fn config_of(&self, id: DatabaseId) -> DatabaseConfig {
+    pub(crate) fn config_of(&self, id: GroupId) -> DatabaseConfig {
         let default = &self.config.database;
         let mut config = DatabaseConfig {
             data_dir: self.directory.replica(id),

@@ -11,7 +11,7 @@ use super::context::Context;
 use super::messages::Purpose;
 use super::waking;
 use crate::error::{DatabaseError, Result};
-use crate::record::{DatabaseRecord, DatabaseUuid, GroupKey};
+use crate::record::{DatabaseId, DatabaseRecord, GroupKey};
 use replica::{BackupSetting, blocking};
 
 /// Compares the directories with the catalog now and then. Runs until the host closes.
@@ -92,7 +92,7 @@ pub(crate) async fn remove_tombstoned(context: Arc<Context>) {
     }
 }
 
-async fn remove(context: &Context, uuid: DatabaseUuid) -> Result<()> {
+async fn remove(context: &Context, uuid: DatabaseId) -> Result<()> {
     // In an old copy of the catalog, the tombstone may be that of an earlier replica.
     context.store.refresh().await?;
     let record = context

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::Catalog;
-use crate::record::DatabaseUuid;
+use crate::record::DatabaseId;
 use replica::{MemoryLimit, blocking};
 use sql::{StatementTotals, Statistics, StatisticsBudget};
 
@@ -19,7 +19,7 @@ pub enum StatisticsScope {
     /// The default database and all named ones.
     All,
     /// A named database, or the default one.
-    One(Option<DatabaseUuid>),
+    One(Option<DatabaseId>),
 }
 
 /// What to do with the statistics.
@@ -70,12 +70,12 @@ impl StatisticsOrder {
 }
 
 /// A node's statements, each with its database and its ID.
-pub(crate) type Listing = Vec<((Option<DatabaseUuid>, u64), StatementTotals)>;
+pub(crate) type Listing = Vec<((Option<DatabaseId>, u64), StatementTotals)>;
 
 pub(crate) struct NodeStatistics {
     /// It is outside the budget, so tenants cannot shrink it.
     default: Arc<Statistics>,
-    named: Mutex<BTreeMap<DatabaseUuid, Arc<Statistics>>>,
+    named: Mutex<BTreeMap<DatabaseId, Arc<Statistics>>>,
     budget: Arc<StatisticsBudget>,
 }
 
@@ -89,8 +89,8 @@ impl NodeStatistics {
     }
 
     /// The statistics for a replica that opens. Those of the catalog are never listed.
-    pub(crate) fn of(&self, uuid: DatabaseUuid) -> Arc<Statistics> {
-        if uuid == DatabaseUuid::CATALOG {
+    pub(crate) fn of(&self, uuid: DatabaseId) -> Arc<Statistics> {
+        if uuid == DatabaseId::CATALOG {
             return Arc::default();
         }
         let create = || Arc::new(Statistics::new(Arc::clone(&self.budget)));

@@ -14,7 +14,7 @@ use super::open_replica::OpenReplica;
 use super::replicas::FAILURE_REMEDY;
 use super::sleep::{self, Reason};
 use super::waking::{LEADER_TIMEOUT, wake_peers};
-use crate::record::DatabaseUuid;
+use crate::record::DatabaseId;
 use replica::{Check, Problem};
 
 /// Runs until the host closes.
@@ -165,9 +165,9 @@ fn record_health(context: &Context, replica: &OpenReplica) {
 
 /// Gives one database to a node that leads clearly fewer, as one does after its restart.
 fn spread_leaders(context: &Context, open: &[Arc<OpenReplica>], nodes: &NodeList) {
-    let led = open.iter().filter(|replica| {
-        replica.key.uuid != DatabaseUuid::CATALOG && replica.database.is_leader()
-    });
+    let led = open
+        .iter()
+        .filter(|replica| replica.key.uuid != DatabaseId::CATALOG && replica.database.is_leader());
     let count = led.clone().count();
     let leads_fewer = |name: &str| {
         let report = nodes.0.get(name).map(|node| &node.report);

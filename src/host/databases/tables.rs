@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::error::{DatabaseError, Result};
-use crate::record::{DatabaseRecord, DatabaseUuid};
+use crate::record::{DatabaseId, DatabaseRecord};
 use replica::{Database, Level, Parameter, Program, RequestError, RequestKind, SqlRequest};
 use replica::{Statement, StatementResult, Value};
 
@@ -106,7 +106,7 @@ impl Tables<'_> {
         Ok(!stored.is_empty())
     }
 
-    pub(crate) async fn remove(self, uuid: DatabaseUuid) -> Result<()> {
+    pub(crate) async fn remove(self, uuid: DatabaseId) -> Result<()> {
         let delete = statement("DELETE FROM databases WHERE uuid = ?", [text(&uuid)]);
         self.run(RequestKind::Execute, [delete]).await.map(drop)
     }
@@ -139,7 +139,7 @@ impl Tables<'_> {
     }
 
     /// Reads the IDs of all databases from this node's copy.
-    pub(crate) async fn uuids(self) -> Result<BTreeSet<DatabaseUuid>> {
+    pub(crate) async fn uuids(self) -> Result<BTreeSet<DatabaseId>> {
         let all = statement("SELECT uuid FROM databases", []);
         let [rows] = self.run(RequestKind::Query, [all]).await?;
         let uuids = rows.iter().flatten().map(|value| match value {

@@ -26,7 +26,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use host::{DatabaseError, DatabaseGuard, DatabaseUuid, Host, Location};
+use host::{DatabaseError, DatabaseGuard, DatabaseId, Host, Location};
 use replica::{
     Client, Database, IdempotencyKey, Permission, Program, RequestError, RequestInfo, RequestKind,
     WriteSummary,
@@ -83,7 +83,7 @@ pub(crate) type QueueOutcome = Result<Option<String>, RequestError>;
 pub(crate) struct Queue {
     host: Host,
     /// `None` for the default database.
-    uuid: Option<DatabaseUuid>,
+    uuid: Option<DatabaseId>,
     options: QueueOptions,
     producer: Mutex<Producer>,
     requests: Arc<Semaphore>,
@@ -136,7 +136,7 @@ impl Queued {
 impl Queue {
     pub(crate) fn new(
         host: &Host,
-        uuid: Option<DatabaseUuid>,
+        uuid: Option<DatabaseId>,
         options: QueueOptions,
         shared_bytes: Arc<Semaphore>,
     ) -> Self {

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use host::{DatabaseUuid, Host};
+use host::{DatabaseId, Host};
 
 use crate::handlers::queue::{Queue, QueueOptions};
 
@@ -17,7 +17,7 @@ pub(crate) struct Queues {
     options: QueueOptions,
     bytes: Arc<Semaphore>,
     /// `None` is the default database. An idle queue has only counters, which the next flush needs.
-    queues: Mutex<BTreeMap<Option<DatabaseUuid>, Arc<Queue>>>,
+    queues: Mutex<BTreeMap<Option<DatabaseId>, Arc<Queue>>>,
 }
 
 impl Queues {
@@ -32,7 +32,7 @@ impl Queues {
     }
 
     /// Returns the queue of a database.
-    pub(crate) fn of(&self, database: Option<DatabaseUuid>) -> Arc<Queue> {
+    pub(crate) fn of(&self, database: Option<DatabaseId>) -> Arc<Queue> {
         let mut queues = self.queues.lock();
         if let Some(queue) = queues.get(&database) {
             return Arc::clone(queue);

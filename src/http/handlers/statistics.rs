@@ -6,7 +6,7 @@ use std::time::Duration;
 use http::{Method, Response, StatusCode};
 use serde_json::{Value, json};
 
-use host::{DatabaseUuid, StatisticsAction, StatisticsScope};
+use host::{DatabaseId, StatisticsAction, StatisticsScope};
 use replica::{Client, Permission, StatementTotals};
 
 use crate::encoding::{json, platform};
@@ -18,7 +18,7 @@ use crate::server::state::Server;
 pub(crate) async fn handle(
     server: &Server,
     parameters: &Parameters,
-    (method, database): (&Method, Option<DatabaseUuid>),
+    (method, database): (&Method, Option<DatabaseId>),
     client: &Client,
 ) -> Response<Body> {
     let invalid = |message: &str| error(StatusCode::BAD_REQUEST, message);

@@ -54,7 +54,7 @@ impl BatonKey {
     }
 
     /// Derives the key for a named database, whose secret may be a copy of another's.
-    pub(super) fn for_database(&self, uuid: host::DatabaseUuid) -> Self {
+    pub(super) fn for_database(&self, uuid: host::DatabaseId) -> Self {
         let derived = hmac::sign(&self.0, uuid.to_string().as_bytes());
         Self(hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref()))
     }

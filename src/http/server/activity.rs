@@ -339,7 +339,7 @@ impl RequestContext {
     }
 
     /// Charges the connection to a named database, until its next request.
-    pub(crate) fn charge_connection_to_database(&self, uuid: host::DatabaseUuid) {
+    pub(crate) fn charge_connection_to_database(&self, uuid: host::DatabaseId) {
         self.activity.slot.lock().transfer(ClientId::Database(uuid));
     }
 

@@ -39,7 +39,7 @@ pub(crate) enum ClientId {
     /// An authenticated user.
     User(String),
     /// All requests for a named database. One user may act for many tenants.
-    Database(host::DatabaseUuid),
+    Database(host::DatabaseId),
 }
 
 impl ClientId {

@@ -15,7 +15,7 @@ use hyper_util::rt::TokioIo;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use host::{DatabaseError, DatabaseGuard, DatabaseUuid, Location};
+use host::{DatabaseError, DatabaseGuard, DatabaseId, Location};
 use replica::RequestError;
 
 use crate::handlers::idempotency_key;
@@ -45,7 +45,7 @@ enum Destination {
 /// and otherwise its response.
 pub(crate) async fn unless_here(
     server: &Server,
-    database: DatabaseUuid,
+    database: DatabaseId,
     (route, parameters): (&Route, &Parameters),
     mut request: Request<Body>,
 ) -> Result<(DatabaseGuard, Request<Body>), Response<Body>> {

@@ -20,7 +20,7 @@ use http::header::{
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use http_body::Body as _;
 
-use host::{DatabaseError, DatabaseName, DatabaseRecord, DatabaseState, DatabaseUuid, Identity};
+use host::{DatabaseError, DatabaseId, DatabaseName, DatabaseRecord, DatabaseState, Identity};
 use replica::{Client, LoginError, RequestError, UserDatabases};
 
 use crate::auth::bearer;
@@ -407,7 +407,7 @@ struct Routed {
     parameters: Parameters,
     client: Client,
     /// The named database that it acts on.
-    database: Option<DatabaseUuid>,
+    database: Option<DatabaseId>,
 }
 
 impl Routed {

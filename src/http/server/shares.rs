@@ -6,18 +6,18 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use host::DatabaseUuid;
+use host::DatabaseId;
 
 /// The slots of all databases.
 pub(crate) struct Shares(Arc<Mutex<Usage>>);
 
 struct Usage {
     free: usize,
-    held: BTreeMap<DatabaseUuid, usize>,
+    held: BTreeMap<DatabaseId, usize>,
 }
 
 /// One slot, released on drop.
-pub(crate) struct Share(Arc<Mutex<Usage>>, DatabaseUuid);
+pub(crate) struct Share(Arc<Mutex<Usage>>, DatabaseId);
 
 impl Shares {
     pub(crate) fn new(free: usize) -> Self {
@@ -26,7 +26,7 @@ impl Shares {
     }
 
     /// Takes a slot, unless the database has used up its share.
-    pub(crate) fn take(&self, database: DatabaseUuid) -> Option<Share> {
+    pub(crate) fn take(&self, database: DatabaseId) -> Option<Share> {
         let mut usage = self.0.lock();
         let held = usage.held.get(&database).copied().unwrap_or(0);
         (held < usage.free).then(|| {

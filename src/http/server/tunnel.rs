@@ -24,14 +24,14 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::sync::{Mutex, Semaphore, mpsc};
 
-use host::{DatabaseUuid, Databases};
-use transport::{BoxFuture, DatabaseId, Endpoint, FrameReader, FrameWriter, Handler};
+use host::{DatabaseId, Databases};
+use transport::{BoxFuture, Endpoint, FrameReader, FrameWriter, GroupId, Handler};
 use transport::{PeerReplica, Priority, TransportError};
 
 /// The most tunnels that a node opens, which leaves enough of the transport's streams for Raft.
 pub(crate) const TUNNELS_MAX: usize = 1000;
 
-const SERVICE: DatabaseId = DatabaseId(u128::MAX - 1);
+const SERVICE: GroupId = GroupId(u128::MAX - 1);
 const DATA: u8 = 0;
 const CREDIT: u8 = 1;
 const FRAME_BYTES: usize = 16 << 10;
@@ -40,7 +40,7 @@ const WINDOW_FRAMES: usize = 8;
 /// What a tunnel is for.
 #[derive(Clone, Copy, Deserialize, Serialize)]
 pub(crate) struct Opening {
-    pub(crate) database: DatabaseUuid,
+    pub(crate) database: DatabaseId,
     pub(crate) client: IpAddr,
 }
 

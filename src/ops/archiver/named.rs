@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use archive::Store;
-use host::{Catalog, DatabaseUuid};
+use host::{Catalog, DatabaseId};
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{sleep, timeout};
 
@@ -23,14 +23,14 @@ use replica::{Check, Database, RequestError, blocking};
 
 /// What the archiver knows of a named database in addition.
 pub(crate) struct Named {
-    pub(crate) uuid: DatabaseUuid,
+    pub(crate) uuid: DatabaseId,
     pub(crate) catalog: Catalog,
     pub(crate) limits: Arc<Limits>,
 }
 
 impl Named {
     pub(super) fn create_label(&self, store: &Store) -> Result<(), ArchiveError> {
-        if self.uuid == DatabaseUuid::CATALOG {
+        if self.uuid == DatabaseId::CATALOG {
             return Ok(store.create_label("_catalog")?);
         }
         let unknown = || RequestError::NotReady("this node's catalog is behind".to_owned());

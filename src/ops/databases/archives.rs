@@ -7,12 +7,12 @@ use archive::{
     ArchiveKey, Catalog, ClusterName, Depth, Error, Store, Tag, TagKind, Target, TimelineId,
     Window, timestamp, windows_json,
 };
-use host::{DatabaseName, DatabaseUuid, Download, Downloaded};
+use host::{DatabaseId, DatabaseName, Download, Downloaded};
 use serde_json::{Value, json};
 use wal::{ClusterId, CommitTime};
 
 use crate::ArchiveOptions;
-use replica::{AppliedState, DatabaseId};
+use replica::{AppliedState, GroupId};
 
 /// The archive of `-auto-restore`. It is opened for each use: a deleted database may need it weeks
 /// after the restore, and yet a node must start when it is gone.
@@ -47,7 +47,7 @@ impl Archives {
 
     /// Describes the timelines in the cluster's own archive. An ancestor of the default timeline
     /// ends at its branch point, as it does for a restore.
-    pub(super) fn windows(&self, uuid: Option<DatabaseUuid>) -> Result<Option<Value>, Error> {
+    pub(super) fn windows(&self, uuid: Option<DatabaseId>) -> Result<Option<Value>, Error> {
         let Some(catalog) = timelines(self.own()?, uuid)? else {
             return Ok(self.own.as_ref().map(|_| json!([])));
         };
@@ -70,7 +70,7 @@ impl Archives {
         Ok(Some(windows_json(&catalog, &windows)))
     }
 
-    pub(super) fn record_recovery(&self, uuid: DatabaseUuid, group: DatabaseId) {
+    pub(super) fn record_recovery(&self, uuid: DatabaseId, group: GroupId) {
         record_successor(
             self.own().and_then(|store| timelines(store, Some(uuid))),
             group,
@@ -103,23 +103,19 @@ impl Archives {
 
     /// The databases of the archive from which the catalog is restored. A copy that recovers its
     /// catalog later must not acquire what the original has created meanwhile.
-    pub(super) fn list(&self) -> Result<Vec<DatabaseUuid>, Error> {
+    pub(super) fn list(&self) -> Result<Vec<DatabaseId>, Error> {
         let mut ids = self.own_ids()?;
-        if ids
-            .iter()
-            .all(|id| *id == DatabaseUuid::CATALOG.to_string())
+        if ids.iter().all(|id| *id == DatabaseId::CATALOG.to_string())
             && let Some(source) = self.source()?
         {
             ids.extend(source.database_ids()?);
         }
         let uuids = ids.iter().filter_map(|id| id.parse().ok());
-        Ok(uuids
-            .filter(|uuid| *uuid != DatabaseUuid::CATALOG)
-            .collect())
+        Ok(uuids.filter(|uuid| *uuid != DatabaseId::CATALOG).collect())
     }
 
     /// `None` also for a database that was lost before its first snapshot was stored.
-    pub(super) fn label(&self, uuid: DatabaseUuid) -> Result<Option<DatabaseName>, Error> {
+    pub(super) fn label(&self, uuid: DatabaseId) -> Result<Option<DatabaseName>, Error> {
         match self.read_label(uuid) {
             // One corrupt object must neither hide its database nor hold up all the others.
             Err(error) if error.is_defect() => Ok(format!("restored-{uuid}").parse().ok()),
@@ -127,7 +123,7 @@ impl Archives {
         }
     }
 
-    fn read_label(&self, uuid: DatabaseUuid) -> Result<Option<DatabaseName>, Error> {
+    fn read_label(&self, uuid: DatabaseId) -> Result<Option<DatabaseName>, Error> {
         for open in [Self::own, Self::source] {
             let Some(store) = open(self)?.map(|store| store.database(&uuid.to_string())) else {
                 continue;
@@ -141,7 +137,7 @@ impl Archives {
         Ok(None)
     }
 
-    pub(super) fn remove(&self, uuid: DatabaseUuid) -> Result<(), Error> {
+    pub(super) fn remove(&self, uuid: DatabaseId) -> Result<(), Error> {
         let own = self.own()?;
         own.map_or(Ok(()), |store| store.remove_database(&uuid.to_string()))
     }
@@ -168,7 +164,7 @@ fn with_name(store: Store, name: Option<&ClusterName>) -> Result<Store, Error> {
 }
 
 /// The timelines of a named database or of the default one, unless none has an object.
-fn timelines(root: Option<Store>, uuid: Option<DatabaseUuid>) -> Result<Option<Catalog>, Error> {
+fn timelines(root: Option<Store>, uuid: Option<DatabaseId>) -> Result<Option<Catalog>, Error> {
     let store = match (root, uuid) {
         (None, _) => return Ok(None),
         (Some(root), None) => root,
@@ -209,7 +205,7 @@ fn restorable(catalog: &Catalog) -> Result<Option<TimelineId>, Error> {
 
 /// Makes the timeline of `group` a child of the default one. The tag has no effect if the group
 /// never archives. A failure must not prevent recovery; the group's settings name the parent too.
-fn record_successor(catalog: Result<Option<Catalog>, Error>, group: DatabaseId) {
+fn record_successor(catalog: Result<Option<Catalog>, Error>, group: GroupId) {
     let tag = |catalog: Catalog| {
         let parent = catalog.choose(None)?;
         let index = parent.head.map_or(0, |head| head.data_index());

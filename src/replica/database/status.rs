@@ -137,7 +137,7 @@ impl Monitor<'_> {
 
     /// The Raft group, as [`TracedStage`] names it.
     #[must_use]
-    pub fn database_id(self) -> transport::DatabaseId {
+    pub fn database_id(self) -> transport::GroupId {
         self.slot.id
     }
 

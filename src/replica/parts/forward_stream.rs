@@ -603,7 +603,7 @@ mod tests {
         leader.serve(Arc::new(UnresponsiveLeader));
         let peer = endpoint.peer(&leader.local_addr().to_string(), Some(2));
         let peer = peer.with_header(transport::StreamHeader {
-            database: transport::DatabaseId::DEFAULT,
+            database: transport::GroupId::DEFAULT,
             from: 1,
             to: Some(3),
         });

@@ -7,12 +7,12 @@ use crate::cluster::recover_cluster::{recover_from_peers_file, recovered_from};
 use crate::store::data_dir::take_data_dir;
 use crate::store::identity::{Identity, own_cluster};
 use crate::store::rebuild;
-use transport::{BoxFuture, DatabaseId};
+use transport::{BoxFuture, GroupId};
 use wal::ClusterId;
 
 /// A data directory that holds a replica of the right database, or is ready for a new one.
 pub struct ClaimedDirectory {
-    pub(super) id: DatabaseId,
+    pub(super) id: GroupId,
     pub(super) node: NodeConfig,
     pub(super) options: DatabaseConfig,
     pub(super) identity: Identity,
@@ -25,7 +25,7 @@ impl ClaimedDirectory {
     ///
     /// [`Error`] describes the problem with the configuration or the directory, and the remedy.
     pub fn claim(
-        id: DatabaseId,
+        id: GroupId,
         node: NodeConfig,
         mut options: DatabaseConfig,
     ) -> BoxFuture<'static, Result<Self, Error>> {
@@ -97,7 +97,7 @@ impl ClaimedDirectory {
 /// Loads the identity. A new replica of another database than the default one needs no search for
 /// its cluster id, and starts the Raft group unless it is to join one.
 fn identity_of(
-    id: DatabaseId,
+    id: GroupId,
     node: &NodeConfig,
     options: &DatabaseConfig,
 ) -> Result<Identity, Error> {

@@ -12,7 +12,7 @@ use crate::store::identity::Identity;
 use crate::store::recovery::{reconcile, recover};
 use pages::StartLock;
 use raft::log::Log;
-use transport::{BoxFuture, DatabaseId};
+use transport::{BoxFuture, GroupId};
 use wal::{ClusterId, Position, Settings};
 
 /// The state of a data directory after crash recovery.
@@ -38,7 +38,7 @@ pub fn recover_offline(
     node: &NodeConfig,
     options: &DatabaseConfig,
 ) -> BoxFuture<'static, Result<Option<Offline>, Error>> {
-    let claimed = ClaimedDirectory::claim(DatabaseId::DEFAULT, node.clone(), options.clone());
+    let claimed = ClaimedDirectory::claim(GroupId::DEFAULT, node.clone(), options.clone());
     Box::pin(async move {
         let ClaimedDirectory {
             options, identity, ..
@@ -66,7 +66,7 @@ pub fn recover_offline(
 /// # Errors
 ///
 /// The files are corrupt, or cannot be read or written.
-pub fn salvage(mut options: DatabaseConfig, id: DatabaseId) -> Result<(PathBuf, Settings), Error> {
+pub fn salvage(mut options: DatabaseConfig, id: GroupId) -> Result<(PathBuf, Settings), Error> {
     options.is_salvaged = true;
     let identity = Identity::load_or_create(&options.data_dir, None, "")?;
     let recovered = recover(&options, ClusterId(id.0), identity.raft_id, None)?;

@@ -31,7 +31,7 @@ use crate::api::error::{Error, REBUILD};
 use mutants::{self, Bug};
 use pages::{DiskTarget, disk_sync};
 use raft::{Member, Role};
-use transport::DatabaseId;
+use transport::GroupId;
 use wal::ClusterId;
 
 /// The durable identity of a node.
@@ -195,8 +195,8 @@ impl Identity {
 
 /// The cluster id in the files and deltas of a database other than the default one. It is the
 /// database's id, so that nothing of one database is ever taken for another's.
-pub(crate) fn own_cluster(database: DatabaseId) -> Option<ClusterId> {
-    (database != DatabaseId::DEFAULT).then_some(ClusterId(database.0))
+pub(crate) fn own_cluster(database: GroupId) -> Option<ClusterId> {
+    (database != GroupId::DEFAULT).then_some(ClusterId(database.0))
 }
 
 /// Returns a random non-zero number.

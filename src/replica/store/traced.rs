@@ -9,14 +9,14 @@ use std::time::Instant;
 
 use super::stages::Stage;
 use crate::api::bounded_queue::BoundedQueue;
-use transport::DatabaseId;
+use transport::GroupId;
 use wal::Position;
 
 /// The span of one stage of one batch on this node.
 #[derive(Clone, Debug)]
 pub struct TracedStage {
     /// The Raft group of the batch.
-    pub database: DatabaseId,
+    pub database: GroupId,
     /// Index of the batch's last log entry, which identifies the batch on all nodes.
     pub index: u64,
     /// The term of that entry.
@@ -35,7 +35,7 @@ pub struct TracedStages(pub(crate) BoundedQueue<TracedStage>);
 /// Records the spans of one database.
 #[derive(Debug)]
 pub(crate) struct TracedBatches {
-    pub(crate) database: DatabaseId,
+    pub(crate) database: GroupId,
     pub(crate) stages: Arc<TracedStages>,
 }
 

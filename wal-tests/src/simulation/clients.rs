@@ -119,7 +119,7 @@ pub struct Client {
     /// The cluster under test.
     pub cluster: Arc<Cluster>,
     /// The named database that the client uses instead of the default one.
-    pub database: Option<host::DatabaseUuid>,
+    pub database: Option<host::DatabaseId>,
     /// The ledger shared by all clients of the database.
     pub ledger: Arc<Mutex<Ledger>>,
     /// The source of the client's random choices.

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use archive::{Retention, Store};
-use host::{DatabaseRecord, DatabaseUuid, Host, HostConfig, Location};
+use host::{DatabaseId, DatabaseRecord, Host, HostConfig, Location};
 use ops::ArchiveOptions;
 use replica::{
     ChangeEvent, ClusterKey, Consumer, Database, FeedError, FeedPosition, FeedRequest, FeedStart,
@@ -442,7 +442,7 @@ impl Cluster {
     pub async fn run(
         &self,
         node: usize,
-        database: Option<DatabaseUuid>,
+        database: Option<DatabaseId>,
         request: SqlRequest,
     ) -> Option<Result<SqlResponse, RequestError>> {
         self.on_database(node, database, |it| async move { it.run(request).await })
@@ -453,7 +453,7 @@ impl Cluster {
     pub async fn run_session(
         &self,
         node: usize,
-        database: Option<DatabaseUuid>,
+        database: Option<DatabaseId>,
         request: SessionRequest,
     ) -> Option<Result<Result<SessionResponse, StaleSession>, RequestError>> {
         let (_connection, disconnected) = oneshot::channel::<()>();
@@ -494,7 +494,7 @@ impl Cluster {
     pub async fn on_database<T: Send + 'static, F>(
         &self,
         mut node: usize,
-        database: Option<DatabaseUuid>,
+        database: Option<DatabaseId>,
         mut work: impl FnOnce(Database) -> F + Send + 'static,
     ) -> Option<Result<T, RequestError>>
     where

@@ -7,7 +7,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use host::{DatabaseError, DatabaseRecord, DatabaseState, DatabaseUuid, Host, Seed};
+use host::{DatabaseError, DatabaseId, DatabaseRecord, DatabaseState, Host, Seed};
 use replica::{Database, RequestError, RequestKind, SqlRequest};
 
 use super::clients::{Client, Ledger, MARKS};
@@ -222,7 +222,7 @@ impl Tenant<'_> {
 /// Returns the record of a database that has three equal replicas.
 async fn identical_replicas(
     cluster: &Cluster,
-    uuid: DatabaseUuid,
+    uuid: DatabaseId,
 ) -> Result<Arc<DatabaseRecord>, String> {
     cluster.check_settled()?;
     let host = cluster.host(0).ok_or("node 1 has stopped")?;

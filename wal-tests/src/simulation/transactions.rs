@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use host::DatabaseUuid;
+use host::DatabaseId;
 use replica::{ErrorCode, Session, Step, StepOutcome, StepResult, Value};
 
 use super::cluster::Cluster;
@@ -18,7 +18,7 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Runs transactions until the simulated time reaches `until`.
 pub async fn work(
     cluster: Arc<Cluster>,
-    database: Option<DatabaseUuid>,
+    database: Option<DatabaseId>,
     workload: Arc<Workload>,
     mut random: Random,
     until: Duration,
@@ -38,7 +38,7 @@ pub async fn work(
 /// The database is unavailable.
 pub async fn check(
     cluster: &Arc<Cluster>,
-    database: Option<DatabaseUuid>,
+    database: Option<DatabaseId>,
     workload: &Arc<Workload>,
     mut random: Random,
 ) -> Result<(), &'static str> {
@@ -59,7 +59,7 @@ pub async fn check(
 
 fn client(
     cluster: &Arc<Cluster>,
-    database: Option<DatabaseUuid>,
+    database: Option<DatabaseId>,
     workload: Arc<Workload>,
     random: &mut Random,
 ) -> Client<Direct> {
@@ -74,7 +74,7 @@ fn client(
 /// Sends requests to the node API.
 struct Direct {
     cluster: Arc<Cluster>,
-    database: Option<DatabaseUuid>,
+    database: Option<DatabaseId>,
     random: Random,
 }
 

@@ -6,15 +6,15 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use raft::log::{File, Files, RealFiles};
-use replica::{Database, DatabaseConfig, DatabaseId, Level, RequestError, RequestKind};
+use replica::{Database, DatabaseConfig, GroupId, Level, RequestError, RequestKind};
 use replica::{SqlRequest, SqlResponse, StatementResult, Value};
 use tokio::runtime::Handle;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
 use wal_tests::links::Rule;
 use wal_tests::{scratch, subprocess};
 
-const ONE: DatabaseId = DatabaseId(1);
-const OTHER: DatabaseId = DatabaseId(2);
+const ONE: GroupId = GroupId(1);
+const OTHER: GroupId = GroupId(2);
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS t(n PRIMARY KEY)";
 
 /// What happens to the syncs of a log.
@@ -126,12 +126,12 @@ impl File for Controlled<dyn File> {
     }
 }
 
-fn open(nodes: &InProcessCluster, node: usize, id: DatabaseId, config: DatabaseConfig) -> Database {
+fn open(nodes: &InProcessCluster, node: usize, id: GroupId, config: DatabaseConfig) -> Database {
     let opening = nodes.host(node).open_database(id, config);
     nodes.join(nodes.spawn(opening)).unwrap()
 }
 
-fn close(nodes: &InProcessCluster, node: usize, id: DatabaseId) {
+fn close(nodes: &InProcessCluster, node: usize, id: GroupId) {
     let closing = nodes.host(node).close_database(id);
     nodes.join(nodes.spawn(closing)).unwrap();
 }
@@ -223,11 +223,11 @@ fn database_is_open_once_and_only_in_its_own_directory() {
     let database = open(&nodes, 0, ONE, config.clone());
     insert(&nodes, &database, 1);
     assert!(rejection(ONE, &config).contains("already open"));
-    assert!(rejection(DatabaseId::DEFAULT, &config).contains("already open"));
+    assert!(rejection(GroupId::DEFAULT, &config).contains("already open"));
     assert!(rejection(OTHER, &config).contains("its own directory"));
     let default = DatabaseConfig::new(default.data_dir);
     assert!(rejection(OTHER, &default).contains("its own directory"));
-    let closing = nodes.host(0).close_database(DatabaseId::DEFAULT);
+    let closing = nodes.host(0).close_database(GroupId::DEFAULT);
     assert!(nodes.join(nodes.spawn(closing)).is_err());
     insert(&nodes, &nodes.node(0), 2);
     assert_eq!(numbers(&nodes, &database), [1]);

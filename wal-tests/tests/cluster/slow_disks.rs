@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use host::{DatabaseState, DatabaseUuid, Location, Seed};
+use host::{DatabaseId, DatabaseState, Location, Seed};
 use replica::{NodeStatus, RequestKind, SqlRequest};
 use wal_tests::checker::liveness::commit_limit;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
@@ -258,7 +258,7 @@ fn leader_stands_again_if_its_successor_has_died() {
 }
 
 /// Creates a named database. On slow disks, the work continues after a request has timed out.
-fn create(cluster: &InProcessCluster) -> DatabaseUuid {
+fn create(cluster: &InProcessCluster) -> DatabaseId {
     let host = cluster.host(0);
     cluster.join(cluster.at(0, |_| async move {
         for _ in 0..20 {
@@ -277,7 +277,7 @@ fn create(cluster: &InProcessCluster) -> DatabaseUuid {
 }
 
 /// Writes to a named database, and returns its status.
-fn write(cluster: &InProcessCluster, uuid: DatabaseUuid, sql: &str) -> Result<NodeStatus, String> {
+fn write(cluster: &InProcessCluster, uuid: DatabaseId, sql: &str) -> Result<NodeStatus, String> {
     let host = cluster.host(0);
     let write = SqlRequest::new(request(&[sql], RequestKind::Execute), WAIT_TIMEOUT);
     cluster.join(cluster.at(0, |_| async move {

@@ -263,7 +263,7 @@ fn malformed_hello_is_detected() {
 #[test]
 fn stream_header_matches_golden_bytes() {
     let header = transport::StreamHeader {
-        database: transport::DatabaseId(0x0102),
+        database: transport::GroupId(0x0102),
         from: 3,
         to: Some(4),
     };

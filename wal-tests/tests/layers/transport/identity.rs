@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use bytes::Bytes;
 use transport::{
-    DatabaseId, Endpoint, EndpointOptions, Peer, Priority, ProtocolVersion, Security, StreamHeader,
+    Endpoint, EndpointOptions, GroupId, Peer, Priority, ProtocolVersion, Security, StreamHeader,
     StreamRejection, TransportError, VersionRange,
 };
 
@@ -75,7 +75,7 @@ async fn each_stream_is_validated_on_a_shared_connection() {
     let (_alice, bob, observed, peer) = pair(&key());
     peer.connect().await.unwrap();
     let connection = peer.connection_number();
-    let (default, other) = (DatabaseId::DEFAULT, DatabaseId(7));
+    let (default, other) = (GroupId::DEFAULT, GroupId(7));
     for (database, from, to, reason) in [
         (other, ALICE, Some(BOB), UnknownDatabase),
         (other, ALICE, None, UnknownDatabase),

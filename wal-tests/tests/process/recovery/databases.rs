@@ -87,7 +87,7 @@ fn directory(archive: &Archive, record: &Value) -> PathBuf {
 #[track_caller]
 fn wait_catalog(archive: &Archive, cluster: &mut ProcessCluster, flags: &[&str], marker: &str) {
     create(cluster.address(0), marker);
-    let url = format!("{}/databases/{}", archive.url, host::DatabaseUuid::CATALOG);
+    let url = format!("{}/databases/{}", archive.url, host::DatabaseId::CATALOG);
     let file = archive.path("catalog.db");
     cluster.wait("the catalog to be archived", |_| {
         drop(fs::remove_file(&file));
@@ -158,10 +158,7 @@ fn database_that_the_archived_catalog_lacks_is_restored() {
     let mut cluster = archive.start(1, &[]);
     create_archived(&archive, &mut cluster, "early", 1);
     wait_catalog(&archive, &mut cluster, &[], "marker");
-    let catalog = archive.path(&format!(
-        "archive/databases/{}",
-        host::DatabaseUuid::CATALOG
-    ));
+    let catalog = archive.path(&format!("archive/databases/{}", host::DatabaseId::CATALOG));
     cluster.stop(0);
     copy(&catalog, &archive.path("stale"));
     start(&mut cluster);

@@ -19,14 +19,14 @@ use opentelemetry_proto::tonic::trace::v1::span::{Link, SpanKind};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::values::{SAMPLED, attribute, number, unix_ns};
-use replica::{DatabaseId, Stage, TracedStage};
+use replica::{GroupId, Stage, TracedStage};
 
 /// The trace id of one batch.
 pub(super) struct BatchTrace(u128);
 
 impl BatchTrace {
     /// Derives the trace id of the batch at a Raft index.
-    pub(super) fn of(cluster: &str, database: DatabaseId, index: u64) -> Self {
+    pub(super) fn of(cluster: &str, database: GroupId, index: u64) -> Self {
         let hash = xxh3_128(&[cluster.as_bytes(), &index.to_le_bytes()].concat());
         Self(hash ^ database.0)
     }
@@ -99,7 +99,7 @@ mod tests {
     /// Nodes of different versions must derive the same ids for their spans to form one trace.
     #[test]
     fn ids_are_stable() {
-        let trace = BatchTrace::of("44438857c123e34c4c95de68987e1f64", DatabaseId::DEFAULT, 7);
+        let trace = BatchTrace::of("44438857c123e34c4c95de68987e1f64", GroupId::DEFAULT, 7);
         let root = u64::from_be_bytes(trace.root());
         assert_eq!(trace.0, 0x68f2_692f_0049_8f73_807c_5a95_70fa_81f2);
         assert_eq!(root, 0xd284_0252_2cca_a149);

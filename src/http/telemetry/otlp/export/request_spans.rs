@@ -13,7 +13,7 @@ use super::values::{SAMPLED, attribute, number, unix_ns};
 use crate::server::body::Body;
 use crate::server::options::HttpOptions;
 use crate::server::routes::{self, Endpoint};
-use replica::{BoundedQueue, DatabaseId, RequestKind};
+use replica::{BoundedQueue, GroupId, RequestKind};
 
 /// Samples requests, and queues their spans for export.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(crate) struct RequestTracer {
     sampled_at: Mutex<Option<Instant>>,
     scheme: &'static str,
     /// Finished spans, each with the Raft groups and indexes of its writes.
-    pub(super) finished: BoundedQueue<(Span, Vec<(DatabaseId, u64)>)>,
+    pub(super) finished: BoundedQueue<(Span, Vec<(GroupId, u64)>)>,
 }
 
 /// An active request that is being traced.
@@ -33,7 +33,7 @@ pub(crate) struct TracedRequest {
     parent: Option<Parent>,
     method: String,
     path: String,
-    wrote: OnceLock<Vec<(DatabaseId, u64)>>,
+    wrote: OnceLock<Vec<(GroupId, u64)>>,
     error: OnceLock<&'static str>,
 }
 
@@ -137,7 +137,7 @@ impl RequestTracer {
 
 impl TracedRequest {
     /// Records the Raft indexes of the batches that contain this request's writes.
-    pub(crate) fn wrote(&self, database: DatabaseId, indexes: &[u64]) {
+    pub(crate) fn wrote(&self, database: GroupId, indexes: &[u64]) {
         let batches = indexes.iter().map(|index| (database, *index));
         self.wrote.get_or_init(|| batches.collect());
     }
@@ -195,14 +195,14 @@ mod tests {
         assert!(start_trace("/db/execute", None).is_some());
         assert!(start_trace("/db/request", None).is_none());
         let trace = start_trace("/db/execute", Some("01")).unwrap();
-        trace.wrote(DatabaseId(3), &[7]);
+        trace.wrote(GroupId(3), &[7]);
         let duration = Duration::from_secs(1);
         traced.finish(&trace, StatusCode::SERVICE_UNAVAILABLE, duration);
         let (finished, lost) = traced.finished.take();
         let [(span, wrote)] = &finished.into_iter().collect::<Vec<_>>()[..] else {
             panic!("expected one span");
         };
-        assert_eq!((wrote, lost), (&vec![(DatabaseId(3), 7)], 0));
+        assert_eq!((wrote, lost), (&vec![(GroupId(3), 7)], 0));
         assert_eq!(
             span.trace_id,
             0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c_u128.to_be_bytes()
