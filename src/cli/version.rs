@@ -12,7 +12,7 @@ pub(crate) fn run() -> std::io::Result<()> {
     let sqlite = pages::library_version();
     let commit = option_env!("WALLABY_COMMIT").unwrap_or("unknown");
     let protocol = transport::VersionRange::SUPPORTED.newest().0;
-    let log = raft::log::VERSION;
+    let log = raft_log::log::VERSION;
     let delta = wal::DELTA_VERSION;
     let text = format!(
         "wallaby {version}\ncommit {commit}\nsqlite {sqlite}\nopenraft {OPENRAFT_VERSION}\n\

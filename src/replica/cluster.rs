@@ -89,8 +89,8 @@ use crate::store::reservation::Reservation;
 use crate::store::transactions::Transactions;
 use crate::store::watches::Watches;
 use crate::store::write::Leadership;
-use raft::log::Log;
-use raft::{LeaderId, Member};
+use raft_log::log::Log;
+use raft_log::{LeaderId, Member};
 use transport::{BoxFuture, Endpoint};
 
 /// This node's cluster state and its view of the other members.

@@ -42,7 +42,7 @@ use crate::store::disk_space::DiskSpace;
 use crate::store::disk_watch::CallAges;
 use crate::store::traced::TracedStages;
 use claim::ClaimedDirectory;
-use raft::log::Files;
+use raft_log::log::Files;
 use sql::ReaderThreads;
 use state::{ReplicaCell, SlotState, UsedReplica};
 use transport::{Endpoint, GroupId};

@@ -77,7 +77,7 @@ pub(crate) mod watches;
 pub(crate) mod write;
 pub(crate) mod writer_thread;
 
-use raft::TypeConfig;
+use raft_log::TypeConfig;
 
 /// The openraft handle, with Wallaby's type configuration and state machine.
 pub(crate) type Raft = openraft::Raft<TypeConfig, apply::StateMachine>;

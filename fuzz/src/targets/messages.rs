@@ -3,7 +3,7 @@
 
 use std::sync::LazyLock;
 
-use raft::codec;
+use raft_log::codec;
 use replica::decoders;
 use transport::{Hello, HelloReply};
 
@@ -287,7 +287,7 @@ const HEALTH: &[u8] = b"\x00\x01\x02\x03\x04\x00\x00\x09\x01\x08\x0a\x0b\
     \x01\x07";
 
 fn membership() -> Vec<u8> {
-    use raft::{Member, Membership, Role, StoredMembership};
+    use raft_log::{Member, Membership, Role, StoredMembership};
     let member = |name: &str, role| Member {
         name: name.to_owned(),
         raft_addr: "127.0.0.1:4002".to_owned(),

@@ -4,7 +4,7 @@
 //! The first byte selects the page size, and whether checksums are recomputed before decoding.
 
 use bytes::Bytes;
-use raft::{StoredMembership, codec};
+use raft_log::{StoredMembership, codec};
 use replica::decoders;
 use wal::PageSize;
 

@@ -12,7 +12,7 @@ use super::memory::MemoryLimit;
 use super::session::TransactionLimits;
 use crate::api::Discovery;
 use crate::api::Recovery;
-use raft::log::{Files, LogOptions};
+use raft_log::log::{Files, LogOptions};
 use sql::{Extensions, Limits};
 use wal::PageSize;
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use raft::log::LogError;
+use raft_log::log::LogError;
 use transport::TransportError;
 
 /// A failure of the node itself. Failed requests return [`crate::api::RequestError`] instead.

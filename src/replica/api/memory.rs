@@ -173,7 +173,7 @@ impl MemoryLimit {
     /// The number of log entries that may be retained for change data capture.
     #[must_use]
     pub fn retained_entries(self) -> u64 {
-        (self.part(8, usize::MAX) / raft::log::INDEX_ENTRY_BYTES) as u64
+        (self.part(8, usize::MAX) / raft_log::log::INDEX_ENTRY_BYTES) as u64
     }
 
     /// The part of a large transaction that is not in a spool file.

@@ -21,7 +21,7 @@ use crate::peers::quorum::Quorum;
 use crate::peers::wire::{Greeting, JoinReply, JoinRequest};
 use crate::store::Raft;
 use crate::store::members::{active_member, is_fully_joined, leader_addr, membership};
-use raft::{Member, Membership, Role};
+use raft_log::{Member, Membership, Role};
 use transport::Endpoint;
 
 /// Handles join requests and serializes membership changes.

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::Cluster;
 use crate::store::Raft;
 use crate::store::identity::random_u64;
-use raft::Vote;
+use raft_log::Vote;
 
 /// From when this replica may stand for election, if at all.
 pub(crate) struct Candidacy(watch::Sender<Option<Instant>>);

@@ -5,7 +5,7 @@ use openraft::errors::{ClientWriteError, Fatal, RaftError};
 use super::rounds::ConfirmError;
 use crate::api::tasks::TaskStopped;
 use crate::api::{LeaderError, RequestError};
-use raft::TypeConfig;
+use raft_log::TypeConfig;
 
 /// Why openraft did not commit a membership entry.
 pub(crate) type ProposeError = Box<RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;

@@ -31,7 +31,7 @@ use crate::api::call::{CallError, call};
 use crate::api::timers::Timer;
 use crate::peers::wire::{JoinReply, JoinRequest};
 use crate::store::members::{is_fully_joined, membership};
-use raft::Role;
+use raft_log::Role;
 use transport::Peer;
 
 /// This node's status in its local copy of the membership.

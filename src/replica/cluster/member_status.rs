@@ -10,7 +10,7 @@ use super::resignation::known_leader;
 use crate::api::call::call;
 use crate::api::{MemberRole, MemberStatus};
 use crate::peers::wire::Greeting;
-use raft::{Member, Role};
+use raft_log::{Member, Role};
 
 impl Cluster {
     /// Returns the leader if this node has heard from it recently. Sends no requests.

@@ -27,7 +27,7 @@ use crate::peers::wire::{AdoptRequest, Greeting, GreetingReply, WireMember};
 use crate::store::Raft;
 use crate::store::identity::{Identity, random_u64};
 use crate::store::members::membership;
-use raft::{Member, Role};
+use raft_log::{Member, Role};
 use transport::{Endpoint, TransportError};
 use wal::ClusterId;
 

@@ -23,7 +23,7 @@ use crate::api::health_report::HealthReport;
 use crate::api::timers::Timer;
 use crate::store::disk_space::PURGE_TIMEOUT;
 use crate::store::reservation::{Offer, Reservation};
-use raft::Entry;
+use raft_log::Entry;
 use transport::TransportError;
 
 /// A node's report of its own progress.

@@ -9,7 +9,7 @@ use super::Cluster;
 use super::add_member::{change, wait_until_caught_up};
 use super::error::MemberChangeError;
 use crate::store::members::membership;
-use raft::{Member, Role};
+use raft_log::{Member, Role};
 
 /// Promotes the named member to a voter once it has caught up. The change continues if the
 /// request is cancelled.

@@ -16,7 +16,7 @@ use super::Cluster;
 use super::remove_member::remove_one;
 use crate::api::counters::NodeCounter;
 use crate::store::members::membership;
-use raft::Role;
+use raft_log::Role;
 
 /// Reaps unresponsive members whenever this node is the leader. Returns at once if reaping is
 /// disabled.

@@ -56,7 +56,7 @@ use crate::store::rebuild;
 use crate::store::recovery::{Recovered, reconcile, recover};
 use crate::store::replay::READ_BYTES;
 use error::RecoveryError;
-use raft::{Member, Membership, Role};
+use raft_log::{Member, Membership, Role};
 use switch::Switch;
 use wal::ClusterId;
 

@@ -20,7 +20,7 @@ use super::error::{MemberChangeError, ProposeError};
 use super::leadership_transfer::step_down;
 use crate::store::Raft;
 use crate::store::members::membership;
-use raft::{Member, Membership, Role};
+use raft_log::{Member, Membership, Role};
 
 /// Waits until a node has the leader's whole log, including the entry that removes its vote.
 async fn wait_until_replicated(raft: &Raft, id: u64) {

@@ -20,7 +20,7 @@ use super::Cluster;
 use super::error::StepDownError;
 use super::slow_disk::is_clearly_faster;
 use crate::store::members::{is_quorum, membership};
-use raft::TypeConfig;
+use raft_log::TypeConfig;
 
 /// Resigns whenever this node leads with a hung disk or a late writer. Never returns.
 pub(crate) async fn run(cluster: Arc<Cluster>) {

@@ -24,7 +24,7 @@ use crate::peers::probe::Prober;
 use crate::peers::quorum::{Quorum, QuorumError};
 use crate::store::Raft;
 use mutants::{self, Bug};
-use raft::{TypeConfig, position_of};
+use raft_log::{TypeConfig, position_of};
 use wal::Position;
 
 /// Why this node could not confirm that it is the leader.

@@ -9,7 +9,7 @@ use super::Cluster;
 use crate::api::blocking::blocking;
 use crate::store::repair::ScrubState;
 use pages::{PageCheck, ScrubProgress};
-use raft::log::Log;
+use raft_log::log::Log;
 
 /// Scrubs both periodically. After an unclean shutdown, which may have lost writes,
 /// the first pass starts immediately.

@@ -11,7 +11,7 @@ use super::add_member::{change, wait_until_caught_up};
 use super::error::MemberChangeError;
 use super::leadership_transfer::{step_down, wait_for_archive};
 use crate::store::members::membership;
-use raft::{Member, Role};
+use raft_log::{Member, Role};
 
 /// Adds the missing members, lets the new voters catch up, replaces the voters, and removes the
 /// other members. A leader that is to lose its vote leaves the last two steps to its successor.

@@ -18,7 +18,7 @@ use crate::api::timers::Timer;
 use crate::store::disk_space::DiskSpace;
 use crate::store::members::{is_quorum, membership};
 use pages::SyncLatency;
-use raft::log::Log;
+use raft_log::log::Log;
 
 /// Logs and measures a slow disk for the whole host. Runs until the log closes or fails.
 pub(crate) async fn report(health: Arc<Health>, log: Log, disk_space: Arc<DiskSpace>) {

@@ -42,7 +42,7 @@ use crate::store::identity::own_cluster;
 use crate::store::manifest::Manifest;
 use crate::store::members::MembershipView;
 use crate::store::reply_cache::is_valid_metadata;
-use raft::{Entry, LeaderId, LogId, Membership, StoredMembership, TypeConfig, Vote, log_id_of};
+use raft_log::{Entry, LeaderId, LogId, Membership, StoredMembership, TypeConfig, Vote, log_id_of};
 use transport::PeerReplica;
 use wal::{ClusterId, Delta};
 

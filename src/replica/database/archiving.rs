@@ -12,7 +12,7 @@ use crate::slot::Slot;
 use crate::store::disk_space::reserve;
 use crate::store::scratch::{Scratch, check_space_with_reserve};
 use pages::{AutoVacuum, genesis_page};
-use raft::position_of;
+use raft_log::position_of;
 use wal::{ClusterId, CommitTime, DeltaHeader, PageSize, Position, Settings};
 
 /// The deltas of a contiguous range of the log.

@@ -14,7 +14,7 @@ use crate::parts::router::Route;
 use crate::parts::settings_leader::WRITE_TIMEOUT;
 use crate::slot::Slot;
 use crate::store::settings::Change;
-use raft::{Member, Role};
+use raft_log::{Member, Role};
 use transport::BoxFuture;
 use wal::{CatalogLocation, Position};
 

@@ -35,7 +35,7 @@ use crate::store::settings::SettingsStore;
 use crate::store::upload::{Upload, failed};
 use crate::store::write::{WriteQueue, served};
 use crate::store::writer_thread::LoadKind;
-use raft::LeaderId;
+use raft_log::LeaderId;
 use sql::{Program, RequestKind, StatementResult, Value};
 use transport::{FrameReader, FrameWriter, TransportError};
 use wal::Settings;

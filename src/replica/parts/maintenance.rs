@@ -145,7 +145,7 @@ impl Maintenance {
     async fn wait_metrics(
         &self,
         what: &'static str,
-        is_there: impl Fn(&openraft::RaftMetrics<raft::TypeConfig>) -> bool,
+        is_there: impl Fn(&openraft::RaftMetrics<raft_log::TypeConfig>) -> bool,
     ) -> Result<(), MaintenanceError> {
         let mut metrics = self.cluster.raft.metrics();
         let waiting = async {

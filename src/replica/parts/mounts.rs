@@ -32,7 +32,7 @@ use crate::parts::settings_leader::SettingsLeader;
 use crate::store::settings::SettingsStore;
 use crate::store::write::{Leadership as _, WriteQueue};
 use crate::store::writer_thread::WriterHandle;
-use raft::LeaderId;
+use raft_log::LeaderId;
 use transport::BoxFuture;
 
 /// A mount's connection to this node.

@@ -46,7 +46,7 @@ use crate::peers::forward::{ReadPurpose, Run};
 use crate::store::in_flight::ChunkedPhase;
 use crate::store::write::served;
 use mutants::Bug;
-use raft::{LeaderId, Payload, ProposalResponder, log_id_of, position_of};
+use raft_log::{LeaderId, Payload, ProposalResponder, log_id_of, position_of};
 use sql::{CancelToken, HeldReader, Program, Reply};
 use transport::BoxFuture;
 use wal::Position;

@@ -17,8 +17,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use super::append_frame;
 use crate::api::counters::{Counters, NodeCounter};
 use crate::api::health::Health;
-use raft::log::Log;
-use raft::{LeaderId, LogId, TypeConfig};
+use raft_log::log::Log;
+use raft_log::{LeaderId, LogId, TypeConfig};
 use transport::FrameWriter;
 
 /// The highest log index that the leader knows a follower is waiting to apply.
@@ -174,7 +174,7 @@ mod tests {
     use openraft::EntryPayload;
 
     use super::*;
-    use raft::{Entry, LogId, Vote};
+    use raft_log::{Entry, LogId, Vote};
 
     /// Far longer than any test.
     const LONG: Duration = Duration::from_secs(3600);

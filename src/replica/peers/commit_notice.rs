@@ -14,7 +14,7 @@ use super::quorum::Quorum;
 use crate::store::applied_state::AppliedStateTracker;
 use crate::store::in_flight::InFlight;
 use crate::store::members::MembershipView;
-use raft::{TypeConfig, log_id_of};
+use raft_log::{TypeConfig, log_id_of};
 
 /// Applies those rules to outgoing heartbeats and appends.
 pub(crate) struct CommitNotices {

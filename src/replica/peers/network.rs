@@ -42,8 +42,8 @@ use crate::api::health::Health;
 use crate::api::tasks::Tasks;
 use crate::store::apply::SnapshotData;
 use crate::store::hash_chain::{HashChain, HashConflict};
-use raft::log::Log;
-use raft::{LeaderId, LogId, Member, Snapshot, TypeConfig, Vote, position_of};
+use raft_log::log::Log;
+use raft_log::{LeaderId, LogId, Member, Snapshot, TypeConfig, Vote, position_of};
 use transport::{Endpoint, FrameReader, Peer, TransportError};
 
 /// Validates Raft replies from peers before openraft sees them.

@@ -15,7 +15,7 @@ use super::quorum::Quorum;
 use super::wire::{CurrentVote, WireVote};
 use crate::api::call::call;
 use mutants::Bug;
-use raft::{LeaderId, Membership, Vote};
+use raft_log::{LeaderId, Membership, Vote};
 use transport::{Endpoint, Peer};
 
 /// Chooses the peers of each [`Probe`].

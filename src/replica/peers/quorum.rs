@@ -18,7 +18,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::watch;
 
 use crate::store::Raft;
-use raft::{LeaderId, Membership};
+use raft_log::{LeaderId, Membership};
 
 /// Why waiting for a quorum acknowledgement ended without one.
 #[derive(Debug, thiserror::Error)]
@@ -139,7 +139,7 @@ fn majority_time(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raft::Member;
+    use raft_log::Member;
 
     #[test]
     fn requires_majority_of_each_voter_set() {

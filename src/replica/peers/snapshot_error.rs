@@ -11,7 +11,7 @@ use crate::api::error::Error;
 use crate::store::disk_space::SnapshotShortage;
 use crate::store::manifest::ManifestError;
 use crate::store::spool::HeaderError;
-use raft::TypeConfig;
+use raft_log::TypeConfig;
 use transport::TransportError;
 use wal::PageNumber;
 

@@ -21,7 +21,7 @@ use crate::api::counters::{Counters, NodeCounter};
 use crate::store::reply_cache::ReplyCache;
 use crate::store::snapshot::PinnedSnapshot;
 use crate::store::writer_thread::WriterHandle;
-use raft::Vote;
+use raft_log::Vote;
 use transport::{FrameReader, FrameWriter, Peer};
 use wal::{PageHash, PageNumber};
 

@@ -10,7 +10,7 @@ use crate::api::CatchUp;
 use crate::api::auth::Credentials;
 use crate::api::call::{Blob, request};
 pub(crate) use crate::api::message::{DecodeError, decode, encode};
-use raft::{LeaderId, LogId, Member, Role, TypeConfig, Vote};
+use raft_log::{LeaderId, LogId, Member, Role, TypeConfig, Vote};
 
 request!(Vote, Control, VoteMessage => VoteResult);
 request!(PreVote, Control, PreVote => VoteResult);

@@ -24,7 +24,7 @@ use crate::peers::forward::{ForwardedReply, ForwardedRequest, Operation, Operati
 use crate::peers::large_results::Ticket;
 use crate::replica::Replica;
 use crate::store::write::served;
-use raft::{log_id_of, position_of};
+use raft_log::{log_id_of, position_of};
 use sql::{Program, Reply, RequestKind};
 use transport::FrameReader;
 use wal::Position;

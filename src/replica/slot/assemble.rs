@@ -59,7 +59,7 @@ use crate::store::watches::{DurableCheckpoint, WatchSenders, Watches};
 use crate::store::write::{Leadership, WriteQueue};
 use crate::store::writer_thread::{WriterContext, WriterHandle};
 use pages::{DatabaseOptions, StartLock, heap_bytes_max};
-use raft::log::Log;
+use raft_log::log::Log;
 use sql::{Limits, ReadersOptions, WriterOptions};
 use wal::ClusterId;
 

@@ -45,7 +45,7 @@ use crate::store::hash_chain::HashConflict;
 use crate::store::manifest::Manifest;
 use crate::store::members::leader_addr;
 use crate::store::repair::{AppliedIndexRequest, Repairs};
-use raft::{TypeConfig, Vote, log_id_of};
+use raft_log::{TypeConfig, Vote, log_id_of};
 use sql::RequestKind;
 use transport::{BoxFuture, FRAME_BYTES_MAX, FrameReader, FrameWriter, Handler, PeerReplica};
 

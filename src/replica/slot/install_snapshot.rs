@@ -9,7 +9,7 @@ use crate::peers::wire::WireVote;
 use crate::store::Raft;
 use crate::store::apply::SnapshotData;
 use crate::store::received_snapshot::ReceivedSnapshot;
-use raft::{Snapshot, SnapshotMeta, TypeConfig, Vote, log_id_of};
+use raft_log::{Snapshot, SnapshotMeta, TypeConfig, Vote, log_id_of};
 
 /// Installs a verified snapshot that was sent under `vote`, and returns this node's vote.
 pub(super) async fn install(

@@ -11,7 +11,7 @@ use crate::api::error::Error;
 use crate::store::identity::Identity;
 use crate::store::recovery::{reconcile, recover};
 use pages::StartLock;
-use raft::log::Log;
+use raft_log::log::Log;
 use transport::{BoxFuture, GroupId};
 use wal::{ClusterId, Position, Settings};
 

@@ -17,7 +17,7 @@ use crate::replica::{Replica, flags};
 use crate::store::gate::Origin;
 use crate::store::repair_task;
 use pages::{AutoVacuum, genesis_page};
-use raft::{LeaderId, Payload, ProposalResponder};
+use raft_log::{LeaderId, Payload, ProposalResponder};
 use wal::{
     Chunk, DatabaseHash, DeltaHeader, DeltaWriter, Encoding, PageCount, PageHash, PageNumber,
     Settings,

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::commit_clock::CommitClock;
-use raft::StoredMembership;
+use raft_log::StoredMembership;
 use wal::{Fence, Position};
 
 /// The applied positions that other tasks can wait for.

@@ -43,8 +43,8 @@ use crate::store::disk_space::DiskSpace;
 use crate::store::rebuild;
 use crate::store::watches::DurableCheckpoint;
 use mutants::{self, Bug};
-use raft::log::Log;
-use raft::{
+use raft_log::log::Log;
+use raft_log::{
     Applied, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id_of,
     position_of,
 };

@@ -29,7 +29,7 @@ use crate::api::timers::Timer;
 use crate::store::purge_requests::PurgeRequests;
 use crate::store::reservation::{FreeSpace, Reservation, Reservations};
 use pages::{DiskTarget, StartLock, disk_call};
-use raft::Entry;
+use raft_log::Entry;
 use wal::{PageCount, PageSize};
 
 /// The state of this node's data and log disks.

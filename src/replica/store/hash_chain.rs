@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 use super::members::MembershipView;
 use crate::api::health::Health;
 use crate::store::rebuild;
-use raft::{TypeConfig, position_of};
+use raft_log::{TypeConfig, position_of};
 use wal::{DatabaseHash, DeltaHeader, Position};
 
 /// The database hash after recent data entries, keyed by log index.

@@ -30,7 +30,7 @@ use crate::api::config::NodeConfig;
 use crate::api::error::{Error, REBUILD};
 use mutants::{self, Bug};
 use pages::{DiskTarget, disk_sync};
-use raft::{Member, Role};
+use raft_log::{Member, Role};
 use transport::GroupId;
 use wal::ClusterId;
 

@@ -19,7 +19,7 @@ use std::sync::mpsc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use raft::LeaderId;
+use raft_log::LeaderId;
 use wal::Position;
 
 /// Why a proposal was discarded. Each variant carries the reason for logs and clients.

@@ -18,8 +18,8 @@
 //! starts from a snapshot must make the same fence decisions as a node that applied every entry.
 
 use bytes::Buf as _;
-use raft::StoredMembership;
-use raft::codec::{CodecError, decode_membership, encode_membership};
+use raft_log::StoredMembership;
+use raft_log::codec::{CodecError, decode_membership, encode_membership};
 use wal::{DatabaseHash, PageCount, PageSize, Position, Settings, SettingsError};
 
 /// Describes a snapshot, both on the wire and in the spool file.

@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::rebuild;
 use crate::api::error::Error;
-use raft::Membership;
+use raft_log::Membership;
 
 /// The content of the `members` file.
 #[derive(Default)]

@@ -7,7 +7,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 
 use super::Raft;
-use raft::{LeaderId, Member, Membership, Role, StoredMembership};
+use raft_log::{LeaderId, Member, Membership, Role, StoredMembership};
 
 /// A copy of Raft's membership and vote, for the parts that Raft itself is built from: its network
 /// and its state machine. It is empty until Raft starts, and then follows it with a short delay.

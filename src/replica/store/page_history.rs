@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use pages::CorruptPage;
-use raft::log::Log;
+use raft_log::log::Log;
 use wal::{DatabaseHash, Delta, DeltaError, PageCount, PageHash, PageNumber};
 
 /// Page images keyed by page number and hash.

@@ -16,7 +16,7 @@ use super::stages::{Stage, Stages};
 use super::waiters::Waiters;
 use crate::api::tasks::Tasks;
 use crate::store::Raft;
-use raft::{LeaderId, Payload, ProposalResponder, TypeConfig};
+use raft_log::{LeaderId, Payload, ProposalResponder, TypeConfig};
 
 /// What the commit gate needs from the cluster. Raft is built on top of the writer thread, so the
 /// gate receives this with each batch.

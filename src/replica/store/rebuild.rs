@@ -35,7 +35,7 @@ use crate::api::error::Error;
 use crate::store::identity::{Identity, random_u64, write_durably};
 use crate::store::member_list::MemberList;
 use pages::{self, StartLock};
-use raft::log::LogError;
+use raft_log::log::LogError;
 
 /// Whether a startup error means that the durable state is corrupt, rather than inaccessible.
 pub(crate) fn is_corruption(error: &Error) -> bool {

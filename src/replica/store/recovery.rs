@@ -27,9 +27,9 @@ use crate::api::config::DatabaseConfig;
 use crate::api::error::{Error, REBUILD};
 use pages::{Change, CheckpointRecord, Installation, PageHashes, StartLock, is_remnant};
 use pages::{DiskTarget, disk_call};
-use raft::codec::{decode_membership, encode_membership};
-use raft::log::{Files, Log, LogIdentity, RealFiles};
-use raft::{StoredMembership, log_id_of, position_of};
+use raft_log::codec::{decode_membership, encode_membership};
+use raft_log::log::{Files, Log, LogIdentity, RealFiles};
+use raft_log::{StoredMembership, log_id_of, position_of};
 use wal::{ClusterId, DatabaseHash, DeltaHeader, Fence, PageNumber, Position};
 
 /// The state from which a node starts.

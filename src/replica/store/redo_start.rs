@@ -9,7 +9,7 @@ use super::replay::READ_BYTES;
 use crate::api::config::DatabaseConfig;
 use crate::api::error::{Error, REBUILD};
 use pages::{self, CheckpointRecord, Redo, StartLock};
-use raft::log::Log;
+use raft_log::log::Log;
 use wal::{Delta, DeltaHeader, PageNumber};
 
 /// A database whose main file matches a known log position.

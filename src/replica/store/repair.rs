@@ -28,7 +28,7 @@ use crate::store::Raft;
 use pages::{
     CorruptPage, PageCheck, PageHashes, PageLocation, RepairState, ScrubProgress, StartLock,
 };
-use raft::log::Log;
+use raft_log::log::Log;
 use transport::Endpoint;
 use wal::{PageHash, PageNumber, PageSize};
 

@@ -9,8 +9,8 @@ use super::settings::SettingsStore;
 use crate::api::config::DatabaseConfig;
 use crate::api::error::{Error, REBUILD};
 use pages::{Change, Redo};
-use raft::log::Log;
-use raft::{StoredMembership, position_of};
+use raft_log::log::Log;
+use raft_log::{StoredMembership, position_of};
 use wal::{Delta, FenceDecision, Position};
 
 /// The state of a log replay.

@@ -12,7 +12,7 @@ use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 
 use super::split::row_units;
-use raft::{Entry, LogId};
+use raft_log::{Entry, LogId};
 use wal::{Delta, DeltaHeader, PageSize};
 
 /// Bytes needed on the log disk and on the data disk.
@@ -230,7 +230,7 @@ const PAGE_OVERHEAD_BYTES: u64 = 64;
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use raft::{LeaderId, Payload};
+    use raft_log::{LeaderId, Payload};
     use wal::{
         Chunk, ClusterId, CommitTime, DatabaseHash, DeltaWriter, Encoding, PageCount, PageNumber,
     };

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use pages::{DiskCalls, DiskTarget, disk_sync};
-use raft::log::{File, Files};
+use raft_log::log::{File, Files};
 
 /// A directory or a file of the log.
 pub(super) struct Watched<T: ?Sized> {

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
 use crate::api::RequestError;
-use raft::StoredMembership;
+use raft_log::StoredMembership;
 use sql::Readers;
 use wal::Position;
 

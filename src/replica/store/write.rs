@@ -37,7 +37,7 @@ use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::tasks::Tasks;
 use crate::api::{DatabaseConfig, LeaderError, RequestError, SqlResponse};
 use mutants::{self, Bug};
-use raft::LeaderId;
+use raft_log::LeaderId;
 use sql::{CancelToken, Program, Reply};
 use transport::BoxFuture;
 

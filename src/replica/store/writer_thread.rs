@@ -55,7 +55,7 @@ use crate::api::error::Error;
 use crate::api::health::Health;
 use crate::store::disk_space::DiskSpace;
 use pages::{DatabaseOptions, PageHashes, StartLock};
-use raft::log::Log;
+use raft_log::log::Log;
 use sql::{ReadersOptions, STACK_BYTES, WriterOptions};
 use wal::{Delta, PageNumber, Position};
 

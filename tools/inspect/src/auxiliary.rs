@@ -6,8 +6,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 use pages::{CheckpointRecord, PageHashes};
-use raft::StoredMembership;
-use raft::codec::decode_membership;
+use raft_log::StoredMembership;
+use raft_log::codec::decode_membership;
 use replica::files::{Identity, IncomingPages, Manifest};
 use wal::{CommitTime, Delta, PageHash, PageNumber, Position, Stored};
 use wallaby_http::encoding::date;

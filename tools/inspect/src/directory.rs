@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use pages::{CheckpointRecord, PageHashes, StartLock};
-use raft::log::LogIdentity;
+use raft_log::log::LogIdentity;
 use replica::files::{
     IDENTITY, INCOMING, INSTALLING, Identity, IncomingPages, Manifest, TrailerError,
 };

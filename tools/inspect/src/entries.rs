@@ -1,8 +1,8 @@
 //! Output for the Raft log: segments, records and entries.
 
 use bytes::Bytes;
-use raft::Vote;
-use raft::log::{ChecksumStatus, LogIdentity, LogRecord, RecoveryAction, SegmentItem};
+use raft_log::Vote;
+use raft_log::log::{ChecksumStatus, LogIdentity, LogRecord, RecoveryAction, SegmentItem};
 use wal::{Delta, FenceDecision as Effect, PageHash, PageNumber};
 
 use super::auxiliary::{delta_pages, delta_row, members, position, time_text};

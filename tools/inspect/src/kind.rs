@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use raft::log::{LogIdentity, SegmentName};
+use raft_log::log::{LogIdentity, SegmentName};
 use wal::{WalError, WalHeader};
 
 use super::directory::{Directory, LOG_DIR};

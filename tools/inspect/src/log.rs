@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use pages::CheckpointRecord;
-use raft::Vote;
-use raft::log::{
+use raft_log::Vote;
+use raft_log::log::{
     ChecksumStatus, LogIdentity, LogRecord, RecoveryAction, SegmentHeaderError, SegmentInfo,
     SegmentItem, SegmentName, SegmentScanner,
 };

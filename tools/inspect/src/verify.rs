@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pages::PageHashes;
-use raft::codec::decode_membership;
+use raft_log::codec::decode_membership;
 use wal::{PageHash, PageNumber};
 
 use super::diff::entry_of;

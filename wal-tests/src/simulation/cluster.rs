@@ -590,7 +590,7 @@ async fn open(options: HostConfig, flipped: Option<Disk>) -> Result<Host, replic
     use replica::Error::{Corrupt, Log};
     match (Host::open(options.clone()).await, flipped) {
         // A rebuild moves the log's directory aside, but the simulated disk is not in it.
-        (Err(Log(raft::log::LogError::IdentityMismatch { .. })), Some(disk)) => disk.clear(),
+        (Err(Log(raft_log::log::LogError::IdentityMismatch { .. })), Some(disk)) => disk.clear(),
         // A node that does not know its cluster asks the operator for an empty directory.
         (Err(Corrupt { file, .. }), Some(disk)) if file.ends_with("identity") => {
             disk.clear();

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use raft::log::{File, Files, RealFiles};
+use raft_log::log::{File, Files, RealFiles};
 use replica::{Database, DatabaseConfig, GroupId, Level, RequestError, RequestKind};
 use replica::{SqlRequest, SqlResponse, StatementResult, Value};
 use tokio::runtime::Handle;

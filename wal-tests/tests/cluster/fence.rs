@@ -14,8 +14,8 @@ use std::time::Duration;
 use host::HostConfig;
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogStorage};
-use raft::log::{Log, LogIdentity, LogOptions, RealFiles};
-use raft::{Entry, Membership, Payload, log_id_of, position_of};
+use raft_log::log::{Log, LogIdentity, LogOptions, RealFiles};
+use raft_log::{Entry, Membership, Payload, log_id_of, position_of};
 use replica::Level;
 use wal::{
     Chunk, ClusterId, CommitTime, DatabaseHash, Delta, DeltaHeader, DeltaWriter, Encoding,

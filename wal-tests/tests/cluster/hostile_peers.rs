@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft::{Member, Membership, StoredMembership, log_id_of};
+use raft_log::{Member, Membership, StoredMembership, log_id_of};
 use replica::files::Manifest;
 use transport::{Endpoint, EndpointOptions, Priority, Security, VersionRange};
 use wal::{ClusterId, DatabaseHash, PageCount, PageSize, Position};

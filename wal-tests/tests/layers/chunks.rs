@@ -17,9 +17,11 @@ use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use pages::CheckpointRecord;
-use raft::codec::decode_membership;
-use raft::log::{Log, LogIdentity, LogOptions, RealFiles};
-use raft::{Entry, LeaderId, LogId, Member, Membership, Payload, TypeConfig, Vote, position_of};
+use raft_log::codec::decode_membership;
+use raft_log::log::{Log, LogIdentity, LogOptions, RealFiles};
+use raft_log::{
+    Entry, LeaderId, LogId, Member, Membership, Payload, TypeConfig, Vote, position_of,
+};
 use replica::{Level, Program, RequestKind, SqlRequest, Statement, StatementResult, Value};
 use tokio::runtime::Runtime;
 use wal::{

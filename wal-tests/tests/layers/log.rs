@@ -9,8 +9,8 @@ use super::log_model::{IDENTITY, Model, Op, SMALL, Session, entry, log_id, scrip
 use futures_util::TryStreamExt;
 use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
-use raft::log::{Files as _, Log, LogError, LogIdentity, LogOptions, RealFiles};
-use raft::{LogId, position_of};
+use raft_log::log::{Files as _, Log, LogError, LogIdentity, LogOptions, RealFiles};
+use raft_log::{LogId, position_of};
 use wal::ClusterId;
 use wal_tests::files::{FaultyFiles, Keep};
 use wal_tests::scratch;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::log_model::{IDENTITY, Model, Op, SMALL, Session, entry, log_id, script, vote};
-use raft::log::{Files, Log, LogError, SegmentName};
-use raft::{LogId, position_of};
+use raft_log::log::{Files, Log, LogError, SegmentName};
+use raft_log::{LogId, position_of};
 use wal_tests::files::{Fault, FaultyFiles, Keep};
 use wal_tests::seed::{Random, seed};
 

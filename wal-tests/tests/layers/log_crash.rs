@@ -12,7 +12,7 @@
 
 use super::log_model::{Model, Op, SMALL, Session, entry, log_id, models, script};
 use openraft::storage::RaftLogStorage;
-use raft::log::LogOptions;
+use raft_log::log::LogOptions;
 use wal_tests::files::{Fault, FaultyFiles, Keep};
 use wal_tests::seed::{Random, seed};
 

@@ -8,8 +8,10 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::OneshotReceiverOf;
 use openraft::{EntryPayload, RaftLogReader};
-use raft::log::{Files, Log, LogError, LogIdentity, LogOptions};
-use raft::{Entry, LeaderId, LogId, Member, Membership, Payload, TypeConfig, Vote, position_of};
+use raft_log::log::{Files, Log, LogError, LogIdentity, LogOptions};
+use raft_log::{
+    Entry, LeaderId, LogId, Member, Membership, Payload, TypeConfig, Vote, position_of,
+};
 use tokio::runtime::{Builder, Runtime};
 use wal::ClusterId;
 use wal_tests::files::FaultyFiles;

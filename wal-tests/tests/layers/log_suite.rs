@@ -9,8 +9,8 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageError};
-use raft::log::{Log, RealFiles};
-use raft::{Applied, LogId, StoredMembership, TypeConfig};
+use raft_log::log::{Log, RealFiles};
+use raft_log::{Applied, LogId, StoredMembership, TypeConfig};
 use wal_tests::scratch;
 
 /// A minimal state machine, which the suite requires.

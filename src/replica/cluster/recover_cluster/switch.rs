@@ -32,9 +32,9 @@ use crate::store::identity::{Identity, write_durably};
 use crate::store::recovery::Recovered;
 use crate::store::replay::READ_BYTES;
 use pages::{CheckpointRecord, StartLock};
-use raft::codec::{CodecError, decode_membership, encode_membership};
-use raft::log::{Log, LogIdentity, LogOptions, RealFiles};
-use raft::{Entry, Membership, Payload, StoredMembership, log_id_of, position_of};
+use raft_log::codec::{CodecError, decode_membership, encode_membership};
+use raft_log::log::{Log, LogIdentity, LogOptions, RealFiles};
+use raft_log::{Entry, Membership, Payload, StoredMembership, log_id_of, position_of};
 use wal::{ClusterId, Delta, Position};
 
 /// The recovery record: a switch from one cluster id to another.
@@ -374,7 +374,7 @@ mod tests {
 
     use super::*;
     use crate::store::identity::random_u64;
-    use raft::{Member, Role};
+    use raft_log::{Member, Role};
 
     fn example() -> Switch {
         let member = Member {

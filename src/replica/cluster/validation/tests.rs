@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::store::reservation::tests::delta;
-use raft::{Member, Payload};
+use raft_log::{Member, Payload};
 use wal::{Chunk, PageSize};
 
 const fn leader(term: u64, node_id: u64) -> LeaderId {

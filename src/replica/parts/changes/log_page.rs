@@ -14,8 +14,8 @@ use super::Changes;
 use crate::api::RequestError;
 use crate::api::blocking::blocking;
 use crate::api::call::{call, request};
-use raft::Entry;
-use raft::log::{Log, LogError};
+use raft_log::Entry;
+use raft_log::log::{Log, LogError};
 
 request!(LogPage, Bulk, PageRequest => LogPage);
 

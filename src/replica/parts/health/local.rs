@@ -290,7 +290,7 @@ fn corruption(pages: &[String]) -> Option<Problem> {
     ))
 }
 
-fn log_corruption(log: &raft::log::Log) -> Option<Problem> {
+fn log_corruption(log: &raft_log::log::Log) -> Option<Problem> {
     Some(Problem::warning(
         format!(
             "The Raft log is corrupt: {}.",

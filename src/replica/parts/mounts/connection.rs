@@ -18,7 +18,7 @@ use crate::api::mounts::MountState;
 use crate::store::mounts::ConnectedMount;
 use crate::store::write::Leadership as _;
 use mount_protocol::{Activity, Decoder, HEARTBEAT_INTERVAL, LeaderMessage, MountMessage, Welcome};
-use raft::LeaderId;
+use raft_log::LeaderId;
 use transport::BoxFuture;
 use wal::PageSize;
 

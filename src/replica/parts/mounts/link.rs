@@ -13,7 +13,7 @@ use crate::api::client::Client;
 use crate::api::{LeaderError, Permission};
 use crate::store::mounts::MountRegistration;
 use mount_protocol::{FrameError, LeaderMessage, MountId, Update, frame};
-use raft::LeaderId;
+use raft_log::LeaderId;
 use wal::PageSize;
 
 /// One connected mount.

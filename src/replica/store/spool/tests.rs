@@ -1,7 +1,7 @@
 //! Tests of resuming, verifying and finalizing a snapshot spool.
 
 use super::*;
-use raft::StoredMembership;
+use raft_log::StoredMembership;
 use wal::{DatabaseHash, PageCount, Position};
 
 const SIZE: PageSize = PageSize::DEFAULT;

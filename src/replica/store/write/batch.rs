@@ -12,7 +12,7 @@ use crate::api::client::ClientKey;
 use crate::store::reply_cache::{CacheLookup, ReplyCache};
 use crate::store::transaction::TransactionJob;
 use crate::store::waiters::{Waiter, Waiters};
-use raft::LeaderId;
+use raft_log::LeaderId;
 use sql::{Program, Reply, Savepoints};
 use wal::Position;
 

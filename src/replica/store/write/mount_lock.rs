@@ -13,7 +13,7 @@ use super::batch::LockRequest;
 use crate::api::LeaderError;
 use crate::api::client::ClientKey;
 use crate::store::writer_thread::Job;
-use raft::LeaderId;
+use raft_log::LeaderId;
 
 /// Keeps all other writes out until it is dropped.
 pub(crate) struct MountLock {

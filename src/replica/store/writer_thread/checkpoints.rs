@@ -27,7 +27,7 @@ use crate::store::disk_space::DiskSpace;
 use crate::store::watches::DurableCheckpoint;
 use mutants::{self, Bug};
 use pages::{self, Backfill, Checkpoint, Database};
-use raft::codec::encode_membership;
+use raft_log::codec::encode_membership;
 use wal::{PageSize, Position};
 
 /// Runs the checkpoints, and owns the progress and schedule of the current one.

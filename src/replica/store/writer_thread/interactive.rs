@@ -26,7 +26,7 @@ use crate::store::waiters::Waiters;
 use crate::store::write::WriteQueue;
 use crate::store::write::batch::Begin;
 use mutants::{self, Bug};
-use raft::LeaderId;
+use raft_log::LeaderId;
 use sql::{
     ErrorCode, Progress, Reply, SessionState, SqlCommit, StepError, StepOutcome, StepResult, Stop,
 };

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use raft::StoredMembership;
+use raft_log::StoredMembership;
 use replica::files::Manifest;
 use rusqlite::Connection;
 use serde_json::json;

@@ -9,7 +9,7 @@ use crate::store::repair::wait_for_repair;
 use crate::store::spool::Spool;
 use crate::store::watches::DurableCheckpoint;
 use pages::{Change, Database, DiskTarget, Installation, disk_call};
-use raft::codec::encode_membership;
+use raft_log::codec::encode_membership;
 use wal::{DatabaseHash, Delta, Fence, PageNumber, Position};
 
 impl Storage<'_> {
