@@ -10,14 +10,13 @@ use wal::{Delta, DeltaHeader, FenceDecision, Position};
 use crate::batch::Batch;
 use crate::catalog::Catalog;
 use crate::error::{Error, catch_defect};
-use crate::log;
 use crate::name::{Folder, Name, TimelineId};
 use crate::rebuilt_file::RebuiltFile;
 use crate::state::State;
 use crate::store::Store;
 use crate::target::SEE_LIST;
 use crate::timeline::Timeline;
-use crate::timestamp;
+use crate::{log, timestamp};
 
 /// One restore, across all its attempts.
 pub(crate) struct Replay<'a> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 use std::{io, thread};
 
 use mimalloc::sys::mi_option_purge_delay;
-use replica::MemoryLimit;
+use runtime::memory::MemoryLimit;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

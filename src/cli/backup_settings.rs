@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use archive::redact;
-use replica::{BackupSetting, BackupSettings};
+use runtime::health_report::{BackupSetting, BackupSettings};
 
 /// The value of `-archive` and `-auto-backup` that disables the backup deliberately.
 pub(crate) const OFF: &str = "off";

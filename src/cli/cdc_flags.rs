@@ -1,7 +1,7 @@
 //! The flags of `wallaby serve` for change data capture.
 
 use ops::WebhookOptions;
-use replica::{ChangeOptions, Retention};
+use runtime::changes::{ChangeOptions, Retention};
 use wallaby_http::encoding::duration;
 
 use crate::cli::config_error::{ConfigError, check_range};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use host::HostConfig;
 use ops::{DiscoveryOptions, MaintenanceOptions, WebhookOptions};
-use replica::DatabaseConfig;
+use runtime::config::DatabaseConfig;
 use wallaby_http::QueueOptions;
 
 use crate::cli::address::{check_host_port, has_scheme, with_default_ports};

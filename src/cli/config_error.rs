@@ -78,7 +78,7 @@ pub(crate) enum ValueError {
     SelfJoin,
     #[error("the static build cannot load extensions; see `wallaby help install`")]
     StaticBuild,
-    #[error("must be at least {}MiB", replica::MemoryLimit::MIN_BYTES >> 20)]
+    #[error("must be at least {}MiB", runtime::memory::MemoryLimit::MIN_BYTES >> 20)]
     TooLittleMemory,
     #[error("must be at least {0:?}")]
     TooShort(Duration),

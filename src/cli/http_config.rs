@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use replica::{CredentialStore as _, Credentials, Permission};
+use runtime::auth::{CredentialStore as _, Credentials, Permission};
 use wallaby_http::auth::users::{self, Users, UsersError};
 use wallaby_http::{HttpOptions, Tls, TlsError, TlsOptions};
 
@@ -48,7 +48,7 @@ pub(crate) enum HttpFileError {
     Tls(#[from] TlsError),
     /// The TLS files for the OpenTelemetry collector are unusable.
     #[error(transparent)]
-    OtlpTls(#[from] replica::ClientTlsError),
+    OtlpTls(#[from] transport::ClientTlsError),
     #[error("-auth: {0}")]
     Users(#[from] UsersError),
 }
@@ -241,7 +241,9 @@ const TIMEOUT_LIMIT: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 const PASSWORD_BYTES_MAX: u64 = 4096;
 
 /// Returns the users file as the node's credential store.
-pub(crate) fn credential_store(options: &HttpOptions) -> Option<Arc<dyn replica::CredentialStore>> {
+pub(crate) fn credential_store(
+    options: &HttpOptions,
+) -> Option<Arc<dyn runtime::auth::CredentialStore>> {
     let users = options.users.clone()?;
     Some(users)
 }

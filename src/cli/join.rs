@@ -14,7 +14,10 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use host::HostConfig;
-use replica::{Credentials, Discovery, DiscoveryResult, blocking, has_joined};
+use replica::has_joined;
+use runtime::auth::Credentials;
+use runtime::blocking::blocking;
+use runtime::bootstrap::{Discovery, DiscoveryResult};
 
 /// No `-join` target could be resolved to a Raft address. Holds each target with its error.
 #[derive(Clone, Debug, thiserror::Error)]

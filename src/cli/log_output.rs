@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use replica::{Check, Count, Database, Problem};
+use replica::Database;
+use runtime::checks::{Check, Problem};
+use runtime::counters::Count;
 use wallaby_http::Report;
 
 /// The writer for the log. Each call of `write` must pass whole lines.

@@ -1,7 +1,7 @@
 //! The flags of `wallaby serve` that limit memory. `-memory-limit` sets the defaults of the others.
 
 use host::HostConfig;
-use replica::MemoryLimit;
+use runtime::memory::MemoryLimit;
 use wallaby_http::HttpOptions;
 
 use crate::cli::config_error::{ConfigError, ValueError, check_range};

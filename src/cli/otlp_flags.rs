@@ -5,7 +5,7 @@ use client::switch;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use replica::ClientTls;
+use transport::ClientTls;
 use wallaby_http::OtlpOptions;
 
 use crate::cli::address::check_host_port;

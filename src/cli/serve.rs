@@ -13,18 +13,16 @@ use ops::{
     mark_restore_pending, peers_file,
 };
 use platform::ServiceState;
-use replica::{STACK_BYTES, take_data_dir};
+use replica::take_data_dir;
+use sql::STACK_BYTES;
 use wallaby_http::{HttpOptions, Report};
 
-use crate::cli::allocator;
 use crate::cli::config::ServeConfig;
 use crate::cli::extensions::{self, ExtensionsError};
 use crate::cli::http_config::{self, HttpFileError, LoadedHttpConfig};
-use crate::cli::join;
-use crate::cli::log_output;
-use crate::cli::logging;
 use crate::cli::rqlited_flags::IgnoredFlag;
 use crate::cli::stores::Stores;
+use crate::cli::{allocator, join, log_output, logging};
 
 /// The reason a node failed to start or to shut down cleanly.
 #[derive(Debug, thiserror::Error)]
@@ -51,7 +49,7 @@ pub(crate) enum ServeError {
     },
     /// The node cannot open or close.
     #[error(transparent)]
-    Node(#[from] replica::Error),
+    Node(#[from] runtime::error::Error),
     /// The node failed permanently while running.
     #[error("out of service: {0}")]
     OutOfService(String),

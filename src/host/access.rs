@@ -12,8 +12,10 @@ use std::sync::{Arc, Once};
 use std::time::{Duration, UNIX_EPOCH};
 
 use crate::{Catalog, DatabaseError, DatabaseId, DatabaseRecord, Databases, Host};
-use replica::{Authorizer, Client, Credentials, DatabaseScope, LoginError};
-use replica::{Permission, SessionLevel, UserDatabases};
+use runtime::auth::{Credentials, DatabaseScope, Permission, SessionLevel, UserDatabases};
+use runtime::authorizer::Authorizer;
+use runtime::client::Client;
+use runtime::logins::LoginError;
 use token::Token;
 pub use token::{TokenAccess, is_token};
 

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::operations::Operations;
-use replica::{CredentialStore, DatabaseConfig, MemoryLimit, NodeConfig};
+use runtime::auth::CredentialStore;
+use runtime::config::{DatabaseConfig, NodeConfig};
+use runtime::memory::MemoryLimit;
 use transport::{CertificateOptions, Sockets, SystemSockets};
 
 /// The configuration of a process; `wallaby serve` fills it from its flags.

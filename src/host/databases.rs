@@ -59,11 +59,13 @@ use context::Context;
 use messages::Purpose;
 use nodes::Nodes;
 use open_replica::DatabaseGuard;
-use replica::{Database, GroupId, Resources, blocking};
+use replica::{Database, Resources};
 use replicas::Replicas;
+use runtime::blocking::blocking;
 use statistics::{StatisticsAction, StatisticsScope};
 use summary::DatabasesSummary;
 use top::ClusterStatistics;
+use transport::GroupId;
 use transport::{BoxFuture, Endpoint, Peer};
 
 /// The named databases, through any node. No method checks a permission, and each fails with a

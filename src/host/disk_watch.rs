@@ -9,7 +9,8 @@ use std::thread::JoinHandle;
 use tokio::runtime::Handle;
 
 use crate::slots::Slots;
-use replica::{DISK_WATCH_INTERVAL, HostHealth};
+use replica::DISK_WATCH_INTERVAL;
+use runtime::host_health::HostHealth;
 
 /// Owns the thread, and stops it when dropped.
 pub(crate) struct DiskWatch {

@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use replica::{RequestError, TaskStopped};
+use runtime::requests::RequestError;
+use runtime::tasks::TaskStopped;
 
 /// Why an operation on a named database failed. Nothing was changed, except after `Pending`.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, thiserror::Error)]

@@ -14,10 +14,15 @@ use crate::disk_watch::DiskWatch;
 use crate::listen::listen;
 use crate::slots::{Slots, open_or_rebuild};
 use pages::SpillOptions;
-use replica::{Authorizer, BACKUPS_MAX, ClaimedDirectory, Database, DatabaseConfig, GroupId};
-use replica::{Error, HostHealth, Resources, blocking};
+use replica::{BACKUPS_MAX, ClaimedDirectory, Database, Resources};
+use runtime::authorizer::Authorizer;
+use runtime::blocking::blocking;
+use runtime::config::DatabaseConfig;
+use runtime::error::Error;
+use runtime::host_health::HostHealth;
 use sql::{ReaderThreads, STACK_BYTES};
 use transport::BoxFuture;
+use transport::GroupId;
 
 /// A running node. Clones refer to the same node.
 ///
@@ -299,7 +304,7 @@ async fn open_default(
         authorizer: Arc::new(users),
         readers: readers.map_err(Error::io("start the reader threads"))?,
         backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
-        budgets: Arc::new(replica::Budgets::new(config.memory)),
+        budgets: Arc::new(runtime::budgets::Budgets::new(config.memory)),
         counters: Arc::default(),
         statistics: Arc::default(),
         traced: Arc::default(),

@@ -12,7 +12,8 @@
 //! ```
 //! use std::time::Duration;
 //!
-//! use replica::{Program, RequestKind, SqlRequest, StatementResult, Value};
+//! use sql::{Program, RequestKind, StatementResult, Value};
+//! use runtime::requests::SqlRequest;
 //! use wallaby_host::{Host, HostConfig};
 //!
 //! # #[tokio::main]

@@ -4,7 +4,8 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
 use crate::config::HostConfig;
-use replica::{ClaimedDirectory, Error};
+use replica::ClaimedDirectory;
+use runtime::error::Error;
 use transport::{ClusterKey, Endpoint, EndpointOptions, Security, VersionRange};
 
 /// Binds the node's Raft address. The node has the identity of its `default` database.

@@ -7,8 +7,9 @@ use std::time::SystemTime;
 use crate::catalog::Catalog;
 use crate::error::DatabaseError;
 use crate::record::{DatabaseId, DatabaseName};
-use replica::{Database, GroupId};
+use replica::Database;
 use transport::BoxFuture;
+use transport::GroupId;
 
 /// The archive of the named databases and of their catalog. No method may block.
 pub trait Operations: Debug + Send + Sync {

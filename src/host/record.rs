@@ -20,7 +20,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use crate::error::DatabaseError;
 use mutants::Bug;
-use replica::GroupId;
+use transport::GroupId;
 
 /// The name of a database other than the default one. It is safe in paths, URLs and host names.
 #[derive(Clone, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]

@@ -1,6 +1,7 @@
 //! The sizes of a named database, of which a node has hundreds open and thousands asleep.
 
-use replica::{DatabaseConfig, MemoryLimit};
+use runtime::config::DatabaseConfig;
+use runtime::memory::MemoryLimit;
 
 /// Scales the configuration of the default database down. Smaller values of flags remain.
 pub(crate) fn size_for_named(config: &mut DatabaseConfig) {

@@ -6,8 +6,11 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use replica::{ClaimedDirectory, Database, DatabaseConfig, Error, GroupId, NodeConfig};
-use replica::{Resources, Slot, blocking};
+use replica::{ClaimedDirectory, Database, Resources, Slot};
+use runtime::blocking::blocking;
+use runtime::config::{DatabaseConfig, NodeConfig};
+use runtime::error::Error;
+use transport::GroupId;
 
 /// An id is listed from before its directory is claimed until that directory is unlocked again, so
 /// two replicas of one database never overlap.

@@ -28,7 +28,8 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::background::BackgroundThread;
-use replica::{Database, RequestError, SnapshotReader};
+use replica::{Database, SnapshotReader};
+use runtime::requests::RequestError;
 
 /// The archiver's settings.
 #[derive(Clone, Debug, Eq, PartialEq)]

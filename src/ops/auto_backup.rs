@@ -15,10 +15,12 @@ use tokio::runtime::Handle;
 use super::background::{BackgroundThread, StopSignal};
 use super::idle_backoff::IdleBackoff;
 use ownership::{Decision, Label};
-use replica::{
-    BackupFormat, BackupRequest, BackupSetting, Check, Database, NodeCounter, Problem,
-    RequestError, Watchdog,
-};
+use replica::{BackupFormat, BackupRequest, Database};
+use runtime::checks::{Check, Problem};
+use runtime::counters::NodeCounter;
+use runtime::health_report::BackupSetting;
+use runtime::reported::Watchdog;
+use runtime::requests::RequestError;
 
 /// The settings of the `-auto-backup` file.
 #[derive(Clone, Debug, Eq, PartialEq)]

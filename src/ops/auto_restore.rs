@@ -12,7 +12,10 @@ use wal::{CatalogLocation, ClusterId, Settings};
 
 use super::auto_backup::ownership::Label;
 use super::background::{BackgroundThread, StopSignal};
-use replica::{Check, Content, Database, Problem, RequestError, Watchdog};
+use replica::{Content, Database};
+use runtime::checks::{Check, Problem};
+use runtime::reported::Watchdog;
+use runtime::requests::RequestError;
 
 /// Where the database comes from.
 pub enum RestoreSource {

@@ -20,7 +20,9 @@ use crate::{ArchiveOptions, MaintenanceOptions};
 use archives::Archives;
 pub use archives::SourceArchive;
 use jobs::ReplicaJobs;
-use replica::{Database, GroupId, MemoryLimit};
+use replica::Database;
+use runtime::memory::MemoryLimit;
+use transport::GroupId;
 
 /// The [`Operations`] of `wallaby serve`.
 pub struct DatabaseOperations {

@@ -28,8 +28,8 @@ use serde_json::Value;
 use dns::{DnsDiscovery, RecordKind};
 pub use error::DiscoveryError;
 use registry::{Registry, Store};
-use replica::{self, DiscoveryResult};
 pub use report::Reporter;
+use runtime::bootstrap::DiscoveryResult;
 
 /// The discovery settings of a node.
 #[derive(Clone)]
@@ -110,7 +110,7 @@ impl Discovery {
     }
 }
 
-impl replica::Discovery for Discovery {
+impl runtime::bootstrap::Discovery for Discovery {
     fn discover(
         &self,
         may_bootstrap: bool,

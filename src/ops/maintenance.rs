@@ -8,7 +8,10 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use replica::{Database, NodeCounter, Program, RequestKind, SqlRequest};
+use replica::Database;
+use runtime::counters::NodeCounter;
+use runtime::requests::SqlRequest;
+use sql::{Program, RequestKind};
 
 /// The interval of each maintenance task; `None` disables the task.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -26,7 +29,7 @@ pub struct Maintenance(#[expect(dead_code, reason = "held for its drop")] JoinSe
 #[derive(Debug, thiserror::Error)]
 enum MaintenanceError {
     #[error(transparent)]
-    Request(#[from] replica::RequestError),
+    Request(#[from] runtime::requests::RequestError),
     /// The statement failed. Carries the error message from its result.
     #[error("{0}")]
     Sql(String),

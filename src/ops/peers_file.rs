@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use replica::{Recovery, RecoveryMember};
+use runtime::bootstrap::{Recovery, RecoveryMember};
 
 /// An unreadable or invalid `peers.json`.
 #[derive(Debug, thiserror::Error)]

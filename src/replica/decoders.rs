@@ -9,26 +9,24 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::api::call::{Call, CallError, Kind, Request};
-use crate::cluster::progress::ProgressRequest;
-use crate::cluster::recent::{EventsRequest, SamplesRequest};
-use crate::parts::changes::log_page::PageRequest;
-use crate::parts::forward_stream::{self, ForwardStream};
-use crate::peers::append_frame;
-use crate::peers::forward::{ForwardedReply, ForwardedRequest, LoadStream};
-use crate::peers::large_results::RowsRequest;
-use crate::peers::snapshot_frame::{self, Pages, ReceiverFrame, SenderFrame};
-use crate::peers::wire::{
+use crate::feed::log_page::PageRequest;
+use crate::forwarding::large_results::RowsRequest;
+use crate::forwarding::messages::{ForwardedReply, ForwardedRequest, LoadStream};
+use crate::forwarding::stream::{self as forward_stream, ForwardStream};
+use crate::replica::active_requests::ActiveRequestsQuery;
+use consensus::peers::append_frame;
+use consensus::peers::snapshot_frame::{self, Pages, ReceiverFrame, SenderFrame};
+use consensus::peers::wire::{
     self, AdoptRequest, AppendReply, AppendStream, CurrentVote, Greeting, Heartbeat, JoinRequest,
     PreVote, SnapshotReply, SnapshotStream, TransferMessage, VoteMessage,
 };
-use crate::replica::active_requests::ActiveRequestsQuery;
-use crate::store::identity::Identity;
-use crate::store::manifest::Manifest;
-use crate::store::repair::{
-    AppliedIndexRequest, MatchIndexRequest, MissingPagesRequest, PagesRequest,
-};
-use crate::store::spool::{IncomingPages, Spool};
+use consensus::progress::ProgressRequest;
+use consensus::recent::{EventsRequest, SamplesRequest};
+use runtime::call::{Call, CallError, Kind, Request};
+use store::identity::Identity;
+use store::manifest::Manifest;
+use store::repair::{AppliedIndexRequest, MatchIndexRequest, MissingPagesRequest, PagesRequest};
+use store::spool::{IncomingPages, Spool};
 use transport::{ProtocolVersion, VersionRange};
 use wal::{PageNumber, PageSize};
 

@@ -11,30 +11,30 @@ mod status;
 
 use std::sync::{Arc, OnceLock};
 
-use crate::api::active_requests::ActiveRequests;
-use crate::api::authorizer::Authorizer;
-use crate::api::status::SqliteInfo;
-use crate::cluster::Cluster;
-use crate::cluster::validation::MessageValidator;
-use crate::parts::changes::Changes;
-use crate::parts::health::HealthMonitor;
-use crate::parts::holder::Holder;
-use crate::parts::loads::Loads;
-use crate::parts::maintenance::Maintenance;
-use crate::parts::mounts::Mounts;
-use crate::parts::reads::Reads;
-use crate::parts::restore::Restore;
-use crate::parts::router::Router;
-use crate::parts::settings_leader::SettingsLeader;
-use crate::peers::append_feed::AwaitedIndex;
-use crate::peers::snapshot_receiver::SnapshotReceiver;
-use crate::store::hash_chain::HashChain;
-use crate::store::reply_cache::ReplyCache;
-use crate::store::settings::SettingsStore;
-use crate::store::snapshot::SnapshotRegistry;
-use crate::store::stages::Stages;
-use crate::store::write::WriteQueue;
-use crate::store::writer_thread::WriterHandle;
+use crate::feed::Changes;
+use crate::forwarding::router::Router;
+use crate::health::HealthMonitor;
+use crate::loads::Loads;
+use crate::maintenance::Maintenance;
+use crate::mounts::Mounts;
+use crate::reads::Reads;
+use crate::restore::Restore;
+use crate::settings_leader::SettingsLeader;
+use crate::transactions::Holder;
+use consensus::Cluster;
+use consensus::peers::append_feed::AwaitedIndex;
+use consensus::peers::snapshot_receiver::SnapshotReceiver;
+use consensus::validation::MessageValidator;
+use runtime::active_requests::ActiveRequests;
+use runtime::authorizer::Authorizer;
+use runtime::status::SqliteInfo;
+use store::hash_chain::HashChain;
+use store::reply_cache::ReplyCache;
+use store::settings::SettingsStore;
+use store::snapshot::SnapshotRegistry;
+use store::stages::Stages;
+use store::write::WriteQueue;
+use store::writer_thread::WriterHandle;
 
 /// An open database: its storage, its Raft group, and the parts that serve requests.
 pub(crate) struct Replica {

@@ -6,10 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::client::{Client, Snapshot};
-use crate::ports;
 use crate::process::{self, Process, ProcessOptions, Signal};
-use crate::scratch;
 use crate::stalling_disk::StallingDisk;
+use crate::{ports, scratch};
 
 /// How a cluster is bootstrapped.
 #[derive(Clone, Debug)]

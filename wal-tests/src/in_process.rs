@@ -10,14 +10,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use host::{Host, HostConfig};
-use replica::{Database, Error, Level, NodeStatus, RequestError};
+use replica::Database;
+use runtime::error::Error;
+use runtime::requests::{Level, RequestError};
+use runtime::status::NodeStatus;
 use tokio::runtime::Runtime;
 
 use crate::links::{Links, Rule};
-use crate::ports;
-use crate::scratch;
 use crate::simulation::cluster::copy;
 use crate::simulation::threads;
+use crate::{ports, scratch};
 
 pub use crate::transactions::step;
 pub use requests::{Incarnation, Pending, current, request, session_request};

@@ -21,13 +21,12 @@ mod transactions;
 
 use std::time::{Duration, Instant};
 
-use crate::checker;
 use crate::cluster::{Formation, ProcessCluster};
 use crate::consumers::Consumers;
 use crate::history::SCHEMA;
 use crate::network::{Network, Switched};
-use crate::partition;
 use crate::seed::Random;
+use crate::{checker, partition};
 
 use clients::Clients;
 use disks::Disks;

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use replica::{Condition, Statement, Step, StepAction};
+use sql::{Condition, Statement, Step, StepAction};
 
 use crate::checker::transactions::{Anomaly, Lists, Transaction, check};
 use crate::workload::CommitStatus;

@@ -1,8 +1,8 @@
 //! Fuzzes the request body parser, for every form of statements and parameters in rqlite's API: an
 //! accepted body survives a round trip through JSON.
 
-use replica::{Parameter, Statement, Value};
 use serde_json::{Value as Json, json};
+use sql::{Parameter, Statement, Value};
 use wallaby_http::encoding::request::{parse_statements, plain_statement};
 
 use crate::memory::{Bound, bounded};

@@ -3,11 +3,12 @@
 //! Each step of an accepted request gets a made-up result that returns the step's arguments as
 //! rows. The response must be JSON, and must contain those values.
 
-use replica::{
-    Column, Description, ErrorCode, Execution, Session, Step, StepAction, StepError, StepOutcome,
+use runtime::session::Session;
+use serde_json::{Value as Json, json};
+use sql::{
+    Column, Description, ErrorCode, Execution, Step, StepAction, StepError, StepOutcome,
     StepResult, Term, Value,
 };
-use serde_json::{Value as Json, json};
 use wallaby_http::hrana::api::Api;
 use wallaby_http::hrana::baton::{BatonKey, Stream};
 use wallaby_http::hrana::cursor::Entries;

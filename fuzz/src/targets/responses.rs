@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use replica::{Outcome, Reply, RequestKind, Rows, StatementResult, Value};
 use serde_json::Value as Json;
+use sql::{Outcome, Reply, RequestKind, Rows, StatementResult, Value};
 use wallaby_http::encoding::response::{Envelope, Format, render};
 
 use crate::script::Script;

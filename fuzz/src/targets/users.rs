@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use replica::{CredentialStore as _, Credentials, Permission};
+use runtime::auth::{CredentialStore as _, Credentials, Permission};
 use serde_json::Value as Json;
 use wallaby_http::auth::users::Users;
 

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ed25519;
 use crate::DatabaseId;
-use replica::{Permission, SessionLevel};
+use runtime::auth::{Permission, SessionLevel};
 
 /// What a token allows on its database.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]

@@ -11,7 +11,7 @@ use super::{Databases, catalog_group, founding, service, survivors};
 use crate::catalog::CATALOG_NAME;
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, DatabaseName, DatabaseRecord, DatabaseState, GroupKey, Source};
-use replica::RequestError;
+use runtime::requests::RequestError;
 use transport::BoxFuture;
 
 /// What a new database starts with.

@@ -17,7 +17,8 @@ use super::replicas::IfBroken;
 use super::{founding, moves, survivors, waking};
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, GroupKey, Source};
-use replica::{GroupId, RequestError};
+use runtime::requests::RequestError;
+use transport::GroupId;
 use wal::{CatalogLocation, ClusterId};
 
 /// Serves `Request::FoundCatalog` on the leader of the default database.

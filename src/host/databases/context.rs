@@ -18,7 +18,9 @@ use crate::config::DatabasesConfig;
 use crate::error::{DatabaseError, Result};
 use crate::operations::Operations;
 use crate::record::{DatabaseId, GroupKey};
-use replica::{Database, GroupId, Tasks};
+use replica::Database;
+use runtime::tasks::Tasks;
+use transport::GroupId;
 
 /// The parts of a host that manage named databases. None of them refers back to this.
 pub(crate) struct Context {

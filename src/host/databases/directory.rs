@@ -16,7 +16,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use crate::record::GroupKey;
 use pages::{DiskTarget, disk_call};
-use replica::GroupId;
+use transport::GroupId;
 
 /// The directory of the named databases, which exists only once there is one.
 #[derive(Clone)]

@@ -22,7 +22,8 @@ use super::{moves, waking};
 use crate::error::{DatabaseError, Result};
 use crate::operations::Download;
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
-use replica::{BackupFormat, BackupRequest, Database, blocking};
+use replica::{BackupFormat, BackupRequest, Database};
+use runtime::blocking::blocking;
 use wal::{ClusterId, RestoredFrom, Settings};
 
 /// A directory for initial data, which is deleted with this value.

@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use super::statistics::{StatisticsAction, StatisticsScope};
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, GroupKey, Source};
-use replica::{GroupId, Problem};
+use runtime::checks::Problem;
+use transport::GroupId;
 
 pub(crate) const HOSTS: GroupId = GroupId(u128::MAX);
 

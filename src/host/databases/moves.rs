@@ -14,7 +14,8 @@ use super::replicas::IfBroken;
 use super::waking;
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey};
-use replica::{MemberStatus, RequestError};
+use runtime::requests::RequestError;
+use runtime::status::MemberStatus;
 
 /// Serves [`Request::Prepare`].
 pub(crate) async fn prepare(context: &Arc<Context>, key: GroupKey) -> Result<u64> {

@@ -11,7 +11,9 @@ use serde::de::DeserializeOwned;
 use super::messages::{HOSTS, Report, Request, decode, encode};
 use crate::error::{DatabaseError, Result};
 use crate::record::DatabaseId;
-use replica::{Database, GroupId, MemberRole, MemberStatus};
+use replica::Database;
+use runtime::status::{MemberRole, MemberStatus};
+use transport::GroupId;
 use transport::{Endpoint, Peer, Priority};
 
 /// A member of the cluster.

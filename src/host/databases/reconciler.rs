@@ -75,7 +75,11 @@ async fn lead(context: &Arc<Context>) {
         tokio::select! {
             Some((uuid, is_done)) = steps.next() => {
                 searches = schedule.running.remove(&uuid) == Some(false);
-                if is_done  { drop(schedule.backoffs.remove(&uuid)) } else { schedule.backoffs.entry(uuid).or_default().fail() }
+                if is_done {
+                    schedule.backoffs.remove(&uuid);
+                } else {
+                    schedule.backoffs.entry(uuid).or_default().fail();
+                }
             }
             _ = changes.changed() => schedule.idle = None,
             _ = ticks.tick() => searches = true,
@@ -129,10 +133,12 @@ impl Schedule {
                 {
                     continue;
                 }
-                let step = match balances {
-                    false => next_step(context, &nodes, &mut placement, record),
-                    true if record.state() != DatabaseState::Ready => None,
-                    true => placement.improve(record).map(Step::Move),
+                let step = if !balances {
+                    next_step(context, &nodes, &mut placement, record)
+                } else if record.state() == DatabaseState::Ready {
+                    placement.improve(record).map(Step::Move)
+                } else {
+                    None
                 };
                 if let Some(step) = step {
                     self.running.insert(record.uuid, is_urgent);

@@ -22,8 +22,15 @@ use crate::record::{DatabaseId, GroupKey};
 use crate::slots::Slots;
 use crate::{access, sizing};
 use mutants::Bug;
-use replica::{Authorizer, BackupSettings, Check, ClaimedDirectory, Database, DatabaseConfig};
-use replica::{Error, GroupId, NodeConfig, Problem, Resources, Tasks, blocking};
+use replica::{ClaimedDirectory, Database, Resources};
+use runtime::authorizer::Authorizer;
+use runtime::blocking::blocking;
+use runtime::checks::{Check, Problem};
+use runtime::config::{DatabaseConfig, NodeConfig};
+use runtime::error::Error;
+use runtime::health_report::BackupSettings;
+use runtime::tasks::Tasks;
+use transport::GroupId;
 
 /// The right to open or close the replica of a group, and to hand out its first guard.
 pub(crate) struct GroupLock {

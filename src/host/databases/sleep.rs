@@ -23,7 +23,7 @@ use super::messages::{HOSTS, decode, encode};
 use super::open_replica::OpenReplica;
 use crate::record::GroupKey;
 use mutants::Bug;
-use replica::{Check, Problem};
+use runtime::checks::{Check, Problem};
 use transport::{FrameReader, FrameWriter, Priority};
 
 /// Opens the stream.

@@ -12,7 +12,8 @@ use super::messages::Purpose;
 use super::waking;
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey};
-use replica::{BackupSetting, blocking};
+use runtime::blocking::blocking;
+use runtime::health_report::BackupSetting;
 
 /// Compares the directories with the catalog now and then. Runs until the host closes.
 pub(crate) async fn take_inventory(context: Arc<Context>) {

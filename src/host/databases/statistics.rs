@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::catalog::Catalog;
 use crate::record::DatabaseId;
-use replica::{MemoryLimit, blocking};
+use runtime::blocking::blocking;
+use runtime::memory::MemoryLimit;
 use sql::{StatementTotals, Statistics, StatisticsBudget};
 
 /// The databases whose statistics are wanted.

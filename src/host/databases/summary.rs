@@ -12,7 +12,7 @@ use super::messages::DatabaseProblem;
 use super::nodes::NodeList;
 use crate::catalog::CATALOG_NAME;
 use crate::record::{DatabaseRecord, DatabaseState};
-use replica::{Check, Problem};
+use runtime::checks::{Check, Problem};
 
 /// The state of the named databases. Its size does not depend on their number.
 #[derive(Clone, Debug, Default, Serialize)]

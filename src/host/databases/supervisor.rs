@@ -15,7 +15,7 @@ use super::replicas::FAILURE_REMEDY;
 use super::sleep::{self, Reason};
 use super::waking::{LEADER_TIMEOUT, wake_peers};
 use crate::record::DatabaseId;
-use replica::{Check, Problem};
+use runtime::checks::{Check, Problem};
 
 /// Runs until the host closes.
 pub(crate) async fn run(context: Arc<Context>) {

@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, DatabaseRecord};
-use replica::{Database, Level, Parameter, Program, RequestError, RequestKind, SqlRequest};
-use replica::{Statement, StatementResult, Value};
+use replica::Database;
+use runtime::requests::{Level, RequestError, SqlRequest};
+use sql::{Parameter, Program, RequestKind};
+use sql::{Statement, StatementResult, Value};
 
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS catalog(version INTEGER NOT NULL, token_secret BLOB NOT NULL);

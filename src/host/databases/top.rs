@@ -13,7 +13,8 @@ use super::context::Context;
 use super::messages::Request;
 use super::statistics::{Listing, StatisticsAction, StatisticsScope};
 use crate::error::Result;
-use replica::{UserDatabases, blocking};
+use runtime::auth::UserDatabases;
+use runtime::blocking::blocking;
 use sql::StatementTotals;
 
 /// The statement statistics of the cluster.

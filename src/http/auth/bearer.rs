@@ -9,7 +9,7 @@ use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 
-use replica::Credentials;
+use runtime::auth::Credentials;
 
 use crate::auth::basic;
 

@@ -38,10 +38,10 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, error::Category};
 
-use replica::{
-    CredentialStore, Credentials, FileWatcher, PasswordCheck, Permission, SessionLevel,
-    UserDatabases,
+use runtime::auth::{
+    CredentialStore, Credentials, PasswordCheck, Permission, SessionLevel, UserDatabases,
 };
+use transport::FileWatcher;
 
 use crate::auth::password::{Hash, PasswordError};
 use crate::encoding::duration;

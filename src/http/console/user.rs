@@ -7,7 +7,8 @@ use http::header::CACHE_CONTROL;
 use http::{HeaderValue, Request, Response, StatusCode};
 use serde_json::{Map, Value, json};
 
-use replica::{Client, Permission, UserDatabases};
+use runtime::auth::{Permission, UserDatabases};
+use runtime::client::Client;
 
 use crate::server::body::Body;
 use crate::server::parameters::Parameters;

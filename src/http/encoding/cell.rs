@@ -18,11 +18,10 @@
 //! and a BLOB in a later row therefore keeps all bytes of the BLOB. `raw_values` turns the first
 //! three rules off.
 
-use replica::{Rows, ValueRef};
+use sql::{Rows, ValueRef};
 
-use crate::encoding::date;
-use crate::encoding::json;
 use crate::encoding::rows::{ByteEncoding, LongValue, RowFormat};
+use crate::encoding::{date, json};
 
 /// The encoding that a column's declared type selects.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -12,7 +12,8 @@
 use std::fmt;
 use std::io::Write as _;
 
-use replica::{Change, ChangeEvent, FeedPosition, RowImage, TableLayout, Value};
+use runtime::changes::{ChangeEvent, FeedPosition};
+use sql::{Change, RowImage, TableLayout, Value};
 
 use crate::encoding::json;
 use crate::encoding::output::Output;

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use archive::timestamp;
 use host::{DatabaseError, RecoverFrom, Seed, TokenAccess};
-use replica::SessionLevel;
+use runtime::auth::SessionLevel;
 
 use crate::encoding::duration;
 

@@ -18,7 +18,7 @@
 
 use std::time::Duration;
 
-use replica::{Outcome, Reply, RequestKind, Rows, StatementResult};
+use sql::{Outcome, Reply, RequestKind, Rows, StatementResult};
 
 use crate::encoding::cell::Cells;
 use crate::encoding::json;

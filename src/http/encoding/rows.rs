@@ -3,7 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 
-use replica::ValueRef;
+use sql::ValueRef;
 
 use crate::encoding::json;
 

@@ -21,9 +21,10 @@
 use http::{HeaderMap, HeaderName, Method, Response, StatusCode};
 use serde_json::{Value, json};
 
-use replica::{
-    ActiveRequestReport, Credentials, Reply, RequestError, RequestInfo, RequestKind, SqlResponse,
-};
+use runtime::active_requests::{ActiveRequestReport, RequestInfo};
+use runtime::auth::Credentials;
+use runtime::requests::{RequestError, SqlResponse};
+use sql::{Reply, RequestKind};
 
 use crate::encoding::json;
 use crate::server::activity::RequestContext;

@@ -27,14 +27,16 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{Duration, timeout};
 
-use replica::{Backup, BackupFormat, BackupRequest, Credentials, RequestError, blocking};
+use replica::{Backup, BackupFormat, BackupRequest};
+use runtime::auth::Credentials;
+use runtime::blocking::blocking;
+use runtime::requests::RequestError;
 
 use crate::handlers::statements::RAFT_INDEX;
 use crate::server::body::{Body, streamed};
 use crate::server::parameters::Parameters;
-use crate::server::redirect;
-use crate::server::respond;
 use crate::server::state::Server;
+use crate::server::{redirect, respond};
 
 /// The size of one body chunk.
 const CHUNK_BYTES: usize = 64 * 1024;

@@ -24,8 +24,10 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
 use serde_json::json;
 
 use archive::timestamp;
-use replica::{ChangeEvent, ChangeFeed, Consumer, Credentials, FeedError, FeedPosition};
-use replica::{Database, FeedRequest, FeedStart, RequestError};
+use replica::{ChangeFeed, Database};
+use runtime::auth::Credentials;
+use runtime::changes::{ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart};
+use runtime::requests::RequestError;
 
 use crate::encoding::changes::{FeedFormat, Notice};
 use crate::encoding::output::Output;

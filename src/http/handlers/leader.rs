@@ -13,16 +13,15 @@ use http::header::CONTENT_TYPE;
 use http::{Method, Request, Response, StatusCode};
 use serde_json::{Value, error::Category};
 
-use replica::{Credentials, RequestError};
+use runtime::auth::Credentials;
+use runtime::requests::RequestError;
 
 use crate::encoding::json;
 use crate::handlers::nodes;
-use crate::server::audit;
-use crate::server::body;
 use crate::server::body::Body;
 use crate::server::parameters::Parameters;
-use crate::server::respond;
 use crate::server::state::Server;
+use crate::server::{audit, body, respond};
 
 pub(crate) async fn handle(
     server: &Server,

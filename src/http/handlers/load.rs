@@ -9,22 +9,20 @@ use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 
 use host::DatabaseState;
-use replica::{
-    Content, Credentials, IdempotencyKey, LoadOptions, RequestError, RequestKind, Upload,
-};
+use replica::{Content, Upload};
+use runtime::auth::Credentials;
+use runtime::idempotency_key::IdempotencyKey;
+use runtime::requests::{LoadOptions, RequestError};
+use sql::RequestKind;
 
 use crate::encoding::response::{self, Envelope, Format};
 use crate::handlers::idempotency_key;
 use crate::server::activity::RequestContext;
-use crate::server::audit;
-use crate::server::body::{self, BodyError, ProgressTimer};
-use crate::server::body::{Body, BodyStream};
+use crate::server::body::{self, Body, BodyError, BodyStream, ProgressTimer};
 use crate::server::budget::Lease;
 use crate::server::parameters::Parameters;
-use crate::server::redirect;
-use crate::server::respond;
-use crate::server::routes;
 use crate::server::state::Server;
+use crate::server::{audit, redirect, respond, routes};
 
 /// The number of bytes that `/boot` inspects before accepting an upload, as in rqlite.
 const BOOT_HEADER_BYTES: usize = 32;

@@ -9,7 +9,8 @@ use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 
 use mount_protocol::VERSION;
-use replica::{Client, MountRequest};
+use replica::MountRequest;
+use runtime::client::Client;
 
 use crate::server::activity::RequestContext;
 use crate::server::body::{Body, streamed};

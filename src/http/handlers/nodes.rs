@@ -32,11 +32,9 @@
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
-use replica::{MemberRole, MemberStatus};
+use runtime::status::{MemberRole, MemberStatus};
 
-use crate::encoding::date;
-use crate::encoding::duration;
-use crate::encoding::json;
+use crate::encoding::{date, duration, json};
 use crate::server::body::Body;
 use crate::server::parameters::Parameters;
 use crate::server::respond;

@@ -10,15 +10,14 @@
 
 use http::{Request, Response, StatusCode};
 
-use replica::Credentials;
+use runtime::auth::Credentials;
 
 use crate::handlers::leader::BODY_BYTES_MAX;
 use crate::handlers::removal;
-use crate::server::audit;
 use crate::server::body::{self, Body};
 use crate::server::parameters::Parameters;
-use crate::server::respond;
 use crate::server::state::Server;
+use crate::server::{audit, respond};
 
 pub(crate) async fn handle(
     server: &Server,

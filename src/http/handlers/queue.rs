@@ -27,10 +27,13 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use host::{DatabaseError, DatabaseGuard, DatabaseId, Host, Location};
-use replica::{
-    Client, Database, IdempotencyKey, Permission, Program, RequestError, RequestInfo, RequestKind,
-    WriteSummary,
-};
+use replica::Database;
+use runtime::active_requests::RequestInfo;
+use runtime::auth::Permission;
+use runtime::client::Client;
+use runtime::idempotency_key::IdempotencyKey;
+use runtime::requests::{RequestError, WriteSummary};
+use sql::{Program, RequestKind};
 
 /// The configuration of the write queue.
 #[derive(Clone, Copy, Debug)]

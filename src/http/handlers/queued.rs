@@ -20,11 +20,13 @@ use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use replica::{Client, IdempotencyKey, Program, RequestError};
+use runtime::client::Client;
+use runtime::idempotency_key::IdempotencyKey;
+use runtime::requests::RequestError;
+use sql::Program;
 
-use crate::encoding::duration;
-use crate::encoding::json;
 use crate::encoding::response::Envelope;
+use crate::encoding::{duration, json};
 use crate::handlers::queue::QueueStatus;
 use crate::server::body::Body;
 use crate::server::parameters::Parameters;

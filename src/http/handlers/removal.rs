@@ -15,16 +15,14 @@ use http::{Request, Response, StatusCode, Uri};
 use serde_json::Value;
 
 use host::DatabaseError;
-use replica::{Credentials, RequestError};
+use runtime::auth::Credentials;
+use runtime::requests::RequestError;
 
 use crate::handlers::leader::BODY_BYTES_MAX;
-use crate::server::audit;
-use crate::server::body;
 use crate::server::body::Body;
 use crate::server::parameters::Parameters;
-use crate::server::redirect;
-use crate::server::respond;
 use crate::server::state::Server;
+use crate::server::{audit, body, redirect, respond};
 
 pub(crate) async fn handle(
     server: &Server,

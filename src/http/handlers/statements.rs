@@ -12,27 +12,25 @@ use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request as HttpRequest, Response, StatusCode,
 };
 
-use replica::blocking;
-use replica::{
-    Client, Credentials, ErrorCode, IdempotencyKey, Level, Program, RequestError, RequestInfo,
-    RequestKind, SqlRequest, SqlResponse, Statement,
-};
+use runtime::active_requests::RequestInfo;
+use runtime::auth::Credentials;
+use runtime::blocking::blocking;
+use runtime::client::Client;
+use runtime::idempotency_key::IdempotencyKey;
+use runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
+use sql::{ErrorCode, Program, RequestKind, Statement};
 
 use crate::encoding::request::{self, ParseError};
 use crate::encoding::response::{self, Envelope, Format};
-use crate::handlers::active_requests;
-use crate::handlers::idempotency_key;
-use crate::handlers::queued;
+use crate::handlers::{active_requests, idempotency_key, queued};
 use crate::hrana::error::code_name;
 use crate::server::activity::RequestContext;
-use crate::server::body;
 use crate::server::body::Body;
 use crate::server::budget::Lease;
 use crate::server::delivery::{self, NoPages};
 use crate::server::parameters::{self, ParameterError, Parameters, RequestedLevel};
-use crate::server::redirect;
-use crate::server::respond;
 use crate::server::state::Server;
+use crate::server::{body, redirect, respond};
 use crate::telemetry::counters::HttpCounter;
 use crate::telemetry::health::CountedByNode;
 use crate::telemetry::otlp::TracedRequest;
@@ -275,7 +273,7 @@ fn is_queued(kind: RequestKind, parameters: &Parameters) -> bool {
 fn level(server: &Server, parameters: &Parameters) -> Level {
     match parameters.level() {
         RequestedLevel::Fixed(level) => level,
-        RequestedLevel::Auto if !server.database.monitor().is_replica() => Level::Weak,
+        RequestedLevel::Auto if !server.database.monitor().is_non_voter() => Level::Weak,
         RequestedLevel::Auto => Level::None,
     }
 }

@@ -7,7 +7,9 @@ use http::{Method, Response, StatusCode};
 use serde_json::{Value, json};
 
 use host::{DatabaseId, StatisticsAction, StatisticsScope};
-use replica::{Client, Permission, StatementTotals};
+use runtime::auth::Permission;
+use runtime::client::Client;
+use sql::StatementTotals;
 
 use crate::encoding::{json, platform};
 use crate::server::body::Body;

@@ -7,17 +7,15 @@ use std::sync::Arc;
 
 use http::{Method, Request, Response, StatusCode};
 
-use replica::SyntaxChecker;
-use replica::blocking;
+use runtime::blocking::blocking;
+use sql::SyntaxChecker;
 
-use crate::encoding::json;
-use crate::encoding::request;
-use crate::server::body;
+use crate::encoding::{json, request};
 use crate::server::body::Body;
 use crate::server::budget::Lease;
 use crate::server::parameters::Parameters;
-use crate::server::respond;
 use crate::server::state::Server;
+use crate::server::{body, respond};
 
 pub(crate) async fn handle(
     server: &Arc<Server>,

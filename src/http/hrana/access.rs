@@ -2,7 +2,8 @@
 
 use http::{Response, StatusCode};
 
-use replica::{Client, Permission};
+use runtime::auth::Permission;
+use runtime::client::Client;
 
 use crate::auth::error::AuthError;
 use crate::hrana::error;

@@ -19,7 +19,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Buf as _;
 use ring::hmac;
 
-use replica::Session;
+use runtime::session::Session;
 
 use crate::hrana::error::ProtocolError;
 

@@ -2,7 +2,8 @@
 
 use http::Response;
 
-use replica::{Cursor, StepError, StepResult};
+use replica::Cursor;
+use sql::{StepError, StepResult};
 
 use crate::encoding::output::Output;
 use crate::hrana::api::Api;

@@ -7,7 +7,7 @@
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
 
-use replica::{ErrorCode, StepError, StepOutcome, StepResult};
+use sql::{ErrorCode, StepError, StepOutcome, StepResult};
 
 use crate::encoding::json;
 use crate::hrana::baton::{STORED_BYTES_MAX, STORED_TEXTS_MAX};

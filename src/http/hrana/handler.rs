@@ -6,10 +6,12 @@ use std::time::{Duration, Instant};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response, StatusCode};
 
-use replica::{
-    Client, ErrorCode, Execution, Level, Permission, RequestError, Session, SessionLevel,
-    SessionRequest, SessionResponse, StepError, StepOutcome, StepResult,
-};
+use replica::SessionResponse;
+use runtime::auth::{Permission, SessionLevel};
+use runtime::client::Client;
+use runtime::requests::{Level, RequestError};
+use runtime::session::{Session, SessionRequest};
+use sql::{ErrorCode, Execution, StepError, StepOutcome, StepResult};
 
 use crate::handlers::active_requests;
 use crate::handlers::statements::offload;

@@ -2,7 +2,7 @@
 
 use std::vec;
 
-use replica::{Description, ErrorCode, Execution, StepError, StepOutcome, StepResult};
+use sql::{Description, ErrorCode, Execution, StepError, StepOutcome, StepResult};
 
 use crate::encoding::json;
 use crate::encoding::output::Output;

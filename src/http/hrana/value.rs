@@ -17,7 +17,7 @@ use serde::Deserialize;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, Deserializer, MapAccess, Visitor};
 
-use replica::{Value, ValueRef};
+use sql::{Value, ValueRef};
 
 use crate::encoding::json;
 use crate::encoding::rows::{ByteEncoding, LongValue};

@@ -2,7 +2,8 @@
 
 use http::{Method, Response, StatusCode};
 
-use replica::{AuditEvent, AuditKind, Client};
+use runtime::audit::{AuditEvent, AuditKind};
+use runtime::client::Client;
 
 use crate::handlers::statements::RAFT_INDEX;
 use crate::server::body::Body;

@@ -45,7 +45,7 @@ pub(crate) enum ClientId {
 impl ClientId {
     /// Identifies a client by address.
     pub(crate) fn at(address: IpAddr) -> Self {
-        Self::Address(replica::address_group(address))
+        Self::Address(runtime::auth::address_group(address))
     }
 }
 

@@ -24,11 +24,10 @@ use host::{DatabaseError, Location};
 use crate::server::activity::{Activity, ConnectionTimeout, ShutdownSignal, TrackedStream};
 use crate::server::budget::{Budget, ClientId, EvictionDelay, Holder, Lease, Resource};
 use crate::server::repoll::Repolled;
-use crate::server::respond;
-use crate::server::router;
 use crate::server::state::{Named, Server};
 use crate::server::tls::H2;
 use crate::server::tunnel::{Opening, Tunnel};
+use crate::server::{respond, router};
 
 /// The state shared by all connections of a server.
 pub(crate) struct Connections {

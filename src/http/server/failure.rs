@@ -4,7 +4,8 @@ use http::{Response, StatusCode};
 use serde_json::json;
 
 use host::DatabaseError;
-use replica::{ErrorCode, RequestError};
+use runtime::requests::RequestError;
+use sql::ErrorCode;
 
 use crate::hrana::error::{self, code_name};
 use crate::server::body::Body;

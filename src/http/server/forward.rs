@@ -16,17 +16,16 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use host::{DatabaseError, DatabaseGuard, DatabaseId, Location};
-use replica::RequestError;
+use runtime::requests::RequestError;
 
 use crate::handlers::idempotency_key;
 use crate::server::activity::RequestContext;
 use crate::server::body::{self, Body};
-use crate::server::failure;
 use crate::server::parameters::Parameters;
-use crate::server::respond;
 use crate::server::routes::{self, Endpoint, Route};
 use crate::server::state::{Named, Server};
 use crate::server::tunnel::{Opening, Tunnel, TunnelError};
+use crate::server::{failure, respond};
 
 /// A node that cannot wake its replica in this time must leave time to try the others.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -44,7 +44,7 @@ use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
 
-use replica::{Freshness, Level};
+use runtime::requests::{Freshness, Level};
 
 use crate::encoding::duration;
 

@@ -28,7 +28,8 @@ use bytes::Bytes;
 use http::header::{CONTENT_TYPE, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, Response, StatusCode};
 
-use replica::{Reply, RequestError};
+use runtime::requests::RequestError;
+use sql::Reply;
 
 use crate::encoding::response::{self, Envelope};
 use crate::server::body::{self, Body};
@@ -124,7 +125,7 @@ pub(crate) const EVICTED: &str = "the request was evicted because this node has 
 mod tests {
     use super::*;
     use crate::encoding::response::Format;
-    use replica::RequestKind;
+    use sql::RequestKind;
     use std::time::Duration;
 
     #[test]

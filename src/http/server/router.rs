@@ -21,48 +21,31 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 use http_body::Body as _;
 
 use host::{DatabaseError, DatabaseId, DatabaseName, DatabaseRecord, DatabaseState, Identity};
-use replica::{Client, LoginError, RequestError, UserDatabases};
+use runtime::auth::UserDatabases;
+use runtime::client::Client;
+use runtime::logins::LoginError;
+use runtime::requests::RequestError;
 
 use crate::auth::bearer;
 use crate::auth::error::AuthError;
 use crate::auth::origin::OriginError;
 use crate::console::{user, web};
-use crate::handlers::active_requests;
-use crate::handlers::backup;
-use crate::handlers::changes;
-use crate::handlers::databases;
-use crate::handlers::download_snapshot;
-use crate::handlers::leader;
-use crate::handlers::load;
-use crate::handlers::maintenance;
-use crate::handlers::mount;
-use crate::handlers::nodes;
-use crate::handlers::promotion;
-use crate::handlers::readiness;
-use crate::handlers::removal;
-use crate::handlers::statements;
-use crate::handlers::statistics;
-use crate::handlers::syntax;
-use crate::hrana;
-use crate::openapi;
+use crate::handlers::{
+    active_requests, backup, changes, databases, download_snapshot, leader, load, maintenance,
+    mount, nodes, promotion, readiness, removal, statements, statistics, syntax,
+};
 use crate::server::activity::RequestContext;
 use crate::server::audit::AuditedRequest;
-use crate::server::body;
 use crate::server::body::Body;
-use crate::server::destructive;
 use crate::server::parameters::{self, ParameterError, Parameters};
 use crate::server::respond::{self, JSON};
 use crate::server::routes::{self, Endpoint, Route, Scope, is_read_only};
 use crate::server::selection::{self, Contradiction};
 use crate::server::state::{Named, Server};
-use crate::server::{failure, forward};
+use crate::server::{body, destructive, failure, forward};
 use crate::telemetry::counters::HttpCounter;
-use crate::telemetry::events;
-use crate::telemetry::health;
-use crate::telemetry::history;
-use crate::telemetry::metrics;
-use crate::telemetry::status;
-use crate::telemetry::variables;
+use crate::telemetry::{events, health, history, metrics, status, variables};
+use crate::{hrana, openapi};
 
 /// As in rqlite, every response carries this challenge when authentication is enabled.
 const CHALLENGE: &str = "Basic realm=\"rqlite\"";

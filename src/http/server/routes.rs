@@ -6,7 +6,9 @@
 
 use http::{Method, Request};
 
-use replica::{Client, Permission, RequestKind};
+use runtime::auth::Permission;
+use runtime::client::Client;
+use sql::RequestKind;
 
 use crate::hrana::api::Api;
 

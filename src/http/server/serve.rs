@@ -27,8 +27,9 @@ use crate::telemetry::history::{self, History};
 use crate::telemetry::latency::RequestLatency;
 use crate::telemetry::otlp::{Exporter, RequestTracer};
 use host::Host;
-use replica::Counters;
-use replica::{Check, Problem, blocking};
+use runtime::blocking::blocking;
+use runtime::checks::{Check, Problem};
+use runtime::counters::Counters;
 
 /// The delay after a failed accept, which usually means that file descriptors are exhausted.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -20,7 +20,10 @@ use crate::telemetry::history::History;
 use crate::telemetry::latency::RequestLatency;
 use crate::telemetry::otlp::RequestTracer;
 use host::{DatabaseGuard, DatabaseRecord, Host};
-use replica::{Client, Count, Counters, Database, NodeStatus};
+use replica::Database;
+use runtime::client::Client;
+use runtime::counters::{Count, Counters};
+use runtime::status::NodeStatus;
 
 /// The server as the handlers of one database see it. Each request for a named database has its
 /// own, so that nothing is kept for a database that sleeps.

@@ -11,8 +11,8 @@ use prometheus_client::registry::Registry;
 
 use crate::encoding::date::from_unix;
 use crate::server::state::Server;
-use replica::pem::Validity;
-use replica::{Check, Problem};
+use runtime::checks::{Check, Problem};
+use transport::pem::Validity;
 
 const WARNING_SECONDS: i64 = 14 * 24 * 60 * 60;
 

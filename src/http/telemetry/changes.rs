@@ -5,7 +5,7 @@ use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 
 use archive::timestamp;
-use replica::{ChangeStatus, Retention};
+use runtime::changes::{ChangeStatus, Retention};
 
 /// The `changes` section of `/status`.
 pub(crate) fn section(status: &ChangeStatus) -> Value {

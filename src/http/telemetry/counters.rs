@@ -1,6 +1,6 @@
 //! The HTTP server's counters, under the names that rqlite uses in `/debug/vars`.
 
-use replica::counted;
+use runtime::counted;
 
 use crate::server::routes::Endpoint;
 

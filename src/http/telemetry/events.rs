@@ -6,7 +6,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
-use replica::{Client, Event, Permission};
+use runtime::auth::Permission;
+use runtime::client::Client;
+use runtime::events::Event;
 
 use crate::encoding::date::timestamp;
 use crate::server::body::Body;

@@ -14,7 +14,10 @@ use crate::encoding::date::timestamp;
 use crate::server::body::Body;
 use crate::server::routes::{self, Endpoint};
 use crate::server::state::Server;
-use replica::{ArchiveSummary, ClusterHealth, RequestClass, RequestKind, Severity};
+use runtime::checks::Severity;
+use runtime::health_report::{ArchiveSummary, ClusterHealth};
+use runtime::outcomes::RequestClass;
+use sql::RequestKind;
 
 /// Marks the response to a failed request whose outcome the node has counted.
 #[derive(Clone)]

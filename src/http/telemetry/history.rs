@@ -7,7 +7,11 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
-use replica::{MemoryUsage, NodeStatus, Recent, RequestKind, SqlResponse};
+use replica::Recent;
+use runtime::memory::MemoryUsage;
+use runtime::requests::SqlResponse;
+use runtime::status::NodeStatus;
+use sql::RequestKind;
 
 /// The sampling interval.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(10);

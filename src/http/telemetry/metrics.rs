@@ -13,7 +13,8 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
-use replica::{ArchiveVerification, MemberStatus, NodeStatus, TransactionStats};
+use runtime::session::TransactionStats;
+use runtime::status::{ArchiveVerification, MemberStatus, NodeStatus};
 
 use crate::server::body::{self, Body};
 use crate::server::state::Server;
@@ -340,7 +341,7 @@ fn members(registry: &mut Registry, status: &NodeStatus) {
 }
 
 /// Disk space and memory use.
-fn machine(status: &NodeStatus, memory: replica::MemoryLimit) -> Vec<GaugeValue> {
+fn machine(status: &NodeStatus, memory: runtime::memory::MemoryLimit) -> Vec<GaugeValue> {
     let mut gauges = Vec::new();
     if let Some((free, size)) = status.disk_usage.free_and_total_bytes {
         let free = free as f64;
@@ -353,7 +354,7 @@ fn machine(status: &NodeStatus, memory: replica::MemoryLimit) -> Vec<GaugeValue>
             size,
         ));
     }
-    let usage = replica::MemoryUsage::now();
+    let usage = runtime::memory::MemoryUsage::now();
     gauges.extend([
         (
             "memory_limit_bytes",

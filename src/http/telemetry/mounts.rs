@@ -5,7 +5,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 
-use replica::{MountState, MountStatus, MountsStatus};
+use runtime::mounts::{MountState, MountStatus, MountsStatus};
 
 /// The `mounts` section of `/status`.
 pub(crate) fn section(status: &MountsStatus) -> Value {

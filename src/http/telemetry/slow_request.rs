@@ -4,10 +4,9 @@
 
 use std::time::Duration;
 
-use replica::{
-    ErrorCode, RequestError, RequestInfo, SqlResponse, StatementResult, normalize,
-    normalize_invalid,
-};
+use runtime::active_requests::RequestInfo;
+use runtime::requests::{RequestError, SqlResponse};
+use sql::{ErrorCode, StatementResult, normalize, normalize_invalid};
 
 use crate::hrana::error::code_name;
 use crate::server::state::Server;

@@ -21,14 +21,13 @@ use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
 use host::HostConfig;
-use replica::{ArchiveStatus, MemberStatus, NodeStatus, RepairStatus, SqliteInfo};
-use replica::{Client, Permission};
+use runtime::auth::Permission;
+use runtime::client::Client;
+use runtime::status::{ArchiveStatus, MemberStatus, NodeStatus, RepairStatus, SqliteInfo};
 
 use crate::encoding::date::timestamp;
-use crate::encoding::duration;
-use crate::encoding::json;
-use crate::handlers::nodes;
-use crate::handlers::queued;
+use crate::encoding::{duration, json};
+use crate::handlers::{nodes, queued};
 use crate::server::body::Body;
 use crate::server::parameters::Parameters;
 use crate::server::respond;
@@ -138,7 +137,7 @@ fn tls(server: &Server) -> Value {
 
 /// The interactive transactions that this node holds.
 fn memory(server: &Server) -> Value {
-    let usage = replica::MemoryUsage::now();
+    let usage = runtime::memory::MemoryUsage::now();
     json!({
         "limit_bytes": server.host.config().memory.bytes(),
         "resident_bytes": usage.resident_bytes,

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use http::{Response, StatusCode};
 
-use replica::Count;
+use runtime::counters::Count;
 
 use crate::encoding::json;
 use crate::server::body::Body;

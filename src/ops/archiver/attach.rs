@@ -7,7 +7,8 @@ use archive::{
 use super::history::{self, Common, Match};
 use super::session::Session;
 use super::{ArchiveError, Context};
-use replica::{NodeCounter, SnapshotReader};
+use replica::SnapshotReader;
+use runtime::counters::NodeCounter;
 
 /// What happened to this leader's previous session.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]

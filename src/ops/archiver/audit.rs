@@ -13,7 +13,9 @@ use archive::{
 use super::{ArchiveError, Context, Progress};
 use crate::background::StopSignal;
 use crate::idle_backoff::IdleBackoff;
-use replica::{ArchiveVerification, Check, NodeCounter, Problem};
+use runtime::checks::{Check, Problem};
+use runtime::counters::NodeCounter;
+use runtime::status::ArchiveVerification;
 
 pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     let Context {

@@ -8,7 +8,8 @@ use archive::timestamp;
 
 use super::Context;
 use crate::background::StopSignal;
-use replica::{AppliedState, Check, Problem};
+use replica::AppliedState;
+use runtime::checks::{Check, Problem};
 
 pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
     let Context {

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use replica::{MemoryLimit, blocking};
+use runtime::blocking::blocking;
+use runtime::memory::MemoryLimit;
 
 /// The limits of one process. Long transfers have their own, so that no log waits for them.
 pub(crate) struct Limits {

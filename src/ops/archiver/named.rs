@@ -19,7 +19,10 @@ use super::audit::{self, Audit};
 use super::limits::Limits;
 use super::writer::{self, Writer};
 use super::{ArchiveError, ArchiveOptions, Context, SHUTDOWN_TIMEOUT};
-use replica::{Check, Database, RequestError, blocking};
+use replica::Database;
+use runtime::blocking::blocking;
+use runtime::checks::Check;
+use runtime::requests::RequestError;
 
 /// What the archiver knows of a named database in addition.
 pub(crate) struct Named {

@@ -17,7 +17,9 @@ use super::limits::SMALL_BYTES;
 use super::session::Session;
 use super::{ArchiveError, Context};
 use replica::files::Manifest;
-use replica::{NodeCounter, Scratch, SnapshotReader, Watchdog};
+use replica::{Scratch, SnapshotReader};
+use runtime::counters::NodeCounter;
+use runtime::reported::Watchdog;
 
 /// The page file upload in progress, and the outcome of the previous one. Outlives sessions.
 #[derive(Default)]

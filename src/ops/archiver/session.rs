@@ -10,7 +10,9 @@ use archive::{
 
 use super::limits::SMALL_BYTES;
 use super::{ArchiveError, ArchiveOptions, Context, history};
-use replica::{Deltas, NodeCounter, Watchdog};
+use replica::Deltas;
+use runtime::counters::NodeCounter;
+use runtime::reported::Watchdog;
 
 /// The end of the timeline that this node writes.
 pub(super) struct Session {

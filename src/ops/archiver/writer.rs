@@ -12,7 +12,9 @@ use super::session::Session;
 use super::{ArchiveError, Context, Progress, history};
 use crate::background::StopSignal;
 use crate::idle_backoff::IdleBackoff;
-use replica::{Check, NodeCounter, Problem, Watchdog};
+use runtime::checks::{Check, Problem};
+use runtime::counters::NodeCounter;
+use runtime::reported::Watchdog;
 
 pub(super) fn run(context: &Arc<Context>, stop_signal: &StopSignal) {
     let mut writer = Writer::new(Arc::clone(context));
@@ -260,7 +262,7 @@ impl Writer {
         // Losing the leadership in mid-attempt is not a failure of the archive. A node learns
         // that it cannot commit before it learns of its successor.
         let error = error.filter(|error| match error {
-            ArchiveError::Node(replica::RequestError::LeaderNotFound) => false,
+            ArchiveError::Node(runtime::requests::RequestError::LeaderNotFound) => false,
             ArchiveError::Node(_) => is_leader,
             _ => true,
         });

@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 use wal::{ClusterId, CommitTime};
 
 use crate::ArchiveOptions;
-use replica::{AppliedState, GroupId};
+use replica::AppliedState;
+use transport::GroupId;
 
 /// The archive of `-auto-restore`. It is opened for each use: a deleted database may need it weeks
 /// after the restore, and yet a node must start when it is gone.

@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 use super::Discovery;
 use super::registry::{RETRY_INTERVAL, Registry};
 use replica::Database;
-use replica::blocking;
+use runtime::blocking::blocking;
 
 /// A background task that keeps the leader key up to date. Stops when dropped.
 #[derive(Debug)]

@@ -20,7 +20,9 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use replica::{Change, ChangeEvent, SpooledBytes, Value};
+use pages::SpooledBytes;
+use runtime::changes::ChangeEvent;
+use sql::{Change, Value};
 
 use super::body::{self, Body};
 use super::config::WebhookOptions;
@@ -209,7 +211,7 @@ impl Batch {
             row(&mut out, &change, ids_only)?;
             io::Result::Ok(out.into_inner()?)
         };
-        self.spool = replica::blocking(spill).await?;
+        self.spool = runtime::blocking::blocking(spill).await?;
         Ok(())
     }
 

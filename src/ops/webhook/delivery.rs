@@ -11,10 +11,11 @@ use http::StatusCode;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use replica::{
-    ChangeEvent, ChangeFeed, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Gone,
-    Problem,
+use replica::ChangeFeed;
+use runtime::changes::{
+    ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Gone,
 };
+use runtime::checks::Problem;
 
 use super::batch::{Batch, Encoder, Message, Unsent, is_large};
 use super::body::Body;

@@ -13,7 +13,7 @@ use rustls::pki_types::ServerName;
 use serde::Deserialize;
 use url::{Position, Url};
 
-use replica::{ClientTls, ClientTlsError};
+use transport::{ClientTls, ClientTlsError};
 
 /// An HTTP or HTTPS receiver. Its `Debug` output omits secrets.
 #[derive(Clone)]

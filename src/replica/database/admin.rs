@@ -7,14 +7,15 @@ use tokio::time::timeout_at;
 
 use super::read_index::{READINESS, catch_up_with_leader};
 use super::routing::run_on_leader;
-use crate::api::active_requests::ActiveRequestReport;
-use crate::api::auth::Credentials;
-use crate::api::{CheckpointResult, RequestError};
-use crate::parts::maintenance::MaintenanceError;
-use crate::peers::forward::{Operation, SettingsRequest};
+use crate::forwarding::messages::{Operation, SettingsRequest};
+use crate::maintenance::MaintenanceError;
 use crate::replica::active_requests::list_active_requests;
 use crate::replica::close::share;
 use crate::slot::Slot;
+use runtime::active_requests::ActiveRequestReport;
+use runtime::auth::Credentials;
+use runtime::requests::RequestError;
+use runtime::status::CheckpointResult;
 use transport::BoxFuture;
 
 /// Why a node is not the leader of a single-node cluster. rqlite defines the messages of the first

@@ -5,14 +5,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::EntryPayload;
 
-use crate::api::LeaderError;
-use crate::api::{ArchiveStatus, RequestError};
-use crate::cluster::recover_cluster::recovered_from;
 use crate::slot::Slot;
-use crate::store::disk_space::reserve;
-use crate::store::scratch::{Scratch, check_space_with_reserve};
+use consensus::recover_cluster::recovered_from;
 use pages::{AutoVacuum, genesis_page};
 use raft_log::position_of;
+use runtime::requests::{LeaderError, RequestError};
+use runtime::status::ArchiveStatus;
+use store::disk_space::reserve;
+use store::scratch::{Scratch, check_space_with_reserve};
 use wal::{ClusterId, CommitTime, DeltaHeader, PageSize, Position, Settings};
 
 /// The deltas of a contiguous range of the log.

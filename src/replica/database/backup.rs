@@ -22,15 +22,15 @@ use flate2::write::GzEncoder;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::read_index::catch_up_with_leader;
-use crate::api::RequestError;
-use crate::api::auth::Credentials;
-use crate::api::blocking::blocking;
-use crate::api::changes::FeedPosition;
-use crate::parts::reads::ReadIndexKey;
-use crate::peers::forward::ReadPurpose;
+use crate::forwarding::messages::ReadPurpose;
+use crate::reads::ReadIndexKey;
 use crate::slot::{BACKUPS_MAX, Slot};
-use crate::store::snapshot::SnapshotReader;
+use runtime::auth::Credentials;
+use runtime::blocking::blocking;
+use runtime::changes::FeedPosition;
+use runtime::requests::RequestError;
 use source::Source;
+use store::snapshot::SnapshotReader;
 
 /// The format of a backup.
 #[derive(Clone, Debug, Eq, PartialEq)]

@@ -7,20 +7,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::read_index::catch_up_with_leader;
-use crate::api::RequestError;
-use crate::api::auth::Permission;
-use crate::api::changes::{
-    ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Gone,
-};
-use crate::api::consumers::Registration;
-use crate::api::health::Health;
-use crate::parts::changes::commits::CommitScanner;
-use crate::parts::changes::events::CommitEvents;
-use crate::parts::reads::ReadIndexKey;
-use crate::peers::forward::ReadPurpose;
+use crate::feed::commits::CommitScanner;
+use crate::feed::events::CommitEvents;
+use crate::forwarding::messages::ReadPurpose;
+use crate::reads::ReadIndexKey;
 use crate::replica::Replica;
 use crate::replica::flags::request_webhook_start;
 use crate::slot::Slot;
+use runtime::auth::Permission;
+use runtime::changes::{
+    ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Gone,
+};
+use runtime::consumers::Registration;
+use runtime::health::Health;
+use runtime::requests::RequestError;
 use transport::BoxFuture;
 
 /// The committed changes after a position, in commit order.

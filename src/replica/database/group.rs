@@ -6,15 +6,16 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
 
-use crate::api::tasks::Tasks;
-use crate::api::{LeaderError, MemberStatus, RequestError};
-use crate::cluster::leadership_transfer::{step_down, transfer_leadership_on_shutdown};
-use crate::cluster::{election, scrub, set_members};
-use crate::parts::router::Route;
-use crate::parts::settings_leader::WRITE_TIMEOUT;
+use crate::forwarding::router::Route;
+use crate::settings_leader::WRITE_TIMEOUT;
 use crate::slot::Slot;
-use crate::store::settings::Change;
+use consensus::leadership_transfer::{step_down, transfer_leadership_on_shutdown};
+use consensus::{election, scrub, set_members};
 use raft_log::{Member, Role};
+use runtime::requests::{LeaderError, RequestError};
+use runtime::status::MemberStatus;
+use runtime::tasks::Tasks;
+use store::settings::Change;
 use transport::BoxFuture;
 use wal::{CatalogLocation, Position};
 

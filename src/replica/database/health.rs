@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use super::status::Monitor;
-use crate::api::checks::{Check, Problem};
-use crate::api::health_report::ClusterHealth;
-use crate::api::reported::Watchdog;
-use crate::parts::health::add;
+use crate::health::add;
 use crate::slot::state::UsedReplica;
+use runtime::checks::{Check, Problem};
+use runtime::health_report::ClusterHealth;
+use runtime::reported::Watchdog;
 
 impl Monitor<'_> {
     /// Sets or clears this node's problem for a check, from any thread. Logs once when the check

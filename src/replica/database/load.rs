@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::routing::{NoLeaderPolicy, RequestKey, route_to_leader};
-use crate::api::auth::Credentials;
-use crate::api::idempotency_key::IdempotencyKey;
-use crate::api::{LoadOptions, RequestError, SqlResponse};
-use crate::parts::router::Route;
-use crate::peers::forward::{ForwardedRequest, Operation};
+use crate::forwarding::messages::{ForwardedRequest, Operation};
+use crate::forwarding::router::Route;
 use crate::slot::Slot;
-use crate::store::upload::{Content, Upload};
-use crate::store::write::served;
+use runtime::auth::Credentials;
+use runtime::idempotency_key::IdempotencyKey;
+use runtime::requests::{LoadOptions, RequestError, SqlResponse};
 use sql::Reply;
+use store::upload::{Content, Upload};
+use store::write::served;
 
 pub(super) async fn load(
     slot: &Slot,

@@ -9,12 +9,12 @@
 use std::time::{Duration, Instant};
 
 use super::routing::{NoLeaderPolicy, RequestKey, route_to_leader};
-use crate::api::{LeaderError, RequestError};
-use crate::parts::reads::{ReadAt, ReadIndexKey};
-use crate::parts::router::Route;
-use crate::peers::forward::ReadPurpose;
+use crate::forwarding::messages::ReadPurpose;
+use crate::forwarding::router::Route;
+use crate::reads::{ReadAt, ReadIndexKey};
 use crate::slot::Slot;
 use mutants::Bug;
+use runtime::requests::{LeaderError, RequestError};
 use wal::Position;
 
 /// Waits until this node has applied every write that was acknowledged before the call.

@@ -1,8 +1,8 @@
 //! The recent events and metrics of all nodes.
 
-use crate::api::events::Event;
-use crate::cluster::recent::{SamplesRequest, ask_others, fetch_events};
 use crate::slot::Slot;
+use consensus::recent::{SamplesRequest, ask_others, fetch_events};
+use runtime::events::Event;
 use transport::BoxFuture;
 
 /// What the members of the default database remember. Reading it needs no leader or quorum.

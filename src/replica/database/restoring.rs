@@ -6,11 +6,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::backup::pin_snapshot;
-use crate::api::blocking::blocking;
-use crate::api::events::EventKind;
-use crate::api::{LeaderError, LoadOptions, RequestError, SqlResponse};
 use crate::slot::Slot;
-use crate::store::upload::Upload;
+use runtime::blocking::blocking;
+use runtime::events::EventKind;
+use runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
+use store::upload::Upload;
 use wal::Settings;
 
 /// Fills a new database from the backup of `-auto-restore`.

@@ -4,14 +4,15 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use crate::api::auth::Credentials;
-use crate::api::idempotency_key::{IdempotencyKey, KeyGenerator};
-use crate::api::{LeaderError, RequestError, active_requests};
-use crate::cluster::monitor::LeaderView;
-use crate::parts::router::Route;
-use crate::peers::forward::{ForwardedRequest, Operation, OperationResult};
+use crate::forwarding::messages::{ForwardedRequest, Operation, OperationResult};
+use crate::forwarding::router::Route;
 use crate::replica::Replica;
 use crate::slot::Slot;
+use consensus::monitor::LeaderView;
+use runtime::active_requests;
+use runtime::auth::Credentials;
+use runtime::idempotency_key::{IdempotencyKey, KeyGenerator};
+use runtime::requests::{LeaderError, RequestError};
 
 /// How a request behaves while no leader is known.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -5,17 +5,17 @@ use std::time::{Duration, Instant};
 use super::Database;
 use super::read_index::catch_up_with_leader;
 use super::routing::{NoLeaderPolicy, RequestKey, route_to_leader, run_on_leader};
-use crate::api::WriteSummary;
-use crate::api::auth::Credentials;
-use crate::api::idempotency_key::IdempotencyKey;
-use crate::api::outcomes::RequestClass;
-use crate::api::{Level, RequestError, SqlRequest, SqlResponse, active_requests};
-use crate::parts::reads::ReadIndexKey;
-use crate::parts::router::Route;
-use crate::peers::forward::{ForwardedRequest, Operation, OperationResult, ReadPurpose, Run};
-use crate::store::reply_cache::CacheLookup;
-use crate::store::write::served;
+use crate::forwarding::messages::{ForwardedRequest, Operation, OperationResult, ReadPurpose, Run};
+use crate::forwarding::router::Route;
+use crate::reads::ReadIndexKey;
+use runtime::active_requests;
+use runtime::auth::Credentials;
+use runtime::idempotency_key::IdempotencyKey;
+use runtime::outcomes::RequestClass;
+use runtime::requests::{Level, RequestError, SqlRequest, SqlResponse, WriteSummary};
 use sql::{Program, RequestKind};
+use store::reply_cache::CacheLookup;
+use store::write::served;
 use transport::BoxFuture;
 
 impl Database {

@@ -12,21 +12,21 @@ use std::time::Duration;
 
 use super::Database;
 use super::routing::run_on_leader;
-use crate::api::RequestError;
-use crate::api::active_requests::ActiveRequest;
-use crate::api::client::Client;
-use crate::api::outcomes::RequestClass;
-use crate::api::session::{
+use crate::forwarding::messages::{Operation, OperationResult, SettingsReply, SettingsRequest};
+use crate::forwarding::session::{SessionOperation, SessionReply};
+use mutants::Bug;
+use runtime::active_requests::ActiveRequest;
+use runtime::client::Client;
+use runtime::outcomes::RequestClass;
+use runtime::requests::RequestError;
+use runtime::session::{
     Session, SessionRequest, StaleSession, TransactionHandle, TransactionOwner, TransactionState,
 };
-use crate::peers::forward::{Operation, OperationResult, SettingsReply, SettingsRequest};
-use crate::peers::session::{SessionOperation, SessionReply};
-use crate::store::transaction::cancelled;
-use mutants::Bug;
 use sql::{
     Boundary, Description, ErrorCode, Execution, Paging, Program, Progress, Step, StepAction,
     StepError, StepOutcome, StepResult, Stop,
 };
+use store::transaction::cancelled;
 use transport::BoxFuture;
 
 /// The results of a [`SessionRequest`].
@@ -106,7 +106,7 @@ struct Runner {
 impl Database {
     /// Runs steps in a session. Queries outside a transaction are linearizable, and transactions
     /// are strictly serializable, except for the readers of a client with a weak
-    /// [`SessionLevel`](crate::SessionLevel).
+    /// [`SessionLevel`](runtime::auth::SessionLevel).
     ///
     /// # Errors
     ///

@@ -4,8 +4,8 @@
 use std::time::{Duration, Instant};
 
 use super::status::Monitor;
-use crate::api::status::SqliteInfo;
 use pages::{PRAGMAS_SHOWN, library_version};
+use runtime::status::SqliteInfo;
 use sql::{Program, RequestKind, Rows, StatementResult, Value};
 
 impl Monitor<'_> {

@@ -6,14 +6,15 @@ use std::time::{Duration, Instant};
 use prometheus_client::metrics::histogram::Histogram;
 
 use super::read_index::{READINESS, read_index};
-use crate::api::changes::ChangeStatus;
-use crate::api::session::TransactionStats;
-use crate::api::{MemberRole, MemberStatus, NodeStatus, RequestError};
-use crate::parts::changes::retention::RetainedLog;
+use crate::feed::retention::RetainedLog;
 use crate::replica::Replica;
 use crate::slot::Slot;
-use crate::store::traced::TracedStage;
 use pages::StartLock;
+use runtime::changes::ChangeStatus;
+use runtime::requests::RequestError;
+use runtime::session::TransactionStats;
+use runtime::status::{MemberRole, MemberStatus, NodeStatus};
+use store::traced::TracedStage;
 
 /// A leader dials a missing member several times per second.
 const LEADER_WAIT: Duration = Duration::from_secs(2);
@@ -90,7 +91,7 @@ impl Monitor<'_> {
         let is_outside = match slot.cell.get() {
             None => slot.membership.cluster().is_none(),
             Some(replica) => {
-                let config = crate::store::members::membership(&replica.cluster.raft);
+                let config = store::members::membership(&replica.cluster.raft);
                 config.nodes().next().is_none() && replica.cluster.contact.since_contact().is_none()
             }
         };
@@ -236,7 +237,7 @@ impl Monitor<'_> {
     /// Whether this node is a read replica: a non-voter that serves reads from its own database
     /// when the client leaves the consistency level open.
     #[must_use]
-    pub fn is_replica(self) -> bool {
+    pub fn is_non_voter(self) -> bool {
         let slot = self.slot;
         slot.cell.get().map_or(slot.options.replica, |replica| {
             let role = replica.cluster.role_of(slot.membership.raft_id());

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::active_requests::{ActiveRequestReport, RequestInfo};
-use crate::api::auth::{Credentials, Permission};
-use crate::api::call::{call, request};
 use crate::replica::Replica;
-use crate::store::transaction::cancelled;
+use runtime::active_requests::{ActiveRequestReport, RequestInfo};
+use runtime::auth::{Credentials, Permission};
+use runtime::call::call;
+use runtime::request;
+use store::transaction::cancelled;
 
 request!(ActiveRequests, Control, ActiveRequestsQuery => Vec<ActiveRequestReport>);
 

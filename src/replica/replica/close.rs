@@ -15,12 +15,12 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout, timeout_at};
 
-use crate::api::blocking::blocking;
-use crate::cluster::leadership_transfer::transfer_leadership_on_shutdown;
-use crate::parts::maintenance::{corrupt_log, purge};
+use crate::maintenance::{corrupt_log, purge};
 use crate::replica::Replica;
-use crate::store::transaction::lost;
-use crate::store::writer_thread::Job;
+use consensus::leadership_transfer::transfer_leadership_on_shutdown;
+use runtime::blocking::blocking;
+use store::transaction::lost;
+use store::writer_thread::Job;
 
 impl Replica {
     pub(crate) async fn close(self: &Arc<Self>, deadline: Instant) {

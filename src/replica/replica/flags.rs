@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::checks::{Check, Problem};
-use crate::api::{LeaderError, RequestError};
-use crate::parts::settings_leader::WRITE_TIMEOUT;
-use crate::peers::forward::{ForwardedRequest, Operation, SettingsRequest};
+use crate::forwarding::messages::{ForwardedRequest, Operation, SettingsRequest};
 use crate::replica::Replica;
+use crate::settings_leader::WRITE_TIMEOUT;
+use runtime::checks::{Check, Problem};
+use runtime::requests::{LeaderError, RequestError};
 
 /// Asks the leader to apply this node's flags whenever the settings or the leader change, so that
 /// they take effect on a cluster without writes. Maintains the flags' health checks.

@@ -8,24 +8,26 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::api::auth::Permission;
-use crate::api::client::Client;
-use crate::api::counters::NodeCounter;
-use crate::api::idempotency_key::IdempotencyKey;
-use crate::api::logins::LoginError;
-use crate::api::{LeaderError, Level, RequestError, SqlResponse, WriteSummary};
-use crate::cluster::leadership_transfer::step_down;
-use crate::cluster::promote_member::promote;
-use crate::cluster::remove_member::remove_member;
-use crate::parts::peer_error::PeerError;
-use crate::parts::reads::{ReadAt, ReadIndexKey, ReadIndexRunner};
-use crate::parts::router::Route;
-use crate::peers::forward::{ForwardedReply, ForwardedRequest, Operation, OperationResult, Run};
-use crate::peers::large_results::Ticket;
+use crate::forwarding::large_results::Ticket;
+use crate::forwarding::messages::{
+    ForwardedReply, ForwardedRequest, Operation, OperationResult, Run,
+};
+use crate::forwarding::peer_error::PeerError;
+use crate::forwarding::router::Route;
+use crate::reads::{ReadAt, ReadIndexKey, ReadIndexRunner};
 use crate::replica::Replica;
-use crate::store::write::served;
+use consensus::leadership_transfer::step_down;
+use consensus::promote_member::promote;
+use consensus::remove_member::remove_member;
 use raft_log::{log_id_of, position_of};
+use runtime::auth::Permission;
+use runtime::client::Client;
+use runtime::counters::NodeCounter;
+use runtime::idempotency_key::IdempotencyKey;
+use runtime::logins::LoginError;
+use runtime::requests::{LeaderError, Level, RequestError, SqlResponse, WriteSummary};
 use sql::{Program, Reply, RequestKind};
+use store::write::served;
 use transport::FrameReader;
 use wal::Position;
 

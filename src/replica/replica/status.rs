@@ -3,9 +3,9 @@
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
 
-use crate::api::{MemberRole, NodeStatus};
-use crate::cluster::resignation::is_acting_leader;
 use crate::replica::Replica;
+use consensus::resignation::is_acting_leader;
+use runtime::status::{MemberRole, NodeStatus};
 use sql::Readers;
 
 impl Replica {

@@ -1,12 +1,12 @@
 //! The first step of opening a database: taking its directory, and learning its identity there.
 
-use crate::api::blocking::blocking;
-use crate::api::config::{DatabaseConfig, NodeConfig};
-use crate::api::error::Error;
-use crate::cluster::recover_cluster::{recover_from_peers_file, recovered_from};
-use crate::store::data_dir::take_data_dir;
-use crate::store::identity::{Identity, own_cluster};
-use crate::store::rebuild;
+use consensus::recover_cluster::{recover_from_peers_file, recovered_from};
+use runtime::blocking::blocking;
+use runtime::config::{DatabaseConfig, NodeConfig};
+use runtime::error::Error;
+use store::data_dir::take_data_dir;
+use store::identity::{Identity, own_cluster};
+use store::rebuild;
 use transport::{BoxFuture, GroupId};
 use wal::ClusterId;
 

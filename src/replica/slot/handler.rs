@@ -13,40 +13,39 @@ use tokio::sync::mpsc;
 use super::Slot;
 use super::install_snapshot::install;
 use super::state::{SlotState, UsedReplica};
-use crate::api::RequestError;
-use crate::api::auth::Permission;
-use crate::api::blocking::{blocking, blocking_in_place};
-use crate::api::call::{Call as _, INLINE_BYTES_MAX, Incoming, Kind, Rejection};
-use crate::api::counters::NodeCounter;
-use crate::api::health_report::HealthReport;
-use crate::cluster::election;
-use crate::cluster::lost_quorum;
-use crate::cluster::progress::{ProgressReport, ProgressRequest};
-use crate::cluster::recent::{SamplesRequest, serve_events};
-use crate::parts::changes::log_page::{LogPage, PageRequest};
-use crate::parts::forward_stream;
-use crate::parts::forward_stream::ForwardStream;
-use crate::parts::peer_error::PeerError;
-use crate::peers::forward::{
+use crate::feed::log_page::{LogPage, PageRequest};
+use crate::forwarding::messages::{
     ForwardedReply, ForwardedRequest, LoadStream, Operation, encode_reply,
 };
-use crate::peers::snapshot_error::SnapshotReceiveError;
-use crate::peers::snapshot_frame::ReceiverFrame;
-use crate::peers::transfers::Transfer;
-use crate::peers::wire::{
+use crate::forwarding::peer_error::PeerError;
+use crate::forwarding::stream as forward_stream;
+use crate::forwarding::stream::ForwardStream;
+use crate::replica::Replica;
+use crate::replica::active_requests::report_active_requests;
+use consensus::peers::snapshot_error::SnapshotReceiveError;
+use consensus::peers::snapshot_frame::ReceiverFrame;
+use consensus::peers::transfers::Transfer;
+use consensus::peers::wire::{
     AdoptRequest, AppendReply, AppendStream, CurrentVote, Greeting, GreetingReply, Heartbeat,
     JoinReply, JoinRequest, PreVote, SnapshotStream, TransferMessage, VoteMessage, VoteResult,
     WireVote,
 };
-use crate::peers::{append_frame, wire};
-use crate::replica::Replica;
-use crate::replica::active_requests::report_active_requests;
-use crate::store::hash_chain::HashConflict;
-use crate::store::manifest::Manifest;
-use crate::store::members::leader_addr;
-use crate::store::repair::{AppliedIndexRequest, Repairs};
+use consensus::peers::{append_frame, wire};
+use consensus::progress::{ProgressReport, ProgressRequest};
+use consensus::recent::{SamplesRequest, serve_events};
+use consensus::{election, lost_quorum};
 use raft_log::{TypeConfig, Vote, log_id_of};
+use runtime::auth::Permission;
+use runtime::blocking::{blocking, blocking_in_place};
+use runtime::call::{Call as _, INLINE_BYTES_MAX, Incoming, Kind, Rejection};
+use runtime::counters::NodeCounter;
+use runtime::health_report::HealthReport;
+use runtime::requests::RequestError;
 use sql::RequestKind;
+use store::hash_chain::HashConflict;
+use store::manifest::Manifest;
+use store::members::leader_addr;
+use store::repair::{AppliedIndexRequest, Repairs};
 use transport::{BoxFuture, FRAME_BYTES_MAX, FrameReader, FrameWriter, Handler, PeerReplica};
 
 /// Serves the peers of one slot, also while it has no replica.

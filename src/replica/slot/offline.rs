@@ -5,13 +5,13 @@
 use std::path::PathBuf;
 
 use super::claim::ClaimedDirectory;
-use crate::api::blocking::blocking;
-use crate::api::config::{DatabaseConfig, NodeConfig};
-use crate::api::error::Error;
-use crate::store::identity::Identity;
-use crate::store::recovery::{reconcile, recover};
 use pages::StartLock;
 use raft_log::log::Log;
+use runtime::blocking::blocking;
+use runtime::config::{DatabaseConfig, NodeConfig};
+use runtime::error::Error;
+use store::identity::Identity;
+use store::recovery::{reconcile, recover};
 use transport::{BoxFuture, GroupId};
 use wal::{ClusterId, Position, Settings};
 

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use crate::api::health::PanicGuard;
 use crate::replica::Replica;
+use runtime::health::PanicGuard;
 
 /// Holds a replica while it is open.
 #[derive(Default)]

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use super::Slot;
 use super::open::{open_replica, recover_files, recover_when_space_available};
 use super::state::SlotState;
-use crate::api::counters::NodeCounter;
-use crate::api::error::Error;
 use crate::replica::Replica;
-use crate::store::disk_space::BlockedOperation;
+use runtime::counters::NodeCounter;
+use runtime::error::Error;
+use store::disk_space::BlockedOperation;
 
 /// Reopens the replica whenever it fails, until the slot fails.
 pub(super) async fn run(slot: Arc<Slot>, mut opened: Arc<Replica>) {

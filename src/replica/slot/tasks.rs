@@ -5,19 +5,19 @@ use std::sync::Arc;
 
 use openraft::async_runtime::WatchReceiver as _;
 
-use crate::api::timers::Timer;
-use crate::cluster::reaping::reap;
-use crate::cluster::{
+use crate::maintenance::{corrupt_log, purge};
+use crate::replica::{Replica, flags};
+use crate::{health, restore, transactions};
+use consensus::peers::snapshot_receiver::SPOOL_RETENTION;
+use consensus::reaping::reap;
+use consensus::{
     disk_monitor, election, monitor, progress, rebuild_tasks, recent, resignation, scrub, slow_disk,
 };
-use crate::parts::maintenance::{corrupt_log, purge};
-use crate::parts::{health, holder, restore};
-use crate::peers::snapshot_receiver::SPOOL_RETENTION;
-use crate::replica::{Replica, flags};
-use crate::store::gate::Origin;
-use crate::store::repair_task;
 use pages::{AutoVacuum, genesis_page};
 use raft_log::{LeaderId, Payload, ProposalResponder};
+use runtime::timers::Timer;
+use store::gate::Origin;
+use store::repair_task;
 use wal::{
     Chunk, DatabaseHash, DeltaHeader, DeltaWriter, Encoding, PageCount, PageHash, PageNumber,
     Settings,
@@ -49,7 +49,7 @@ pub(crate) fn start(replica: &Arc<Replica>, origin: Origin, was_closed: bool) {
     );
     tasks.spawn(
         "expire transactions",
-        holder::expire_transactions(cluster(), Arc::clone(&replica.router)),
+        transactions::expire_transactions(cluster(), Arc::clone(&replica.router)),
     );
     tasks.spawn("purge", purge::run(Arc::clone(&replica.maintenance)));
     let maintenance = Arc::clone(&replica.maintenance);

@@ -8,10 +8,9 @@ use crate::failure::{Failure, NO_SPACE};
 use crate::raw::Prepared;
 use crate::result_space::ResultSpace;
 use crate::schema::strings;
-use crate::schema_size;
-use crate::shadow_dependents;
 use crate::tokens::{Keyword, Token, Tokens};
 use crate::values::{RequestKind, Statement, StatementResult};
+use crate::{schema_size, shadow_dependents};
 
 impl Executor {
     /// Prepares for a write: applies the current capture setting. No transaction may be open.

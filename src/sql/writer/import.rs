@@ -12,17 +12,15 @@ use rusqlite::{Connection, ffi};
 use super::temporary_loss;
 use crate::authorizer::Mode;
 use crate::failure::Failure;
-use crate::patterns;
 use crate::result_rows::RowFormat;
 use crate::schema::table_names;
-use crate::schema_size;
 use crate::script::{Script, Summary};
-use crate::shadow_dependents;
 use crate::statement::{Executor, Scope, no_statement, protection, terminate};
 use crate::tables::Tables;
 use crate::tokens::{self, Keyword};
 use crate::values::{Outcome, Reply, RequestKind, StatementResult};
 use crate::violations::Violations;
+use crate::{patterns, schema_size, shadow_dependents};
 
 /// The content that a load adds to the database.
 #[derive(Debug)]

@@ -14,13 +14,11 @@ use crate::authorizer::Mode;
 use crate::cancellation::{CancelToken, Transition};
 use crate::counters::CounterTracker;
 use crate::failure::{Failure, NO_SPACE, explain_full};
-use crate::load;
 use crate::program::Program;
 use crate::run_time::time_limit_exceeded;
 use crate::session::step::Step;
-use crate::temporary;
-use crate::tokens;
 use crate::values::{Outcome, Reply, Statement, StatementResult};
+use crate::{load, temporary, tokens};
 
 impl Writer {
     /// Commits a transaction that changes no data, so that the caller can replicate metadata with

@@ -20,7 +20,7 @@ pub(super) struct Directory {
     pub(super) path: PathBuf,
     /// The process that has locked the log.
     pub(super) lock_holder: Option<platform::LockHolder>,
-    pub(super) identity: Option<Result<Identity, replica::Error>>,
+    pub(super) identity: Option<Result<Identity, runtime::error::Error>>,
     pub(super) record: Option<Result<CheckpointRecord, pages::Error>>,
     /// A snapshot that the node would install first at startup.
     pub(super) installing: Option<Result<Installing, SpoolError>>,
@@ -31,7 +31,7 @@ pub(super) struct Directory {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SpoolError {
     #[error(transparent)]
-    Open(#[from] replica::Error),
+    Open(#[from] runtime::error::Error),
     #[error(transparent)]
     Trailer(#[from] TrailerError),
 }

@@ -215,7 +215,7 @@ const ARCHIVE_OPTIONS: ArchiveOptions = ArchiveOptions {
 /// The log filter. Every step of a commit or a snapshot transfer is logged, so that tests can halt
 /// or panic there.
 const LOG_FILTER: &str = "info,openraft=off,quinn=warn,quinn_proto=warn,rustls=warn,\
-    wallaby_replica::peers::snapshot_receiver=trace,wallaby_replica::peers::snapshot_sender=trace,\
-    wallaby_replica::store::writer_thread=trace,wallaby_replica::store::recovery=debug,\
-    wallaby_replica::store::gate=trace,wallaby_replica::store::proposer=trace,\
-    wallaby_replica::store::spool=trace";
+    wallaby_consensus::peers::snapshot_receiver=trace,wallaby_consensus::peers::snapshot_sender=trace,\
+    wallaby_store::writer_thread=trace,wallaby_store::recovery=debug,\
+    wallaby_store::gate=trace,wallaby_store::proposer=trace,\
+    wallaby_store::spool=trace";

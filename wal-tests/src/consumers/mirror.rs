@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use replica::{Change, RowImage, TableLayout, Value};
 use rusqlite::config::DbConfig;
 use rusqlite::types::Value as Sqlite;
 use rusqlite::{Connection, MAIN_DB, params_from_iter};
+use sql::{Change, RowImage, TableLayout, Value};
 
 /// A copy of a database.
 pub struct Mirror {

@@ -1,6 +1,7 @@
 //! The logic of a consumer that mirrors the database from the change feed, without its transport.
 
-use replica::{Change, FeedPosition};
+use runtime::changes::FeedPosition;
+use sql::Change;
 
 use super::{Checked, Mirror};
 
@@ -115,8 +116,8 @@ mod tests {
     use std::panic::catch_unwind;
     use std::sync::Arc;
 
-    use replica::{RowImage, TableLayout, Value};
     use rusqlite::{Connection, MAIN_DB};
+    use sql::{RowImage, TableLayout, Value};
 
     use super::*;
 

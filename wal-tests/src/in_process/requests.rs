@@ -3,10 +3,11 @@
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use replica::{
-    Database, Level, Program, RequestError, RequestInfo, RequestKind, Session, SessionRequest,
-    SqlRequest, SqlResponse, Statement, Step,
-};
+use replica::Database;
+use runtime::active_requests::RequestInfo;
+use runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
+use runtime::session::{Session, SessionRequest};
+use sql::{Program, RequestKind, Statement, Step};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
@@ -66,7 +67,7 @@ impl InProcessCluster {
             response.unwrap_or_else(|rejection| panic!("{sql:?} was rejected: {rejection}"));
         assert_eq!(response.reply.error, None);
         for outcome in &response.reply.outcomes {
-            if let replica::StatementResult::Failed(why) = &outcome.result {
+            if let sql::StatementResult::Failed(why) = &outcome.result {
                 panic!("{sql:?} failed: {why}");
             }
         }

@@ -23,10 +23,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use replica::{
-    IdempotencyKey, Level, Parameter, Program, RequestError, RequestKind, SqlRequest, SqlResponse,
-    Statement, StatementResult, Value,
-};
+use runtime::idempotency_key::IdempotencyKey;
+use runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
+use sql::{Parameter, Program, RequestKind, Statement, StatementResult, Value};
 
 use super::cluster::Cluster;
 use crate::seed::Random;

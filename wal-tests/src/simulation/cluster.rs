@@ -7,12 +7,14 @@ use std::time::Duration;
 use archive::{Retention, Store};
 use host::{DatabaseId, DatabaseRecord, Host, HostConfig, Location};
 use ops::ArchiveOptions;
-use replica::{
-    ChangeEvent, ClusterKey, Consumer, Database, FeedError, FeedPosition, FeedRequest, FeedStart,
-    NodeCounter, NodeStatus, RequestError, SessionRequest, SessionResponse, SqlRequest,
-    SqlResponse, StaleSession,
-};
+use replica::{Database, SessionResponse};
+use runtime::changes::{ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart};
+use runtime::counters::NodeCounter;
+use runtime::requests::{RequestError, SqlRequest, SqlResponse};
+use runtime::session::{SessionRequest, StaleSession};
+use runtime::status::NodeStatus;
 use tokio::sync::{mpsc, oneshot};
+use transport::ClusterKey;
 
 use super::disk::Disk;
 use super::events::Events;
@@ -86,7 +88,7 @@ impl Counts {
         let stage = |name| stage_count(status, name);
         let counters = node.counters().all();
         let installs = NodeCounter::SnapshotsInstalled;
-        self.installs += counters[replica::Counted::index(installs)].value;
+        self.installs += counters[runtime::counters::Counted::index(installs)].value;
         self.cut_off += status.log_cut_off;
         self.discarded += stage("Executed").saturating_sub(stage("Applied"));
     }
@@ -187,7 +189,7 @@ impl Cluster {
         options.database.log_segment_bytes = 256 << 10;
         options.database.log_tail_bytes = 64 << 10;
         options.database.log_catch_up_bytes = 256 << 10;
-        options.database.changes.retention = replica::Retention::Bytes(256 << 10);
+        options.database.changes.retention = runtime::changes::Retention::Bytes(256 << 10);
         options.database.is_archived = self.is_archived;
         options.database.checkpoint_wal_bytes = 128 << 10;
         options.database.scrub_interval = Duration::from_secs(3);
@@ -586,8 +588,8 @@ impl Cluster {
 }
 
 /// Opens a node. `flipped` is its disk if it may have corrupt files.
-async fn open(options: HostConfig, flipped: Option<Disk>) -> Result<Host, replica::Error> {
-    use replica::Error::{Corrupt, Log};
+async fn open(options: HostConfig, flipped: Option<Disk>) -> Result<Host, runtime::error::Error> {
+    use runtime::error::Error::{Corrupt, Log};
     match (Host::open(options.clone()).await, flipped) {
         // A rebuild moves the log's directory aside, but the simulated disk is not in it.
         (Err(Log(raft_log::log::LogError::IdentityMismatch { .. })), Some(disk)) => disk.clear(),
@@ -604,7 +606,7 @@ async fn open(options: HostConfig, flipped: Option<Disk>) -> Result<Host, replic
 /// The main thread of one incarnation.
 fn run_node(
     number: usize,
-    opening: impl Future<Output = Result<Host, replica::Error>>,
+    opening: impl Future<Output = Result<Host, runtime::error::Error>>,
     archive_url: Option<String>,
     mut asked: mpsc::UnboundedReceiver<Command>,
     shared: &OnceLock<Host>,

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use replica::{RequestKind, SqlRequest};
+use runtime::requests::SqlRequest;
+use sql::RequestKind;
 
 use super::cluster::Cluster;
 use super::network::Link;

@@ -8,7 +8,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use host::{DatabaseError, DatabaseId, DatabaseRecord, DatabaseState, Host, Seed};
-use replica::{Database, RequestError, RequestKind, SqlRequest};
+use replica::Database;
+use runtime::requests::{RequestError, SqlRequest};
+use sql::RequestKind;
 
 use super::clients::{Client, Ledger, MARKS};
 use super::cluster::Cluster;

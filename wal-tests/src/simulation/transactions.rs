@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use host::DatabaseId;
-use replica::{ErrorCode, Session, Step, StepOutcome, StepResult, Value};
+use runtime::session::Session;
+use sql::{ErrorCode, Step, StepOutcome, StepResult, Value};
 
 use super::cluster::Cluster;
 use super::threads;

@@ -6,7 +6,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use replica::{Level, RequestError, RequestKind, SqlRequest, SqlResponse};
+use runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
+use sql::RequestKind;
 
 use super::clients::{Client, Counters, Ledger, MARKS};
 use super::cluster::{Cluster, Counts};

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use replica::{Step, Term};
 use serde_json::{Value, json};
+use sql::{Step, Term};
 
 use crate::checker::transactions::Anomaly;
 use crate::hrana::{self, Error, Rows, Stream};

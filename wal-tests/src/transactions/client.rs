@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use replica::{Condition, Step, Term};
+use sql::{Condition, Step, Term};
 
 use super::script::{Command, Generator, Move, Script};
 use super::{Reply, SendError, Transport, Workload, step};

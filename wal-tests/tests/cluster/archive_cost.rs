@@ -7,7 +7,7 @@ use std::time::Duration;
 use archive::{Retention, Store};
 use host::HostConfig;
 use ops::ArchiveOptions;
-use replica::Check;
+use runtime::checks::Check;
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::scratch;
 use wal_tests::subprocess::simulated;

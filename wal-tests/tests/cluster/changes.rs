@@ -8,9 +8,10 @@ mod workload;
 
 use std::time::Duration;
 
-use replica::{
-    FeedError, FeedPosition, FeedStart, Gone, Recovery, RecoveryMember, RequestKind, SqlRequest,
-};
+use runtime::bootstrap::{Recovery, RecoveryMember};
+use runtime::changes::{FeedError, FeedPosition, FeedStart, Gone};
+use runtime::requests::SqlRequest;
+use sql::RequestKind;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
 use wal_tests::subprocess::simulated;
 

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use host::HostConfig;
-use replica::{RequestError, SqlResponse};
+use runtime::requests::{RequestError, SqlResponse};
 use wal_tests::in_process::{InProcessCluster, Pending, WAIT_TIMEOUT};
 use wal_tests::seed::{Random, seed};
 use wal_tests::subprocess::simulated;

@@ -6,9 +6,13 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use raft_log::log::{File, Files, RealFiles};
-use replica::{Database, DatabaseConfig, GroupId, Level, RequestError, RequestKind};
-use replica::{SqlRequest, SqlResponse, StatementResult, Value};
+use replica::Database;
+use runtime::config::DatabaseConfig;
+use runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
+use sql::RequestKind;
+use sql::{StatementResult, Value};
 use tokio::runtime::Handle;
+use transport::GroupId;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
 use wal_tests::links::Rule;
 use wal_tests::{scratch, subprocess};

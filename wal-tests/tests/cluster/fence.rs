@@ -16,7 +16,7 @@ use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use raft_log::log::{Log, LogIdentity, LogOptions, RealFiles};
 use raft_log::{Entry, Membership, Payload, log_id_of, position_of};
-use replica::Level;
+use runtime::requests::Level;
 use wal::{
     Chunk, ClusterId, CommitTime, DatabaseHash, Delta, DeltaHeader, DeltaWriter, Encoding,
     PageCount, PageNumber, PageSize, Position,

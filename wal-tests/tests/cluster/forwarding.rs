@@ -4,10 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use replica::{
-    CredentialStore, Credentials, Level, PasswordCheck, Permission, RequestError, RequestKind,
-    Value,
-};
+use runtime::auth::{CredentialStore, Credentials, PasswordCheck, Permission};
+use runtime::requests::{Level, RequestError};
+use sql::{RequestKind, Value};
 use wal_tests::in_process::{InProcessCluster, request};
 use wal_tests::subprocess::simulated;
 
@@ -148,7 +147,7 @@ fn batched_writes_are_independent_and_ordered() {
             let response = cluster
                 .query(leader, Level::Strong, select, TIMEOUT)
                 .unwrap();
-            let replica::StatementResult::Rows(rows) = &response.reply.outcomes[0].result else {
+            let sql::StatementResult::Rows(rows) = &response.reply.outcomes[0].result else {
                 panic!("{response:?}");
             };
             assert_eq!(rows.values, [[Value::Text(b"abd".to_vec())]]);

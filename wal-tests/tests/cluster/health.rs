@@ -3,7 +3,8 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use replica::{Check, Database, Problem, Severity};
+use replica::Database;
+use runtime::checks::{Check, Problem, Severity};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::subprocess::simulated;

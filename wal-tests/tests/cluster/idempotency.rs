@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use replica::{IdempotencyKey, RequestError, RequestKind, SqlRequest, SqlResponse};
+use runtime::idempotency_key::IdempotencyKey;
+use runtime::requests::{RequestError, SqlRequest, SqlResponse};
+use sql::RequestKind;
 use wal_tests::in_process::{InProcessCluster, Pending, WAIT_TIMEOUT, request};
 use wal_tests::seed::{Random, seed};
 use wal_tests::subprocess::simulated;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::sync::Arc;
 
-use replica::{Counted as _, NodeCounter};
+use runtime::counters::{Counted as _, NodeCounter};
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::simulation::disk::Disk;
 use wal_tests::subprocess::simulated;

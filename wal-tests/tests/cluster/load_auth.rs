@@ -4,10 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use replica::{
-    BackupFormat, BackupRequest, CredentialStore, Credentials, Database, PasswordCheck, Permission,
-    RequestError, SqlResponse,
-};
+use replica::{BackupFormat, BackupRequest, Database};
+use runtime::auth::{CredentialStore, Credentials, PasswordCheck, Permission};
+use runtime::requests::{RequestError, SqlResponse};
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::subprocess::simulated;
 

@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use host::Host;
-use replica::{CredentialStore, Credentials, LoginError, PasswordCheck, Permission};
+use runtime::auth::{CredentialStore, Credentials, PasswordCheck, Permission};
+use runtime::logins::LoginError;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use wal_tests::in_process::InProcessCluster;
@@ -66,7 +67,7 @@ where
     let store = Arc::new(Store::default());
     let cluster = InProcessCluster::start(1, 0, |options| {
         options.credential_store = Some(store.clone());
-        options.memory = replica::MemoryLimit::new(memory_bytes);
+        options.memory = runtime::memory::MemoryLimit::new(memory_bytes);
     });
     cluster.join(cluster.spawn(test(cluster.host(0), store)));
 }

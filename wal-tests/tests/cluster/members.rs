@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use replica::{Level, MemberRole, RequestError};
+use runtime::requests::{Level, RequestError};
+use runtime::status::MemberRole;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::subprocess::simulated;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use replica::{Level, RequestError};
+use runtime::requests::{Level, RequestError};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::subprocess::simulated;
 

@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use host::HostConfig;
-use replica::{Level, MemberRole, RequestError};
+use runtime::requests::{Level, RequestError};
+use runtime::status::MemberRole;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;

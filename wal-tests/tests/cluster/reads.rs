@@ -3,10 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use replica::{
-    Freshness, Level, RequestError, RequestKind, SqlRequest, SqlResponse, StatementResult,
-    Value as Cell,
-};
+use runtime::requests::{Freshness, Level, RequestError, SqlRequest, SqlResponse};
+use sql::{RequestKind, StatementResult, Value as Cell};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
 use wal_tests::links::Rule;
 use wal_tests::simulation::disk::Disk;

@@ -1,6 +1,6 @@
 //! Cluster-wide settings that a client changes with a pragma.
 
-use replica::StatementResult;
+use sql::StatementResult;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::subprocess::simulated;
 

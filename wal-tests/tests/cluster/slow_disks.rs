@@ -5,7 +5,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use host::{DatabaseId, DatabaseState, Location, Seed};
-use replica::{NodeStatus, RequestKind, SqlRequest};
+use runtime::requests::SqlRequest;
+use runtime::status::NodeStatus;
+use sql::RequestKind;
 use wal_tests::checker::liveness::commit_limit;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
 use wal_tests::simulation::disk::Disk;

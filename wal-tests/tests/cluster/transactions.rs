@@ -5,7 +5,7 @@ pub(crate) mod fixture;
 mod limits;
 mod snapshots;
 
-use replica::ErrorCode;
+use sql::ErrorCode;
 use wal_tests::in_process::WAIT_TIMEOUT;
 use wal_tests::subprocess::simulated;
 

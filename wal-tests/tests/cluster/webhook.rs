@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use host::HostConfig;
 use ops::{Webhook, WebhookOptions};
-use replica::{Check, Problem, Retention, Severity};
+use runtime::changes::Retention;
+use runtime::checks::{Check, Problem, Severity};
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::subprocess::simulated;
 use wal_tests::webhook::{Mode, Receiver};

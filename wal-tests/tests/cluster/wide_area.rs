@@ -7,7 +7,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use host::HostConfig;
-use replica::{Counted as _, Level, NodeCounter};
+use runtime::counters::{Counted as _, NodeCounter};
+use runtime::requests::Level;
 use transport::{Resolver, Sockets, SystemSockets};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::{Path, Rule};

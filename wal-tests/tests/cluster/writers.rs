@@ -4,9 +4,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use replica::{
-    Parameter, Program, RequestError, RequestKind, SqlRequest, SqlResponse, Statement, Value,
-};
+use runtime::requests::{RequestError, SqlRequest, SqlResponse};
+use sql::{Parameter, Program, RequestKind, Statement, Value};
 use tokio::task::JoinHandle;
 use wal_tests::checker;
 use wal_tests::in_process::{InProcessCluster, SharedNode, current};

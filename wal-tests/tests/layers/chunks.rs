@@ -22,7 +22,8 @@ use raft_log::log::{Log, LogIdentity, LogOptions, RealFiles};
 use raft_log::{
     Entry, LeaderId, LogId, Member, Membership, Payload, TypeConfig, Vote, position_of,
 };
-use replica::{Level, Program, RequestKind, SqlRequest, Statement, StatementResult, Value};
+use runtime::requests::{Level, SqlRequest};
+use sql::{Program, RequestKind, Statement, StatementResult, Value};
 use tokio::runtime::Runtime;
 use wal::{
     Chunk, ClusterId, DatabaseHash, Delta, DeltaError, DeltaHeader, DeltaWriter, Encoding,

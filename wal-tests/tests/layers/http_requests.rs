@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use replica::{Level, Parameter, Statement, Value};
+use runtime::requests::Level;
+use sql::{Parameter, Statement, Value};
 use wal_tests::seed::{Random, seed};
 use wallaby_http::encoding::duration;
 use wallaby_http::encoding::request::{

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use replica::{
-    MemberRole, MemberStatus, Outcome, Reply, RequestKind, Rows, StatementResult, Value,
-};
+use runtime::status::{MemberRole, MemberStatus};
+use sql::{Outcome, Reply, RequestKind, Rows, StatementResult, Value};
 use wallaby_http::encoding::response::{Envelope, Format, render};
 use wallaby_http::handlers::nodes;
 
@@ -168,7 +167,7 @@ fn expression_blob_keeps_bytes_regardless_of_first_row() {
         columns: vec!["declared".to_owned(), "expression".to_owned()],
         types: vec!["text".to_owned(), "text".to_owned()],
         declared: vec![true, false],
-        values: replica::PackedRows::from_iter([
+        values: sql::PackedRows::from_iter([
             vec![text("a"), text("a")],
             vec![Value::Blob(vec![b'b', 0xff]), Value::Blob(vec![b'b', 0xff])],
         ]),

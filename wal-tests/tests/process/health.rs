@@ -4,7 +4,7 @@
 use std::net::TcpListener;
 use std::path::Path;
 
-use replica::Check;
+use runtime::checks::Check;
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::run;

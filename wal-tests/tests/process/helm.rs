@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use rcgen::SanType;
-use replica::Permission;
+use runtime::auth::Permission;
 use serde_json::{Value, json};
 use wal_tests::certificates::CertificateAuthority;
 use wal_tests::process;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use replica::ClientTls;
+use transport::ClientTls;
 
 /// The settings of the OpenTelemetry exporter.
 #[derive(Clone, Debug)]

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{BackupFormat, failed};
-use crate::api::{DatabaseConfig, RequestError};
-use crate::parts::preparation::COPIES;
-use crate::store::disk_space::reserve;
-use crate::store::scratch::{SPARE_BYTES, Scratch, check_space, check_space_with_reserve};
-use crate::store::snapshot::PinnedSnapshot;
+use crate::loads::preparation::COPIES;
 use pages::DatabaseImage;
+use runtime::config::DatabaseConfig;
+use runtime::requests::RequestError;
 use sql::{Extensions, JournalMode};
+use store::disk_space::reserve;
+use store::scratch::{SPARE_BYTES, Scratch, check_space, check_space_with_reserve};
+use store::snapshot::PinnedSnapshot;
 
 pub(super) struct Source {
     /// The copy, which exists only if there is no `snapshot`.

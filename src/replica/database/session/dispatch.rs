@@ -8,23 +8,24 @@ use std::time::{Duration, Instant};
 
 use super::Runner;
 use super::remote::{send, send_to_member};
-use crate::api::auth::{Permission, SessionLevel};
-use crate::api::client::cancel_token;
-use crate::api::outcomes::{Attempt, RequestClass, first_fault};
-use crate::api::session::{TransactionHandle, TransactionId, TransactionState};
-use crate::api::{RequestError, SqlRequest, SqlResponse, active_requests};
 use crate::database::read_index::catch_up_with_leader;
 use crate::database::routing::{NoLeaderPolicy, RequestKey, route_to_leader};
-use crate::parts::reads::ReadIndexKey;
-use crate::peers::forward::ReadPurpose;
-use crate::peers::session::{Continuation, SessionOperation, SessionReply};
+use crate::forwarding::messages::ReadPurpose;
+use crate::forwarding::session::{Continuation, SessionOperation, SessionReply};
+use crate::reads::ReadIndexKey;
 use crate::replica::Replica;
-use crate::store::transaction::{Location, ReadTransaction, lost};
-use crate::store::transactions::ReaderSlot;
+use runtime::active_requests;
+use runtime::auth::{Permission, SessionLevel};
+use runtime::client::cancel_token;
+use runtime::outcomes::{Attempt, RequestClass, first_fault};
+use runtime::requests::{RequestError, SqlRequest, SqlResponse};
+use runtime::session::{TransactionHandle, TransactionId, TransactionState};
 use sql::{
     ErrorCode, Execution, HeldReader, Plan, Program, Progress, RequestKind, StepError, StepOutcome,
     StepResult, Stop,
 };
+use store::transaction::{Location, ReadTransaction, lost};
+use store::transactions::ReaderSlot;
 
 /// The reply to a segment, with the handle of the connection that the session may now hold.
 type Dispatched = Result<(SessionReply, Option<TransactionHandle>), RequestError>;

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::LeaderError;
-use crate::api::auth::Credentials;
-use crate::api::call::call;
-use crate::parts::router::Route;
-use crate::peers::forward::{ForwardedRequest, Operation, OperationResult};
-use crate::peers::session::{SessionOperation, SessionReply};
+use crate::forwarding::messages::{ForwardedRequest, Operation, OperationResult};
+use crate::forwarding::router::Route;
+use crate::forwarding::session::{SessionOperation, SessionReply};
 use crate::replica::Replica;
+use runtime::auth::Credentials;
+use runtime::call::call;
+use runtime::requests::LeaderError;
 
 /// Performs `work` on the leader.
 pub(super) async fn send(

@@ -2,10 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use replica::{
-    BackupFormat, BackupRequest, Change, ChangeEvent, Database, FeedError, FeedPosition, FeedStart,
-    Gone, ResetReason,
-};
+use replica::{BackupFormat, BackupRequest, Database};
+use runtime::changes::{ChangeEvent, FeedError, FeedPosition, FeedStart, Gone};
+use sql::{Change, ResetReason};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use wal_tests::consumers::Mirror;
 use wal_tests::in_process::InProcessCluster;

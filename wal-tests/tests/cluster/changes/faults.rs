@@ -8,7 +8,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use replica::{Database, LoadOptions, RequestError};
+use replica::Database;
+use runtime::requests::{LoadOptions, RequestError};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::seed::{Random, seed};

@@ -1,10 +1,11 @@
 //! Shared setup and feed readers for the tests of change data capture.
 
 use host::HostConfig;
-use replica::{
-    Change, ChangeEvent, ChangeFeed, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart,
-    Gone, Value,
+use replica::ChangeFeed;
+use runtime::changes::{
+    ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Gone,
 };
+use sql::{Change, Value};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 
 use crate::in_flight::catch_up::purge_eagerly;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use host::HostConfig;
-use replica::{FeedPosition, FeedStart, Gone, Retention};
+use runtime::changes::{FeedPosition, FeedStart, Gone, Retention};
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::subprocess::simulated;
 

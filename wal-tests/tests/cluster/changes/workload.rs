@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use replica::{RequestKind, Session, SqlRequest};
+use runtime::requests::SqlRequest;
+use runtime::session::Session;
+use sql::RequestKind;
 use wal_tests::in_process::{Incarnation, SharedNode, current, request, session_request, step};
 use wal_tests::seed::Random;
 

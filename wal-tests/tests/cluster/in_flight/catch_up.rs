@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use host::HostConfig;
-use replica::{RequestKind, SqlRequest};
+use runtime::requests::SqlRequest;
+use sql::RequestKind;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
 use wal_tests::links::{Path, Rule};
 use wal_tests::subprocess::simulated;

@@ -3,7 +3,7 @@
 use std::ffi::{c_char, c_int};
 use std::time::Duration;
 
-use replica::{RequestError, SqlResponse};
+use runtime::requests::{RequestError, SqlResponse};
 use rusqlite::auto_extension::{init_auto_extension, register_auto_extension};
 use rusqlite::ffi;
 use rusqlite::functions::FunctionFlags;

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use host::HostConfig;
-use replica::{Level, RequestError, SqlResponse, StatementResult, Value};
+use runtime::requests::{Level, RequestError, SqlResponse};
+use sql::{StatementResult, Value};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 
 /// Sets an election timeout, and therefore a lease, long enough to execute a batch after the links

@@ -1,6 +1,6 @@
 //! Other entries of the same term must not discard an in-flight proposal.
 
-use replica::Level;
+use runtime::requests::Level;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::simulation::threads::DiskSpeed;

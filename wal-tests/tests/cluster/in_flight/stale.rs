@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use replica::{Level, RequestError, SqlResponse, StatementResult};
+use runtime::requests::{Level, RequestError, SqlResponse};
+use sql::StatementResult;
 use wal_tests::in_process::{InProcessCluster, Pending, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::subprocess::simulated;

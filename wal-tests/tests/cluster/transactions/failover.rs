@@ -3,7 +3,7 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use replica::ErrorCode;
+use sql::ErrorCode;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::subprocess::simulated;

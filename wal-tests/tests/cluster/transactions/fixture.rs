@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use host::HostConfig;
-use replica::{ErrorCode, Session, StepOutcome, Value};
+use runtime::session::Session;
+use sql::{ErrorCode, StepOutcome, Value};
 use tokio::task::JoinHandle;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, session_request, step};
 

@@ -3,7 +3,8 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use replica::{ErrorCode, TransactionLimits};
+use runtime::session::TransactionLimits;
+use sql::ErrorCode;
 use wal_tests::in_process::WAIT_TIMEOUT;
 use wal_tests::subprocess::simulated;
 

@@ -27,7 +27,7 @@ fn detects_layer_violation_in_every_import_form() {
         "impl From<crate::peers::Error> for E {}",
     ];
     for bad in forms {
-        assert_detects(rules::layers, "src/replica/store/write.rs", bad, good);
+        assert_detects(rules::layers, "src/store/write.rs", bad, good);
     }
     assert_eq!(
         rules::layers(&at("src/replica/attic.rs", "")),

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use replica::Permission;
+use runtime::auth::Permission;
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wallaby_http::server::routes::{ROUTES, Route};

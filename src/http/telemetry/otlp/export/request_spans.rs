@@ -13,7 +13,9 @@ use super::values::{SAMPLED, attribute, number, unix_ns};
 use crate::server::body::Body;
 use crate::server::options::HttpOptions;
 use crate::server::routes::{self, Endpoint};
-use replica::{BoundedQueue, GroupId, RequestKind};
+use runtime::bounded_queue::BoundedQueue;
+use sql::RequestKind;
+use transport::GroupId;
 
 /// Samples requests, and queues their spans for export.
 #[derive(Debug)]

@@ -1,0 +1,405 @@
+//! A node's side of its own membership, from the first join request to its removal.
+//!
+//! ```text
+//!            -join                   accepted by the leader
+//!   Absent ---------> join request ------------------------> Settled
+//!     |                    |  attempts exhausted              |  no leader contact, new address,
+//!     |                    v                                  |  or missing from the membership
+//!     |                node fails                             v
+//!     +-------------------------------------------------> membership check
+//!                                                             |  not a member
+//!                                                             v
+//!                                       removed; rejoins only right after a start with -join
+//! ```
+//!
+//! A removed node is not notified; its peers just stop contacting it. A node that loses contact
+//! with the leader or is missing from the membership therefore queries every known peer until a
+//! confirmed leader replies. The same request reports the node's current address to the leader.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use openraft::async_runtime::WatchReceiver as _;
+
+use crate::peers::wire::{JoinReply, JoinRequest};
+use crate::relocation::duplicate_message;
+use crate::{Cluster, lost_quorum, split_brain};
+use raft_log::Role;
+use runtime::bootstrap::DiscoveryResult;
+use runtime::call::{CallError, call};
+use runtime::timers::Timer;
+use store::members::{is_fully_joined, membership};
+use transport::Peer;
+
+/// This node's status in its local copy of the membership.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum MembershipState {
+    /// Not a member. `is_empty` is set if the membership is empty.
+    Absent { is_empty: bool },
+    /// A member that is joining, is leaving, or is recorded with a different address.
+    Unsettled,
+    /// A full member with its current addresses.
+    Settled,
+}
+
+/// Why a join attempt failed. Reasons given by a peer arrive as text on the wire.
+#[derive(Debug, thiserror::Error)]
+enum JoinFailure {
+    #[error("no node replied")]
+    NoReply,
+    #[error("no node replied: {0}")]
+    Unreachable(CallError),
+    #[error("the nodes that replied have no leader")]
+    NoLeader,
+    #[error("{0}")]
+    Unauthorized(String),
+    #[error("{addr}: {reason}")]
+    Rejected { addr: String, reason: String },
+}
+
+/// The state of this node's attempts to join.
+struct Attempts {
+    /// Whether the node may request to join. This holds only right after a start with -join;
+    /// otherwise a removed node would rejoin by itself.
+    may_join: bool,
+    /// Whether the leader has confirmed that this former member was removed.
+    was_removed: bool,
+    made: u32,
+    /// The number of attempts in which no peer knew a leader.
+    leaderless: u32,
+    started: Instant,
+    /// The most recent reason for a failed attempt.
+    last: JoinFailure,
+}
+
+/// Joins the cluster if necessary and monitors the membership until this node fails or is removed.
+pub async fn maintain_membership(cluster: Arc<Cluster>) {
+    let mut attempts = Attempts {
+        may_join: !cluster.membership.search.is_unconfigured(),
+        was_removed: false,
+        made: 0,
+        leaderless: 0,
+        started: Instant::now(),
+        last: JoinFailure::NoReply,
+    };
+    // Raft's metrics are not valid until it has handled one request.
+    if cluster.raft.with_raft_state(|_| ()).await.is_err() {
+        return;
+    }
+    // A membership from a previous run is checked with the leader before any join request.
+    let mut first = true;
+    while cluster.health.failure().is_none() && cluster.health.removal_reason().is_none() {
+        split_brain::check(&cluster);
+        let state = membership_state(&cluster);
+        attempts.may_join &= !cluster.membership.was_admitted();
+        if state == MembershipState::Settled && has_leader_contact(&cluster) {
+            attempts.may_join = false;
+            Timer::Membership.wait().await;
+            continue;
+        }
+        let should_join = match state {
+            MembershipState::Absent { is_empty: true } => attempts.may_join,
+            MembershipState::Absent { is_empty: false } => {
+                attempts.may_join && (attempts.was_removed || (!first && cluster.options.rejoins))
+            }
+            MembershipState::Unsettled | MembershipState::Settled => {
+                attempts.may_join && attempts.was_removed
+            }
+        };
+        first = false;
+        if state == MembershipState::Settled && attempts.started.elapsed() < LEADER_CONTACT_TIMEOUT
+        {
+            // The node has just started and may still hear from the leader.
+        } else if should_join {
+            try_to_join(&cluster, &mut attempts).await;
+            continue;
+        } else if state != (MembershipState::Absent { is_empty: true }) {
+            check_membership(&cluster, &mut attempts).await;
+        }
+        wait_for_state_change(&cluster, state, Timer::Membership.period()).await;
+    }
+    withdraw(&cluster).await;
+}
+
+impl Attempts {
+    fn are_exhausted(&self, cluster: &Cluster) -> bool {
+        let search = &cluster.membership.search;
+        // During bootstrap, keep trying until the bootstrap timeout has also expired.
+        let waits = search.bootstrap_expect > 0 && self.started.elapsed() < search.timeout;
+        self.made >= search.attempts && !waits
+    }
+}
+
+fn membership_state(cluster: &Cluster) -> MembershipState {
+    let metrics = cluster.raft.server_metrics();
+    let metrics = metrics.borrow_watched();
+    let config = metrics.membership_config.membership();
+    match config.get_node(&metrics.id) {
+        None => MembershipState::Absent {
+            is_empty: config.nodes().next().is_none(),
+        },
+        Some(known)
+            if known.has_same_name_and_addrs(cluster.member())
+                && is_fully_joined(config, metrics.id) =>
+        {
+            MembershipState::Settled
+        }
+        Some(_) => MembershipState::Unsettled,
+    }
+}
+
+/// Returns whether this node is the leader or has recently heard from the leader.
+fn has_leader_contact(cluster: &Cluster) -> bool {
+    let since_contact = cluster.contact.since_contact();
+    cluster.raft.is_leader()
+        || since_contact.is_some_and(|elapsed| elapsed < LEADER_CONTACT_TIMEOUT)
+}
+
+/// Waits until this node has applied an entry that makes it a member.
+async fn wait_until_admitted(cluster: &Cluster) {
+    while !cluster.membership.was_admitted() {
+        tokio::time::sleep(ADMISSION_POLL_INTERVAL).await;
+    }
+}
+
+/// Makes one join attempt, and stops the node if the last allowed attempt fails.
+async fn try_to_join(cluster: &Cluster, attempts: &mut Attempts) {
+    let state = membership_state(cluster);
+    // Cancel the attempt as soon as this node becomes a member. The node could be removed
+    // before the next peer is tried, and a late join request would undo the removal.
+    let reply = tokio::select! {
+        reply = send_join_request(cluster, false) => reply,
+        () = wait_until_admitted(cluster) => return,
+    };
+    match reply {
+        Ok(JoinReply::Accepted) => {
+            attempts.may_join = false;
+            tracing::info!("joined the cluster");
+            check_role(cluster);
+            // Wait for the new membership to be replicated to this node.
+            return wait_for_state_change(cluster, state, Timer::Membership.period()).await;
+        }
+        Ok(JoinReply::CatchingUp) => return,
+        // The cluster exists but has no leader. This does not count as an attempt.
+        Err(JoinFailure::NoLeader) | Ok(JoinReply::NotLeader(_)) => {
+            attempts.last = JoinFailure::NoLeader;
+            attempts.leaderless += 1;
+            if attempts
+                .leaderless
+                .is_multiple_of(LEADERLESS_BEFORE_WARNING)
+            {
+                tracing::warn!(
+                    "cannot join yet: the cluster has no leader; a majority of its voters \
+                         must be running with their acknowledged log entries intact"
+                );
+            }
+            return wait_for_state_change(cluster, state, cluster.membership.search.interval).await;
+        }
+        // An earlier, more specific reason is more useful to the operator.
+        Ok(_) | Err(JoinFailure::NoReply) => attempts.made += 1,
+        Err(JoinFailure::Unreachable(_)) if !matches!(attempts.last, JoinFailure::NoReply) => {
+            attempts.made += 1;
+        }
+        Err(failure) => {
+            attempts.last = failure;
+            attempts.made += 1;
+        }
+    }
+    if !attempts.are_exhausted(cluster) {
+        return wait_for_state_change(cluster, state, cluster.membership.search.interval).await;
+    }
+    attempts.may_join = false;
+    if attempts.was_removed {
+        return cluster.health.mark_removed(REMOVED.to_owned());
+    }
+    cluster.health.fail_permanently(format!(
+        "failed to join the cluster after {} attempts (-join-attempts, -join-interval): {}",
+        attempts.made, attempts.last
+    ));
+}
+
+/// Asks the leader whether this node is still a member, and reports its current address.
+async fn check_membership(cluster: &Cluster, attempts: &mut Attempts) {
+    match send_join_request(cluster, true).await {
+        Ok(JoinReply::Removed) if !cluster.options.rejoins => {
+            cluster.health.mark_removed(REMOVED_FOR_GOOD.to_owned());
+        }
+        // Rejoin only if the removal preceded this start. Any contact with a leader since the
+        // start means that the node was removed afterwards.
+        Ok(JoinReply::Removed)
+            if attempts.may_join && cluster.contact.since_contact().is_none() =>
+        {
+            attempts.was_removed = true;
+            tracing::warn!(
+                "this node was removed from the cluster; rejoining because -join is set"
+            );
+        }
+        Ok(JoinReply::Removed) => cluster.health.mark_removed(REMOVED.to_owned()),
+        Ok(JoinReply::Accepted) => check_role(cluster),
+        Ok(JoinReply::Duplicate(addr)) => {
+            cluster
+                .health
+                .fail_permanently(duplicate_message(&cluster.options, &addr));
+        }
+        _ => {}
+    }
+}
+
+/// Asks the leader whether another process runs as this member, and returns the error if so.
+pub async fn check_duplicate(cluster: &Cluster) -> Option<String> {
+    match send_join_request(cluster, true).await {
+        Ok(JoinReply::Duplicate(addr)) => Some(duplicate_message(&cluster.options, &addr)),
+        _ => None,
+    }
+}
+
+/// Sends a join request to the known peers, following redirects, and returns the leader's
+/// reply. With `is_returning`, the request is only a membership check.
+async fn send_join_request(
+    cluster: &Cluster,
+    is_returning: bool,
+) -> Result<JoinReply, JoinFailure> {
+    let request = JoinRequest {
+        raft_id: cluster.membership.raft_id(),
+        member: cluster.member().clone().into(),
+        is_returning,
+        caller: cluster.membership.search.caller.clone(),
+    };
+    if cluster.raft.is_leader() {
+        return Ok(Arc::clone(&cluster.member_changes)
+            .handle_join(request)
+            .await);
+    }
+    let mut tried: Vec<String> = Vec::new();
+    let mut next = candidate_addrs(cluster, is_returning).await;
+    prefer_connected(cluster, &mut next).await;
+    let mut failure = JoinFailure::NoReply;
+    while let Some(addr) = next.pop() {
+        if tried.contains(&addr) || tried.len() >= ADDRS_MAX {
+            continue;
+        }
+        tried.push(addr.clone());
+        let peer = cluster.endpoint.peer(&addr, None);
+        match call(&peer, &request, JOIN_TIMEOUT).await {
+            Ok(JoinReply::NotLeader(leader)) => {
+                failure = JoinFailure::NoLeader;
+                lost_quorum::ask(cluster, &peer).await;
+                next.extend(leader);
+            }
+            Ok(JoinReply::Unauthorized(reason)) => {
+                cluster.membership.record_rejection(&addr, Some(&reason));
+                return Err(JoinFailure::Unauthorized(reason));
+            }
+            Ok(JoinReply::Rejected(reason)) => {
+                cluster.membership.record_rejection(&addr, Some(&reason));
+                return Err(JoinFailure::Rejected { addr, reason });
+            }
+            Ok(reply) => {
+                cluster.membership.clear_rejections();
+                return Ok(reply);
+            }
+            Err(error) if matches!(failure, JoinFailure::NoLeader) => {
+                tracing::debug!(addr, %error, "join request failed");
+            }
+            Err(error) => failure = JoinFailure::Unreachable(error),
+        }
+    }
+    Err(failure)
+}
+
+/// Waits for the first connection to any of `addrs`, and moves the connected ones to the end.
+/// Each node that is down would otherwise cost a connect timeout.
+async fn prefer_connected(cluster: &Cluster, addrs: &mut [String]) {
+    let peers: Vec<_> = addrs
+        .iter()
+        .map(|addr| cluster.endpoint.peer(addr, None))
+        .collect();
+    let mut connecting: FuturesUnordered<_> = peers.iter().map(Peer::connect).collect();
+    while let Some(Err(_)) = connecting.next().await {}
+    addrs.sort_by_cached_key(|addr| cluster.endpoint.peer(addr, None).remote().is_some());
+}
+
+/// Returns the addresses to try, with the most promising last. A returning member does not use
+/// service discovery.
+async fn candidate_addrs(cluster: &Cluster, is_returning: bool) -> Vec<String> {
+    let me = cluster.membership.raft_id();
+    let config = membership(&cluster.raft);
+    let others = config.nodes().filter(|(id, _)| **id != me);
+    let mut known: Vec<String> = others
+        .map(|(id, member)| cluster.addresses.of(*id, &member.raft_addr))
+        .collect();
+    let search = &cluster.membership.search;
+    let given = if is_returning {
+        search.join.clone()
+    } else {
+        match search.look(false).await {
+            DiscoveryResult::Nodes(given) => given,
+            DiscoveryResult::Bootstrap | DiscoveryResult::Unavailable => Vec::new(),
+        }
+    };
+    known.extend(given.into_iter().rev());
+    known.retain(|addr| *addr != cluster.member().raft_addr);
+    known
+}
+
+/// Waits until this node's membership status differs from `state`, for at most `at_most`.
+async fn wait_for_state_change(cluster: &Cluster, state: MembershipState, at_most: Duration) {
+    let mut metrics = cluster.raft.server_metrics();
+    let changed = async {
+        while membership_state(cluster) == state {
+            // Raft has stopped, so the status cannot change. Wait for the timeout.
+            if metrics.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    };
+    // The caller checks the status again in either case.
+    let _ = tokio::time::timeout(at_most, changed).await;
+}
+
+/// Warns if the flags request a different role than the membership has. The membership wins.
+fn check_role(cluster: &Cluster) {
+    let config = membership(&cluster.raft);
+    let known = config.get_node(&cluster.membership.raft_id());
+    let Some(known) = known.filter(|known| known.role != cluster.member().role) else {
+        return;
+    };
+    let what = if known.role == Role::Replica {
+        "this node is a non-voter although -raft-non-voter is not set; to change its role, \
+             remove it from the cluster and restart it with -join"
+    } else {
+        "this node is a voter although -raft-non-voter is set; to change its role, remove it \
+             from the cluster and restart it with -join"
+    };
+    tracing::warn!("{what}");
+}
+
+/// Stops a removed node from taking part in Raft.
+async fn withdraw(cluster: &Cluster) {
+    if cluster.health.removal_reason().is_none() {
+        return;
+    }
+    // Otherwise the node would request votes forever.
+    cluster.candidacy.withdraw();
+    if cluster.options.stops_when_removed
+        && let Err(error) = cluster.raft.shutdown().await
+    {
+        tracing::warn!(%error, "Raft did not shut down cleanly");
+    }
+}
+
+const LEADERLESS_BEFORE_WARNING: u32 = 3;
+const REMOVED: &str = "removed from the cluster; restart the node with -join to rejoin, or with \
+     an empty data directory";
+const REMOVED_FOR_GOOD: &str = "removed from the cluster; because of -rejoin=false, the node joins \
+     again only with an empty data directory";
+/// Longer than the leader waits for the joining node to catch up before it replies.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Much shorter than the timeout of a request to an unresponsive address.
+const ADMISSION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Heartbeats arrive several times per second, and an election takes one or two seconds.
+const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The maximum number of addresses tried in one attempt, including redirects.
+const ADDRS_MAX: usize = 64;

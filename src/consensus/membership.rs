@@ -1,0 +1,564 @@
+//! Finds an existing cluster or bootstraps a new one.
+//!
+//! A node without a cluster sends a greeting to each configured address. It adopts the cluster id
+//! of a peer that has one. Otherwise, once enough peers are waiting to bootstrap, the node with the
+//! lowest Raft id generates a cluster id, has every other node adopt it durably, and only then
+//! initializes Raft. A node never adopts a second cluster id, so concurrent bootstraps cannot cause
+//! a split brain.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::peers::wire::{AdoptRequest, Greeting, GreetingReply, WireMember};
+use crate::recover_cluster::recovered_from;
+use crate::search::ClusterSearch;
+use crate::split_brain::{listen_for_old_peers, replacement_message};
+use raft_log::{Member, Role};
+use runtime::blocking::blocking_in_place;
+use runtime::bootstrap::DiscoveryResult;
+use runtime::call::{CallError, call};
+use runtime::error::Error;
+use runtime::health::Health;
+use store::Raft;
+use store::identity::{Identity, random_u64};
+use store::members::membership;
+use transport::{Endpoint, TransportError};
+use wal::ClusterId;
+
+/// Why this node cannot adopt a cluster id.
+#[derive(Debug, thiserror::Error)]
+pub enum AdoptError {
+    #[error("cluster id must not be zero")]
+    ZeroId,
+    #[error("this node belongs to cluster {0}")]
+    OtherCluster(ClusterId),
+    /// The identity file could not be written.
+    #[error(transparent)]
+    Save(#[from] Error),
+}
+
+impl From<AdoptError> for Error {
+    fn from(error: AdoptError) -> Self {
+        Self::Configuration(error.to_string())
+    }
+}
+
+/// This node's identity, and the state of cluster discovery and bootstrap.
+pub struct Membership {
+    dir: PathBuf,
+    identity: Mutex<Identity>,
+    pub member: Member,
+    pub search: ClusterSearch,
+    /// The reasons for which peers rejected this node, by Raft address. Each is logged once.
+    rejections: Mutex<BTreeMap<String, String>>,
+    /// The error of the last greeting that received no reply.
+    last_greeting_error: Mutex<Option<TransportError>>,
+    /// The nodes that want to bootstrap. The key is the Raft address, because a node that restarts
+    /// with an empty data directory has a new Raft id at the same address.
+    bootstrap_peers: Mutex<BTreeMap<String, BootstrapPeer>>,
+    assigned: watch::Sender<Option<ClusterId>>,
+    /// Set when the entry that makes this node a member is applied. Polling the membership could
+    /// miss a short period between admission and removal.
+    admitted_flag: Arc<AtomicBool>,
+}
+
+/// What a node must do after [`Membership::find_or_bootstrap`].
+pub enum BootstrapAction {
+    /// This node must initialize Raft with these members.
+    Initialize(BTreeMap<u64, Member>),
+    /// The cluster exists, or another node will initialize it.
+    Wait,
+}
+
+impl Membership {
+    pub fn new(
+        dir: PathBuf,
+        identity: Identity,
+        member: Member,
+        search: ClusterSearch,
+    ) -> Arc<Self> {
+        let assigned = watch::Sender::new(identity.cluster);
+        Arc::new(Self {
+            dir,
+            identity: Mutex::new(identity),
+            member,
+            search,
+            rejections: Mutex::default(),
+            last_greeting_error: Mutex::default(),
+            bootstrap_peers: Mutex::default(),
+            assigned,
+            admitted_flag: Arc::default(),
+        })
+    }
+
+    /// Returns the flag that the state machine sets when this node becomes a full member.
+    pub fn admitted_flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.admitted_flag)
+    }
+
+    /// Returns whether this node has become a full member since the process started.
+    pub fn was_admitted(&self) -> bool {
+        self.admitted_flag.load(Ordering::Acquire)
+    }
+
+    /// Replies to a greeting, without the state of the replica. Remembers a sender that wants to
+    /// bootstrap, unless it is rejected.
+    pub fn handle_greeting(&self, greeting: &Greeting, rejection: Option<String>) -> GreetingReply {
+        if greeting.bootstrap_expect > 0 && rejection.is_none() {
+            let mut bootstrap_peers = self.bootstrap_peers.lock();
+            bootstrap_peers.retain(|_, peer| peer.at.elapsed() < BOOTSTRAP_PEER_TTL);
+            // Bound the map, so that unknown peers cannot exhaust memory.
+            if bootstrap_peers.len() < BOOTSTRAP_PEERS_MAX {
+                let addr = greeting.member.raft_addr.clone();
+                let at = Instant::now();
+                let raft_id = greeting.raft_id;
+                let member = greeting.member.clone();
+                bootstrap_peers.insert(
+                    addr,
+                    BootstrapPeer {
+                        raft_id,
+                        member,
+                        at,
+                    },
+                );
+            }
+        }
+        let identity = self.identity.lock();
+        GreetingReply {
+            raft_id: identity.raft_id,
+            member: self.member.clone().into(),
+            cluster: identity.cluster.map(|id| id.0),
+            leader: None,
+            bootstrap_expect: self.search.bootstrap_expect,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            rejection,
+            catch_up: None,
+        }
+    }
+
+    /// Adopts a peer's cluster id, durably and permanently.
+    pub fn adopt(&self, cluster: u128) -> Result<(), AdoptError> {
+        self.assign_cluster(cluster, false)
+    }
+
+    /// See [`Identity::repair`]. Blocks.
+    pub fn repair_identity(&self) -> Result<(), Error> {
+        let identity = self.identity.lock().clone();
+        identity.repair(&self.dir)
+    }
+
+    fn assign_cluster(&self, cluster: u128, is_bootstrapper: bool) -> Result<(), AdoptError> {
+        if cluster == 0 {
+            return Err(AdoptError::ZeroId);
+        }
+        let cluster = ClusterId(cluster);
+        let mut identity = self.identity.lock();
+        match identity.cluster {
+            Some(mine) if mine == cluster => Ok(()),
+            Some(mine) => Err(AdoptError::OtherCluster(mine)),
+            None => {
+                let adopted = Identity {
+                    cluster: Some(cluster),
+                    is_bootstrapper,
+                    ..identity.clone()
+                };
+                blocking_in_place(|| adopted.save(&self.dir))?;
+                *identity = adopted;
+                drop(identity);
+                tracing::info!(%cluster, "cluster id assigned");
+                self.assigned.send_replace(Some(cluster));
+                Ok(())
+            }
+        }
+    }
+
+    /// Waits until this node has a cluster id, and returns whether it must initialize Raft.
+    /// `pristine` means that the log has never been written.
+    pub async fn find_or_bootstrap(
+        &self,
+        endpoint: &Endpoint,
+        pristine: bool,
+    ) -> Result<(ClusterId, BootstrapAction), Error> {
+        let Identity {
+            cluster,
+            is_bootstrapper,
+            ..
+        } = self.identity.lock().clone();
+        if let Some(cluster) = cluster
+            && !(pristine && is_bootstrapper)
+        {
+            return Ok((cluster, BootstrapAction::Wait));
+        }
+        if self.search.is_alone(&self.member.raft_addr) {
+            if self.member.role == Role::Replica {
+                return Err(Error::Configuration(NON_VOTER_CANNOT_BOOTSTRAP.to_owned()));
+            }
+            let cluster = match cluster {
+                Some(cluster) => cluster,
+                None => {
+                    let awaits_restore = self.search.awaits_restore;
+                    let timeout = self.search.election_timeout;
+                    let dial = listen_for_old_peers(endpoint, awaits_restore, timeout).await;
+                    if let Some(dial) = dial {
+                        self.adopt(dial.cluster.0)?;
+                        return Err(Error::Configuration(replacement_message(&dial)));
+                    }
+                    self.generate_cluster_id()?
+                }
+            };
+            return Ok((cluster, self.single_node()));
+        }
+        tracing::info!(peers = ?self.search.join, "looking for a cluster");
+        let mut started = Instant::now();
+        loop {
+            let targets = match self.search.look(true).await {
+                DiscoveryResult::Nodes(targets) => targets,
+                DiscoveryResult::Unavailable => {
+                    started = Instant::now();
+                    Vec::new()
+                }
+                DiscoveryResult::Bootstrap => match self.own_cluster_id()? {
+                    Some(cluster) => {
+                        endpoint.assign(cluster)?;
+                        return Ok((cluster, self.single_node()));
+                    }
+                    None => Vec::new(),
+                },
+            };
+            let replies = self.greet_all(endpoint, &targets).await;
+            if let Some(found) = self.evaluate_replies(endpoint, &replies).await? {
+                return Ok(found);
+            }
+            if started.elapsed() > self.search.timeout {
+                return Err(self.search_timeout_error(&targets));
+            }
+            let mut assigned = self.assigned.subscribe();
+            // Retry after the interval, or as soon as a peer assigns a cluster id.
+            let _ = tokio::time::timeout(GREETING_INTERVAL, assigned.changed()).await;
+        }
+    }
+
+    /// Returns the id of the cluster that this node bootstraps, or `None` if it has meanwhile
+    /// adopted another node's cluster id.
+    fn own_cluster_id(&self) -> Result<Option<ClusterId>, Error> {
+        let Identity {
+            cluster,
+            is_bootstrapper,
+            ..
+        } = self.identity.lock().clone();
+        match cluster {
+            None => self.generate_cluster_id().map(Some),
+            Some(mine) => Ok(is_bootstrapper.then_some(mine)),
+        }
+    }
+
+    /// Returns the action that bootstraps a single-node cluster.
+    fn single_node(&self) -> BootstrapAction {
+        let single_node = BTreeMap::from([(self.raft_id(), self.member.clone())]);
+        BootstrapAction::Initialize(single_node)
+    }
+
+    /// Returns the error for a search that has timed out.
+    fn search_timeout_error(&self, targets: &[String]) -> Error {
+        if let Some(failure) = self
+            .search
+            .discovery_failure()
+            .filter(|_| targets.is_empty())
+        {
+            return Error::Configuration(failure);
+        }
+        let (subject, flags) = if self.search.bootstrap_expect > 0 {
+            ("too few nodes", "-bootstrap-expect-timeout")
+        } else {
+            ("no cluster member", "-join-attempts and -join-interval")
+        };
+        let last = self.last_greeting_error.lock();
+        let last = last
+            .as_ref()
+            .map_or_else(|| "no reply".to_owned(), ToString::to_string);
+        Error::Configuration(format!(
+            "{subject} replied at {} within {:?} ({flags}): {last}. -join takes the \
+             Raft address of a \
+             node (port 4002, UDP); its HTTP address is written http://HOST:4001",
+            targets.join(", "),
+            self.search.timeout
+        ))
+    }
+
+    /// Evaluates one round of greetings for [`Membership::find_or_bootstrap`].
+    async fn evaluate_replies(
+        &self,
+        endpoint: &Endpoint,
+        replies: &GreetingReplies,
+    ) -> Result<Option<(ClusterId, BootstrapAction)>, Error> {
+        let Identity {
+            cluster: mine,
+            is_bootstrapper,
+            ..
+        } = self.identity.lock().clone();
+        let bootstrap_members = self.bootstrap_members(&replies.peers);
+        let first = bootstrap_members.keys().next() == Some(&self.raft_id());
+        match (mine, replies.cluster()) {
+            (Some(mine), Some(theirs)) if mine != theirs => Err(other_cluster(mine, theirs)),
+            (None, Some(theirs)) => {
+                self.adopt(theirs.0)?;
+                endpoint.assign(theirs)?;
+                Ok(Some((theirs, BootstrapAction::Wait)))
+            }
+            (Some(mine), _) if !is_bootstrapper => {
+                endpoint.assign(mine)?;
+                Ok(Some((mine, BootstrapAction::Wait)))
+            }
+            (mine, _)
+                if first
+                    && bootstrap_members.len() as u64 >= self.search.bootstrap_expect.max(2) =>
+            {
+                let cluster = match mine {
+                    Some(cluster) => cluster,
+                    None => self.generate_cluster_id()?,
+                };
+                endpoint.assign(cluster)?;
+                if self.all_adopt(endpoint, cluster, &bootstrap_members).await {
+                    Ok(Some((
+                        cluster,
+                        BootstrapAction::Initialize(bootstrap_members),
+                    )))
+                } else {
+                    Ok(None)
+                }
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Returns the nodes that are ready to bootstrap together. Empty without `-bootstrap-expect`.
+    fn bootstrap_members(&self, peers: &[GreetingReply]) -> BTreeMap<u64, Member> {
+        if self.search.bootstrap_expect == 0 {
+            return BTreeMap::new();
+        }
+        let mut by_addr = BTreeMap::new();
+        for peer in self.bootstrap_peers.lock().values() {
+            if peer.at.elapsed() < BOOTSTRAP_PEER_TTL {
+                let found = (peer.raft_id, peer.member.clone());
+                by_addr.insert(peer.member.raft_addr.clone(), found);
+            }
+        }
+        let willing = |peer: &&GreetingReply| peer.bootstrap_expect > 0 && peer.rejection.is_none();
+        for peer in peers.iter().filter(willing) {
+            let found = (peer.raft_id, peer.member.clone());
+            by_addr.insert(peer.member.raft_addr.clone(), found);
+        }
+        let mine = (self.raft_id(), self.member.clone().into());
+        by_addr.insert(self.member.raft_addr.clone(), mine);
+        by_addr
+            .into_values()
+            .map(|(id, member)| (id, Member::from(member)))
+            .collect()
+    }
+
+    /// Sends a greeting to every address in `targets` except this node's own.
+    async fn greet_all(&self, endpoint: &Endpoint, targets: &[String]) -> GreetingReplies {
+        let mine = self.raft_id();
+        let greeting = &Greeting {
+            raft_id: mine,
+            member: self.member.clone().into(),
+            bootstrap_expect: self.search.bootstrap_expect,
+            caller: self.search.caller.clone(),
+        };
+        let mut replies = GreetingReplies::default();
+        let others = targets
+            .iter()
+            .filter(|addr| **addr != self.member.raft_addr);
+        let greetings = others.map(|addr| {
+            let peer = endpoint.peer(addr, None);
+            async move { (addr, call(&peer, greeting, REQUEST_TIMEOUT).await) }
+        });
+        for (addr, reply) in futures_util::future::join_all(greetings).await {
+            match reply {
+                Ok(peer) if peer.raft_id != mine => {
+                    self.record_rejection(addr, peer.rejection.as_deref());
+                    replies.peers.push(peer);
+                }
+                Ok(_) => {}
+                Err(CallError::Transport(TransportError::Rejected {
+                    cluster: Some(theirs),
+                    is_replaced,
+                    ..
+                })) => {
+                    replies.other_cluster = Some(theirs);
+                    replies.is_replaced |= is_replaced;
+                }
+                Err(CallError::Transport(error)) => {
+                    tracing::debug!(addr, %error, "peer is not reachable yet");
+                    if matches!(error, TransportError::VersionMismatch { .. }) {
+                        self.record_rejection(addr, Some(&error.to_string()));
+                    }
+                    *self.last_greeting_error.lock() = Some(error);
+                }
+                Err(error) => tracing::warn!(addr, %error, "invalid greeting reply from peer"),
+            }
+        }
+        replies
+    }
+
+    /// Describes why a peer rejected this node, if any peer did.
+    pub fn join_rejection(&self) -> Option<String> {
+        let rejections = self.rejections.lock();
+        let (addr, reason) = rejections.iter().next()?;
+        Some(format!("{addr} rejected the join request: {reason}"))
+    }
+
+    /// Clears the recorded rejections after the leader has replied.
+    pub fn clear_rejections(&self) {
+        self.rejections.lock().clear();
+    }
+
+    /// Records or clears a peer's reason for rejecting this node. Logs each new reason once.
+    pub fn record_rejection(&self, addr: &str, reason: Option<&str>) {
+        let mut rejections = self.rejections.lock();
+        match reason {
+            None => drop(rejections.remove(addr)),
+            Some(reason) if rejections.get(addr).is_some_and(|known| known == reason) => {}
+            Some(reason) => {
+                tracing::warn!(addr, reason, "peer rejected this node");
+                rejections.insert(addr.to_owned(), reason.to_owned());
+            }
+        }
+    }
+
+    /// Fails the node if the `-join` addresses belong to another cluster; otherwise the flag would
+    /// be silently ignored. Returns once a peer of this node's own cluster has replied.
+    pub async fn verify_join_targets(&self, endpoint: &Endpoint, raft: &Raft, health: &Health) {
+        let mut pause = JOIN_INTERVAL;
+        while let Some(mine) = self.cluster() {
+            let config = membership(raft);
+            let member_addrs: Vec<_> = config
+                .nodes()
+                .map(|(_, member)| member.raft_addr.clone())
+                .collect();
+            let (replies, members) = tokio::join!(
+                self.greet_all(endpoint, &self.search.join),
+                self.greet_all(endpoint, &member_addrs)
+            );
+            let is_replaced = replies.is_replaced || members.is_replaced;
+            match replies.cluster() {
+                // The flag is right, and the other node is wrong; see `split_brain`.
+                Some(theirs) if members.other_cluster == Some(theirs) && !is_replaced => {
+                    let reason = "a node of another cluster has the address of a member";
+                    return tracing::warn!(cluster = %mine, theirs = %theirs, reason);
+                }
+                Some(theirs) if theirs != mine => {
+                    if matches!(recovered_from(&self.dir, mine), Ok(Some(_))) {
+                        let reason = "a -join node is not part of the recovered cluster";
+                        return tracing::warn!(cluster = %mine, theirs = %theirs, reason);
+                    }
+                    let error = other_cluster(mine, theirs).to_string();
+                    let is_alone = config.nodes().map(|(id, _)| *id).eq([self.raft_id()]);
+                    return health.fail_permanently(if is_alone {
+                        format!("{SINGLE_NODE_CANNOT_JOIN} ({error})")
+                    } else {
+                        error
+                    });
+                }
+                Some(_) => return,
+                // The peers are down or have no cluster yet. Keep serving and retry.
+                None => tokio::time::sleep(pause).await,
+            }
+            pause = (pause * 2).min(CHECK_INTERVAL_MAX);
+        }
+    }
+
+    async fn all_adopt(
+        &self,
+        endpoint: &Endpoint,
+        cluster: ClusterId,
+        bootstrap_members: &BTreeMap<u64, Member>,
+    ) -> bool {
+        let request = AdoptRequest {
+            cluster: cluster.0,
+            caller: self.search.caller.clone(),
+        };
+        for (id, member) in bootstrap_members
+            .iter()
+            .filter(|(id, _)| **id != self.raft_id())
+        {
+            let peer = endpoint.peer(&member.raft_addr, Some(*id));
+            if let Err(error) = call(&peer, &request, REQUEST_TIMEOUT).await {
+                // The next round retries. `/readyz` reports what the node is waiting for.
+                let peer = &member.raft_addr;
+                tracing::info!(%peer, %error, "bootstrap peer has not adopted the cluster id yet");
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Generates a random cluster id and adopts it as the bootstrapping node.
+    fn generate_cluster_id(&self) -> Result<ClusterId, Error> {
+        let cluster = u128::from(random_u64()?) << 64 | u128::from(random_u64()?);
+        self.assign_cluster(cluster, true)?;
+        Ok(ClusterId(cluster))
+    }
+
+    /// Returns this node's cluster id, if it has one.
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.identity.lock().cluster
+    }
+
+    pub fn raft_id(&self) -> u64 {
+        self.identity.lock().raft_id
+    }
+}
+
+/// A node that has sent a greeting and wants to bootstrap.
+struct BootstrapPeer {
+    raft_id: u64,
+    member: WireMember,
+    at: Instant,
+}
+
+/// The replies to one round of greetings.
+#[derive(Default)]
+struct GreetingReplies {
+    peers: Vec<GreetingReply>,
+    /// The cluster id of a peer that rejected the connection because it is in another cluster.
+    other_cluster: Option<ClusterId>,
+    /// Whether a peer's cluster was recovered from this node's with `peers.json`.
+    is_replaced: bool,
+}
+
+impl GreetingReplies {
+    /// Returns the peers' cluster id, preferring peers that replied to those that rejected the
+    /// connection.
+    fn cluster(&self) -> Option<ClusterId> {
+        let cluster = self.peers.iter().find_map(|peer| peer.cluster);
+        cluster.map(ClusterId).or(self.other_cluster)
+    }
+}
+
+fn other_cluster(mine: ClusterId, theirs: ClusterId) -> Error {
+    Error::Configuration(format!(
+        "this node belongs to cluster {mine}, but the -join addresses belong to cluster {theirs}; \
+         start it without -join, or with an empty data directory to move it"
+    ))
+}
+
+/// This message and the next match rqlite's.
+const SINGLE_NODE_CANNOT_JOIN: &str = "node is the only node in a single-node cluster, joining \
+    other clusters not supported";
+const NON_VOTER_CANNOT_BOOTSTRAP: &str = "cannot create a new non-voting node without joining it \
+    to an existing cluster";
+const BOOTSTRAP_PEERS_MAX: usize = 64;
+/// A node that still wants to bootstrap repeats its greeting much sooner than this.
+const BOOTSTRAP_PEER_TTL: Duration = Duration::from_secs(10);
+const GREETING_INTERVAL: Duration = Duration::from_millis(300);
+/// A connection attempt outlives a request that times out, and serves the next round.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+const JOIN_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(30);

@@ -1,0 +1,29 @@
+//! The peer protocol: log replication, snapshot transfer and control messages.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `network`, `append_feed`, `append_frame` | Raft RPCs and log replication |
+//! | `commit_notice` | the commit index that followers are told |
+//! | `probe` | confirming this leader for a read |
+//! | `quorum` | when a quorum last acknowledged this leader |
+//! | `snapshot_sender`, `snapshot_receiver` | differential snapshot transfer |
+//! | `snapshot_frame`, `snapshot_error`, `transfers` | its wire format, errors and progress |
+//! | `wire` | the messages of Raft, discovery and joining |
+//! | `invalid_message` | the error for a Raft message that fails validation |
+//! | `addresses` | the current Raft address of each member |
+
+pub mod addresses;
+pub mod append_feed;
+pub mod append_frame;
+pub mod commit_notice;
+mod heartbeats;
+pub mod invalid_message;
+pub mod network;
+pub mod probe;
+pub mod quorum;
+pub mod snapshot_error;
+pub mod snapshot_frame;
+pub mod snapshot_receiver;
+pub mod snapshot_sender;
+pub mod transfers;
+pub mod wire;

@@ -1,0 +1,61 @@
+//! Restricts the commit index that a leader tells its followers. Raft allows any lower one.
+//!
+//! * A leader that has lost its quorum tells none. A later leader may have committed more, so its
+//!   remaining followers must not take their data for fresh.
+//! * No follower learns that a chunked transaction has committed before the leader has applied it.
+//!   Until then no client can have seen the transaction, so reads need not wait for it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::raft::AppendEntriesRequest;
+
+use super::quorum::Quorum;
+use raft_log::{TypeConfig, log_id_of};
+use store::applied_state::AppliedStateTracker;
+use store::in_flight::InFlight;
+use store::members::MembershipView;
+
+/// Applies those rules to outgoing heartbeats and appends.
+pub struct CommitNotices {
+    in_flight: Arc<InFlight>,
+    applied_state: Arc<AppliedStateTracker>,
+    quorum: Quorum,
+    view: MembershipView,
+    lease: Duration,
+}
+
+impl CommitNotices {
+    pub fn new(
+        in_flight: &Arc<InFlight>,
+        applied_state: &Arc<AppliedStateTracker>,
+        quorum: &Quorum,
+        view: &MembershipView,
+        lease: Duration,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            in_flight: Arc::clone(in_flight),
+            applied_state: Arc::clone(applied_state),
+            quorum: quorum.clone(),
+            view: view.clone(),
+            lease,
+        })
+    }
+
+    pub(super) fn restrict(
+        &self,
+        mut request: AppendEntriesRequest<TypeConfig>,
+    ) -> AppendEntriesRequest<TypeConfig> {
+        let leader = request.vote.leader_id;
+        let config = self.view.get().config;
+        let followed = self.quorum.last_acknowledged(leader, config.membership());
+        // The second lease allows for the round trip to a distant quorum.
+        if followed.is_none_or(|at| at.elapsed() > self.lease * 2) {
+            request.leader_commit = None;
+        } else if self.in_flight.chunked_phase(leader).is_some() {
+            let applied = self.applied_state.positions().applied;
+            request.leader_commit = request.leader_commit.min(applied.map(log_id_of));
+        }
+        request
+    }
+}

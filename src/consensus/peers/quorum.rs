@@ -1,0 +1,176 @@
+//! Tracks the last time at which a quorum acknowledged this node as the leader.
+//!
+//! An acknowledgement proves that the peer accepted this leader when the request arrived. It is
+//! therefore evidence only for times up to when the request was *sent*, regardless of when the
+//! acknowledgement is read.
+//!
+//! openraft tracks these times too, but by log index: an acknowledgement counts for every request
+//! up to that index, and a request without entries has the index of the preceding request. A leader
+//! that resumes after a pause can find old acknowledgements in its socket buffers, attribute them
+//! to requests that it has just sent, and serve stale reads. Leadership checks therefore also
+//! consult this module, which matches each reply to its own request.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use openraft::async_runtime::WatchReceiver as _;
+use tokio::sync::watch;
+
+use raft_log::{LeaderId, Membership};
+use store::Raft;
+
+/// Why waiting for a quorum acknowledgement ended without one.
+#[derive(Debug, thiserror::Error)]
+pub enum QuorumError {
+    #[error("a new term has started")]
+    TermChanged,
+    #[error("Raft has stopped")]
+    RaftStopped,
+}
+
+/// The latest acknowledgement from each peer. Clones share the same state.
+#[derive(Clone, Default)]
+pub struct Quorum(Arc<watch::Sender<Acknowledged>>);
+
+#[derive(Default)]
+struct Acknowledged {
+    requests: BTreeMap<u64, (LeaderId, Instant)>,
+    append_times: BTreeMap<u64, Duration>,
+}
+
+impl Quorum {
+    /// Records that `peer` accepted a request that this node sent at `sent` as `leader`.
+    pub fn acknowledged(&self, peer: u64, leader: LeaderId, sent: Instant) {
+        self.0.send_modify(|acknowledged| {
+            let last = acknowledged.requests.entry(peer).or_insert((leader, sent));
+            // Heartbeats and appends use different lanes, so replies can arrive out of order.
+            *last = (*last).max((leader, sent));
+        });
+    }
+
+    /// Records that `peer` has acknowledged entries `time` after they were sent.
+    pub fn record_append_time(&self, peer: u64, time: Duration) {
+        self.0.send_if_modified(|acknowledged| {
+            acknowledged.append_times.insert(peer, time);
+            false
+        });
+    }
+
+    /// Returns how long `peer` last took to acknowledge entries, which includes its sync.
+    pub fn append_time(&self, peer: u64) -> Option<Duration> {
+        self.0.borrow().append_times.get(&peer).copied()
+    }
+
+    /// Returns the last time at which a quorum is known to have accepted `leader`, if any.
+    pub fn last_acknowledged(&self, leader: LeaderId, config: &Membership) -> Option<Instant> {
+        self.0.borrow().last_acknowledged(leader, config)
+    }
+
+    /// Returns when `leader` sent the last request that `peer` has accepted.
+    pub fn last_acknowledged_by(&self, peer: u64, leader: LeaderId) -> Option<Instant> {
+        let (of, sent) = *self.0.borrow().requests.get(&peer)?;
+        (of == leader).then_some(sent)
+    }
+
+    /// Waits until a quorum has acknowledged a request that `leader` sent later than `after`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a new term starts or Raft stops first.
+    pub async fn wait_acknowledged(
+        &self,
+        raft: &Raft,
+        leader: LeaderId,
+        after: Instant,
+    ) -> Result<(), QuorumError> {
+        let mut changes = self.0.subscribe();
+        let mut metrics = raft.server_metrics();
+        loop {
+            changes.mark_unchanged();
+            {
+                let metrics = metrics.borrow_watched();
+                if metrics.vote.leader_id != leader {
+                    return Err(QuorumError::TermChanged);
+                }
+                let config = metrics.membership_config.membership();
+                if self.last_acknowledged(leader, config) > Some(after) {
+                    return Ok(());
+                }
+            }
+            tokio::select! {
+                _ = changes.changed() => {}
+                changed = metrics.changed() => changed.map_err(|_| QuorumError::RaftStopped)?,
+            }
+        }
+    }
+}
+
+impl Acknowledged {
+    fn last_acknowledged(&self, leader: LeaderId, config: &Membership) -> Option<Instant> {
+        let now = Instant::now();
+        let last_acknowledged = |peer: &u64| match self.requests.get(peer) {
+            _ if *peer == leader.node_id => Some(now),
+            Some((of, sent)) if *of == leader => Some(*sent),
+            _ => None,
+        };
+        // A joint configuration requires a majority of each voter set.
+        let configs = config.get_joint_config().iter();
+        configs
+            .map(|voters| majority_time(voters, last_acknowledged))
+            .min()?
+    }
+}
+
+/// Returns the latest time that a majority of `voters` has acknowledged.
+fn majority_time(
+    voters: &BTreeSet<u64>,
+    last_acknowledged: impl Fn(&u64) -> Option<Instant>,
+) -> Option<Instant> {
+    let mut times: Vec<_> = voters.iter().map(last_acknowledged).collect();
+    times.sort_unstable_by(|one, other| other.cmp(one));
+    *times.get(voters.len() / 2)?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use raft_log::Member;
+
+    #[test]
+    fn requires_majority_of_each_voter_set() {
+        let begin = Instant::now();
+        let at = |nanos| begin + Duration::from_nanos(nanos);
+        // Ensure that all of these instants are in the past.
+        std::thread::sleep(Duration::from_millis(1));
+        let leader = |term| LeaderId { term, node_id: 1 };
+        let config = |voters: &[&[u64]]| {
+            let voters = voters.iter().map(|ids| ids.iter().copied().collect());
+            let nodes: BTreeMap<u64, Member> = (1..=5).map(|id| (id, Member::default())).collect();
+            Membership::new(voters.collect(), nodes).expect("valid membership")
+        };
+        let quorum = Quorum::default();
+        let last_acknowledged = |voters| quorum.last_acknowledged(leader(2), &config(voters));
+        assert_eq!(last_acknowledged(&[&[1, 2, 3]]), None);
+        quorum.acknowledged(2, leader(2), at(5));
+        quorum.acknowledged(2, leader(2), at(4));
+        quorum.acknowledged(3, leader(1), at(9));
+        assert_eq!(
+            last_acknowledged(&[&[1, 2, 3]]),
+            Some(at(5)),
+            "the latest acknowledgement of this term counts"
+        );
+        assert_eq!(
+            last_acknowledged(&[&[1, 2, 3, 4]]),
+            None,
+            "two of four are not a majority"
+        );
+        quorum.acknowledged(4, leader(2), at(3));
+        assert_eq!(last_acknowledged(&[&[1, 2, 3], &[1, 4, 5]]), Some(at(3)));
+        assert_eq!(last_acknowledged(&[&[1, 2, 3], &[3, 4, 5]]), None);
+        assert!(
+            last_acknowledged(&[&[1]]) > Some(at(0)),
+            "a single voter is a quorum"
+        );
+    }
+}

@@ -1,0 +1,367 @@
+//! Polls the replication progress and health report of every member.
+//!
+//! Each node polls every other node, so the last known state of a failed member is available on all
+//! nodes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::join_all;
+use openraft::Instant as _;
+use openraft::async_runtime::WatchReceiver as _;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::{Cluster, lost_quorum};
+use raft_log::Entry;
+use runtime::blocking::blocking;
+use runtime::call::{CallError, call};
+use runtime::checks::Check;
+use runtime::health_report::HealthReport;
+use runtime::request;
+use runtime::status::{MemberStatus, Progress};
+use runtime::timers::Timer;
+use store::disk_space::PURGE_TIMEOUT;
+use store::reservation::{Offer, Reservation};
+use transport::TransportError;
+
+/// A node's report of its own progress.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub struct ProgressReport {
+    committed: u64,
+    applied: u64,
+    data: u64,
+    hash: u128,
+    /// Whether the node's disk is almost full.
+    is_low_on_disk: bool,
+    /// Whether a call to the node's disk is overdue, even for a disk that is known to be slow.
+    is_disk_stalled: bool,
+    /// The disk space that the node has available for transactions.
+    offered: Offer,
+}
+
+/// The last reports of the other members, by Raft id.
+#[derive(Debug, Default)]
+pub struct MembersProgress {
+    polled: Mutex<BTreeMap<u64, PolledProgress>>,
+    health: Mutex<BTreeMap<u64, PeerHealth>>,
+}
+
+/// The outcome of polling a member for its health.
+#[derive(Clone, Debug, Default)]
+pub struct PeerHealth {
+    /// Whether the last poll failed.
+    pub is_unreachable: bool,
+    /// The error of the last poll, if it came from the transport.
+    pub error: Option<TransportError>,
+    /// Whether a node without the member's data has used its name since its last report.
+    pub is_wiped: bool,
+    /// The last report; `None` before the first one.
+    pub report: Option<HealthReport>,
+}
+
+/// Polls a member for its progress and health.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct ProgressRequest {
+    /// The member first purges its log for a transaction of this size.
+    pub purge_bytes: Option<u64>,
+}
+request!(Progress, Control, ProgressRequest => (ProgressReport, HealthReport));
+
+#[derive(Clone, Copy, Debug)]
+struct PolledProgress {
+    progress: ProgressReport,
+    at: SystemTime,
+    /// The commit index at the time of the poll. Measuring lag against the current commit index
+    /// would count everything written since the poll as lag.
+    committed: u64,
+    unreachable_since: Option<SystemTime>,
+}
+
+impl MembersProgress {
+    /// Records a member's report.
+    fn record(&self, id: u64, progress: ProgressReport, report: HealthReport, committed: u64) {
+        let health = PeerHealth {
+            report: Some(report),
+            ..PeerHealth::default()
+        };
+        self.health.lock().insert(id, health);
+        let at = SystemTime::now();
+        let polled = PolledProgress {
+            progress,
+            at,
+            committed,
+            unreachable_since: None,
+        };
+        self.polled.lock().insert(id, polled);
+    }
+
+    /// Records that a member did not reply.
+    fn record_failure(&self, id: u64, error: CallError) {
+        let mut health = self.health.lock();
+        let peer = health.entry(id).or_default();
+        peer.is_unreachable = true;
+        peer.error = match error {
+            CallError::Transport(error) => Some(error),
+            _ => None,
+        };
+        drop(health);
+        if let Some(polled) = self.polled.lock().get_mut(&id) {
+            polled.unreachable_since.get_or_insert_with(SystemTime::now);
+        }
+    }
+
+    /// Records that another node has the name of a member, unless that member responds.
+    pub fn record_wiped(&self, id: u64) {
+        if let Some(peer) = self.health.lock().get_mut(&id) {
+            peer.is_wiped = peer.is_unreachable;
+        }
+    }
+
+    /// Drops the state of nodes that are not in `members`.
+    fn retain(&self, members: &[MemberStatus]) {
+        let is_member = |id: u64| members.iter().any(|member| member.raft_id == id);
+        self.polled.lock().retain(|id, _| is_member(*id));
+        self.health.lock().retain(|id, _| is_member(*id));
+    }
+
+    /// Returns the outcome of the last health poll of a member.
+    pub fn health(&self, id: u64) -> PeerHealth {
+        self.health.lock().get(&id).cloned().unwrap_or_default()
+    }
+
+    fn of(&self, id: u64) -> Option<PolledProgress> {
+        self.polled.lock().get(&id).copied()
+    }
+
+    /// Returns whether a member has reported, and its disk is not almost full.
+    pub fn has_disk_space(&self, id: u64) -> bool {
+        self.of(id)
+            .is_some_and(|polled| !polled.progress.is_low_on_disk)
+    }
+
+    /// Returns whether a member last reported a stalled disk.
+    pub fn is_disk_stalled(&self, id: u64) -> bool {
+        self.of(id)
+            .is_some_and(|polled| polled.progress.is_disk_stalled)
+    }
+
+    /// Returns whether a member last reported a slow disk.
+    pub fn is_disk_slow(&self, id: u64) -> bool {
+        let health = self.health.lock();
+        let report = health.get(&id).and_then(|health| health.report.as_ref());
+        report.is_some_and(|report| {
+            report
+                .problems
+                .iter()
+                .any(|(name, _)| name == Check::DiskSlow.name())
+        })
+    }
+
+    /// Returns the other members that replied to the last poll, and whose disks responded.
+    pub fn healthy_peers(&self) -> Vec<u64> {
+        let polled = self.polled.lock();
+        let healthy = polled
+            .iter()
+            .filter(|(_, peer)| peer.unreachable_since.is_none() && !peer.progress.is_disk_stalled);
+        healthy.map(|(id, _)| *id).collect()
+    }
+
+    /// Returns whether no member has reported an almost full disk.
+    pub fn all_have_disk_space(&self) -> bool {
+        let polled = self.polled.lock();
+        polled
+            .values()
+            .all(|polled| !polled.progress.is_low_on_disk)
+    }
+
+    /// Returns a member's reported disk space minus what was proposed since the report, or `None`
+    /// if the member is not responding.
+    pub fn offered(&self, id: u64) -> Option<Offer> {
+        let polled = self.of(id)?;
+        let is_responding = polled.unreachable_since.is_none();
+        is_responding.then_some(polled.progress.offered)
+    }
+
+    /// Deducts the disk space of a new proposal from every member's last report.
+    pub fn spend(&self, required: Reservation) {
+        for polled in self.polled.lock().values_mut() {
+            let space = &mut polled.progress.offered.space;
+            *space = space.without(required);
+        }
+    }
+
+    /// Returns the highest commit index that any member has reported.
+    fn committed(&self) -> u64 {
+        let polled = self.polled.lock();
+        let committed = polled.values().map(|polled| polled.progress.committed);
+        committed.max().unwrap_or(0)
+    }
+}
+
+/// Polls the other members periodically until the node fails.
+pub async fn poll_members(cluster: Arc<Cluster>) {
+    while cluster.health.failure().is_none() {
+        cluster.progress.retain(&cluster.known_members());
+        // Concurrently, so that a dead member does not delay the reports of the others.
+        tokio::join!(
+            cluster.poll_all_progress(POLL_TIMEOUT),
+            Timer::Progress.wait()
+        );
+        lost_quorum::check(&cluster).await;
+    }
+}
+
+impl Cluster {
+    /// Returns this node's own progress.
+    pub fn progress_report(&self) -> ProgressReport {
+        let db_stats = *self.watches.db_stats.borrow();
+        ProgressReport {
+            committed: self.known_committed(),
+            applied: self.applied_state.positions().index(),
+            data: db_stats.data_index,
+            hash: db_stats.hash,
+            is_low_on_disk: self.disk_space.low_space_warning().is_some(),
+            is_disk_stalled: self.health.disk.is_unresponsive(),
+            offered: self.offered(),
+        }
+    }
+
+    /// Measures the disks and returns whether one of them is almost full.
+    pub async fn poll_disk_space(&self) -> bool {
+        let disk_space = Arc::clone(&self.disk_space);
+        let log = self.log.clone();
+        blocking(move || disk_space.poll(log.bytes())).await
+    }
+
+    /// Returns the size of the database in bytes.
+    pub fn database_bytes(&self) -> u64 {
+        let db_stats = *self.watches.db_stats.borrow();
+        u64::from(db_stats.page_count) * u64::from(db_stats.page_size)
+    }
+
+    /// Returns the disk space that this node has available for further transactions.
+    pub fn offered(&self) -> Offer {
+        let limits = self.disk_space.limits();
+        Offer {
+            space: self.disk_space.advertised(self.database_bytes()),
+            database_bytes_max: limits.database_bytes_max,
+            free_bytes: limits.free_bytes,
+        }
+    }
+
+    /// Reserves the disk space to store and apply `entries`. Returns `false` if there is not
+    /// enough.
+    pub async fn reserve_disk_space(&self, entries: &[Entry]) -> bool {
+        if !entries.is_empty() {
+            self.disk_space.refresh().await;
+        }
+        let applied = self.applied_state.positions().index();
+        self.disk_space
+            .try_reserve(entries, applied, self.database_bytes())
+    }
+
+    /// Polls all other members concurrently.
+    pub async fn poll_all_progress(&self, timeout: Duration) {
+        let members = self.known_members();
+        join_all(
+            members
+                .iter()
+                .map(|member| self.poll_progress(member, timeout)),
+        )
+        .await;
+    }
+
+    /// Polls one member and records its report or its failure to reply.
+    pub async fn poll_progress(&self, member: &MemberStatus, timeout: Duration) {
+        if member.raft_id != self.membership.raft_id() {
+            self.poll_with(member, None, timeout).await;
+        }
+    }
+
+    /// Has a member purge its log for a transaction of `needed_bytes`, and then polls it.
+    pub async fn purge_member(&self, member: &MemberStatus, needed_bytes: u64) {
+        if member.raft_id == self.membership.raft_id() {
+            return self.disk_space.purge_for(needed_bytes).await;
+        }
+        self.poll_with(member, Some(needed_bytes), PURGE_TIMEOUT + POLL_TIMEOUT)
+            .await;
+    }
+
+    async fn poll_with(&self, member: &MemberStatus, purge_bytes: Option<u64>, timeout: Duration) {
+        let peer = self.endpoint.peer(&member.raft_addr, Some(member.raft_id));
+        let committed = self.committed();
+        let id = member.raft_id;
+        match call(&peer, &ProgressRequest { purge_bytes }, timeout).await {
+            Ok((progress, health)) => self.progress.record(id, progress, health, committed),
+            // This includes a node that responds but has not started Raft, and so cannot vote.
+            Err(error) => self.progress.record_failure(id, error),
+        }
+    }
+
+    /// Returns the last known progress of a member.
+    pub fn progress_of(&self, id: u64) -> Option<Progress> {
+        if id == self.membership.raft_id() {
+            return Some(self.progress(self.progress_report(), self.committed(), None, None));
+        }
+        let polled = self.progress.of(id)?;
+        let contact = self.last_raft_contact(id).max(Some(polled.at));
+        let committed = match polled.unreachable_since {
+            None => polled.committed,
+            Some(_) => self.committed(),
+        };
+        Some(self.progress(
+            polled.progress,
+            committed,
+            contact,
+            polled.unreachable_since,
+        ))
+    }
+
+    fn progress(
+        &self,
+        progress: ProgressReport,
+        committed: u64,
+        last_contact: Option<SystemTime>,
+        unreachable_since: Option<SystemTime>,
+    ) -> Progress {
+        Progress {
+            applied_index: progress.applied,
+            lag_entries: committed.saturating_sub(progress.applied),
+            lag_bytes: self.log.bytes_between(progress.applied, committed),
+            data_index: progress.data,
+            database_hash: format!("{:032x}", progress.hash),
+            is_low_on_disk: progress.is_low_on_disk,
+            free_bytes: Some(progress.offered.free_bytes).filter(|bytes| *bytes < u64::MAX),
+            last_contact,
+            unreachable_since,
+        }
+    }
+
+    /// Returns the highest commit index known to this node or reported by another member.
+    fn committed(&self) -> u64 {
+        self.progress.committed().max(self.known_committed())
+    }
+
+    fn known_committed(&self) -> u64 {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.cluster_committed.map_or(0, |id| id.index)
+    }
+
+    /// Returns the time of the last Raft contact with a member. The leader has one for each
+    /// follower, and a follower only for the leader.
+    fn last_raft_contact(&self, id: u64) -> Option<SystemTime> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let since_contact = match &metrics.heartbeat {
+            Some(polled) => polled.get(&id).copied().flatten()?.elapsed(),
+            None if metrics.current_leader == Some(id) => self.contact.since_contact()?,
+            None => return None,
+        };
+        SystemTime::now().checked_sub(since_contact)
+    }
+}
+
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);

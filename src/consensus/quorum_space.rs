@@ -1,0 +1,222 @@
+//! Checks that a quorum has the disk space for a transaction before the leader proposes it.
+//!
+//! A node rejects entries that it lacks the space to apply, and a proposal cannot be withdrawn.
+//!
+//! The check uses each voter's last reported space, minus what has been proposed since. That
+//! estimate may be out of date, so the voters are polled again before a transaction is rejected,
+//! and also before a large transaction if too few voters have reported. A voter that does not reply
+//! does not count as having space. However, a transaction is rejected only if a voter has reported
+//! low space; otherwise it is proposed and waits for a quorum as usual.
+//!
+//! Voters that lack the space purge their logs before a transaction is rejected. A transaction that
+//! grows the database must also leave their working space intact; see `store/disk_space.rs`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use openraft::async_runtime::WatchReceiver as _;
+
+use crate::Cluster;
+use store::disk_space::UNOFFERED_BYTES;
+use store::reservation::{Offer, Reservation};
+
+/// A transaction was rejected because too few voters have the disk space for it.
+#[derive(Debug, thiserror::Error)]
+pub enum QuorumSpaceError {
+    #[error(
+        "no space for this transaction: it needs up to {required_mib} MiB of disk space on each \
+         node, and a quorum cannot be reached because too little is free on {nodes}. Nothing was \
+         changed; free disk space there, or change or delete fewer rows in one transaction"
+    )]
+    Transaction { required_mib: u64, nodes: String },
+    #[error(
+        "no space for this transaction: the database cannot grow, because the remaining disk \
+         space on {nodes} is kept for deleting. Nothing was changed; delete rows, drop a table, \
+         or enlarge the disks"
+    )]
+    Growth { nodes: String },
+}
+
+/// What a transaction needs on each node.
+#[derive(Clone, Copy)]
+struct Demand {
+    required: Reservation,
+    /// The new size of the database if it grows, and otherwise 0.
+    database_bytes: u64,
+}
+
+/// Deducts the space for a transaction from the voters' estimates, or rejects the transaction.
+/// Blocks while voters are polled.
+pub fn deduct(
+    cluster: &Arc<Cluster>,
+    required: Reservation,
+    database_bytes: u64,
+) -> Result<(), QuorumSpaceError> {
+    // Fast path: a node without room for a small write would have reported low space, and the
+    // full check would cost more than the write.
+    let is_small = required.log <= LARGE_BYTES;
+    if is_small
+        && cluster.disk_space.low_space_warning().is_none()
+        && cluster.progress.all_have_disk_space()
+    {
+        cluster.progress.spend(required);
+        return Ok(());
+    }
+    cluster.disk_space.measure();
+    let grows = database_bytes > cluster.database_bytes();
+    let demand = Demand {
+        required,
+        database_bytes: if grows { database_bytes } else { 0 },
+    };
+    let mut voters = Voters::known(cluster, demand);
+    if !voters.has_quorum() && (voters.is_short() || !is_small) {
+        let asking = Arc::clone(cluster);
+        block_on(cluster, async move {
+            asking.poll_all_progress(POLL_TIMEOUT).await;
+        });
+        voters = Voters::known(cluster, demand);
+    }
+    if voters.is_short() {
+        let asking = Arc::clone(cluster);
+        let mut short = cluster.known_members();
+        short.retain(|member| voters.without_space.contains_key(&member.raft_id));
+        block_on(cluster, async move {
+            let purges = short
+                .iter()
+                .map(|member| asking.purge_member(member, required.all()));
+            join_all(purges).await;
+        });
+        cluster.disk_space.measure();
+        voters = Voters::known(cluster, demand);
+    }
+    if voters.is_short() {
+        return Err(voters.rejection(cluster, required));
+    }
+    cluster.disk_space.claimed.set(required.all());
+    cluster.progress.spend(required);
+    Ok(())
+}
+
+fn block_on(cluster: &Cluster, work: impl Future<Output = ()> + Send + 'static) {
+    let (done, finished) = mpsc::channel();
+    cluster.tasks.spawn("poll for disk space", async move {
+        work.await;
+        // The send cannot fail, because the writer thread is waiting for it.
+        let _ = done.send(());
+    });
+    // An error means that the replica is closing.
+    let _ = finished.recv();
+}
+
+/// The voters that are known to have, or to lack, the space for a transaction.
+struct Voters {
+    /// The voter sets. A joint configuration has several, and each needs its own majority.
+    sets: Vec<BTreeSet<u64>>,
+    with_space: BTreeSet<u64>,
+    without_space: BTreeMap<u64, Offer>,
+    /// This node.
+    leader: u64,
+}
+
+impl Voters {
+    fn known(cluster: &Cluster, demand: Demand) -> Self {
+        let leader = cluster.membership.raft_id();
+        let metrics = cluster.raft.metrics();
+        let config = Arc::clone(&metrics.borrow_watched().membership_config);
+        let config = config.membership();
+        let mut voters = Self {
+            sets: config.get_joint_config().clone(),
+            with_space: BTreeSet::new(),
+            without_space: BTreeMap::new(),
+            leader,
+        };
+        for id in config.voter_ids() {
+            let offered = if id == leader {
+                Some(cluster.offered())
+            } else {
+                cluster.progress.offered(id)
+            };
+            let Some(offer) = offered else { continue };
+            let fits = demand.database_bytes <= offer.database_bytes_max;
+            if fits && offer.space.holds(demand.required) {
+                voters.with_space.insert(id);
+            } else {
+                voters.without_space.insert(id, offer);
+            }
+        }
+        voters
+    }
+
+    /// Returns whether the leader and a majority of each voter set have the space.
+    fn has_quorum(&self) -> bool {
+        let is_majority =
+            |set: &BTreeSet<u64>| 2 * set.intersection(&self.with_space).count() > set.len();
+        self.with_space.contains(&self.leader) && self.sets.iter().all(is_majority)
+    }
+
+    /// Returns whether no quorum is known to have the space and some voter is known to lack it.
+    fn is_short(&self) -> bool {
+        !self.without_space.is_empty() && !self.has_quorum()
+    }
+
+    fn rejection(&self, cluster: &Cluster, required: Reservation) -> QuorumSpaceError {
+        let describe = |(id, offer): (&u64, &Offer)| {
+            format!(
+                "{} ({} MiB free)",
+                cluster.name_of(*id),
+                offer.free_bytes >> 20
+            )
+        };
+        let mut nodes: Vec<String> = self.without_space.iter().map(describe).collect();
+        nodes.sort_unstable();
+        let nodes = nodes.join(" and ");
+        let mut offers = self.without_space.values();
+        let error = if offers.all(|offer| offer.space.holds(required)) {
+            QuorumSpaceError::Growth { nodes }
+        } else {
+            let required_mib = (required.all() + UNOFFERED_BYTES).div_ceil(1 << 20);
+            QuorumSpaceError::Transaction {
+                required_mib,
+                nodes,
+            }
+        };
+        tracing::warn!("{error}");
+        error
+    }
+}
+
+/// Up to this transaction size, a voter without a report is assumed to have enough space.
+const LARGE_BYTES: u64 = 4 << 20;
+/// Short, because other writes are blocked during the poll.
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use store::reservation::FreeSpace;
+
+    #[test]
+    fn rejects_only_on_reported_low_space() {
+        let offer = Offer {
+            space: FreeSpace { data: 0, log: None },
+            database_bytes_max: 0,
+            free_bytes: 0,
+        };
+        let check = |with_space: &[u64], without_space: &[u64]| {
+            let of = |ids: &[u64]| ids.iter().copied().collect();
+            let voters = Voters {
+                sets: vec![of(&[1, 2, 3])],
+                with_space: of(with_space),
+                without_space: without_space.iter().map(|id| (*id, offer)).collect(),
+                leader: 1,
+            };
+            (voters.has_quorum(), voters.is_short())
+        };
+        assert_eq!(check(&[1], &[]), (false, false));
+        assert_eq!(check(&[1, 2], &[3]), (true, false));
+        assert_eq!(check(&[1], &[3]), (false, true));
+        assert_eq!(check(&[2, 3], &[1]), (false, true));
+    }
+}

@@ -1,0 +1,97 @@
+//! Background tasks that prepare for a rebuild from peers and detect when one is needed.
+
+use std::sync::Arc;
+
+use openraft::async_runtime::WatchReceiver as _;
+
+use crate::Cluster;
+use runtime::blocking::blocking;
+use runtime::timers::Timer;
+use store::hash_chain::RESTART_ADVICE;
+use store::member_list::MemberList;
+use store::members::is_fully_joined;
+use store::rebuild::{finish, schedule};
+
+/// Keeps the `members` file in sync with the membership, so that a node with corrupt data can still
+/// find its peers.
+pub async fn persist_members(cluster: Arc<Cluster>) {
+    // Unlike the full metrics, the server metrics do not change with every entry.
+    let mut metrics = cluster.raft.server_metrics();
+    let mut known = None;
+    loop {
+        let config = metrics.borrow_and_update().membership_config.clone();
+        let config = config.membership().clone();
+        if is_fully_joined(&config, cluster.membership.raft_id()) {
+            let dir = cluster.options.data_dir.clone();
+            blocking(move || finish(&dir)).await;
+        }
+        if known.as_ref() != Some(&config) {
+            let dir = cluster.options.data_dir.clone();
+            let list = config.clone();
+            match blocking(move || MemberList::save(&dir, &list)).await {
+                Ok(()) => known = Some(config),
+                Err(error) => {
+                    // A failed directory sync can lose other new directory entries too, and the
+                    // next sync would still report success to its callers. So the replica fails.
+                    cluster
+                        .health
+                        .fail(format!("failed to write the members file: {error}"));
+                    return;
+                }
+            }
+        }
+        if metrics.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Checks after startup whether the log has lost acknowledged entries from its tail.
+///
+/// Recovery truncates a torn final batch, because a batch torn by a crash was never acknowledged.
+/// An acknowledged batch that was corrupted later looks the same on disk. Only the leader can tell
+/// the difference, because it knows what this node has acknowledged. If that exceeds the local log,
+/// the node must not vote with the shortened log, so it schedules a rebuild and stops.
+pub async fn detect_lost_log_tail(cluster: Arc<Cluster>) {
+    let at_start = cluster.log.last().map_or(0, |last| last.index);
+    let mut mismatches = 0;
+    for _ in 0..TAIL_CHECKS {
+        Timer::LogTail.wait().await;
+        if cluster.raft.is_leader() {
+            return;
+        }
+        let Some(acknowledged) = cluster.repairs.acknowledged(&cluster.raft).await else {
+            continue;
+        };
+        let last = cluster.log.last().map_or(0, |last| last.index);
+        if acknowledged <= last {
+            mismatches = 0;
+            if acknowledged >= at_start {
+                return;
+            }
+            continue;
+        }
+        mismatches += 1;
+        if mismatches == MISMATCHES_MIN {
+            // If the member has moved, its new process acknowledged the entries. A rebuild of this
+            // leftover directory would try to replace that member.
+            if let Some(error) = crate::join::check_duplicate(&cluster).await {
+                return cluster.health.fail_permanently(error);
+            }
+            let reason = format!(
+                "the log ends at index {last}, but this node has acknowledged index {acknowledged}"
+            );
+            if let Err(error) = schedule(&cluster.options.data_dir, &reason) {
+                tracing::error!(%error, "failed to schedule a rebuild of this node");
+            }
+            return cluster
+                .health
+                .fail_permanently(format!("{reason}; {RESTART_ADVICE}"));
+        }
+    }
+}
+
+/// Allows a leader one minute to send the missing entries and update its matched index.
+const TAIL_CHECKS: u32 = 300;
+/// The leader's matched index is slightly out of date, so one mismatch is not conclusive.
+const MISMATCHES_MIN: u32 = 5;

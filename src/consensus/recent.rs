@@ -1,0 +1,89 @@
+//! Exchanges recent events and samples of metrics between the nodes, in the group of the default
+//! database. An idle cluster sends nothing.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+
+use crate::Cluster;
+use runtime::call::{Call, call};
+use runtime::events::{Event, Events};
+use runtime::request;
+
+request!(Events, Data, EventsRequest => Vec<Event>);
+request!(Samples, Data, SamplesRequest => Vec<String>);
+
+/// Delivers events to a peer, or asks for those that it knows.
+#[derive(Debug, Deserialize, Serialize)]
+pub enum EventsRequest {
+    List,
+    Add(Vec<Event>),
+}
+
+/// Asks a peer for its samples of metrics.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct SamplesRequest;
+
+pub fn serve_events(events: &Events, request: EventsRequest) -> Vec<Event> {
+    match request {
+        EventsRequest::List => events.list(),
+        EventsRequest::Add(new) => {
+            events.merge(new);
+            Vec::new()
+        }
+    }
+}
+
+/// Sends this node's events to the other members, so that they outlive it.
+pub async fn publish_events(cluster: Arc<Cluster>, events: Arc<Events>) {
+    loop {
+        let request = EventsRequest::Add(events.take_unsent().await);
+        let sender = Arc::clone(&cluster);
+        // A member that is down must not delay the next events.
+        let sending = async move { drop(ask_others(&sender, &request).await) };
+        cluster.tasks.spawn("send events", sending);
+        tokio::time::sleep(PUBLISH_PAUSE).await;
+    }
+}
+
+/// Fetches the events from before this node started, so that they survive a rolling restart.
+pub async fn inherit_events(cluster: Arc<Cluster>, events: Arc<Events>) {
+    // A new node knows no members before it has the database.
+    let mut applied = cluster.applied_state.watch();
+    if applied
+        .wait_for(|applied| applied.data.is_some())
+        .await
+        .is_ok()
+    {
+        fetch_events(&cluster, &events).await;
+    }
+}
+
+/// Adds the events that the other members know.
+pub async fn fetch_events(cluster: &Cluster, events: &Events) {
+    for (_, listed) in ask_others(cluster, &EventsRequest::List).await {
+        events.merge(listed.unwrap_or_default());
+    }
+}
+
+/// Returns the name of each other member, and its response if that arrived in time.
+pub async fn ask_others<C: Call + Sync>(
+    cluster: &Cluster,
+    request: &C,
+) -> Vec<(String, Option<C::Response>)> {
+    let mut members = cluster.known_members();
+    members.retain(|member| member.raft_id != cluster.membership.raft_id());
+    let calls = members.into_iter().map(|member| async move {
+        let peer = cluster
+            .endpoint
+            .peer(&member.raft_addr, Some(member.raft_id));
+        (member.name, call(&peer, request, TIMEOUT).await.ok())
+    });
+    join_all(calls).await
+}
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// Bounds the requests that a flood of events causes.
+const PUBLISH_PAUSE: Duration = Duration::from_millis(100);

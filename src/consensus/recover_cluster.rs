@@ -1,0 +1,325 @@
+//! Recovers a cluster from its surviving nodes, as listed in `peers.json`.
+//!
+//! The operator places the same file on every surviving node after the quorum is permanently lost,
+//! or after all addresses have changed at once.
+//!
+//! The listed nodes form **a new cluster with the same history**. The new cluster id is derived
+//! from the old id and the file's content, and the entries keep their log ids. Changing only the
+//! membership would be unsafe: a node without the file would still follow the old configuration,
+//! could win votes from recovered nodes, and could overwrite their entries. With a new cluster id,
+//! the handshake rejects such a node, and also a node with a different file, whose derived id
+//! differs. An unlisted node that returns must therefore join with an empty data directory.
+//!
+//! Each node applies the same transformation to its own log, so logs of different lengths still
+//! agree at every index that they share:
+//!
+//! * Entries keep their log ids and pages. Deltas get the new cluster id in their header.
+//! * **Every** membership, in the checkpoint record and in the log after it, is replaced by the new
+//!   one. No entry is appended, because logs of different lengths would then conflict.
+//! * The uncommitted tail is kept, because lost nodes may have acknowledged it. The vote is kept,
+//!   so that no node votes twice in one term. The durable commit index is also kept.
+//!
+//! **The longest log always wins.** A majority of the listed nodes may lack an entry that a
+//! majority of the old members acknowledged: with three survivors out of five, two may lack it. The
+//! new membership is therefore a joint configuration with one set per voter, plus the set of all
+//! voters. The first leader needs the vote of *every* listed voter, and no node votes for a log
+//! shorter than its own. That leader then leaves the joint configuration as usual (see
+//! `add_member`), and normal majorities apply. The cluster serves nothing until every listed voter
+//! is running, so a node that cannot be started must not be listed.
+//!
+//! Raft ids are never reused or invented. Each listed name must identify exactly one node in the
+//! local log. Any other node can join after the recovery.
+//!
+//! Recovery is idempotent: a file that matches the current membership changes nothing. If a
+//! different file is applied before the first election, the new id is derived from the original
+//! cluster id, so it does not matter which nodes saw both files. `switch` makes the change atomic
+//! and durable.
+
+mod error;
+mod switch;
+
+pub use switch::recovered_from;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+
+use openraft::EntryPayload;
+use xxhash_rust::xxh3::xxh3_128;
+
+use error::RecoveryError;
+use raft_log::{Member, Membership, Role};
+use runtime::blocking::blocking;
+use runtime::bootstrap::Recovery;
+use runtime::config::{DatabaseConfig, NodeConfig};
+use runtime::error::Error;
+use store::identity::Identity;
+use store::rebuild;
+use store::recovery::{Recovered, reconcile, recover};
+use store::replay::READ_BYTES;
+use switch::Switch;
+use wal::ClusterId;
+
+/// Completes any recovery that a crash interrupted, then performs the recovery requested in
+/// `options`, if any. An invalid peers file leaves the data directory unchanged.
+pub async fn recover_from_peers_file(
+    node: &NodeConfig,
+    options: &DatabaseConfig,
+    identity: Identity,
+) -> Result<Identity, Error> {
+    let identity = blocking({
+        let options = options.clone();
+        move || switch::finish_interrupted(&options, identity)
+    })
+    .await?;
+    let Some(recovery) = options.recovery.clone() else {
+        return Ok(identity);
+    };
+    let invalid = |error: RecoveryError| configuration_error(&recovery, &error);
+    check_peers(&recovery, &identity.name, node).map_err(invalid)?;
+    let Some(cluster) = identity.cluster else {
+        return Err(invalid(RecoveryError::NoData));
+    };
+    let from = options.clone();
+    let raft_id = identity.raft_id;
+    let recovered = blocking(move || recover(&from, cluster, raft_id, None)).await;
+    let recovered = recovered.map_err(|error| {
+        if rebuild::is_corruption(&error) {
+            invalid(RecoveryError::Corrupt(rebuild::describe(&error)))
+        } else {
+            error
+        }
+    })?;
+    reconcile(recovered.log.clone(), recovered.fence.last_applied).await?;
+    let memberships = memberships(&recovered).await?;
+    let members = resolve_members(&recovery, &memberships, &identity, node).map_err(invalid)?;
+    let identity = if memberships
+        .last()
+        .is_some_and(|last| is_same(last, &members, &recovery))
+    {
+        tracing::info!(file = %recovery.file.display(), "membership is already up to date");
+        close(recovered).await?;
+        identity
+    } else {
+        let membership = unanimous(&members, &recovery).map_err(invalid)?;
+        let last = recovered.log.last();
+        let before = switch::cluster_before(&options.data_dir, memberships.last(), last)?;
+        let to = derive_cluster_id(before.unwrap_or(cluster), &members, &recovery);
+        tracing::warn!(
+            from = %cluster,
+            to = %to,
+            last = %last.map_or_else(String::new, |last| last.to_string()),
+            "recovering the cluster with the nodes in {}; all {} voters must be started with the \
+             same file before the cluster serves requests",
+            recovery.file.display(),
+            membership.voter_ids().count()
+        );
+        let switch = Switch {
+            from: before.unwrap_or(cluster),
+            to,
+            last,
+            membership,
+        };
+        switch.prepare(options, raft_id, &recovered).await?;
+        let dir = options.data_dir.clone();
+        let lock = close(recovered).await?;
+        blocking(move || switch.commit(&dir, &lock, identity)).await?
+    };
+    rename(&recovery)?;
+    Ok(identity)
+}
+
+/// Validates the parts of the peers file that do not depend on the log.
+fn check_peers(
+    recovery: &Recovery,
+    own_name: &str,
+    node: &NodeConfig,
+) -> Result<(), RecoveryError> {
+    let mut names = BTreeSet::new();
+    let mut addrs = BTreeSet::new();
+    for member in &recovery.members {
+        if !names.insert(&member.name) {
+            return Err(RecoveryError::DuplicateName(member.name.clone()));
+        }
+        if !addrs.insert(&member.raft_addr) {
+            return Err(RecoveryError::DuplicateAddress(member.raft_addr.clone()));
+        }
+    }
+    if !recovery.members.iter().any(|member| member.voter) {
+        return Err(RecoveryError::NoVoter);
+    }
+    let Some(own) = recovery
+        .members
+        .iter()
+        .find(|member| member.name == own_name)
+    else {
+        return Err(RecoveryError::NotListed(own_name.to_owned()));
+    };
+    let advertised = node.advertised_raft_addr();
+    if own.raft_addr != advertised {
+        return Err(RecoveryError::AddressMismatch {
+            listed: own.raft_addr.clone(),
+            advertised: advertised.to_owned(),
+        });
+    }
+    Ok(())
+}
+
+/// Resolves the listed nodes to members, by Raft id.
+fn resolve_members(
+    recovery: &Recovery,
+    known: &[Membership],
+    own: &Identity,
+    node: &NodeConfig,
+) -> Result<BTreeMap<u64, Member>, RecoveryError> {
+    let mut members = BTreeMap::new();
+    for named in &recovery.members {
+        let (id, mut member) = if named.name == own.name {
+            let me = known
+                .iter()
+                .rev()
+                .find_map(|config| config.get_node(&own.raft_id));
+            let mut me = me.cloned().ok_or(RecoveryError::NeverMember)?;
+            me.http_addr.clone_from(&node.http_adv_addr);
+            (own.raft_id, me)
+        } else {
+            find(known, &named.name)?
+        };
+        member.raft_addr.clone_from(&named.raft_addr);
+        member.role = if named.voter {
+            Role::Voter
+        } else {
+            Role::Replica
+        };
+        members.insert(id, member);
+    }
+    Ok(members)
+}
+
+fn is_listed_voter(recovery: &Recovery, name: &str) -> bool {
+    recovery
+        .members
+        .iter()
+        .any(|member| member.voter && member.name == name)
+}
+
+/// Returns the Raft id and member for `name`, from the latest membership that contains it.
+fn find(known: &[Membership], name: &str) -> Result<(u64, Member), RecoveryError> {
+    for config in known.iter().rev() {
+        let mut found = config.nodes().filter(|(_, member)| member.name == name);
+        match (found.next(), found.next()) {
+            (Some((id, member)), None) => return Ok((*id, member.clone())),
+            (Some(_), Some(_)) => return Err(RecoveryError::AmbiguousName(name.to_owned())),
+            (None, _) => {}
+        }
+    }
+    Err(RecoveryError::UnknownNode(name.to_owned()))
+}
+
+/// Returns every membership from the checkpoint onward, in log order.
+async fn memberships(recovered: &Recovered) -> Result<Vec<Membership>, Error> {
+    let settled = recovered.fence.last_applied;
+    let log = recovered.log.clone();
+    let mut found = Vec::new();
+    if recovered.membership.nodes().next().is_some() {
+        found.push(recovered.membership.membership().clone());
+    }
+    blocking(move || {
+        let mut next = settled.map_or(0, |settled| settled.index + 1);
+        loop {
+            let entries = log.read_blocking(next, u64::MAX, READ_BYTES)?;
+            let Some(last) = entries.last() else {
+                return Ok(found);
+            };
+            next = last.log_id.index + 1;
+            found.extend(entries.into_iter().filter_map(|entry| match entry.payload {
+                EntryPayload::Membership(membership) => Some(membership),
+                _ => None,
+            }));
+        }
+    })
+    .await
+}
+
+/// Returns whether `config` matches the peers file, whether or not it is still joint.
+fn is_same(config: &Membership, members: &BTreeMap<u64, Member>, recovery: &Recovery) -> bool {
+    let voters: BTreeSet<u64> = config.voter_ids().collect();
+    let addressed = |(id, member): (&u64, &Member)| (*id, member.raft_addr.clone());
+    let named =
+        |(id, member): (&u64, &Member)| is_listed_voter(recovery, &member.name).then_some(*id);
+    config
+        .nodes()
+        .map(addressed)
+        .eq(members.iter().map(addressed))
+        && members.iter().filter_map(named).eq(voters)
+}
+
+/// Builds the joint configuration in which a quorum requires every voter.
+fn unanimous(
+    members: &BTreeMap<u64, Member>,
+    recovery: &Recovery,
+) -> Result<Membership, RecoveryError> {
+    let voters: BTreeSet<u64> = members
+        .iter()
+        .filter(|(_, member)| is_listed_voter(recovery, &member.name))
+        .map(|(id, _)| *id)
+        .collect();
+    let mut sets: Vec<BTreeSet<u64>> = Vec::new();
+    if voters.len() > 1 {
+        sets.extend(voters.iter().map(|voter| BTreeSet::from([*voter])));
+    }
+    // The full set comes last, because a leader resolves a joint configuration to its last set.
+    sets.push(voters);
+    Ok(Membership::new(sets, members.clone())?)
+}
+
+/// Derives the id of the recovered cluster from the previous id and the new members.
+fn derive_cluster_id(
+    before: ClusterId,
+    members: &BTreeMap<u64, Member>,
+    recovery: &Recovery,
+) -> ClusterId {
+    let mut named = b"cluster founded anew, 1".to_vec();
+    named.extend_from_slice(&before.0.to_le_bytes());
+    // HTTP addresses are excluded, because each node sets its own from its flags.
+    for (id, member) in members {
+        named.extend_from_slice(&id.to_le_bytes());
+        named.push(u8::from(is_listed_voter(recovery, &member.name)));
+        for text in [&member.name, &member.raft_addr] {
+            named.extend_from_slice(&(text.len() as u64).to_le_bytes());
+            named.extend_from_slice(text.as_bytes());
+        }
+    }
+    ClusterId(xxh3_128(&named).max(1))
+}
+
+/// Closes the log but keeps the directory lock, so that no other process can interfere.
+async fn close(recovered: Recovered) -> Result<pages::StartLock, Error> {
+    blocking(move || {
+        recovered.log.close();
+        Ok(recovered.lock)
+    })
+    .await
+}
+
+/// Renames the applied peers file to `peers.info`, which keeps it for the operator to inspect.
+fn rename(recovery: &Recovery) -> Result<(), Error> {
+    let file = &recovery.file;
+    let rename = || {
+        fs::rename(file, file.with_extension("info"))?;
+        match file.parent() {
+            Some(dir) => File::open(dir)?.sync_all(),
+            None => Ok(()),
+        }
+    };
+    rename().map_err(Error::io(format!(
+        "rename {} to peers.info",
+        file.display()
+    )))
+}
+
+fn configuration_error(recovery: &Recovery, error: &RecoveryError) -> Error {
+    Error::Configuration(format!(
+        "{}: {error}. Nothing was changed",
+        recovery.file.display()
+    ))
+}

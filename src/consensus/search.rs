@@ -1,0 +1,76 @@
+//! Finds candidate peers through the `-join` addresses and service discovery.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use runtime::auth::Credentials;
+use runtime::bootstrap::{Discovery, DiscoveryResult};
+use runtime::config::DatabaseConfig;
+
+/// The settings for finding and joining a cluster.
+pub struct ClusterSearch {
+    /// How long the node searches before it fails.
+    pub timeout: Duration,
+    pub started: Instant,
+    /// The Raft addresses from `-join`.
+    pub join: Vec<String>,
+    /// The source of further addresses, if configured.
+    discovery: Option<Arc<dyn Discovery>>,
+    /// The number of nodes that bootstrap a cluster together, or 0 if not set.
+    pub bootstrap_expect: u64,
+    /// The maximum number of join attempts, which are `interval` apart.
+    pub attempts: u32,
+    pub interval: Duration,
+    /// The credentials to join with, for peers that have authentication enabled.
+    pub caller: Option<Credentials>,
+    /// Whether a new cluster would start with a restored database.
+    pub awaits_restore: bool,
+    pub election_timeout: Duration,
+}
+
+impl ClusterSearch {
+    /// Takes the settings from the node options.
+    pub fn of(options: &DatabaseConfig) -> Self {
+        Self {
+            timeout: options.bootstrap_timeout,
+            started: Instant::now(),
+            join: options.join.clone(),
+            discovery: options.discovery.clone(),
+            bootstrap_expect: options.bootstrap_expect,
+            attempts: options.join_attempts,
+            interval: options.join_interval,
+            caller: options.join_as.clone(),
+            awaits_restore: options.awaits_restore,
+            election_timeout: options.election_timeout(),
+        }
+    }
+
+    /// Returns whether neither join addresses nor service discovery are configured.
+    pub fn is_unconfigured(&self) -> bool {
+        self.join.is_empty() && self.discovery.is_none()
+    }
+
+    /// Returns whether the node at `raft_addr` bootstraps a cluster without waiting for peers.
+    pub fn is_alone(&self, raft_addr: &str) -> bool {
+        let others = self.join.iter().any(|addr| addr != raft_addr);
+        self.bootstrap_expect <= 1 && !others && self.discovery.is_none()
+    }
+
+    /// Why service discovery has found no nodes, if it gives a reason.
+    pub fn discovery_failure(&self) -> Option<String> {
+        self.discovery.as_ref()?.failure()
+    }
+
+    /// Runs one discovery lookup, and adds the `-join` addresses to any nodes found.
+    pub async fn look(&self, may_bootstrap: bool) -> DiscoveryResult {
+        match &self.discovery {
+            None => DiscoveryResult::Nodes(self.join.clone()),
+            Some(discovery) => match discovery.discover(may_bootstrap).await {
+                DiscoveryResult::Nodes(found) => {
+                    DiscoveryResult::Nodes([self.join.as_slice(), found.as_slice()].concat())
+                }
+                other => other,
+            },
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Reports a slow disk, and moves leadership away from it.
+//!
+//! Every commit waits for the leader's own log, so a slow leader slows the cluster, whereas a slow
+//! minority does not. The leader compares its syncs with the time in which each follower
+//! acknowledges entries. That time includes the follower's sync, so leadership only ever moves to a
+//! faster disk, and stays if all are slow.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::Cluster;
+use crate::error::StepDownError;
+use crate::leadership_transfer::step_down;
+use pages::SyncLatency;
+use raft_log::log::Log;
+use runtime::checks::{Check, Problem};
+use runtime::health::Health;
+use runtime::timers::Timer;
+use store::disk_space::DiskSpace;
+use store::members::{is_quorum, membership};
+
+/// Logs and measures a slow disk for the whole host. Runs until the log closes or fails.
+pub async fn report(health: Arc<Health>, log: Log, disk_space: Arc<DiskSpace>) {
+    loop {
+        let latency = health.disk.calls.sync_latency();
+        health.reported.set(Check::DiskSlow, problem(latency));
+        // Without writes, nothing else would raise, confirm or clear a suspicion. The pause keeps
+        // the probe from delaying the next step of an election or a commit.
+        let pause = if latency.is_suspect() {
+            health.disk.sync_time() * 2
+        } else {
+            PROBE_INTERVAL
+        };
+        // A copy-on-write file system needs space even to overwrite, and a failure latches the log.
+        let has_space = || disk_space.log_free_bytes() >= PROBE_FREE_BYTES_MIN;
+        if latency.age() > pause && has_space() && log.probe_disk().await.is_err() {
+            return;
+        }
+        Timer::Health.wait().await;
+    }
+}
+
+/// The result of the health check.
+pub fn problem(latency: SyncLatency) -> Option<Problem> {
+    let limit_ms = SyncLatency::SLOW.as_millis();
+    let latest_ms = latency.latest().as_millis();
+    latency.is_slow().then(|| {
+        Problem::warning(
+            format!(
+                "The disk is slow: most recent syncs took more than {limit_ms} ms, and the last \
+                 one {latest_ms} ms. A commit that needs this node waits for one sync, and an \
+                 election for several."
+            ),
+            "Check the disk, its other users and its limit of operations per second, or move the \
+             node to a faster disk.",
+        )
+    })
+}
+
+/// Transfers leadership whenever successive commits show that a majority is clearly faster.
+pub async fn hand_over(cluster: Arc<Cluster>) {
+    let mut applied = cluster.applied_state.watch();
+    let mut slow_commits = 0;
+    while applied.changed().await.is_ok() {
+        let successor = faster_successor(&cluster);
+        slow_commits = successor.map_or(0, |_| slow_commits + 1);
+        if let Some(successor) = successor.filter(|_| slow_commits >= SLOW_COMMITS_MIN) {
+            let to = cluster.name_of(successor);
+            tracing::warn!(
+                to,
+                "transferring leadership because this node's disk is slow"
+            );
+            match step_down(&cluster, Some(to), true, TRANSFER_TIMEOUT).await {
+                Ok(()) | Err(StepDownError::NotLeader) => {}
+                Err(error) => tracing::warn!(%error, "failed to transfer leadership"),
+            }
+            slow_commits = 0;
+        }
+        // The commits of a slow disk are further apart, and those of a fast one need no look.
+        tokio::time::sleep(SyncLatency::SLOW).await;
+    }
+}
+
+/// The fastest voter, if this node leads with a slow disk and a quorum is clearly faster.
+fn faster_successor(cluster: &Cluster) -> Option<u64> {
+    if !cluster.health.disk.is_slow() || cluster.health.host.is_writing_back() {
+        return None;
+    }
+    cluster.leading()?;
+    let config = membership(&cluster.raft);
+    let is_faster = |id: &u64| cluster.is_responsive(*id) && is_clearly_faster(cluster, *id);
+    let faster: BTreeSet<u64> = config.voter_ids().filter(is_faster).collect();
+    // A successor without disk space would hand leadership back.
+    let suitable = faster
+        .iter()
+        .copied()
+        .filter(|id| cluster.progress.has_disk_space(*id));
+    let fastest = suitable.min_by_key(|id| cluster.quorum.append_time(*id));
+    fastest.filter(|_| is_quorum(&config, &faster))
+}
+
+/// Whether `peer` stores entries in less than half of the time that this node's syncs take.
+pub fn is_clearly_faster(cluster: &Cluster, peer: u64) -> bool {
+    cluster.quorum.append_time(peer).is_some_and(|time| {
+        let is_outdated = time < SyncLatency::SLOW && cluster.progress.is_disk_slow(peer);
+        !is_outdated && time * 2 < cluster.health.disk.sync_time()
+    })
+}
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(4);
+const PROBE_FREE_BYTES_MIN: u64 = 1 << 20;
+const SLOW_COMMITS_MIN: u32 = 2;
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15);

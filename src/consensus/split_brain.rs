@@ -1,0 +1,108 @@
+//! Keeps a node that has lost its data from starting a second cluster beside its own.
+//!
+//! The first node of a cluster has no `-join`, so with an empty data directory its flags ask for a
+//! new cluster. The only sign of the old one is that its voters keep dialing this address:
+//!
+//! * The node listens for them before it bootstraps. If one dials, the node adopts that cluster's
+//!   id, so that no later start bootstraps either, and exits.
+//! * If they dial only later, for example after a partition, the check `split_brain` fails. A
+//!   single-node cluster also stops serving if the dialer is a leader. A voter without a quorum
+//!   must not have that effect: it may be a leftover of the cluster that this one has replaced.
+
+use std::time::{Duration, Instant};
+
+use crate::Cluster;
+use runtime::checks::{Check, Problem};
+use runtime::status::MemberRole;
+use transport::{DialerRole, Endpoint, MisdirectedDial};
+
+/// Listens for the voters of a cluster that has a member at this node's address.
+pub async fn listen_for_old_peers(
+    endpoint: &Endpoint,
+    awaits_restore: bool,
+    election_timeout: Duration,
+) -> Option<MisdirectedDial> {
+    let wait = if awaits_restore {
+        WAIT_BEFORE_RESTORE
+    } else {
+        WAIT_BEFORE_BOOTSTRAP
+    };
+    // Peers of the previous process dial again only when their connections have timed out.
+    let wait = || {
+        if endpoint.has_stray_packets() {
+            election_timeout + WAIT_AFTER_TIMEOUT
+        } else {
+            wait
+        }
+    };
+    let started = Instant::now();
+    while endpoint.last_misdirected_dial().is_none() && started.elapsed() < wait() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    endpoint.last_misdirected_dial()
+}
+
+/// The error of a node without data whose former cluster is running.
+pub fn replacement_message(dial: &MisdirectedDial) -> String {
+    let MisdirectedDial { cluster, addr, .. } = dial;
+    format!(
+        "this node has no data, but the running cluster {cluster} has a member at its address, so \
+         it does not start a second cluster. To replace that member, start the node with -join \
+         {addr}. If a majority of the voters has no data, the quorum is lost, and the others need \
+         a peers.json (wallaby help cluster). To start a new cluster, first stop all nodes of the \
+         old one, then empty this node's data directory"
+    )
+}
+
+/// Publishes this node's role to the nodes that it dials, and reacts to misdirected dials.
+pub fn check(cluster: &Cluster) {
+    let membership = &cluster.membership;
+    let members = cluster.known_members();
+    let own = members
+        .iter()
+        .find(|member| member.raft_id == membership.raft_id());
+    cluster.endpoint.set_role(match own {
+        Some(own) if own.role == MemberRole::Leader => DialerRole::Leader,
+        Some(own) if own.voter => DialerRole::Voter,
+        _ => DialerRole::Other,
+    });
+    let dial = cluster.endpoint.last_misdirected_dial();
+    let dial = dial.filter(|dial| dial.at.elapsed() < DIAL_TTL);
+    let foreign = dial.filter(|dial| Some(dial.cluster) != membership.cluster());
+    let problem = foreign.map(|MisdirectedDial { cluster, addr, .. }| {
+        Problem::critical(
+            format!(
+                "The node at {addr} belongs to another cluster, {cluster}, which has a member at \
+                 this node's address. Clients may be writing to both clusters."
+            ),
+            REMEDY,
+        )
+    });
+    if let Some(problem) = &problem
+        && members.len() == 1
+        && foreign.is_some_and(|dial| dial.is_leader)
+    {
+        let reason = format!("{} {REMEDY}", problem.cause);
+        cluster.health.mark_removed(reason);
+    }
+    cluster.health.reported.set(Check::SplitBrain, problem);
+    // An earlier start has adopted the dialer's cluster id, and the flags are still the same.
+    if let Some(dial) = dial.filter(|_| foreign.is_none() && members.is_empty())
+        && membership.search.is_alone(&membership.member.raft_addr)
+    {
+        cluster.health.fail_permanently(replacement_message(&dial));
+    }
+}
+
+const REMEDY: &str = "If the other cluster has the right data, start this node with an empty data \
+    directory and -join. Otherwise stop the other cluster's nodes, or remove that member there, \
+    and restart this node.";
+/// A leader dials an unreachable member four times a second. Every first start takes this long.
+const WAIT_BEFORE_BOOTSTRAP: Duration = Duration::from_secs(1);
+/// A restored copy looks like production, so this also covers the followers' progress polls.
+const WAIT_BEFORE_RESTORE: Duration = Duration::from_secs(3);
+/// A follower's next poll, and the poll that was in progress.
+const WAIT_AFTER_TIMEOUT: Duration = Duration::from_secs(4);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Every voter polls every member at least twice in this time.
+const DIAL_TTL: Duration = Duration::from_secs(10);

@@ -1,0 +1,15 @@
+//! Sends the requests that need the leader to it, and brings their results back.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `router` | finds the leader, and owns the streams to it |
+//! | `stream`, `peer_error` | many requests on one stream; why one could not be served |
+//! | `messages`, `session` | the requests and their responses |
+//! | `large_results` | results that are fetched in chunks |
+
+pub(crate) mod large_results;
+pub(crate) mod messages;
+pub(crate) mod peer_error;
+pub(crate) mod router;
+pub(crate) mod session;
+pub(crate) mod stream;

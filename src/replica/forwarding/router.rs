@@ -1,0 +1,242 @@
+//! Finds the leader, and forwards requests to it.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver as _;
+use tokio::sync::Semaphore;
+
+use crate::forwarding::large_results::LargeResults;
+use crate::forwarding::messages::{ForwardedReply, ForwardedRequest, Operation};
+use crate::forwarding::stream::WriteForwarder;
+use consensus::Cluster;
+use consensus::monitor::LeaderView;
+use consensus::resignation::known_leader;
+use runtime::active_requests;
+use runtime::call::{CallError, Rejection, call};
+use runtime::counters::NodeCounter;
+use runtime::idempotency_key::KeyGenerator;
+use runtime::requests::{LeaderError, RequestError};
+use sql::RequestKind;
+use transport::TransportError;
+
+/// Where a request must be executed.
+pub(crate) enum Route {
+    /// This node is the leader.
+    Local,
+    /// Another node is the leader.
+    Remote { node: u64, addr: String },
+}
+
+/// Reaches the leader on behalf of this node's clients.
+pub(crate) struct Router {
+    cluster: Arc<Cluster>,
+    /// Generates idempotency keys for forwarded writes.
+    pub(crate) keys: KeyGenerator,
+    pub(crate) large_results: LargeResults,
+    forwarder: WriteForwarder,
+    /// Forwards the steps of open transactions. Writes that wait for such a transaction could fill
+    /// the other stream.
+    transaction_forwarder: WriteForwarder,
+}
+
+impl Router {
+    pub(crate) fn new(cluster: &Arc<Cluster>, keys: KeyGenerator) -> Arc<Self> {
+        let pieces = match &cluster.budgets {
+            Some(shared) => Arc::clone(&shared.result_pieces),
+            None => Arc::new(Semaphore::new(cluster.options.memory.result_pieces())),
+        };
+        Arc::new(Self {
+            keys,
+            large_results: LargeResults::new(&cluster.tasks, pieces),
+            forwarder: WriteForwarder::new(&cluster.tasks),
+            transaction_forwarder: WriteForwarder::new(&cluster.tasks),
+            cluster: Arc::clone(cluster),
+        })
+    }
+
+    /// The route to the leader, if one is known. A leader that has missed heartbeats is ignored: a
+    /// write sent to a dead leader has an unknown outcome, whereas a short wait finds that leader
+    /// again or its successor.
+    pub(crate) fn route(&self) -> Option<Route> {
+        let metrics = self.cluster.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let leader = known_leader(&self.cluster, &metrics)?;
+        if leader == metrics.id {
+            return Some(Route::Local);
+        }
+        if !self.is_recent(self.cluster.contact.since_contact_with(leader)) {
+            return None;
+        }
+        let member = metrics.membership_config.membership().get_node(&leader)?;
+        Some(Route::Remote {
+            node: leader,
+            addr: member.raft_addr.clone(),
+        })
+    }
+
+    /// Whether there was a leader a moment ago that is not known to have failed. The next leader is
+    /// then expected shortly.
+    pub(crate) fn expects_leader(&self) -> bool {
+        let handed_over = self.cluster.transfer_term.load(Ordering::Acquire);
+        // This node transferred its own leadership, and the successor starts with the next term.
+        let term = LeaderView::now(&self.cluster.raft).vote.0;
+        let is_own = handed_over > 0 && term <= handed_over + 1;
+        let since_transfer = self.cluster.contact.since_transfer();
+        is_own
+            || self.cluster.health.disk.has_resigned(term)
+            || since_transfer.is_some_and(|since| since < self.cluster.contact_timeout())
+            || self.is_recent(self.cluster.contact.since_contact())
+    }
+
+    /// The vote for the leader, unless it has been silent long enough for an election to begin.
+    pub(crate) fn stalled_leader_vote(&self) -> Option<(u64, u64)> {
+        let view = LeaderView::now(&self.cluster.raft);
+        let silence = self.cluster.contact.since_contact_with(view.leader?)?;
+        (silence < self.cluster.options.election_timeout() * 5 / 4).then_some(view.vote)
+    }
+
+    /// Whether a leader that has been silent for this long has not yet missed its heartbeats.
+    fn is_recent(&self, since_contact: Option<Duration>) -> bool {
+        since_contact.is_some_and(|since_contact| {
+            since_contact <= self.cluster.options.heartbeat() * HEARTBEATS_MISSED
+        })
+    }
+
+    /// Awaits `work`, which runs on the remote `leader`. Returns `None` as soon as another leader
+    /// is known, or `leader` has been silent for longer than its lease. Use only for idempotent
+    /// work.
+    pub(crate) async fn while_leader<T>(
+        &self,
+        leader: u64,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
+        let mut led = self.cluster.leader_view.subscribe();
+        // While Raft waits for the disk, its view is older than the route; see `known_leader`.
+        let term = self
+            .cluster
+            .contact
+            .last_sender()
+            .map_or(0, |sender| sender.term);
+        let succeeded =
+            led.wait_for(|led| led.vote.0 >= term && led.leader.is_some_and(|now| now != leader));
+        let lost = async {
+            let lease = self.cluster.options.election_timeout();
+            while let Some(since_contact) = self
+                .cluster
+                .contact
+                .since_contact_with(leader)
+                .filter(|silence| *silence < lease)
+            {
+                tokio::time::sleep(lease - since_contact).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            done = work => Some(done),
+            _ = succeeded => None,
+            () = lost => None,
+        }
+    }
+
+    /// Waits briefly before a retry, or until the leader changes.
+    pub(crate) async fn wait_before_retry(&self, left: Duration) {
+        let mut led = self.cluster.leader_view.subscribe();
+        // A timeout or a shutdown is handled by the next attempt.
+        drop(tokio::time::timeout(ROUTE_INTERVAL.min(left), led.changed()).await);
+    }
+
+    /// Forwards a request to the leader and waits for its reply.
+    pub(crate) async fn forward(
+        &self,
+        node: u64,
+        addr: &str,
+        forwarded: &ForwardedRequest,
+    ) -> ForwardedReply {
+        let peer = self.cluster.endpoint.peer(addr, Some(node));
+        // The leader enforces the timeout. The margin lets its more specific error arrive first.
+        let timeout = forwarded.timeout() + REPLY_MARGIN;
+        let is_idempotent = forwarded.work.is_idempotent();
+        active_requests::set_forwarded(forwarded.work.write_key());
+        let (forwarder, has_key) = match &forwarded.work {
+            Operation::Run(run) if !is_idempotent => (
+                Some(&self.forwarder),
+                run.key.is_some() || run.program.is_session,
+            ),
+            Operation::Session(work) if work.waits_for_writer() => (Some(&self.forwarder), true),
+            Operation::Session(_) => (Some(&self.transaction_forwarder), true),
+            _ => (None, false),
+        };
+        let forwarding = async {
+            match forwarder {
+                Some(forwarder) => forwarder.call(&peer, node, forwarded, timeout).await,
+                None => call(&peer, forwarded, timeout).await,
+            }
+        };
+        let reply = if is_idempotent || has_key {
+            let lost = || {
+                let lost = RequestError::Unknown("lost contact with the leader".to_owned());
+                if is_idempotent {
+                    LeaderError::NotLeader
+                } else {
+                    lost.into()
+                }
+            };
+            self.while_leader(node, forwarding).await.ok_or_else(lost)?
+        } else {
+            forwarding.await
+        };
+        let result = reply.map_err(|error| classify_call_error(error, is_idempotent))??;
+        result
+            .attach(&self.large_results, &peer, is_idempotent)
+            .await
+    }
+
+    pub(crate) fn count_forwarded(&self, kind: RequestKind, succeeded: bool) {
+        use NodeCounter as Of;
+        let (all, failed) = match kind {
+            RequestKind::Execute => (Of::RemoteExecutions, Of::RemoteExecutionsFailed),
+            RequestKind::Query => (Of::RemoteQueries, Of::RemoteQueriesFailed),
+            RequestKind::Unified => (Of::RemoteRequests, Of::RemoteRequestsFailed),
+        };
+        self.cluster.counters.count(all);
+        if !succeeded {
+            self.cluster.counters.count(failed);
+        }
+    }
+}
+
+/// Classifies a transport error: either the request can be routed again, or it fails as not
+/// committed or with an unknown outcome.
+fn classify_call_error(error: CallError, is_idempotent: bool) -> LeaderError {
+    let error = match error {
+        CallError::Transport(error) => error,
+        CallError::Decode(error) if is_idempotent => {
+            return RequestError::Failed(error.to_string()).into();
+        }
+        CallError::Decode(error) => return RequestError::Unknown(error.to_string()).into(),
+        CallError::Rejected(Rejection::Malformed(reason)) => {
+            return RequestError::InvalidInput(reason).into();
+        }
+        // The peer has not started the request.
+        CallError::Rejected(_) => return LeaderError::NotLeader,
+    };
+    if let TransportError::TooLong { bytes_max, .. } = error {
+        let what = format!(
+            "requests over {bytes_max} bytes cannot be forwarded; send the request to the leader"
+        );
+        return RequestError::NotCommitted(what).into();
+    }
+    if error.nothing_was_delivered() || is_idempotent {
+        tracing::debug!(%error, "cannot reach the leader; retrying");
+        return LeaderError::NotLeader;
+    }
+    RequestError::Unknown(format!("the leader did not reply: {error}")).into()
+}
+
+const REPLY_MARGIN: Duration = Duration::from_millis(500);
+/// The maximum delay between two attempts.
+const ROUTE_INTERVAL: Duration = Duration::from_millis(10);
+/// A single heartbeat may be late on a busy machine.
+const HEARTBEATS_MISSED: u32 = 2;

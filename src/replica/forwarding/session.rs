@@ -1,0 +1,94 @@
+//! The messages with which a node has the steps of a session run elsewhere: on the leader, or on
+//! the node that holds the session's read-only transaction.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use runtime::session::{TransactionHandle, TransactionId, TransactionOwner};
+use sql::{Program, Progress, Reply, StepError};
+
+/// What a session asks of another node.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) enum SessionOperation {
+    /// Take the write lock, and run steps of which the first begins a transaction.
+    Begin {
+        id: TransactionId,
+        owner: TransactionOwner,
+        segment: Program,
+        /// Limits each wait, but not the running time.
+        wait: Duration,
+        /// Whether a commit among the steps is traced.
+        is_traced: bool,
+    },
+    /// Run steps in an open transaction.
+    Continue {
+        handle: TransactionHandle,
+        segment: Program,
+        continuation: Continuation,
+        /// Limits each wait, but not the running time.
+        wait: Duration,
+        /// Whether a commit among the steps is traced.
+        is_traced: bool,
+    },
+    /// Roll a transaction back, unless it is being committed.
+    Abort(TransactionId),
+    /// Roll back the transaction that holds the write lock, unless it is being committed.
+    Preempt,
+}
+
+/// How steps continue a transaction.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) enum Continuation {
+    /// They run on the transaction's connection.
+    Run,
+    /// They write, so a demoted transaction must first take the write lock again.
+    Write,
+    /// They are the rest of a streamed cursor. The client already has the next handle, so the
+    /// sequence number stays, and a disconnect does not end the transaction.
+    Fetch,
+}
+
+/// The reply to a [`SessionOperation`].
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) enum SessionReply {
+    /// The steps ran. If they committed a traced batch, the number is its log index.
+    Ran(Progress, Option<u64>),
+    /// An earlier request ran the same steps and committed the transaction.
+    Replayed(Progress),
+    /// The transaction is over, and the steps have no results.
+    Failed(StepError),
+    /// The transaction was committed by an earlier request, whose results are not available.
+    Committed,
+    /// The transaction is open, but the handle has been used before.
+    Stale,
+}
+
+impl SessionOperation {
+    /// Whether the operation may have to wait until another client's transaction ends.
+    pub(crate) fn waits_for_writer(&self) -> bool {
+        match self {
+            Self::Begin { .. } => true,
+            Self::Continue { continuation, .. } => *continuation == Continuation::Write,
+            Self::Abort(_) | Self::Preempt => false,
+        }
+    }
+}
+
+impl From<Reply> for SessionReply {
+    fn from(reply: Reply) -> Self {
+        Self::new(reply, None)
+    }
+}
+
+impl SessionReply {
+    /// Converts the reply to steps that may have committed a traced batch.
+    pub(crate) fn new(mut reply: Reply, traced_batch: Option<u64>) -> Self {
+        let ran = |progress| Self::Ran(progress, traced_batch);
+        let missing = || Self::Failed("the reply has no results".to_owned().into());
+        match reply.error.take() {
+            Some(error) => Self::Failed(error),
+            None => reply.into_progress().map_or_else(missing, ran),
+        }
+    }
+}

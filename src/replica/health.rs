@@ -1,0 +1,175 @@
+//! The health model: one list of failing checks for the whole cluster.
+//!
+//! Each node evaluates its own checks (`local`), including those that background tasks report. Its
+//! peers fetch the result with every progress poll and add what only they can see (`observed`).
+//! `/status`, the metrics, the command line and the console display that list and judge nothing.
+//!
+//! Most checks name a known cause. `schema_read`, `write_wait` and `failure_rate` measure what
+//! clients experience, so that an unknown cause is reported too.
+
+mod backup_flags;
+mod dangling_keys;
+mod failure_rate;
+mod local;
+mod memory;
+mod mounts;
+mod observed;
+mod schema_read;
+mod write_wait;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::health::backup_flags::BackupFlag;
+use crate::loads::Loads;
+use crate::maintenance::Maintenance;
+use crate::mounts::Mounts;
+use crate::restore::Restore;
+use consensus::{Cluster, lost_quorum};
+use runtime::active_requests::ActiveRequests;
+use runtime::checks::{Check, Problem};
+use runtime::health_report::{ClusterHealth, Finding, PendingCheck};
+use runtime::status::MemberStatus;
+use store::reply_cache::ReplyCache;
+use store::write::WriteQueue;
+
+pub(crate) use local::monitor;
+
+/// Judges the health of this replica, and combines it with the reports of the other members.
+pub(crate) struct HealthMonitor {
+    cluster: Arc<Cluster>,
+    restore: Arc<Restore>,
+    maintenance: Arc<Maintenance>,
+    loads: Arc<Loads>,
+    mounts: Arc<Mounts>,
+    reply_cache: Arc<ReplyCache>,
+    writes: Arc<WriteQueue>,
+    active_requests: Arc<ActiveRequests>,
+    backup_flags: [BackupFlag; 2],
+}
+
+impl HealthMonitor {
+    #[expect(clippy::too_many_arguments, reason = "one for each monitored part")]
+    pub(crate) fn new(
+        cluster: &Arc<Cluster>,
+        restore: &Arc<Restore>,
+        maintenance: &Arc<Maintenance>,
+        loads: &Arc<Loads>,
+        mounts: &Arc<Mounts>,
+        reply_cache: &Arc<ReplyCache>,
+        writes: &Arc<WriteQueue>,
+        active_requests: &Arc<ActiveRequests>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            backup_flags: BackupFlag::load(&cluster.options.data_dir),
+            cluster: Arc::clone(cluster),
+            restore: Arc::clone(restore),
+            maintenance: Arc::clone(maintenance),
+            loads: Arc::clone(loads),
+            mounts: Arc::clone(mounts),
+            reply_cache: Arc::clone(reply_cache),
+            writes: Arc::clone(writes),
+            active_requests: Arc::clone(active_requests),
+        })
+    }
+
+    /// Whether a majority of the voters responded to this node's last polls.
+    pub(crate) fn reaches_majority(&self) -> bool {
+        let is_unreachable = |id| self.cluster.progress.health(id).is_unreachable;
+        observed::has_quorum(&self.cluster.known_members(), is_unreachable)
+    }
+
+    pub(crate) fn cluster_health(&self) -> ClusterHealth {
+        let cluster = &self.cluster;
+        let waiting_since = self.writes.activity().waiting_since;
+        let mut health = ClusterHealth {
+            write_wait: waiting_since.map_or(Duration::ZERO, |since| since.elapsed()),
+            ..ClusterHealth::default()
+        };
+        let mut members = cluster.known_members();
+        // The leader's backup flags win a tie.
+        members.sort_by_key(|member| !member.leader);
+        let own_id = cluster.membership.raft_id();
+        let has_quorum = self.reaches_majority();
+        let rejected = |member: &MemberStatus| {
+            observed::rejected(member, &cluster.progress.health(member.raft_id))
+        };
+        if let Some(mut problem) = observed::leader(&members, own_id, has_quorum) {
+            if let Some(obstacle) = members.iter().find_map(rejected).filter(|_| !has_quorum) {
+                problem.remedy = obstacle.remedy;
+            }
+            let problem = lost_quorum::problem(cluster).unwrap_or(problem);
+            add(&mut health, Check::Leader, &cluster.member().name, problem);
+        }
+        let leader = members.iter().find(|member| member.leader);
+        let leader = leader.and_then(|leader| cluster.progress_of(leader.raft_id));
+        let mut backups = Vec::new();
+        for member in &members {
+            let mut peer = cluster.progress.health(member.raft_id);
+            if member.raft_id == own_id {
+                peer.report = Some(self.health_report());
+            }
+            let progress = cluster.progress_of(member.raft_id);
+            let report = peer.report.unwrap_or_default();
+            let pending = match (&progress, member.leader) {
+                (None, _) => vec![Check::Unreachable.name().to_owned()],
+                (_, true) => report.pending_on_leader,
+                (_, false) => report.pending,
+            };
+            backups.push(report.backups);
+            if peer.is_unreachable {
+                // The member's last report is out of date.
+                let problem = rejected(member).unwrap_or_else(|| {
+                    observed::unreachable(member, progress.as_ref(), has_quorum)
+                });
+                add(&mut health, Check::Unreachable, &member.name, problem);
+                continue;
+            }
+            if member.leader {
+                health.archive = report.archive;
+                health.mounts = report.mounts;
+            }
+            for (check, problem) in report.problems {
+                add_named(&mut health, &check, &member.name, problem);
+            }
+            let observed =
+                progress.map(|progress| observed::replication(&progress, leader.as_ref()));
+            for (check, problem) in observed.unwrap_or_default() {
+                add(&mut health, check, &member.name, problem);
+            }
+            let node = || member.name.clone();
+            let pending = pending.into_iter().map(|check| PendingCheck {
+                check,
+                node: node(),
+            });
+            health.pending.extend(pending);
+        }
+        for flag in &self.backup_flags {
+            health
+                .backup_arguments
+                .extend_from_slice(flag.arguments(&backups));
+        }
+        health
+    }
+}
+
+pub(crate) fn add(health: &mut ClusterHealth, check: Check, node: &str, problem: Problem) {
+    add_named(health, check.name(), node, problem);
+}
+
+/// Adds a finding, unless the check already fails on that node.
+fn add_named(health: &mut ClusterHealth, check: &str, node: &str, problem: Problem) {
+    let findings = &mut health.findings;
+    if !findings
+        .iter()
+        .any(|finding| finding.check == check && finding.node == node)
+    {
+        let check = check.to_owned();
+        let node = node.to_owned();
+        findings.push(Finding {
+            check,
+            node,
+            problem,
+        });
+    }
+}

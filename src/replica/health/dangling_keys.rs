@@ -1,0 +1,57 @@
+//! The check `dangling_keys`: a foreign key refers to a table that does not exist.
+//!
+//! DROP TABLE is not blocked by such references, and libSQL's protocol cannot carry a warning. A
+//! rebuild leaves them for a moment, so only a schema that has stopped changing is checked.
+
+use super::HealthMonitor;
+use super::schema_read::read;
+use runtime::checks::{Check, Problem};
+use runtime::timers::Timer;
+use sql::Value;
+
+pub(super) async fn monitor(monitor: &HealthMonitor) {
+    let cluster = &monitor.cluster;
+    let mut seen = None;
+    let mut checked = None;
+    while cluster.health.failure().is_none() {
+        Timer::DanglingKeys.wait().await;
+        // The schema is the same everywhere, and `schema_read` reports failures.
+        let (Ok(readers), Some(_)) = (monitor.cluster.watches.readers(), cluster.leading()) else {
+            if checked.take().is_some() {
+                cluster.health.reported.set(Check::DanglingKeys, None);
+            }
+            continue;
+        };
+        let version = read(readers, &["PRAGMA schema_version"]).await.ok();
+        let is_settled = version == std::mem::replace(&mut seen, version.clone());
+        if is_settled
+            && version != checked
+            && let Ok(found) = read(readers, &[FIRST_DANGLING]).await
+        {
+            let problem = found.as_ref().and_then(problem);
+            cluster.health.reported.set(Check::DanglingKeys, problem);
+            checked = version;
+        }
+    }
+}
+
+fn problem(found: &Value) -> Option<Problem> {
+    let Value::Text(tables) = found else {
+        return None;
+    };
+    Some(Problem::warning(
+        format!(
+            "A foreign key of table {}, which does not exist. Writes to the former fail while \
+             foreign keys are on.",
+            String::from_utf8_lossy(tables)
+        ),
+        "Create the missing table, or change the reference with ALTER TABLE ... ALTER COLUMN.",
+    ))
+}
+
+const FIRST_DANGLING: &str = "SELECT \
+    printf('%.64s refers to table %.64s', child.name, fk.\"table\") \
+    FROM sqlite_schema AS child, pragma_foreign_key_list(child.name) AS fk \
+    WHERE child.type = 'table' \
+    AND lower(fk.\"table\") NOT IN (SELECT lower(name) FROM sqlite_schema WHERE type = 'table') \
+    LIMIT 1";

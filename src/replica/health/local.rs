@@ -1,0 +1,346 @@
+//! The checks that a node evaluates on itself and reports to its peers.
+
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use super::failure_rate::FailureRate;
+use super::memory::MemoryMonitor;
+use super::mounts::MountChecks;
+use super::write_wait::{WriteWait, is_writer_busy};
+use super::{HealthMonitor, dangling_keys, schema_read};
+use crate::feed::retention::RetainedLog;
+use consensus::slow_disk;
+use runtime::checks::{Check, Problem};
+use runtime::config::DatabaseConfig;
+use runtime::health_report::{ArchiveSummary, HealthReport};
+use runtime::mounts::MountsStatus;
+use runtime::outcomes::RequestClass;
+use runtime::status::{ArchiveStatus, MemberRole};
+use runtime::timers::Timer;
+
+/// Evaluates the checks that need file access or several samples. It also makes sure that changes
+/// are logged when no client or peer asks.
+pub(crate) async fn monitor(monitor: Arc<HealthMonitor>) {
+    // Separate loops, because a hung disk must not stop the one that needs only memory.
+    tokio::join!(
+        monitor_storage(Arc::clone(&monitor)),
+        schema_read::monitor(&monitor),
+        dangling_keys::monitor(&monitor),
+        monitor_requests(&monitor),
+    );
+}
+
+async fn monitor_requests(monitor: &HealthMonitor) {
+    let health = &monitor.cluster.health;
+    let mut write_wait = WriteWait::new();
+    let [mut reads, mut writes] = [RequestClass::Read, RequestClass::Write].map(FailureRate::new);
+    let mut mounts = MountChecks::default();
+    while health.failure().is_none() {
+        let (problem, waiting_since) = write_wait.sample(monitor).unzip();
+        health.reported.set(Check::WriteWait, problem);
+        if let Some(since) = waiting_since {
+            writes.note_stall(since);
+        }
+        let problems = [&mut reads, &mut writes].map(|rate| rate.sample(&health.outcomes));
+        let worst = problems
+            .into_iter()
+            .flatten()
+            .max_by_key(|problem| problem.severity);
+        health.reported.set(Check::RequestFailures, worst);
+        let lag = RetainedLog::of(&monitor.maintenance.changes).lag_problem();
+        health.reported.set(Check::ChangeLag, lag);
+        for (check, problem) in mounts.sample(&monitor.mounts_status().unwrap_or_default()) {
+            health.reported.set(check, problem);
+        }
+        Timer::Health.wait().await;
+    }
+}
+
+async fn monitor_storage(monitor: Arc<HealthMonitor>) {
+    let cluster = &monitor.cluster;
+    let reported = &cluster.health.reported;
+    let mut blocked_samples = 0_u64;
+    let mut stalled_samples = 0_u64;
+    let mut applied = 0;
+    let mut memory = MemoryMonitor::new(cluster.options.memory, !cluster.options.is_named);
+    while cluster.health.failure().is_none() {
+        let schema_bytes = monitor
+            .cluster
+            .watches
+            .readers()
+            .map_or(0, sql::Readers::schema_bytes);
+        let problem = memory.sample(monitor.reply_cache.is_crowded(), schema_bytes);
+        reported.set(Check::Memory, problem);
+        let is_blocked = cluster.watches.blocked.borrow().is_some();
+        blocked_samples = if is_blocked { blocked_samples + 1 } else { 0 };
+        let mut blocker = None;
+        if blocked_samples > BLOCKED_SAMPLES_MAX {
+            monitor.maintenance.sample_disk().await;
+            blocker = monitor.maintenance.checkpoint_blocked();
+        }
+        reported.set(Check::Checkpoint, blocker.as_deref().map(checkpoint));
+
+        if let Some(progress) = cluster.progress_of(cluster.membership.raft_id()) {
+            let is_behind = progress.lag_entries > 0 && cluster.transfers.catch_up().is_none();
+            let is_stalled = is_behind && progress.applied_index == applied;
+            stalled_samples = if is_stalled { stalled_samples + 1 } else { 0 };
+            applied = progress.applied_index;
+            let problem = (stalled_samples > STALLED_SAMPLES_MAX).then(|| stalled(applied));
+            reported.set(Check::ReplicationLag, problem);
+        }
+
+        monitor.check_backup_flags();
+        let leader = cluster.leader();
+        let leader = leader.and_then(|leader| cluster.progress.health(leader.raft_id).report);
+        let leader = leader.map(|report| report.backups);
+        for flag in &monitor.backup_flags {
+            flag.remember(&cluster.options.backups, leader.as_ref())
+                .await;
+        }
+        Timer::Health.wait().await;
+    }
+}
+
+impl HealthMonitor {
+    /// This node's current health. Reads memory only, so it works while the disk hangs.
+    pub(crate) fn health_report(&self) -> HealthReport {
+        let cluster = &self.cluster;
+        self.check_backup_flags();
+        let archive = cluster
+            .archive
+            .as_ref()
+            .filter(|_| self.role() == MemberRole::Leader);
+        let archive = archive.map(|archive| summary(&archive.lock()));
+        let unarchived_ms = archive.as_ref().and_then(|archive| archive.unarchived_ms);
+        let corrupt = cluster.repairs.status(&cluster.options).corrupt_pages;
+        let snapshot = cluster
+            .transfers
+            .catch_up()
+            .map(|catch_up| snapshot(catch_up.percent));
+        // Peers take `auto_restore` to mean that this node can perform the restore.
+        let restores = self.restore.is_own();
+        let awaits_peer = !restores && self.restore.cluster_awaits_restore();
+        let mismatch = cluster.endpoint.version_mismatch();
+        let sync_latency = cluster.health.disk.calls.sync_latency();
+        // These conditions are logged where they arise.
+        let derived = [
+            (Check::ArchiveLag, unarchived_ms.and_then(archive_lag)),
+            (Check::AutoRestore, restores.then(restore_pending)),
+            (Check::Service, awaits_peer.then(peer_restore_pending)),
+            (Check::Corruption, corruption(&corrupt)),
+            (Check::DiskSpace, cluster.disk_space.problem()),
+            (Check::Corruption, log_corruption(&cluster.log)),
+            (Check::Corruption, cluster.health.incidents.log_discard()),
+            (Check::DiskSlow, slow_disk::problem(sync_latency)),
+            (Check::ReplicationLag, snapshot),
+            (
+                Check::ProtocolVersion,
+                mismatch.as_ref().map(version_mismatch),
+            ),
+            (Check::Reopened, cluster.health.incidents.reopening()),
+            (Check::Panic, cluster.health.host.panic()),
+        ];
+        let mut problems = cluster.health.reported.evaluate();
+        for (check, problem) in derived {
+            if let Some(problem) = problem {
+                problems.entry(check).or_insert(problem);
+            }
+        }
+        // The host takes `disk_space` from the default database, which may have enough.
+        if cluster.options.is_named {
+            let problem = cluster.disk_space.snapshot_problem();
+            problems.extend(problem.map(|problem| (Check::ReplicationLag, problem)));
+        }
+        let pending = |on_leader| {
+            let checks = background_checks(&cluster.options, on_leader).filter(|check| {
+                !problems.contains_key(check)
+                    && cluster.health.reported.is_pending(*check, on_leader)
+            });
+            checks.map(|check| check.name().to_owned()).collect()
+        };
+        HealthReport {
+            pending: pending(false),
+            pending_on_leader: pending(true),
+            is_writer_busy: is_writer_busy(self),
+            slow_writes: self.active_requests.slow_writes(),
+            problems: problems
+                .into_iter()
+                .map(|(check, problem)| (check.name().to_owned(), problem))
+                .collect(),
+            backups: cluster.options.backups.clone(),
+            archive,
+            mounts: self.mounts_status(),
+            healthy_peers: cluster.progress.healthy_peers(),
+        }
+    }
+
+    fn mounts_status(&self) -> Option<MountsStatus> {
+        (self.role() == MemberRole::Leader).then(|| self.mounts.status())
+    }
+
+    fn role(&self) -> MemberRole {
+        let role = self.cluster.role_of(self.cluster.membership.raft_id());
+        role.unwrap_or(MemberRole::Removed)
+    }
+
+    fn check_backup_flags(&self) {
+        let cluster = &self.cluster;
+        let peers = cluster.known_members().into_iter().filter_map(|member| {
+            let report = cluster.progress.health(member.raft_id).report?;
+            Some((member.name, report.backups))
+        });
+        let peers = peers.collect::<Vec<_>>();
+        let role = self.role();
+        for flag in &self.backup_flags {
+            let problem = flag.problem(role, &cluster.options.backups, &peers);
+            cluster.health.reported.set(flag.check, problem);
+        }
+    }
+}
+
+/// The checks whose first result takes time, on a node with these options. `archive_verification`
+/// is not among them, because it has a schedule of hours.
+fn background_checks(options: &DatabaseConfig, on_leader: bool) -> impl Iterator<Item = Check> {
+    let is_archived = options.is_archived;
+    let has_webhook = options.changes.has_webhook;
+    let checks = [
+        (Check::SchemaRead, true),
+        (Check::Archive, is_archived),
+        (Check::ArchiveTimeline, is_archived && on_leader),
+        (Check::ArchiveIntegrity, is_archived && on_leader),
+        (Check::Clock, is_archived),
+        (
+            Check::AutoBackup,
+            options.backups.auto_backup.value().is_some(),
+        ),
+        (Check::ForeignKeys, options.foreign_keys),
+        (Check::ChangeCapture, has_webhook),
+        (Check::ChangeDelivery, has_webhook),
+    ];
+    checks
+        .into_iter()
+        .filter_map(|(check, runs)| runs.then_some(check))
+}
+
+fn summary(archive: &ArchiveStatus) -> ArchiveSummary {
+    let clamp = |number: u128| u64::try_from(number).unwrap_or(u64::MAX);
+    let micros = |at: SystemTime| {
+        clamp(
+            at.duration_since(UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_micros(),
+        )
+    };
+    ArchiveSummary {
+        url: archive.url.clone(),
+        timeline: archive.timeline,
+        recovery_window_us: archive
+            .recovery_window
+            .map(|(from, to)| (micros(from), micros(to))),
+        unarchived_ms: archive
+            .unarchived_since
+            .map(|since| clamp(since.elapsed().as_millis())),
+    }
+}
+
+fn archive_lag(unarchived_ms: u64) -> Option<Problem> {
+    let seconds = unarchived_ms / 1000;
+    let cause = format!(
+        "The oldest unarchived commit is {seconds} s old. Losing all nodes now would lose every \
+         commit since then."
+    );
+    let remedy = "Check the object store, the network path to it, and -archive-rate.";
+    if seconds >= ARCHIVE_LAG_CRITICAL_SECONDS {
+        return Some(Problem::critical(cause, remedy));
+    }
+    (seconds >= ARCHIVE_LAG_WARNING_SECONDS).then(|| Problem::warning(cause, remedy))
+}
+
+fn peer_restore_pending() -> Problem {
+    Problem::critical(
+        "The node is not serving until a voter with -auto-restore has restored the database.",
+        "Make sure that this voter is running, or load a backup with `wallaby restore -yes`. To \
+         start with an empty database, run all voters without -auto-restore.",
+    )
+}
+
+fn version_mismatch(error: &transport::TransportError) -> Problem {
+    Problem::warning(
+        format!("A connection was rejected, because {error}."),
+        "Run the same release on all nodes. See: wallaby help upgrade",
+    )
+}
+
+fn restore_pending() -> Problem {
+    Problem::critical(
+        "The restore requested by -auto-restore has not finished, so the node is not serving.",
+        "Wait for the restore. If it makes no progress, check the leader's log and the source \
+         named by -auto-restore.",
+    )
+}
+
+fn corruption(pages: &[String]) -> Option<Problem> {
+    Some(Problem::critical(
+        format!(
+            "The database has corrupt pages that are not repaired yet: {}.",
+            pages.first()?
+        ),
+        "Keep the other nodes running, so that they can supply the pages. If the problem \
+         persists, replace the node's disk or restore a backup.",
+    ))
+}
+
+fn log_corruption(log: &raft_log::log::Log) -> Option<Problem> {
+    Some(Problem::warning(
+        format!(
+            "The Raft log is corrupt: {}.",
+            log.corrupt_segment()?.finding
+        ),
+        "Keep the node running until it has discarded that part, which needs a checkpoint and 3 \
+         MiB of free space. Then check the disk.",
+    ))
+}
+
+fn checkpoint(blocker: &str) -> Problem {
+    Problem::warning(
+        format!("Checkpoints are blocked, so the WAL grows: {blocker}."),
+        "End the process or query that keeps a read transaction open, or wait for the running \
+         backup or snapshot transfer to finish.",
+    )
+}
+
+fn snapshot(percent: u8) -> Problem {
+    Problem::warning(
+        format!("The node is behind the log and is receiving a snapshot ({percent} %)."),
+        "Wait for the transfer to finish before stopping another node.",
+    )
+}
+
+fn stalled(applied: u64) -> Problem {
+    Problem::warning(
+        format!("The node has stopped applying committed entries at index {applied}."),
+        "Check the node's log, its disk, and its connection to the leader.",
+    )
+}
+
+/// Ordinary queries delay checkpoints briefly.
+const BLOCKED_SAMPLES_MAX: u64 = 5;
+/// Applying one large transaction can take many seconds.
+const STALLED_SAMPLES_MAX: u64 = 30;
+/// A commit normally reaches the archive within two seconds.
+const ARCHIVE_LAG_WARNING_SECONDS: u64 = 30;
+const ARCHIVE_LAG_CRITICAL_SECONDS: u64 = 300;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use runtime::checks::Severity;
+
+    #[test]
+    fn archive_lag_escalates_with_the_age_of_the_oldest_unarchived_commit() {
+        let severity = |ms| archive_lag(ms).map(|problem| problem.severity);
+        assert_eq!(severity(29_999), None);
+        assert_eq!(severity(30_000), Some(Severity::Warning));
+        assert_eq!(severity(300_000), Some(Severity::Critical));
+    }
+}

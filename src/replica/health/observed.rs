@@ -1,0 +1,156 @@
+//! The checks that a node evaluates on behalf of members that cannot report the problem themselves.
+
+use consensus::progress::PeerHealth;
+use runtime::checks::{Check, Problem};
+use runtime::status::{MemberStatus, Progress};
+use transport::TransportError;
+
+/// Whether the voters that respond to this node are a majority.
+pub(super) fn has_quorum(members: &[MemberStatus], is_unreachable: impl Fn(u64) -> bool) -> bool {
+    let voters = || members.iter().filter(|member| member.voter);
+    let reachable = voters().filter(|voter| !is_unreachable(voter.raft_id));
+    2 * reachable.count() > voters().count()
+}
+
+/// The problem of a node without a leader, or of a leader that has lost its quorum.
+pub(super) fn leader(members: &[MemberStatus], own_id: u64, has_quorum: bool) -> Option<Problem> {
+    let message = match members.iter().find(|member| member.leader) {
+        None => "The node has no leader, so it cannot accept writes.",
+        Some(leader) if leader.raft_id == own_id && !has_quorum => {
+            "The leader cannot reach a majority of the voters, so it cannot commit writes."
+        }
+        Some(_) => return None,
+    };
+    let voters = members.iter().filter(|member| member.voter).count();
+    let quorum = voters / 2 + 1;
+    Some(Problem::critical(
+        message,
+        format!(
+            "{quorum} of the {voters} voters must run and reach each other at their Raft \
+             addresses. If a majority is lost permanently, recover with peers.json; see: wallaby \
+             help cluster"
+        ),
+    ))
+}
+
+/// The problem of a member whose poll has failed although the network works.
+pub(super) fn rejected(member: &MemberStatus, peer: &PeerHealth) -> Option<Problem> {
+    let name = &member.name;
+    if peer.is_wiped {
+        return Some(Problem::warning(
+            format!("Node {name} has restarted without its data, and has not rejoined yet."),
+            "A node with -join rejoins once the cluster has a leader, for which a majority of the \
+             voters must run with their data. If that is impossible, recover with peers.json; \
+             see: wallaby help cluster",
+        ));
+    }
+    let Some(TransportError::Security { reason, .. }) = &peer.error else {
+        return None;
+    };
+    Some(Problem::warning(
+        format!("Node {name} is running, but the TLS handshake with it fails: {reason}."),
+        "Renew or correct the certificates or the cluster key of the nodes, and check their \
+         clocks. A node loads new certificates without a restart.",
+    ))
+}
+
+/// The problem of a member that did not respond to the last poll.
+pub(super) fn unreachable(
+    member: &MemberStatus,
+    progress: Option<&Progress>,
+    has_quorum: bool,
+) -> Problem {
+    let MemberStatus {
+        name, raft_addr, ..
+    } = member;
+    let since_contact = progress.and_then(|progress| progress.last_contact?.elapsed().ok());
+    let contact = since_contact.map(|time| format!(" (last contact {} s ago)", time.as_secs()));
+    // Removing a member needs a quorum.
+    let remedy = if has_quorum {
+        format!("run: wallaby members remove {name}")
+    } else {
+        "see: wallaby help cluster".to_owned()
+    };
+    Problem::warning(
+        format!(
+            "Node {name} is unreachable at {raft_addr}{}.",
+            contact.unwrap_or_default()
+        ),
+        format!(
+            "Start the node or repair its network; it catches up automatically. If it is lost \
+             permanently, {remedy}"
+        ),
+    )
+}
+
+/// The problems that show in a member's progress.
+pub(super) fn replication(member: &Progress, leader: Option<&Progress>) -> Vec<(Check, Problem)> {
+    let mut problems = Vec::new();
+    if leader.and_then(|leader| leader.has_same_database(member)) == Some(false) {
+        let index = member.data_index;
+        let problem = Problem::critical(
+            format!("The node's database differs from the leader's at index {index}."),
+            "Stop the node, keep its data directory for a bug report, and start it with an empty \
+             one. It then receives a snapshot from the leader.",
+        );
+        problems.push((Check::Divergence, problem));
+    }
+    if member.lag_bytes > LAG_BYTES_MAX {
+        let entries = member.lag_entries;
+        let mib = member.lag_bytes >> 20;
+        let problem = Problem::warning(
+            format!("The node is {entries} entries ({mib} MiB) behind the committed log."),
+            "If the lag does not shrink, check the node's CPU, disk and network.",
+        );
+        problems.push((Check::ReplicationLag, problem));
+    }
+    problems
+}
+
+const LAG_BYTES_MAX: u64 = 64 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leader_without_quorum_is_a_problem_and_removal_is_not_advised() {
+        let members = [1, 2, 3, 4].map(|raft_id| MemberStatus {
+            raft_id,
+            leader: raft_id == 1,
+            voter: raft_id < 4,
+            ..MemberStatus::default()
+        });
+        for (down, is_available) in [(&[][..], true), (&[3, 4], true), (&[2, 3], false)] {
+            let has_quorum = has_quorum(&members, |id| down.contains(&id));
+            assert_eq!(leader(&members, 1, has_quorum).is_none(), is_available);
+            let problem = format!("{:?}", unreachable(&members[2], None, has_quorum));
+            assert_eq!(problem.contains("members remove"), is_available);
+        }
+    }
+
+    #[test]
+    fn databases_are_compared_at_equal_indexes_and_small_lag_is_healthy() {
+        let progress = |data_index, hash: &str, lag_bytes| Progress {
+            applied_index: 9,
+            lag_entries: 1,
+            lag_bytes,
+            data_index,
+            database_hash: hash.to_owned(),
+            is_low_on_disk: false,
+            free_bytes: None,
+            last_contact: None,
+            unreachable_since: None,
+        };
+        for (member, expected) in [
+            (progress(5, "a", 0), None),
+            (progress(5, "b", 0), Some(Check::Divergence)),
+            (progress(4, "b", 1 << 20), None),
+            (progress(4, "b", 65 << 20), Some(Check::ReplicationLag)),
+        ] {
+            let found = replication(&member, Some(&progress(5, "a", 0)));
+            let found: Vec<_> = found.iter().map(|(check, _)| *check).collect();
+            assert_eq!(found, expected.as_slice(), "{member:?}");
+        }
+    }
+}

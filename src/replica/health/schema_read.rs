@@ -1,0 +1,106 @@
+//! The check `schema_read`: reads the schema as a client's query would.
+//!
+//! The read runs on the reader pool, and the next one starts only when it has ended. A hung disk
+//! therefore occupies one reader thread, and never a thread of the runtime.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use super::HealthMonitor;
+use runtime::checks::{Check, Problem};
+use runtime::timers::Timer;
+use sql::{CancelToken, Program, Readers, RequestKind, StatementResult, Value};
+
+pub(super) async fn monitor(monitor: &HealthMonitor) {
+    let cluster = &monitor.cluster;
+    let mut failures = 0_u32;
+    let report = |error: Option<&str>| {
+        let problem = error.map(problem);
+        cluster.health.reported.set(Check::SchemaRead, problem);
+    };
+    while cluster.health.failure().is_none() {
+        // The check is pending until the database exists.
+        let Ok(readers) = monitor.cluster.watches.readers() else {
+            tokio::time::sleep(Timer::Health.period() / 10).await;
+            continue;
+        };
+        let mut reading = pin!(read(readers, &STATEMENTS));
+        let result = match tokio::time::timeout(TIMEOUT, &mut reading).await {
+            Ok(result) => result,
+            Err(_) => {
+                report(Some(&format!(
+                    "the query has not finished within {TIMEOUT:?}"
+                )));
+                reading.await
+            }
+        };
+        match result {
+            Ok(free_pages) => {
+                let free_pages = match free_pages {
+                    Some(Value::Integer(pages)) => pages.unsigned_abs(),
+                    _ => 0,
+                };
+                let page_size = cluster.watches.db_stats.borrow().page_size;
+                cluster
+                    .disk_space
+                    .set_reusable_bytes(free_pages * u64::from(page_size));
+                failures = 0;
+                report(None);
+            }
+            Err(error) => {
+                failures = failures.saturating_add(1);
+                if failures >= FAILURES_MIN {
+                    report(Some(&error));
+                }
+            }
+        }
+        if cluster.options.is_named && failures == 0 {
+            Timer::NamedSchema.wait().await
+        } else {
+            Timer::Health.wait().await
+        }
+    }
+}
+
+/// Runs queries, and returns the first value of the last one or the message of the failure.
+pub(super) async fn read(readers: &Readers, queries: &[&str]) -> Result<Option<Value>, String> {
+    let mut request = Program::of_sql(RequestKind::Query, queries.iter().copied());
+    request.statement_timeout = Some(STATEMENT_TIMEOUT);
+    let (sender, reply) = oneshot::channel();
+    let done = Box::new(move |reply| drop(sender.send(reply)));
+    let submitted = readers.submit(request, CancelToken::default(), done);
+    submitted.map_err(|full| full.to_string())?;
+    let reply = reply.await.map_err(|_| "the readers have stopped")?;
+    let mut last_value = None;
+    for outcome in reply.outcomes {
+        match outcome.result {
+            StatementResult::Failed(error) => return Err(error.message),
+            StatementResult::Rows(rows) => last_value = rows.values.iter().flatten().next(),
+            _ => {}
+        }
+    }
+    reply
+        .error
+        .map_or(Ok(last_value), |error| Err(error.message))
+}
+
+fn problem(error: &str) -> Problem {
+    Problem::critical(
+        format!("The node cannot read the schema of its database: {error}."),
+        "Cancel slow queries (see /statements), and check the node's memory, its disk and its \
+         limit on open files. If the schema is malformed, replace the database with a backup \
+         (wallaby import -replace).",
+    )
+}
+
+const STATEMENTS: [&str; 2] = [
+    "SELECT count(sql) FROM sqlite_schema",
+    "PRAGMA freelist_count",
+];
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Ends the read of a schema that never ends, which would block checkpoints even after a load.
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+/// A page may be under repair, or memory short for a moment.
+const FAILURES_MIN: u32 = 3;

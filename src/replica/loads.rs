@@ -1,0 +1,282 @@
+//! Bulk loads: a SQLite file or a SQL script, uploaded to any node.
+//!
+//! The receiving node stores the upload in a file. A follower forwards the file to the leader on a
+//! dedicated stream, and the leader also stores it completely before inspecting it. A SQLite file
+//! is validated in isolation. Valid data goes through the write connection as one transaction,
+//! which is replicated in chunks like any large transaction.
+//!
+//! | Point of failure | Outcome |
+//! |---|---|
+//! | during forwarding | no effect; the load is retried until the timeout |
+//! | during validation | no effect on any node |
+//! | later | as for any write: committed, not committed, or unknown |
+
+pub(crate) mod preparation;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::forwarding::messages::{ForwardedReply, ForwardedRequest, LoadStream};
+use crate::forwarding::peer_error::PeerError;
+use crate::loads::preparation::Preparation;
+use crate::reads::Reads;
+use crate::restore::Restore;
+use crate::settings_leader::SettingsLeader;
+use consensus::Cluster;
+use consensus::peers::wire;
+use raft_log::LeaderId;
+use runtime::blocking::blocking;
+use runtime::call::open;
+use runtime::client;
+use runtime::idempotency_key::IdempotencyKey;
+use runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
+use sql::{Program, RequestKind, StatementResult, Value};
+use store::disk_space::reserve;
+use store::reply_cache::{CacheLookup, ReplyCache};
+use store::settings::SettingsStore;
+use store::upload::{Upload, failed};
+use store::write::{WriteQueue, served};
+use store::writer_thread::LoadKind;
+use transport::{FrameReader, FrameWriter, TransportError};
+use wal::Settings;
+
+/// Performs loads on the leader, and sends them there.
+pub(crate) struct Loads {
+    cluster: Arc<Cluster>,
+    restore: Arc<Restore>,
+    reads: Arc<Reads>,
+    settings: Arc<SettingsStore>,
+    settings_leader: Arc<SettingsLeader>,
+    reply_cache: Arc<ReplyCache>,
+    writes: Arc<WriteQueue>,
+    /// Allows one load at a time.
+    permits: Arc<Semaphore>,
+}
+
+impl Loads {
+    pub(crate) fn new(
+        cluster: &Arc<Cluster>,
+        restore: &Arc<Restore>,
+        reads: &Arc<Reads>,
+        settings: &Arc<SettingsStore>,
+        settings_leader: &Arc<SettingsLeader>,
+        reply_cache: &Arc<ReplyCache>,
+        writes: &Arc<WriteQueue>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            permits: Arc::new(Semaphore::new(1)),
+            cluster: Arc::clone(cluster),
+            restore: Arc::clone(restore),
+            reads: Arc::clone(reads),
+            settings: Arc::clone(settings),
+            settings_leader: Arc::clone(settings_leader),
+            reply_cache: Arc::clone(reply_cache),
+            writes: Arc::clone(writes),
+        })
+    }
+
+    /// Performs a load on the leader.
+    pub(crate) async fn load_as_leader(
+        &self,
+        upload: &Arc<Upload>,
+        options: &LoadOptions,
+        key: Option<IdempotencyKey>,
+        timeout: Duration,
+    ) -> Result<SqlResponse, LeaderError> {
+        let permit = self.acquire_load_permit(key)?;
+        self.load_with_permit(permit, upload, options, None, key, timeout)
+            .await
+    }
+
+    /// Acquires the permit that allows one load at a time. Also returns the current leader id; the
+    /// load commits under that id or not at all.
+    pub(crate) fn acquire_load_permit(
+        &self,
+        key: Option<IdempotencyKey>,
+    ) -> Result<(LeaderId, OwnedSemaphorePermit), LeaderError> {
+        let Some(leader) = self.cluster.leading() else {
+            return Err(LeaderError::NotLeader);
+        };
+        if let Some(CacheLookup::Rejected(error)) = key.map(|key| self.reply_cache.lookup(key)) {
+            return Err(LeaderError::Rejected(error));
+        }
+        let permit = Arc::clone(&self.permits).try_acquire_owned();
+        let Ok(permit) = permit else {
+            let reason = "another load is in progress; retry later".to_owned();
+            return Err(LeaderError::Rejected(RequestError::Busy(reason)));
+        };
+        Ok((leader, permit))
+    }
+
+    /// Performs a load with the permit from [`Self::acquire_load_permit`].
+    pub(crate) async fn load_with_permit(
+        &self,
+        (leader, permit): (LeaderId, OwnedSemaphorePermit),
+        upload: &Arc<Upload>,
+        options: &LoadOptions,
+        archived: Option<Settings>,
+        key: Option<IdempotencyKey>,
+        timeout: Duration,
+    ) -> Result<SqlResponse, LeaderError> {
+        // The archive recognizes a restore only if it is the first commit.
+        if self.restore.check_restored().is_ok() {
+            self.settings_leader.apply_flags().await?;
+        }
+        let deadline = Instant::now() + timeout;
+        let cancel_token = client::cancel_token();
+        let _cancel_on_drop = cancel_token.drop_guard();
+        let preparation = Preparation {
+            upload: Arc::clone(upload),
+            options: options.clone(),
+            foreign_keys: self.settings.enforces_foreign_keys(),
+            // A load that replaces the database must not wait for a schema that never ends.
+            is_empty: options.replace != Some(true) && self.is_empty(deadline).await,
+            page_bytes: self.cluster.watches.db_stats.borrow().page_size,
+            bytes_max: self.cluster.options.transaction_bytes_max,
+            reserve_bytes: reserve(&self.cluster.options),
+            extensions: self.cluster.options.extensions.clone(),
+            time_max: timeout,
+            cancel_token,
+        };
+        let prepared = blocking(move || preparation.run(permit));
+        let prepared = tokio::time::timeout_at(deadline.into(), prepared).await;
+        let late = |_| format!("the request did not finish within {timeout:?}");
+        let (mut load, notices) = prepared
+            .map_err(late)
+            .map_err(RequestError::NotCommitted)??;
+        load.archived = archived;
+        let is_database = matches!(load.kind, LoadKind::Database { .. });
+        let written = self
+            .writes
+            .write_alone(leader, load, key, timeout, deadline);
+        let (mut reply, raft_index) = written.await?;
+        if reply.error.is_none() {
+            reply.add_notices(notices);
+        }
+        let is_named = self.cluster.options.is_named;
+        match reply.error {
+            Some(reason) if is_database && is_named && reason.code == sql::ErrorCode::FULL => {
+                Err(RequestError::TooLarge(reason.message).into())
+            }
+            Some(reason) if is_database => {
+                Err(LeaderError::Rejected(RequestError::Failed(reason.message)))
+            }
+            _ => Ok(served(reply, raft_index, &self.cluster.member().http_addr)),
+        }
+    }
+
+    /// Forwards a load to the leader. The leader does not process the data until the stream is
+    /// complete, so a failed transfer has no effect.
+    pub(crate) async fn send_load(
+        &self,
+        node: u64,
+        addr: &str,
+        upload: &Arc<Upload>,
+        forwarded: &ForwardedRequest,
+    ) -> ForwardedReply {
+        let peer = self.cluster.endpoint.peer(addr, Some(node));
+        let opened = open(&peer, &LoadStream(forwarded.clone())).await;
+        let Ok((writer, mut replies, _)) = opened else {
+            return Err(LeaderError::NotLeader);
+        };
+        let is_sent = send(writer, upload).await.map_err(|error| {
+            tracing::debug!(%error, "failed to forward a load to the leader");
+        });
+        let total_timeout = match is_sent {
+            Ok(()) => forwarded.timeout() + upload.load_time_max() + REPLY_TIMEOUT,
+            // The leader may have rejected the load early and sent the reason.
+            Err(()) => REPLY_TIMEOUT,
+        };
+        let reply = tokio::time::timeout(total_timeout, replies.next()).await;
+        let reply = match (reply, is_sent) {
+            (Ok(Ok(Some(reply))), _) => reply,
+            (_, Err(())) | (Ok(Err(TransportError::StreamRejected { .. })), _) => {
+                return Err(LeaderError::NotLeader);
+            }
+            (Ok(Err(error)), Ok(())) => {
+                let reason = format!("the leader did not reply: {error}");
+                return Err(LeaderError::Rejected(RequestError::Unknown(reason)));
+            }
+            (_, Ok(())) => {
+                let reason = "the leader did not reply".to_owned();
+                return Err(LeaderError::Rejected(RequestError::Unknown(reason)));
+            }
+        };
+        wire::decode(&reply)
+            .unwrap_or_else(|error| Err(RequestError::Unknown(error.to_string()).into()))
+    }
+
+    /// Whether the database has no user-defined schema objects.
+    async fn is_empty(&self, deadline: Instant) -> bool {
+        let count = "SELECT count(*) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*'";
+        let counted = self
+            .reads
+            .read_internal(Program::of_sql(RequestKind::Query, [count]), deadline)
+            .await;
+        let result = counted.ok().and_then(|mut reply| reply.outcomes.pop());
+        matches!(result.map(|outcome| outcome.result), Some(StatementResult::Rows(rows))
+            if rows.values == [[Value::Integer(0)]])
+    }
+
+    pub(crate) async fn receive(
+        &self,
+        mut frames: FrameReader,
+        bytes: u64,
+    ) -> Result<Result<Upload, RequestError>, PeerError> {
+        let mut upload = match Upload::begin(&self.cluster.options).await {
+            Ok(upload) => upload,
+            Err(error) => return Ok(Err(error)),
+        };
+        loop {
+            let frame = tokio::time::timeout(STALL_TIMEOUT, frames.next()).await;
+            let Some(frame) = frame.map_err(|_| PeerError::Stalled(STALL_TIMEOUT))?? else {
+                break;
+            };
+            upload = match upload.push(&frame).await {
+                Ok(upload) => upload,
+                Err(error) => return Ok(Err(error)),
+            };
+        }
+        let finished = upload.finish().await;
+        if let Ok(upload) = &finished
+            && upload.bytes() != bytes
+        {
+            let actual = upload.bytes();
+            let expected = bytes;
+            return Err(PeerError::UploadLength { actual, expected });
+        }
+        Ok(finished)
+    }
+
+    /// Whether a load is being prepared or executed.
+    pub(crate) fn is_running(&self) -> bool {
+        self.permits.available_permits() == 0
+    }
+}
+
+/// Sends the whole upload and finishes the stream.
+async fn send(mut writer: FrameWriter, upload: &Arc<Upload>) -> Result<(), PeerError> {
+    let mut sent = 0;
+    while sent < upload.bytes() {
+        let source = Arc::clone(upload);
+        let run = blocking(move || source.run(sent).map_err(|error| failed(&error))).await;
+        let run = Bytes::from(run.map_err(PeerError::UploadRead)?);
+        if run.is_empty() {
+            let actual = sent;
+            let expected = upload.bytes();
+            return Err(PeerError::UploadLength { actual, expected });
+        }
+        sent += run.len() as u64;
+        let sending = tokio::time::timeout(STALL_TIMEOUT, writer.send(&[], &[run])).await;
+        sending.map_err(|_| PeerError::Stalled(STALL_TIMEOUT))??;
+    }
+    writer.finish();
+    Ok(())
+}
+
+/// A transfer that makes no progress for this long is aborted.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,0 +1,190 @@
+//! Runs one mount's connection: passes each message to its exchange, and watches both ends.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::stream::{BoxStream, FuturesUnordered};
+use futures_util::{FutureExt as _, StreamExt as _};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{sleep, timeout};
+
+use super::lease::LeaseRequest;
+use super::link::{Disconnect, Link, Output};
+use super::{MountRequest, Mounts, follow, lease, write};
+use mount_protocol::{Activity, Decoder, HEARTBEAT_INTERVAL, LeaderMessage, MountMessage, Welcome};
+use raft_log::LeaderId;
+use runtime::mounts::MountState;
+use runtime::requests::LeaderError;
+use store::mounts::ConnectedMount;
+use store::write::Leadership as _;
+use transport::BoxFuture;
+use wal::PageSize;
+
+pub(super) async fn serve(
+    mounts: Arc<Mounts>,
+    leader: LeaderId,
+    request: MountRequest,
+    output: Output,
+) {
+    let mut input = Input(request.input, Decoder::default());
+    let greeted = async { Ok::<_, Disconnect>((welcome(&mounts, &output)?, input.next().await?)) };
+    let greeted = timeout(SILENCE_MAX, greeted).await;
+    let Ok(Ok((page_size, MountMessage::Hello { id, name, writes }))) = greeted else {
+        return tracing::debug!("a mount connected without a valid greeting");
+    };
+    let mount = ConnectedMount::new(id, &name, writes, &request.client, mounts.last_commit());
+    let link = Link {
+        mounts: &mounts,
+        leader,
+        page_size,
+        id,
+        name: mount.name.clone(),
+        client: request.client,
+        registration: mounts.cluster.mounts.register(mount),
+        output,
+        own_index: 0.into(),
+        busy_at: Instant::now().into(),
+        computing_at: Instant::now().into(),
+    };
+
+    tracing::info!(mount = link.name, "a mount has connected");
+    let (follow, follow_messages) = mpsc::channel(1);
+    let (write, write_messages) = mpsc::channel(2);
+    let (lease, lease_requests) = watch::channel(LeaseRequest::None);
+    let mut exchanges = FuturesUnordered::from_iter([
+        dispatch(&link, input, follow, write, lease).boxed(),
+        follow::serve(&link, follow_messages).boxed(),
+        write::serve(&link, write_messages).boxed(),
+        lease::serve(&link, lease_requests).boxed(),
+        send_heartbeats(&link).boxed(),
+        watch_leadership(&link).boxed(),
+        stop_after_transaction(&link, request.stop).boxed(),
+    ]);
+    if let Some(Err(reason)) = exchanges.next().await {
+        tracing::info!(mount = link.name, %reason, "a mount has disconnected");
+        let is_replaced = link.registration.update(|_| ()).is_none();
+        if matches!(reason, Disconnect::Silent) && !is_replaced {
+            mounts.cluster.mounts.note_silent(&link.name);
+        }
+    }
+}
+
+fn welcome(mounts: &Mounts, output: &Output) -> Result<PageSize, Disconnect> {
+    let cluster = &mounts.cluster;
+    let page_bytes = cluster.watches.db_stats.borrow().page_size;
+    let known = cluster.membership.cluster().zip(PageSize::new(page_bytes));
+    let (id, page_size) = known.ok_or(LeaderError::NotLeader)?;
+    let voters = cluster
+        .known_members()
+        .into_iter()
+        .filter(|member| member.voter);
+    output.send(&LeaderMessage::Welcome(Welcome {
+        cluster: id.0,
+        page_bytes,
+        voters: voters.map(|voter| voter.http_addr).collect(),
+    }))?;
+    Ok(page_size)
+}
+
+/// The messages from a mount.
+struct Input(BoxStream<'static, Bytes>, Decoder);
+
+impl Input {
+    async fn next(&mut self) -> Result<MountMessage, Disconnect> {
+        loop {
+            tokio::task::consume_budget().await;
+            if let Some(message) = self.1.mount_message()? {
+                return Ok(message);
+            }
+            let bytes = timeout(SILENCE_MAX, self.0.next()).await;
+            let bytes = bytes.map_err(|_| Disconnect::Silent)?;
+            self.1.push(&bytes.ok_or(Disconnect::Closed)?);
+        }
+    }
+}
+
+async fn dispatch(
+    link: &Link<'_>,
+    mut input: Input,
+    follow: mpsc::Sender<MountMessage>,
+    write: mpsc::Sender<MountMessage>,
+    lease: watch::Sender<LeaseRequest>,
+) -> Result<Infallible, Disconnect> {
+    let mount = &link.registration;
+    // The receivers live as long as this function runs.
+    loop {
+        match input.next().await? {
+            MountMessage::Hello { .. } => return Err(Disconnect::Unexpected),
+            MountMessage::Heartbeat(Activity::Busy) => *link.busy_at.lock() = Instant::now(),
+            MountMessage::Heartbeat(Activity::Computing) => {
+                *link.computing_at.lock() = Instant::now()
+            }
+            MountMessage::Heartbeat(Activity::Idle) => {}
+            MountMessage::Applied(index) => drop(mount.update(|state| state.record_applied(index))),
+            message @ MountMessage::Follow(index) => {
+                mount.update(|state| state.record_follow(index));
+                drop(follow.send(message).await);
+            }
+            message @ MountMessage::Pause => {
+                mount.update(|state| state.set_state(MountState::Blocked));
+                drop(follow.send(message).await);
+            }
+            message @ MountMessage::Hashes(_) => drop(follow.send(message).await),
+            message @ (MountMessage::Lock { .. }
+            | MountMessage::Pages(_)
+            | MountMessage::Submit(_)
+            | MountMessage::Unlock) => {
+                drop(write.send(message).await);
+            }
+            MountMessage::Renew(sent) => {
+                lease.send_replace(LeaseRequest::Renew(sent, Instant::now()));
+            }
+            MountMessage::Release => drop(lease.send(LeaseRequest::Release)),
+        }
+    }
+}
+
+async fn send_heartbeats(link: &Link<'_>) -> Result<Infallible, Disconnect> {
+    loop {
+        sleep(HEARTBEAT_INTERVAL).await;
+        let index = link.mounts.last_commit();
+        let is_current = link.registration.update(|mount| mount.advance_due(index));
+        let is_current = is_current.ok_or(Disconnect::Replaced)?;
+        link.output
+            .send(&LeaderMessage::Heartbeat { index, is_current })?;
+    }
+}
+
+/// Sends the mount away from a leader that is deposed, or cut off from its quorum.
+async fn watch_leadership(link: &Link<'_>) -> Result<Infallible, Disconnect> {
+    let cluster = &link.mounts.cluster;
+    let mut view = cluster.leader_view.subscribe();
+    let mut confirmed_at = Instant::now();
+    let isolation_max = HEARTBEAT_INTERVAL + cluster.options.election_timeout() * 2;
+    while cluster.is_leader(link.leader) && confirmed_at.elapsed() < isolation_max {
+        drop(timeout(HEARTBEAT_INTERVAL, view.changed()).await);
+        if cluster.is_leader(link.leader) && link.mounts.confirm(link.leader).await {
+            confirmed_at = Instant::now();
+        }
+    }
+    Err(LeaderError::NotLeader.into())
+}
+
+async fn stop_after_transaction(
+    link: &Link<'_>,
+    stop: BoxFuture<'static, ()>,
+) -> Result<Infallible, Disconnect> {
+    stop.await;
+    if link.registration.update(|mount| mount.has_write_lock) == Some(true) {
+        let registry = &link.mounts.cluster.mounts;
+        registry.recall_lock(Instant::now() + STOP_TIMEOUT).await;
+    }
+    Err(Disconnect::Stopped)
+}
+
+/// Six heartbeats, and less than the default idle limit of a transaction.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// Other mounts have no leader meanwhile, and one of them may have to renew its lease.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,0 +1,105 @@
+//! The state that the exchanges with one mount share, and the queue of messages to that mount.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+use super::Mounts;
+use mount_protocol::{FrameError, LeaderMessage, MountId, Update, frame};
+use raft_log::LeaderId;
+use runtime::auth::Permission;
+use runtime::changes::FeedError;
+use runtime::client::Client;
+use runtime::requests::LeaderError;
+use store::mounts::MountRegistration;
+use wal::PageSize;
+
+/// One connected mount.
+pub(super) struct Link<'a> {
+    pub(super) mounts: &'a Arc<Mounts>,
+    /// The connection ends with this leadership.
+    pub(super) leader: LeaderId,
+    pub(super) page_size: PageSize,
+    pub(super) id: MountId,
+    pub(super) name: String,
+    pub(super) client: Client,
+    pub(super) registration: MountRegistration<'a>,
+    pub(super) output: Output,
+    /// The index of the mount's last commit. Locked while a commit is undecided.
+    pub(super) own_index: tokio::sync::Mutex<u64>,
+    /// When the mount's writing program was last known to work.
+    pub(super) busy_at: parking_lot::Mutex<Instant>,
+    /// When its process was last known to use the CPU, possibly for something else.
+    pub(super) computing_at: parking_lot::Mutex<Instant>,
+}
+
+impl Link<'_> {
+    pub(super) fn may_write(&self) -> bool {
+        self.client.permits(&[Permission::Mount])
+    }
+}
+
+/// Why the leader ends a mount's connection. The mount connects again.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Disconnect {
+    #[error("the connection was closed")]
+    Closed,
+    #[error("the mount does not respond")]
+    Silent,
+    #[error("the mount has connected again")]
+    Replaced,
+    #[error("this node is closing the connection")]
+    Stopped,
+    #[error("the mount sent an unexpected message")]
+    Unexpected,
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+    #[error(transparent)]
+    Leader(#[from] LeaderError),
+    #[error("cannot read the log: {0}")]
+    Log(#[from] FeedError),
+    #[error("cannot read a snapshot: {0}")]
+    Snapshot(#[from] io::Error),
+}
+
+/// A frame, and for an update the permit to queue one.
+type Queued = (Bytes, Option<OwnedSemaphorePermit>);
+
+/// The messages to a mount, in order.
+pub(super) struct Output {
+    frames: mpsc::Sender<Queued>,
+    /// Updates are large, so only one is queued at a time.
+    update: Arc<Semaphore>,
+}
+
+impl Output {
+    pub(super) fn new() -> (Self, mpsc::Receiver<Queued>) {
+        let (frames, receiver) = mpsc::channel(QUEUED_MESSAGES_MAX);
+        let update = Arc::new(Semaphore::new(1));
+        (Self { frames, update }, receiver)
+    }
+
+    /// Never waits, so a mount cannot keep the write lock by not reading.
+    pub(super) fn send(&self, message: &LeaderMessage) -> Result<(), Disconnect> {
+        self.queue((frame(message), None))
+    }
+
+    /// Waits until the connection has taken the previous update.
+    pub(super) async fn send_update(&self, update: Update) -> Result<(), Disconnect> {
+        let permit = Arc::clone(&self.update).acquire_owned().await.ok();
+        self.queue((frame(&LeaderMessage::Update(update)), permit))
+    }
+
+    fn queue(&self, queued: Queued) -> Result<(), Disconnect> {
+        self.frames.try_send(queued).map_err(|error| match error {
+            mpsc::error::TrySendError::Full(_) => Disconnect::Silent,
+            mpsc::error::TrySendError::Closed(_) => Disconnect::Closed,
+        })
+    }
+}
+
+/// The heartbeats and renewals of half a minute.
+const QUEUED_MESSAGES_MAX: usize = 128;

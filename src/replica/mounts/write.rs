@@ -1,0 +1,229 @@
+//! Lends the write lock to a mount, collects its pages, and has the writer thread commit them.
+//!
+//! Only the holder of the lock can send pages, so the leader buffers one transaction at a time.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::sleep;
+
+use super::link::{Disconnect, Link};
+use mount_protocol::{LeaderMessage, LockEvent, MountMessage, Page, Submission};
+use pages::{SpooledBytes, SubmittedPages};
+use runtime::blocking::blocking;
+use runtime::requests::LeaderError;
+use store::disk_space::reserve;
+use store::write::mount_lock::MountLock;
+use store::writer_thread::Job;
+use store::writer_thread::submit::{Rejection, Submit};
+use wal::PageNumber;
+
+pub(super) async fn serve(
+    link: &Link<'_>,
+    mut messages: mpsc::Receiver<MountMessage>,
+) -> Result<Infallible, Disconnect> {
+    loop {
+        // Any other message was sent before the mount learned that it had lost the lock.
+        if let MountMessage::Lock { reclaims } = messages.recv().await.ok_or(Disconnect::Closed)? {
+            if !link.may_write() {
+                let reason = record(link, &Rejection::NotPermitted);
+                notify(link, LockEvent::Denied(reason))?;
+                continue;
+            }
+            let lock = Arc::new(acquire(link, reclaims).await?);
+            hold(link, &lock, &mut messages).await?;
+            link.registration
+                .update(|mount| mount.has_write_lock = false);
+        }
+    }
+}
+
+fn notify(link: &Link<'_>, event: LockEvent) -> Result<(), Disconnect> {
+    link.output.send(&LeaderMessage::Lock(event))
+}
+
+/// Shows a rejection in the status, and returns its text.
+fn record(link: &Link<'_>, rejection: &Rejection) -> String {
+    let shown = Some((rejection.to_string(), Instant::now()));
+    link.registration.update(|mount| mount.rejection = shown);
+    rejection.to_string()
+}
+
+async fn acquire(link: &Link<'_>, reclaims: bool) -> Result<MountLock, Disconnect> {
+    let mounts = link.mounts;
+    if reclaims {
+        mounts.settings_leader.apply_flags().await?
+    } else {
+        mounts.settings_leader.check_writable().await?
+    }
+    let (grantee, granted) = oneshot::channel();
+    if mounts.writes.lock_for_mount(link.client.key(), grantee)
+        || mounts.cluster.transactions.lock_holder().is_some()
+    {
+        notify(link, LockEvent::Queued)?;
+    }
+    Ok(granted.await.map_err(|_| Disconnect::Stopped)??)
+}
+
+/// Serves transactions until the mount returns the lock, or exceeds a limit while others wait.
+async fn hold(
+    link: &Link<'_>,
+    lock: &Arc<MountLock>,
+    messages: &mut mpsc::Receiver<MountMessage>,
+) -> Result<(), Disconnect> {
+    let cluster = &link.mounts.cluster;
+    let recall = cluster.mounts.recall.notified();
+    let mut wanted = pin!(async {
+        tokio::select! {
+            () = lock.wanted.notified() => {}
+            () = recall => {}
+        }
+    });
+    link.registration
+        .update(|mount| mount.has_write_lock = true);
+    notify(link, LockEvent::Granted(link.mounts.last_commit()))?;
+    let mut upload = PageUpload::new(link);
+    let mut recalled_at = None;
+    loop {
+        let message = tokio::select! {
+            biased;
+            () = &mut wanted, if recalled_at.is_none() => {
+                recalled_at = Some(Instant::now());
+                notify(link, LockEvent::Recalled)?;
+                continue;
+            }
+            Some(reason) = exceeded_limit(link, recalled_at) => {
+                tracing::warn!(mount = link.name, reason, "took the write lock from a mount");
+                return notify(link, LockEvent::Revoked(reason));
+            }
+            message = messages.recv() => message.ok_or(Disconnect::Closed)?,
+        };
+        match message {
+            MountMessage::Pages(pages) => upload = upload.add(pages).await?,
+            MountMessage::Submit(submission) => {
+                let complete = std::mem::replace(&mut upload, PageUpload::new(link));
+                commit(link, lock, submission, complete).await?;
+            }
+            MountMessage::Unlock => return Ok(()),
+            _ => return Err(Disconnect::Unexpected),
+        }
+        *link.busy_at.lock() = Instant::now();
+    }
+}
+
+/// Waits until the holder exceeds a limit, and describes it. No limit applies before a recall.
+async fn exceeded_limit(link: &Link<'_>, recalled_at: Option<Instant>) -> Option<String> {
+    let recalled_at = recalled_at?;
+    let limits = link.mounts.cluster.transactions.limits;
+    let idle_timeout = limits.idle_timeout;
+    let age_max = limits.age_max;
+    let hold_timeout = link
+        .client
+        .hold_limit()
+        .unwrap_or(limits.hold_timeout.max(idle_timeout));
+    loop {
+        let unused_since = recalled_at.max(*link.busy_at.lock());
+        let idle_since = unused_since.max(*link.computing_at.lock());
+        if idle_since.elapsed() >= idle_timeout {
+            return Some(format!(
+                "the transaction was idle for {idle_timeout:?} while other writers waited \
+                 (-transaction-idle-timeout); keep transactions short"
+            ));
+        }
+        if unused_since.elapsed() >= hold_timeout {
+            return Some(format!(
+                "the transaction wrote nothing for {hold_timeout:?} while other writers waited \
+                 (-transaction-hold-timeout); give the mount's user a longer `hold_limit`"
+            ));
+        }
+        if recalled_at.elapsed() >= age_max {
+            return Some(format!(
+                "the transaction kept other writers waiting for {age_max:?}; commit more often"
+            ));
+        }
+        let left = |since: Instant, limit: Duration| limit.saturating_sub(since.elapsed());
+        let next = left(idle_since, idle_timeout).min(left(unused_since, hold_timeout));
+        sleep(next.min(left(recalled_at, age_max))).await;
+    }
+}
+
+async fn commit(
+    link: &Link<'_>,
+    lock: &Arc<MountLock>,
+    submission: Submission,
+    upload: PageUpload,
+) -> Result<(), Disconnect> {
+    let permitted = link.may_write().then_some(upload.pages);
+    let submit = Box::new(Submit {
+        mount: link.id,
+        submission,
+        pages: permitted.unwrap_or(Err(Rejection::NotPermitted)),
+        lock: Arc::clone(lock),
+    });
+    let mut own_index = link.own_index.lock().await;
+    let (done, result) = oneshot::channel();
+    link.mounts
+        .writer_thread
+        .submit(Job::Submit { submit, done });
+    let reply = match result.await.map_err(|_| Disconnect::Stopped)? {
+        Ok(None) => return Err(LeaderError::NotLeader.into()),
+        Ok(Some(index)) => {
+            *own_index = index;
+            link.registration.update(|mount| {
+                (mount.writes, mount.rejection) = (true, None);
+                mount.record_applied(index);
+            });
+            link.mounts.cluster.mounts.wait_applied(index).await;
+            LeaderMessage::Committed(index)
+        }
+        Err(rejection) => LeaderMessage::Rejected(record(link, &rejection)),
+    };
+    link.output.send(&reply)
+}
+
+/// The pages that a mount has sent for its next transaction, or the first error among them.
+struct PageUpload {
+    pages: Result<SubmittedPages, Rejection>,
+    is_empty: bool,
+}
+
+impl PageUpload {
+    fn new(link: &Link<'_>) -> Self {
+        let options = &link.mounts.cluster.options;
+        // The file is unlinked at once, but the last holder may still be creating its own.
+        let name = format!("mount-{:x}.spool", link.id.0);
+        let spool = SpooledBytes::new(options.data_dir.join(name), MEMORY_BYTES_MAX);
+        let spool = spool.with_disk_reserve(reserve(options));
+        let pages = SubmittedPages::new(link.page_size, spool, options.transaction_bytes_max);
+        Self {
+            pages: Ok(pages),
+            is_empty: true,
+        }
+    }
+
+    async fn add(mut self, added: Vec<Page>) -> Result<Self, Disconnect> {
+        // The first message fits into memory, and most transactions have no other.
+        let may_block = !std::mem::take(&mut self.is_empty);
+        let add = move || {
+            for Page { number, image } in added {
+                let page = PageNumber::new(number).ok_or(Disconnect::Unexpected)?;
+                if let Ok(pages) = &mut self.pages
+                    && let Err(error) = pages.push(page, &image)
+                {
+                    self.pages = Err(error.into());
+                }
+            }
+            Ok(self)
+        };
+        if may_block {
+            blocking(add).await
+        } else {
+            add()
+        }
+    }
+}
+
+const MEMORY_BYTES_MAX: usize = 1 << 20;

@@ -1,0 +1,237 @@
+//! Changes the replicated settings on the leader, for clients and for the flags of the members.
+//!
+//! `-cdc-config` on any member enables change data capture. `-fk` turns foreign key enforcement
+//! back on, but `PRAGMA foreign_keys=OFF` lasts as long as any voter that was running at the time
+//! still runs. A failover in the middle of a schema migration therefore does not enable cascading
+//! deletes, while a full or rolling restart does restore the flag.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use crate::forwarding::messages::{
+    ForwardedRequest, Operation, OperationResult, SettingsReply, SettingsRequest,
+};
+use crate::restore::Restore;
+use consensus::Cluster;
+use runtime::call::call;
+use runtime::requests::{LeaderError, RequestError};
+use runtime::status::MemberStatus;
+use sql::{Program, RequestKind};
+use store::settings::{Change, SettingsStore};
+use store::write::{Leadership, WriteQueue};
+use wal::SessionSecret;
+
+/// Commits changes of the settings while this node is the leader.
+pub(crate) struct SettingsLeader {
+    settings: Arc<SettingsStore>,
+    cluster: Arc<Cluster>,
+    restore: Arc<Restore>,
+    writes: Arc<WriteQueue>,
+}
+
+impl SettingsLeader {
+    pub(crate) fn new(
+        settings: &Arc<SettingsStore>,
+        cluster: &Arc<Cluster>,
+        restore: &Arc<Restore>,
+        writes: &Arc<WriteQueue>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            settings: Arc::clone(settings),
+            cluster: Arc::clone(cluster),
+            writes: Arc::clone(writes),
+            restore: Arc::clone(restore),
+        })
+    }
+
+    /// Checks that this node is the leader, and that the database is ready for a client's write.
+    pub(crate) async fn check_writable(&self) -> Result<(), LeaderError> {
+        if self.cluster.leading().is_none() {
+            return Err(LeaderError::NotLeader);
+        }
+        self.restore.check_restored()?;
+        self.cluster.mounts.wait_for_reclaim().await;
+        self.apply_flags().await
+    }
+
+    /// Serves a request of this node or of a peer. Changes fail while a restore is pending, which
+    /// the archive recognizes only if it is the first commit.
+    pub(crate) async fn serve(
+        &self,
+        request: SettingsRequest,
+        timeout: Duration,
+    ) -> Result<SettingsReply, LeaderError> {
+        if request != SettingsRequest::Report {
+            self.cluster.leading().ok_or(LeaderError::NotLeader)?;
+            self.restore.check_restored()?;
+        }
+        match request {
+            SettingsRequest::Report => {}
+            SettingsRequest::Capture(true) => self.enable_capture(timeout).await?,
+            SettingsRequest::Capture(false) => self.disable_capture(timeout).await?,
+            SettingsRequest::StartWebhook => self.commit(Change::StartWebhook, timeout).await?,
+            SettingsRequest::RestoreForeignKeys => self.restore_foreign_keys().await?,
+            SettingsRequest::CreateSecret => {
+                let mut secret = SessionSecret([0; 32]);
+                getrandom::fill(&mut secret.0)
+                    .map_err(|error| RequestError::Failed(format!("no random numbers: {error}")))?;
+                self.commit(Change::CreateSecret(secret), timeout).await?;
+            }
+        }
+        let secret = self.settings.get().session_secret;
+        let is_wanted = request == SettingsRequest::CreateSecret;
+        Ok(SettingsReply {
+            session_secret: secret.filter(|_| is_wanted).map(|secret| secret.0),
+            ..self.own_report()
+        })
+    }
+
+    /// Brings the settings in line with this node's flags. The leader calls this before each write,
+    /// so that the first write after a restart is already captured and checked.
+    pub(crate) async fn apply_flags(&self) -> Result<(), LeaderError> {
+        let starts_webhook = self.awaits_webhook();
+        if !starts_webhook && !self.awaits_foreign_keys() {
+            return Ok(());
+        }
+        // Boxed, to keep the future of every write small.
+        let applied = Box::pin(async {
+            if starts_webhook {
+                self.commit(Change::StartWebhook, WRITE_TIMEOUT).await?;
+            }
+            self.restore_foreign_keys().await
+        });
+        // Regardless of that outcome, the client's own write has not started.
+        applied.await.map_err(|error| match error {
+            LeaderError::NotLeader => error,
+            LeaderError::Rejected(error) => {
+                let flag = if starts_webhook { "-cdc-config" } else { "-fk" };
+                RequestError::NotCommitted(format!("applying {flag} failed: {error}")).into()
+            }
+        })
+    }
+
+    pub(crate) fn awaits_webhook(&self) -> bool {
+        self.cluster.options.changes.has_webhook && !self.settings.includes(Change::StartWebhook)
+    }
+
+    /// Whether this node was started with `-fk` after enforcement was turned off.
+    pub(crate) fn awaits_foreign_keys(&self) -> bool {
+        self.settings.contradicts_flag() && !self.settings.has_seen_pragma()
+    }
+
+    /// Commits a change with an empty write, unless it is in effect.
+    pub(crate) async fn commit(
+        &self,
+        change: Change,
+        timeout: Duration,
+    ) -> Result<(), LeaderError> {
+        if self.settings.includes(change) {
+            let is_leader = Leadership::confirm(&*self.cluster, timeout).await;
+            return is_leader.then_some(()).ok_or(LeaderError::NotLeader);
+        }
+        let _proposal = self.settings.propose(change);
+        self.write_nothing(timeout).await?;
+        if self.settings.includes(change) {
+            return Ok(());
+        }
+        let reason = "a concurrent request changed the setting, or the leader's disk is full";
+        Err(RequestError::NotCommitted(reason.to_owned()).into())
+    }
+
+    async fn write_nothing(&self, timeout: Duration) -> Result<(), LeaderError> {
+        let empty = Program::new(RequestKind::Execute, []);
+        let written = self.writes.write(empty, None, timeout);
+        written.await.map(drop)
+    }
+
+    pub(crate) async fn acknowledge(&self, index: u64) {
+        if self.cluster.leading().is_none() {
+            return;
+        }
+        self.settings.propose_acknowledgement(index);
+        // A waiting write would count against the idle limit of an open transaction. Its commit
+        // carries the acknowledgement instead.
+        if self.cluster.transactions.lock_holder().is_none()
+            && !self.settings.includes(Change::Acknowledge(index))
+        {
+            drop(self.write_nothing(ACKNOWLEDGE_TIMEOUT).await);
+        }
+    }
+
+    async fn enable_capture(&self, timeout: Duration) -> Result<(), LeaderError> {
+        if !self.settings.includes(Change::EnableCapture)
+            && let Some(name) = self.cluster.mounts.find(|mount| mount.writes)
+        {
+            return Err(LeaderError::Rejected(RequestError::InvalidInput(format!(
+                "the mount {name} writes to the database, and change data capture cannot record \
+                 the rows that a mount changes; stop that mount first"
+            ))));
+        }
+        self.commit(Change::EnableCapture, timeout).await
+    }
+
+    async fn disable_capture(&self, timeout: Duration) -> Result<(), LeaderError> {
+        if !self.settings.includes(Change::DisableCapture) {
+            let members = self.cluster.known_members();
+            let reports = join_all(members.iter().map(|member| self.report_of(member))).await;
+            let has_webhook =
+                |report: &Option<SettingsReply>| report.is_some_and(|report| report.has_webhook);
+            if let Some(offset) = reports.iter().position(has_webhook) {
+                let name = &members[offset].name;
+                return Err(LeaderError::Rejected(RequestError::InvalidInput(format!(
+                    "member {name} needs change data capture; restart it without -cdc-config first"
+                ))));
+            }
+        }
+        self.commit(Change::DisableCapture, timeout).await
+    }
+
+    /// Restores `-fk` if a majority of the voters responds, and none of those predates the pragma.
+    async fn restore_foreign_keys(&self) -> Result<(), LeaderError> {
+        let change = Change::RestoreForeignKeys(self.settings.get().foreign_keys_time);
+        if !self.awaits_foreign_keys() {
+            return Ok(());
+        }
+        let members = self.cluster.known_members();
+        let voters = members.iter().filter(|member| member.voter);
+        let reports = join_all(voters.map(|voter| self.report_of(voter))).await;
+        let have_restarted = 2 * reports.iter().flatten().count() > reports.len()
+            && !reports
+                .iter()
+                .flatten()
+                .any(|report| report.has_seen_pragma);
+        if have_restarted {
+            self.commit(change, WRITE_TIMEOUT).await
+        } else {
+            Ok(())
+        }
+    }
+
+    fn own_report(&self) -> SettingsReply {
+        SettingsReply {
+            has_webhook: self.cluster.options.changes.has_webhook,
+            has_seen_pragma: self.settings.has_seen_pragma(),
+            session_secret: None,
+        }
+    }
+
+    /// Returns `None` if the member does not respond.
+    async fn report_of(&self, member: &MemberStatus) -> Option<SettingsReply> {
+        if member.raft_id == self.cluster.membership.raft_id() {
+            return Some(self.own_report());
+        }
+        let peer = (self.cluster.endpoint).peer(&member.raft_addr, Some(member.raft_id));
+        let work = Operation::Settings(SettingsRequest::Report);
+        let request = ForwardedRequest::new(work, PEER_TIMEOUT, None);
+        match call(&peer, &request, PEER_TIMEOUT).await {
+            Ok(Ok(OperationResult::Settings(report))) => Some(report),
+            _ => None,
+        }
+    }
+}
+
+const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_millis(500);
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(10);

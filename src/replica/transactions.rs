@@ -1,0 +1,400 @@
+//! Serves the steps of sessions on the node that runs them: the leader, or the node that holds a
+//! read-only transaction.
+//!
+//! A transaction is linearized while it holds the write lock. The leader confirms its leadership
+//! with a quorum before BEGIN queues, so even a transaction that only reads and then rolls back has
+//! seen every earlier commit. A transaction that writes is checked again by the fence.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use crate::forwarding::router::Router;
+use crate::forwarding::session::{Continuation, SessionOperation, SessionReply};
+use crate::reads::Reads;
+use crate::restore::Restore;
+use crate::settings_leader::SettingsLeader;
+use consensus::Cluster;
+use consensus::resignation::is_acting_leader;
+use mutants::Bug;
+use runtime::active_requests;
+use runtime::client::Client;
+use runtime::disk_health::DiskHealth;
+use runtime::requests::{LeaderError, RequestError};
+use runtime::session::{TransactionHandle, TransactionId, TransactionOwner};
+use runtime::timers::Timer;
+use sql::{ErrorCode, HeldReader, Program, ReadResult, Reply, Savepoints, StepError, Stop};
+use store::reply_cache::{CacheLookup, ReplyCache};
+use store::transaction::{
+    Ending, Location, SegmentGuard, Transaction, TransactionJob, cancelled, lost,
+};
+use store::write::WriteQueue;
+use store::write::batch::{Begin, LockRequest};
+use store::writer_thread::{Job, WriterHandle};
+use wal::Position;
+
+/// Enforces the limits that must interrupt a running statement, or that apply to readers.
+pub(crate) async fn expire_transactions(cluster: Arc<Cluster>, router: Arc<Router>) {
+    loop {
+        Timer::Transactions.wait().await;
+        let wal_bytes = cluster.watches.db_stats.borrow().wal_bytes;
+        let growth_bytes_max = cluster.options.snapshot_wal_bytes_max;
+        cluster.transactions.expire(wal_bytes, growth_bytes_max);
+        cluster.transactions.limit_memory();
+        router.large_results.expire();
+        if let Some(holder) = cluster.transactions.lock_holder()
+            && !is_acting_leader(&cluster)
+        {
+            holder.abort(lost("the leader changed"));
+        }
+    }
+}
+
+/// The connection that the next segment of a transaction goes to.
+enum Target {
+    Writer,
+    /// The writer, once the transaction has the write lock.
+    Queue(Option<(Savepoints, Position)>),
+    Reader(HeldReader),
+    Ended,
+}
+
+/// Rolls a transaction back if its request is dropped. The client will never get the next handle.
+struct AbortOnDrop<'a>(Option<&'a Transaction>);
+
+impl Drop for AbortOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some(transaction) = self.0 {
+            transaction.abort(cancelled());
+        }
+    }
+}
+
+/// Runs the interactive transactions that this node holds.
+pub(crate) struct Holder {
+    cluster: Arc<Cluster>,
+    restore: Arc<Restore>,
+    reads: Arc<Reads>,
+    settings_leader: Arc<SettingsLeader>,
+    reply_cache: Arc<ReplyCache>,
+    writer_thread: Arc<WriterHandle>,
+    writes: Arc<WriteQueue>,
+}
+
+impl Holder {
+    pub(crate) fn new(
+        cluster: &Arc<Cluster>,
+        restore: &Arc<Restore>,
+        reads: &Arc<Reads>,
+        settings_leader: &Arc<SettingsLeader>,
+        reply_cache: &Arc<ReplyCache>,
+        writer_thread: &Arc<WriterHandle>,
+        writes: &Arc<WriteQueue>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            cluster: Arc::clone(cluster),
+            restore: Arc::clone(restore),
+            reads: Arc::clone(reads),
+            settings_leader: Arc::clone(settings_leader),
+            reply_cache: Arc::clone(reply_cache),
+            writer_thread: Arc::clone(writer_thread),
+            writes: Arc::clone(writes),
+        })
+    }
+
+    /// Performs an operation of a session on this node.
+    pub(crate) async fn serve_session(
+        &self,
+        work: SessionOperation,
+        timeout: Duration,
+    ) -> Result<SessionReply, LeaderError> {
+        match work {
+            SessionOperation::Begin {
+                id,
+                owner,
+                segment,
+                wait,
+                is_traced,
+            } => Box::pin(self.begin(id, owner, segment, wait.min(timeout), is_traced)).await,
+            SessionOperation::Continue {
+                handle,
+                segment,
+                continuation,
+                wait,
+                is_traced,
+            } => {
+                let wait = wait.min(timeout);
+                Box::pin(self.resume(handle, segment, continuation, wait, is_traced)).await
+            }
+            SessionOperation::Abort(id) => {
+                if let Ok(transaction) = self.cluster.transactions.find(id) {
+                    transaction.abort(cancelled());
+                }
+                Ok(SessionReply::Failed(cancelled()))
+            }
+            SessionOperation::Preempt => {
+                let error = lost("it blocked the queued writes of a node that was shutting down");
+                let holder = self.cluster.transactions.lock_holder();
+                holder.inspect(|holder| holder.abort(error.clone()));
+                Ok(SessionReply::Failed(error))
+            }
+        }
+    }
+
+    async fn begin(
+        &self,
+        id: TransactionId,
+        owner: TransactionOwner,
+        segment: Program,
+        wait: Duration,
+        is_traced: bool,
+    ) -> Result<SessionReply, LeaderError> {
+        if !segment.access.may_write {
+            return Err(RequestError::NotPermitted("Execute".to_owned()).into());
+        }
+        self.restore.check_readable()?;
+        self.settings_leader.check_writable().await?;
+        self.reads.confirmed().await?;
+        self.cluster
+            .transactions
+            .insert(id, owner, Location::Queued);
+        let handle = TransactionHandle::new(id, None, 0);
+        match self
+            .resume(handle, segment, Continuation::Run, wait, is_traced)
+            .await
+        {
+            // Nothing has committed and the client has seen no result, so the next leader can run
+            // the same request.
+            Ok(SessionReply::Failed(error))
+                if error.code == ErrorCode::BUSY && self.cluster.leading().is_none() =>
+            {
+                Err(LeaderError::NotLeader)
+            }
+            reply => reply,
+        }
+    }
+
+    /// Runs a segment in the transaction that `handle` names.
+    async fn resume(
+        &self,
+        handle: TransactionHandle,
+        segment: Program,
+        continuation: Continuation,
+        wait: Duration,
+        is_traced: bool,
+    ) -> Result<SessionReply, LeaderError> {
+        let transaction = match self.cluster.transactions.find(handle.id) {
+            Ok(transaction) => transaction,
+            Err(ending) => return self.resolve(handle, &segment, ending, wait).await,
+        };
+        let in_doubt =
+            || RequestError::Unknown(format!("no reply from a quorum within {wait:.1?}"));
+        let sequence = Arc::clone(&transaction.sequence).lock_owned();
+        let mut sequence = tokio::time::timeout(wait, sequence)
+            .await
+            .map_err(|_| in_doubt())?;
+        if let ending @ Some(_) = transaction.ending() {
+            return self.resolve(handle, &segment, ending, wait).await;
+        }
+        if *sequence != handle.sequence {
+            return Ok(SessionReply::Stale);
+        }
+        let is_fetch = continuation == Continuation::Fetch;
+        *sequence += u64::from(!is_fetch);
+        if let Some(step) = segment.steps.last() {
+            transaction.show(&step.statement.sql);
+        }
+        let guard = SegmentGuard::new(&transaction, sequence);
+        let cancel_token = guard.cancel_token.clone();
+        let _cancel_on_drop = cancel_token.drop_guard();
+        let mut abort_on_drop = AbortOnDrop((!is_fetch).then_some(&transaction));
+        active_requests::set_running_locally(&cancel_token);
+        let (done, mut result) = oneshot::channel();
+        let job = TransactionJob {
+            guard,
+            segment,
+            sequence: handle.sequence,
+            is_traced,
+            done,
+        };
+        self.submit(job, continuation);
+        let result = loop {
+            let finished = async {
+                tokio::select! {
+                    result = &mut result => result.ok(),
+                    () = aborted(&transaction, handle, &self.cluster.health.disk) => None,
+                }
+            };
+            match tokio::time::timeout(wait, finished).await {
+                Ok(result) => break result,
+                // Only the age limit applies to running statements.
+                Err(_) if cancel_token.has_started() && !cancel_token.is_uncancellable() => {}
+                Err(_) => {
+                    transaction.abort(locked(wait));
+                    break None;
+                }
+            }
+        };
+        match (result, transaction.ending()) {
+            (Some(Err(error)), _) => {
+                transaction.abort(lost("it could not get the write lock"));
+                Err(error)
+            }
+            (_, Some(Ending::Aborted(error))) => Ok(SessionReply::Failed(error)),
+            (Some(Ok(progress)), _) => {
+                abort_on_drop.0 = None;
+                let batch = is_traced.then(|| self.traced_batch(handle.id));
+                Ok(SessionReply::Ran(progress, batch.flatten()))
+            }
+            (None, Some(_)) => {
+                Err(RequestError::Unknown("the leader changed during COMMIT".to_owned()).into())
+            }
+            (None, None) => Err(in_doubt().into()),
+        }
+    }
+
+    /// The log index of a transaction whose commit was traced.
+    fn traced_batch(&self, id: TransactionId) -> Option<u64> {
+        match self.reply_cache.lookup(id.commit_key().traced()) {
+            CacheLookup::Hit(_, index) => Some(index),
+            _ => None,
+        }
+    }
+
+    /// Passes a segment to the connection of its transaction.
+    fn submit(&self, job: TransactionJob, continuation: Continuation) {
+        let target = job
+            .guard
+            .transaction
+            .with_location(|location| match location {
+                Location::Queued => Target::Queue(None),
+                Location::Writer => Target::Writer,
+                Location::Reader(reader) => match (&reader.held, reader.base) {
+                    (Some(held), Some(base)) if continuation == Continuation::Write => {
+                        Target::Queue(Some((held.savepoints(), base)))
+                    }
+                    _ => reader.held.take().map_or(Target::Ended, Target::Reader),
+                },
+                Location::Ended(_) => Target::Ended,
+            });
+        let limits = self.cluster.transactions.limits;
+        match (target, self.cluster.watches.readers()) {
+            (Target::Writer, _) => self.writer_thread.submit(Job::Steps(Box::new(job))),
+            (Target::Queue(resumed), _) => {
+                let client = job.guard.transaction.client.as_ref();
+                let own_limit = client.and_then(Client::hold_limit);
+                let idle_timeout = limits.idle_timeout;
+                let hold_timeout = own_limit.unwrap_or(limits.hold_timeout.max(idle_timeout));
+                let request = LockRequest::Transaction(Box::new(Begin {
+                    job,
+                    resumed,
+                    idle_timeout,
+                    hold_timeout,
+                }));
+                self.writes.request_lock(request, limits.waiters_max);
+            }
+            (Target::Reader(held), Ok(readers)) => {
+                let segment = job.segment.clone();
+                let cancel_token = job.guard.cancel_token.clone();
+                let guard = self.cluster.health.panic_guard("a reader");
+                let done = Box::new(move |read| {
+                    let _guard = guard;
+                    finish_read(job, read);
+                });
+                // If the queue is full, the job is dropped, which ends the transaction.
+                let _ = readers.submit_read(Arc::new(segment), Some(held), cancel_token, done);
+            }
+            (Target::Reader(_) | Target::Ended, _) => {}
+        }
+    }
+
+    /// Replies to a request for a transaction that is no longer open here. The request may repeat a
+    /// COMMIT whose response was lost, possibly together with the previous leader.
+    async fn resolve(
+        &self,
+        handle: TransactionHandle,
+        segment: &Program,
+        ending: Option<Ending>,
+        wait: Duration,
+    ) -> Result<SessionReply, LeaderError> {
+        let is_committed = match ending {
+            Some(Ending::Aborted(error)) => return Ok(SessionReply::Failed(error)),
+            Some(Ending::RolledBack) => {
+                return Ok(SessionReply::Failed(lost("an earlier request ended it")));
+            }
+            Some(Ending::Committed) => true,
+            _ if handle.reader.is_some() => {
+                return Ok(SessionReply::Failed(lost("its node has restarted")));
+            }
+            // Once a new entry is applied, an earlier proposal has been applied or never will be.
+            Some(Ending::Unknown) | None => {
+                self.reads.commit_empty_entry(wait).await.map(|_| false)?
+            }
+        };
+        let lookup = |key| match self.reply_cache.lookup(key) {
+            CacheLookup::Hit(reply, _) if !mutants::is(Bug::CommitRetryNotResolved) => Some(reply),
+            _ => None,
+        };
+        Ok(
+            if let Some(reply) = lookup(handle.id.results_key(handle.sequence, segment))
+                .and_then(Reply::into_progress)
+            {
+                SessionReply::Replayed(reply)
+            } else if is_committed || lookup(handle.id.commit_key()).is_some() {
+                SessionReply::Committed
+            } else if segment.may_commit() && handle.age() > RESOLUTION_WINDOW {
+                let message = "the leader no longer knows this transaction; if an earlier COMMIT \
+                    got no response, check whether it took effect, and otherwise run it again";
+                SessionReply::Failed(StepError::new(ErrorCode::OutcomeUnknown, message))
+            } else {
+                SessionReply::Failed(lost("the leader changed"))
+            },
+        )
+    }
+}
+
+/// Waits until a transaction is aborted, or until its writer is lost to a hung disk.
+async fn aborted(transaction: &Transaction, handle: TransactionHandle, disk: &DiskHealth) {
+    tokio::select! {
+        () = transaction.aborted.notified() => {}
+        () = disk.wait_resigned(), if handle.reader.is_none() => {
+            transaction.abort(lost("the leader's disk is hung"));
+        }
+    }
+}
+
+/// Returns the connection to its transaction, or ends the transaction. Runs on a reader thread.
+fn finish_read(job: TransactionJob, read: ReadResult) {
+    let transaction = &job.guard.transaction;
+    let Ok((reply, held)) = read else {
+        return transaction.abort(lost("it read a corrupt page"));
+    };
+    let progress = match reply.into() {
+        SessionReply::Ran(progress, _) => progress,
+        SessionReply::Failed(error) => return transaction.abort(error),
+        _ => return,
+    };
+    match held {
+        Some(held) => transaction.with_location(|location| {
+            if let Location::Reader(reader) = location {
+                reader.held = Some(held);
+            }
+        }),
+        None if progress.stop == Stop::Rollback => transaction.end(Ending::RolledBack),
+        None => transaction.end(Ending::Committed),
+    }
+    job.finish(Ok(progress));
+}
+
+fn locked(wait: Duration) -> StepError {
+    let message = format!(
+        "database is locked: the transaction did not get the write lock within {wait:.1?}; \
+         GET /statements shows the holder"
+    );
+    StepError::new(ErrorCode::BUSY, message)
+}
+
+/// For a handle up to this age, a commit would still be in the reply cache, which keeps it for a
+/// minute. The difference allows for clock skew.
+const RESOLUTION_WINDOW: Duration = Duration::from_secs(50);

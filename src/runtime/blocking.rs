@@ -1,0 +1,39 @@
+//! Runs blocking work outside the async worker threads.
+
+use std::future::pending;
+use std::panic::resume_unwind;
+
+use tokio::runtime::{Handle, RuntimeFlavor};
+
+use crate::tasks::TaskGuard;
+
+/// Runs disk I/O or a long computation on the blocking thread pool and returns its result. A panic
+/// in `work` propagates to the caller.
+///
+/// `work` continues if this future is dropped, as when a client disconnects. A permit, lease or
+/// lock that covers it must therefore be moved into `work`.
+pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let guard = TaskGuard::current();
+    let span = tracing::Span::current();
+    let work = move || {
+        let _guard = guard;
+        span.in_scope(work)
+    };
+    match tokio::task::spawn_blocking(work).await {
+        Ok(done) => done,
+        Err(error) => match error.try_into_panic() {
+            Ok(panic) => resume_unwind(panic),
+            // The runtime is shutting down and will drop the calling task too.
+            Err(_) => pending().await,
+        },
+    }
+}
+
+/// Runs slow work from code that cannot await, such as a destructor. If the calling thread is
+/// an async worker, another thread takes over its other tasks.
+pub fn blocking_in_place<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        _ => work(),
+    }
+}

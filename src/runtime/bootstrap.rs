@@ -1,0 +1,57 @@
+//! Types for forming a cluster: peer discovery, and manual recovery after the loss of quorum.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::pin::Pin;
+
+/// A source of peer addresses in addition to [`DatabaseConfig::join`](crate::config::DatabaseConfig::join),
+/// such
+/// as DNS or a key-value store.
+pub trait Discovery: fmt::Debug + Send + Sync {
+    /// Performs one lookup. The node calls this in every round of its search, because peers may
+    /// appear late, and stops once it is a cluster member.
+    ///
+    /// The result may be [`DiscoveryResult::Bootstrap`] only if `may_bootstrap` is true. The node
+    /// then relies on being the only one that bootstraps.
+    fn discover(
+        &self,
+        may_bootstrap: bool,
+    ) -> Pin<Box<dyn Future<Output = DiscoveryResult> + Send + '_>>;
+
+    /// Why the last lookup found no nodes, for the error of a node that gives up.
+    fn failure(&self) -> Option<String> {
+        None
+    }
+}
+
+/// The result of [`Discovery::discover`].
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub enum DiscoveryResult {
+    /// No other node exists, and later lookups will find this one. This node bootstraps the
+    /// cluster.
+    Bootstrap,
+    /// The Raft addresses of nodes that may be members or may also want to bootstrap.
+    Nodes(Vec<String>),
+    /// The discovery service is unavailable. This time does not count toward the bootstrap timeout.
+    Unavailable,
+}
+
+/// The members of a cluster that is recovered manually, read from the operator's `peers.json`.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Recovery {
+    /// All members, including this node.
+    pub members: Vec<RecoveryMember>,
+    /// The file that was read. It is renamed to `peers.info` when recovery is complete.
+    pub file: PathBuf,
+}
+
+/// One member of a recovered cluster.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct RecoveryMember {
+    /// The member's name; see [`NodeConfig::name`](crate::config::NodeConfig::name).
+    pub name: String,
+    /// The member's new Raft address, `host:port`.
+    pub raft_addr: String,
+    /// Whether the member is a voter.
+    pub voter: bool,
+}

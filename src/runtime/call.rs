@@ -1,0 +1,233 @@
+//! Typed requests between nodes.
+//!
+//! [`request!`] gives a type its [`Kind`], and names the type of its response. [`call`] sends it,
+//! and the peer's handler passes it to [`Incoming::serve`]. A request without a response type opens
+//! a stream with [`open`], whose later frames have a format of their own.
+//!
+//! Encodings are derived, so the order of fields and variants is part of the protocol. A release
+//! that changes one adds a protocol version, and implements the traits of that request by hand.
+
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::de::{DeserializeOwned, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::blocking::blocking;
+use crate::message::{self, DecodeError};
+use transport::{FrameReader, FrameWriter, Peer, Priority, ProtocolVersion, TransportError};
+
+/// Identifies the type of a request on the wire. New kinds go last.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq)]
+pub enum Kind {
+    Greeting,
+    Vote,
+    PreVote,
+    Transfer,
+    Heartbeat,
+    Append,
+    Snapshot,
+    Load,
+    Forward,
+    ForwardStream,
+    ResultRows,
+    Adopt,
+    Join,
+    Progress,
+    AppliedIndex,
+    MatchIndex,
+    MissingPages,
+    Pages,
+    LogPage,
+    ActiveRequests,
+    CurrentVote,
+    Events,
+    Samples,
+}
+
+impl Kind {
+    pub fn from_byte(byte: u8) -> Option<Self> {
+        message::decode(&[byte]).ok()
+    }
+
+    /// Whether the request is served before both nodes belong to the cluster.
+    pub const fn is_served_without_cluster(self) -> bool {
+        matches!(self, Self::Greeting | Self::Adopt)
+    }
+}
+
+/// The first message of an exchange between two nodes.
+pub trait Request: DeserializeOwned + Serialize {
+    const KIND: Kind;
+    const PRIORITY: Priority;
+
+    fn encode(&self, _: ProtocolVersion) -> Vec<u8> {
+        message::encode(self)
+    }
+
+    fn decode(bytes: &[u8], _: ProtocolVersion) -> Result<Self, DecodeError> {
+        message::decode(bytes)
+    }
+}
+
+/// A request that has one response. On the wire, that is a `Result` whose error is a [`Rejection`].
+pub trait Call: Request {
+    type Response: DeserializeOwned + Serialize + Send + 'static;
+
+    fn encode_response(response: &Self::Response, _: ProtocolVersion) -> Vec<u8> {
+        message::encode(&Ok::<_, Rejection>(response))
+    }
+
+    fn decode_response(bytes: &[u8], _: ProtocolVersion) -> Result<Self::Response, CallError> {
+        Ok(message::decode::<Result<_, Rejection>>(bytes)??)
+    }
+}
+
+/// Implements [`Request`], and also [`Call`] if a response type follows.
+#[macro_export]
+macro_rules! request {
+    ($kind:ident, $priority:ident, $request:ty $(=> $response:ty)?) => {
+        impl $crate::call::Request for $request {
+            const KIND: $crate::call::Kind = $crate::call::Kind::$kind;
+            const PRIORITY: transport::Priority = transport::Priority::$priority;
+        }
+        $(impl $crate::call::Call for $request {
+            type Response = $response;
+        })?
+    };
+}
+
+/// Why a node did not serve a request.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, thiserror::Error)]
+pub enum Rejection {
+    #[error("unknown kind of request")]
+    UnknownKind,
+    #[error("{0}")]
+    Malformed(String),
+    #[error("one of the two nodes does not belong to a cluster yet")]
+    NoCluster,
+    #[error("Raft is not running on the node")]
+    NotRunning,
+    #[error("the Raft id in the request is not that of its sender")]
+    WrongSender,
+    /// The reason is for operators, and the node has logged it if necessary.
+    #[error("{0}")]
+    Declined(String),
+}
+
+impl Rejection {
+    pub fn declined(reason: impl fmt::Display) -> Self {
+        Self::Declined(reason.to_string())
+    }
+
+    /// Encodes the rejection as the response to any [`Call`].
+    pub fn encode(&self) -> Vec<u8> {
+        message::encode(&Err::<(), _>(self))
+    }
+}
+
+/// Why a call has no response.
+#[derive(Debug, thiserror::Error)]
+pub enum CallError {
+    #[error(transparent)]
+    Transport(#[from] TransportError),
+    /// The response is malformed. The peer may have acted on the request.
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    #[error("the peer rejected the request: {0}")]
+    Rejected(#[from] Rejection),
+}
+
+/// Sends a request and waits for its response. Dropping the future cancels the peer's handler.
+pub async fn call<C: Call>(
+    peer: &Peer,
+    request: &C,
+    timeout: Duration,
+) -> Result<C::Response, CallError> {
+    let body = |version| request.encode(version).into();
+    let sent = peer.request_with(C::KIND as u8, C::PRIORITY, body, timeout);
+    let (response, version) = sent.await?;
+    receive::<C>(response, version).await
+}
+
+/// Decodes the response to a call, on another thread if it is large.
+pub async fn receive<C: Call>(
+    response: Bytes,
+    version: ProtocolVersion,
+) -> Result<C::Response, CallError> {
+    let decode: fn(&[u8], _) -> _ = C::decode_response;
+    if response.len() <= INLINE_BYTES_MAX {
+        return decode(&response, version);
+    }
+    blocking(move || decode(&response, version)).await
+}
+
+/// Opens a stream with `request`. Also returns the protocol version of its frames.
+pub async fn open<R: Request>(
+    peer: &Peer,
+    request: &R,
+) -> Result<(FrameWriter, FrameReader, ProtocolVersion), TransportError> {
+    let first = |version| request.encode(version).into();
+    peer.open_stream_with(R::KIND as u8, R::PRIORITY, first)
+        .await
+}
+
+/// A peer's request that is not decoded yet.
+pub struct Incoming {
+    pub kind: Kind,
+    pub version: ProtocolVersion,
+    pub body: Bytes,
+}
+
+impl Incoming {
+    /// Decodes the request and frees its bytes.
+    pub fn decode<R: Request>(self) -> Result<R, Rejection> {
+        debug_assert_eq!(self.kind, R::KIND, "the handler serves another kind");
+        let request = R::decode(&self.body, self.version);
+        request.map_err(|error| Rejection::Malformed(error.to_string()))
+    }
+
+    /// Decodes the request, passes it to `handle`, and encodes the response.
+    pub async fn serve<C, F>(self, handle: impl FnOnce(C) -> F) -> Result<Vec<u8>, Rejection>
+    where
+        C: Call,
+        F: Future<Output = Result<C::Response, Rejection>>,
+    {
+        let version = self.version;
+        let handling = handle(self.decode()?);
+        Ok(C::encode_response(&handling.await?, version))
+    }
+}
+
+/// Bytes in a message. serde would encode those of a `Vec<u8>` one at a time.
+#[derive(Debug)]
+pub struct Blob(pub Vec<u8>);
+
+impl Serialize for Blob {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(&self.0)
+    }
+}
+
+impl<'de> Deserialize<'de> for Blob {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct BlobVisitor;
+        impl Visitor<'_> for BlobVisitor {
+            type Value = Blob;
+
+            fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+                formatter.write_str("bytes")
+            }
+
+            fn visit_byte_buf<E>(self, bytes: Vec<u8>) -> Result<Blob, E> {
+                Ok(Blob(bytes))
+            }
+        }
+        deserializer.deserialize_byte_buf(BlobVisitor)
+    }
+}
+
+/// Larger messages would stall the other tasks of a runtime worker for milliseconds. A piece of a
+/// large result is smaller.
+pub const INLINE_BYTES_MAX: usize = 260 << 10;

@@ -1,0 +1,251 @@
+//! The client on whose behalf a task works.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::audit::AuditEvent;
+use crate::auth::{Credentials, Permission, SessionLevel, UserDatabases, address_group};
+use crate::authorizer::Authorizer;
+use crate::events::EventKind;
+use crate::logins::LoginError;
+use sql::CancelToken;
+
+tokio::task_local! {
+    static CURRENT: Client;
+}
+
+/// A client whose credentials, if it has any, have been checked on this node. A client whose login
+/// failed is anonymous, unless it sent a token.
+#[derive(Clone, Debug)]
+pub struct Client(Arc<Login>);
+
+#[derive(Clone, Debug)]
+pub struct Login {
+    pub authorizer: Arc<Authorizer>,
+    pub address: Option<IpAddr>,
+    pub credentials: Option<Credentials>,
+    pub error: Option<LoginError>,
+    /// The time limit on the node that forwarded the request.
+    pub forwarded_time_limit: Option<Duration>,
+}
+
+/// Identifies the clients between which resources are shared fairly. The default is that of the
+/// node's own work.
+#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub struct ClientKey {
+    pub user: UserKey,
+    address: Option<IpAddr>,
+}
+
+/// A hash of the name of an authenticated user. All anonymous clients have the same.
+#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub struct UserKey(Option<u64>);
+
+impl ClientKey {
+    pub fn new(user: Option<&str>, address: Option<IpAddr>) -> Self {
+        Self {
+            user: UserKey(user.map(|name| xxhash_rust::xxh3::xxh3_64(name.as_bytes()))),
+            address: address.map(address_group),
+        }
+    }
+
+    /// The key of the client that the current task serves.
+    pub fn current() -> Self {
+        CURRENT.try_with(Client::key).unwrap_or_default()
+    }
+}
+
+impl Client {
+    pub fn new(login: Login) -> Self {
+        Self(Arc::new(login))
+    }
+
+    /// The client that the current task serves. The node's own work has none.
+    #[must_use]
+    pub fn current() -> Option<Self> {
+        CURRENT.try_with(Self::clone).ok()
+    }
+
+    /// The same client, with its permissions on the database of `authorizer`.
+    #[must_use]
+    pub fn with_authorizer(&self, authorizer: Arc<Authorizer>) -> Self {
+        Self::new(Login {
+            authorizer,
+            ..Login::clone(&self.0)
+        })
+    }
+
+    /// The named database that the client's permissions refer to.
+    #[must_use]
+    pub fn database(&self) -> Option<String> {
+        self.0.authorizer.scope.as_ref().map(|scope| scope.name())
+    }
+
+    /// Whether the client sent a token, valid or not.
+    #[must_use]
+    pub fn has_token(&self) -> bool {
+        let credentials = self.0.credentials.as_ref();
+        credentials.is_some_and(|credentials| credentials.token().is_some())
+    }
+
+    /// Whether the client has a token, or is a user who is limited to some databases.
+    #[must_use]
+    pub fn is_limited(&self) -> bool {
+        let databases = self.0.authorizer.databases(self.user());
+        self.has_token() || matches!(databases, UserDatabases::Only(_))
+    }
+
+    /// Whether the client's permissions depend on its credentials, and can therefore end.
+    #[must_use]
+    pub fn can_be_revoked(&self) -> bool {
+        self.0.authorizer.has_credential_store() || self.has_token()
+    }
+
+    /// The address from which the client connected, to this node or to the one that forwarded its
+    /// request.
+    #[must_use]
+    pub fn address(&self) -> Option<IpAddr> {
+        self.0.address
+    }
+
+    /// The credentials, unless they were rejected. A node without users rejects no password.
+    #[must_use]
+    pub fn caller(&self) -> Option<&Credentials> {
+        let credentials = self.0.credentials.as_ref();
+        credentials.filter(|_| self.0.error.is_none())
+    }
+
+    /// The name of the authenticated user. For a token, it is `token:DATABASE`.
+    #[must_use]
+    pub fn user(&self) -> Option<&str> {
+        let caller = self.caller().filter(|_| self.can_be_revoked())?;
+        Some(&caller.username)
+    }
+
+    pub fn key(&self) -> ClientKey {
+        ClientKey::new(self.user(), self.address())
+    }
+
+    /// Why the client's credentials were not accepted.
+    #[must_use]
+    pub fn login_error(&self) -> Option<LoginError> {
+        self.0.error
+    }
+
+    /// Whether the client has all of `permissions` now.
+    #[must_use]
+    pub fn permits(&self, permissions: &[Permission]) -> bool {
+        match self.caller() {
+            None if self.has_token() => permissions.is_empty(),
+            caller => self.0.authorizer.permits(caller, permissions),
+        }
+    }
+
+    /// Whether the users file grants the client all of `permissions` on the database with this
+    /// name, which need not exist.
+    #[must_use]
+    pub fn permits_on(&self, name: &str, permissions: &[Permission]) -> bool {
+        let store = self.0.authorizer.store();
+        !self.has_token()
+            && store.is_none_or(|store| store.permits_on(name, self.caller(), permissions))
+    }
+
+    /// How long the statements of one request may run.
+    pub fn time_limit(&self) -> Option<Duration> {
+        let store = self.0.authorizer.store();
+        let own = store.and_then(|store| store.time_limit(self.user()));
+        own.into_iter().chain(self.0.forwarded_time_limit).min()
+    }
+
+    /// How long a transaction may keep other writers waiting, if the client has its own limit.
+    pub fn hold_limit(&self) -> Option<Duration> {
+        self.0.authorizer.store()?.hold_limit(self.user())
+    }
+
+    /// The level of the client's reads in a session.
+    #[must_use]
+    pub fn session_level(&self) -> SessionLevel {
+        let authorizer = &self.0.authorizer;
+        let level = match self.caller().and_then(Credentials::token) {
+            Some((_, token)) => authorizer
+                .scope
+                .as_ref()
+                .map(|scope| scope.token_level(token)),
+            None => authorizer
+                .store()
+                .map(|store| store.session_level(self.user())),
+        };
+        level.unwrap_or_default()
+    }
+
+    /// Also applies the time limit of the node that forwarded the request.
+    pub fn limit_time(&mut self, limit: Option<Duration>) {
+        Arc::make_mut(&mut self.0).forwarded_time_limit = limit;
+    }
+
+    /// Writes to the audit log what this client did.
+    pub fn audit(&self, event: AuditEvent<'_>) {
+        let audit = &self.0.authorizer.audit;
+        audit.record(self.database(), self.user(), self.address(), event);
+    }
+
+    /// Adds to the recent events of the client's database.
+    pub fn record_event(&self, kind: EventKind, text: &str) {
+        self.0.authorizer.record_event(kind, text);
+    }
+
+    /// Waits until a failed login may be reported to the client. Tokens cannot be guessed.
+    pub async fn delay_rejection(&self) {
+        let login = &*self.0;
+        if let (Some(logins), Some(caller), Some(_)) =
+            (&login.authorizer.logins, &login.credentials, login.error)
+            && !self.has_token()
+        {
+            logins
+                .delay_rejection(&caller.username, login.address)
+                .await;
+        }
+    }
+
+    /// Runs `work` with this client as the [current](Self::current) one, so that the client's time
+    /// limit applies. Pass a large future as a pinned reference.
+    ///
+    /// # Errors
+    ///
+    /// The client has lost one of `permissions` meanwhile. Dropping `work` cancels its statements,
+    /// but a write may already have committed.
+    pub async fn serve<T>(
+        &self,
+        permissions: &[Permission],
+        work: impl Future<Output = T>,
+    ) -> Result<T, Revoked> {
+        let can_be_revoked = self.can_be_revoked() && !permissions.is_empty();
+        let revoked = async {
+            loop {
+                tokio::time::sleep(PERMISSION_CHECK_INTERVAL).await;
+                if !self.permits(permissions) {
+                    return Revoked;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            done = CURRENT.scope(self.clone(), work) => Ok(done),
+            revoked = revoked, if can_be_revoked => Err(revoked),
+        }
+    }
+}
+
+/// Work was cancelled because its client may no longer do it.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
+#[error("the request was cancelled because its user has lost the permission for it")]
+pub struct Revoked;
+
+/// Creates the token for statements of the current client, with that client's time limit.
+pub fn cancel_token() -> CancelToken {
+    let time_limit = CURRENT.try_with(Client::time_limit);
+    time_limit.map(CancelToken::for_client).unwrap_or_default()
+}
+
+const PERMISSION_CHECK_INTERVAL: Duration = Duration::from_millis(500);

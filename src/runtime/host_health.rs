@@ -1,0 +1,95 @@
+//! The state of the threads that all databases of a host share.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+use tokio::runtime::{Handle, RuntimeFlavor};
+
+use crate::checks::Problem;
+use pages::DiskCalls;
+
+/// What a host observes about its threads. It affects the health of each of its databases.
+#[derive(Default)]
+pub struct HostHealth {
+    pub disk_calls: DiskCalls,
+    /// The first panic.
+    panic: Mutex<Option<String>>,
+    /// Until when a large transaction explains a disk that responds late.
+    write_back_until: Mutex<Option<Instant>>,
+    inline_reads: Mutex<usize>,
+    inline_read_ended: Condvar,
+}
+
+/// Counts a query that runs on a worker thread of an async runtime.
+pub struct InlineRead<'a>(&'a HostHealth);
+
+impl HostHealth {
+    /// Has the calling thread's later calls to the disk watched on behalf of all databases.
+    pub fn attach_thread(&self) {
+        self.disk_calls.attach_thread();
+    }
+
+    /// Remembers a panic for the health checks. `cause` must contain no client data.
+    pub fn record_panic(&self, cause: String) {
+        self.panic.lock().get_or_insert(cause);
+    }
+
+    /// The warning about a panic. It lasts, because only a replica's threads are restarted.
+    pub fn panic(&self) -> Option<Problem> {
+        let cause = self.panic.lock().clone()?;
+        Some(Problem::warning(
+            format!("A background job may have stopped, because {cause}."),
+            "Restart the node, and report this bug with the backtrace in the node's log.",
+        ))
+    }
+
+    /// Records that a large transaction may occupy the disk for `time` from now.
+    pub fn expect_write_back(&self, time: Duration) {
+        let mut until = self.write_back_until.lock();
+        *until = (*until).max(Some(Instant::now() + time));
+    }
+
+    /// Whether a large transaction of any database may still occupy the disk.
+    pub fn is_writing_back(&self) -> bool {
+        *self.write_back_until.lock() > Some(Instant::now())
+    }
+
+    /// Permits a query on the calling worker thread. Returns `None` if that could leave the runtime
+    /// without a worker, because any query may meet a hung disk.
+    pub fn inline_read(&self) -> Option<InlineRead<'_>> {
+        let runtime = Handle::current();
+        let workers = match (runtime.runtime_flavor(), runtime.metrics().num_workers()) {
+            // Such a program has no worker to keep free.
+            (RuntimeFlavor::CurrentThread, _) => 2,
+            (_, 1) => return None,
+            (_, workers) => workers,
+        };
+        let is_full = |others: &mut usize| *others + 1 >= workers;
+        let mut others = self.inline_reads.lock();
+        if is_full(&mut others) {
+            // They end within microseconds, which costs less than a handoff to the reader pool.
+            let ended = &self.inline_read_ended;
+            ended.wait_while_for(&mut others, is_full, INLINE_WAIT);
+        }
+        (!is_full(&mut others)).then(|| {
+            *others += 1;
+            InlineRead(self)
+        })
+    }
+
+    /// Whether a query runs on a worker thread of an async runtime.
+    #[must_use]
+    pub fn has_inline_reads(&self) -> bool {
+        *self.inline_reads.lock() > 0
+    }
+}
+
+impl Drop for InlineRead<'_> {
+    fn drop(&mut self) {
+        *self.0.inline_reads.lock() -= 1;
+        self.0.inline_read_ended.notify_one();
+    }
+}
+
+/// As long as an inline read may itself occupy a worker.
+const INLINE_WAIT: Duration = Duration::from_millis(1);

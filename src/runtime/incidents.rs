@@ -1,0 +1,48 @@
+//! Remembers the failures that a database has survived, so that an operator still learns of them.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::checks::Problem;
+
+/// The last reopening of a database, and the last corruption that was discarded from its log.
+#[derive(Default)]
+pub struct Incidents {
+    reopening: Mutex<Option<(Instant, String)>>,
+    log_discard: Mutex<Option<(Instant, String)>>,
+}
+
+impl Incidents {
+    pub fn record_reopening(&self, cause: String) {
+        *self.reopening.lock() = Some((Instant::now(), cause));
+    }
+
+    pub fn record_log_discard(&self, finding: String) {
+        *self.log_discard.lock() = Some((Instant::now(), finding));
+    }
+
+    /// The warning about a corrupt part of the log that was recently discarded.
+    pub fn log_discard(&self) -> Option<Problem> {
+        let (at, finding) = self.log_discard.lock().clone()?;
+        (at.elapsed() < SHOWN_FOR).then(|| {
+            Problem::warning(
+                format!("A corrupt part of the Raft log was discarded: {finding}."),
+                "The database is intact. Check the disk. This warning ends after 10 minutes.",
+            )
+        })
+    }
+
+    /// The warning about a recent reopening.
+    pub fn reopening(&self) -> Option<Problem> {
+        let (at, cause) = self.reopening.lock().clone()?;
+        (at.elapsed() < SHOWN_FOR).then(|| {
+            Problem::warning(
+                format!("The database was reopened after a failure: {cause}."),
+                "Check the node's log and its disk. This warning ends after 10 minutes.",
+            )
+        })
+    }
+}
+
+const SHOWN_FOR: Duration = Duration::from_secs(600);

@@ -1,0 +1,195 @@
+//! Client requests, their responses, and their errors.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::auth::Credentials;
+use crate::idempotency_key::IdempotencyKey;
+use sql::{Program, Reply, StepError};
+
+/// The consistency level of a read.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub enum Level {
+    /// Served by the receiving node, after it has applied the leader's commit index as confirmed by
+    /// a quorum (ReadIndex).
+    Linearizable,
+    /// Served from the local database, however stale.
+    None,
+    /// Like `Linearizable`, but writes an entry to the log first, as rqlite does.
+    Strong,
+    /// Served by the leader, which checks its lease without contacting other nodes.
+    #[default]
+    Weak,
+}
+
+/// A program with the options for routing it. The options for reads are ignored if it writes.
+#[derive(Clone, Debug)]
+pub struct SqlRequest {
+    /// The statements. Their kind determines whether they run as a write, as a read, or as either.
+    pub program: Program,
+    /// The consistency level.
+    pub level: Level,
+    /// The client's timeout, after which the statements are cancelled.
+    pub timeout: Duration,
+    /// A shorter timeout for obtaining a confirmed read index from the leader.
+    pub confirm_timeout: Option<Duration>,
+    /// The minimum log index that the serving node waits to apply, typically from the response to
+    /// an earlier write; 0 for no minimum.
+    pub index_min: u64,
+    /// The client's credentials. The node that executes the request authorizes them again.
+    pub caller: Option<Credentials>,
+    /// The staleness bound. Applies only to [`Level::None`], and not on the leader.
+    pub freshness: Option<Freshness>,
+    /// Identifies a retry of the same write, which receives the cached reply.
+    pub key: Option<IdempotencyKey>,
+}
+
+/// The staleness bound of a read at [`Level::None`].
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct Freshness {
+    /// The node must have heard from the leader within this time.
+    pub max: Duration,
+    /// The node must also have applied everything that was committed at some point within `max`.
+    pub strict: bool,
+}
+
+impl SqlRequest {
+    /// Creates a request without credentials or an idempotency key.
+    #[must_use]
+    pub fn new(program: Program, timeout: Duration) -> Self {
+        Self::read(program, Level::default(), timeout)
+    }
+
+    /// Like [`Self::new`], with a consistency level.
+    #[must_use]
+    pub fn read(program: Program, level: Level, timeout: Duration) -> Self {
+        Self {
+            program,
+            level,
+            timeout,
+            confirm_timeout: None,
+            index_min: 0,
+            caller: None,
+            freshness: None,
+            key: None,
+        }
+    }
+}
+
+/// The response to a request that was executed.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct SqlResponse {
+    /// The results.
+    pub reply: Reply,
+    /// The index of the request's log entry; `None` if nothing was written to the log.
+    pub raft_index: Option<u64>,
+    /// The node that executed the request: this node's HTTP address, or the leader's Raft address
+    /// if the request was forwarded.
+    pub served_by: String,
+}
+
+/// The outcome of one write of `Database::execute_all`, without its
+/// results.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub struct WriteSummary {
+    /// Whether the whole write was rejected, so that none of its statements ran.
+    pub rejected: bool,
+    /// How many statements failed.
+    pub failed: u64,
+    /// The reason for the rejection, or the error of the first statement that failed.
+    pub error: Option<StepError>,
+}
+
+/// Why a request failed. A write that fails did not commit and can be retried, except where a
+/// variant says otherwise: `Unknown`, `ReplyNotCached` and `TimedOut`.
+///
+/// This is a wire format, so the order and fields of the variants must not change.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, thiserror::Error)]
+pub enum RequestError {
+    /// The write was not appended to the log, for the given reason. It can be retried.
+    #[error("not committed: {0}; it is safe to send the request again")]
+    NotCommitted(String),
+    /// The leader's credential store denied a forwarded request. Contains the operation's name.
+    #[error("remote {0} not authorized")]
+    NotPermitted(String),
+    /// The node lacks capacity or disk space at the moment. Nothing was done.
+    #[error("{0}")]
+    Busy(String),
+    /// The operation failed or is impossible, and changed nothing. The message suggests a remedy.
+    #[error("{0}")]
+    Failed(String),
+    /// The statement needs a corrupt page on this node. The message names the page and the remedy.
+    /// Nothing was done.
+    #[error("{0}")]
+    Corrupt(String),
+    /// The input is invalid, such as an upload that is not a database or is corrupt. Nothing was
+    /// changed.
+    #[error("{0}")]
+    InvalidInput(String),
+    /// An earlier attempt with the same idempotency key committed at this log index, but its reply
+    /// was not cached.
+    #[error(
+        "an earlier attempt of this write was committed at log index {0}, but its response was \
+         too large to be cached"
+    )]
+    ReplyNotCached(u64),
+    /// A different write already used this idempotency key. Nothing was done.
+    #[error("this Idempotency-Key was used for another request; give each write a key of its own")]
+    KeyReused,
+    /// The data exceeds a size limit. Nothing was changed.
+    #[error("{0}")]
+    TooLarge(String),
+    /// No leader is known; nothing was done.
+    #[error("leader not found")]
+    LeaderNotFound,
+    /// The node cannot serve yet: it has no cluster, or the database has not been created or
+    /// restored.
+    #[error("not ready: {0}")]
+    NotReady(String),
+    /// A request queue or cache is full.
+    #[error("too many writes are waiting ({0}); send the request again later")]
+    Overloaded(String),
+    /// The node has stopped serving, for the given reason.
+    #[error("this node has stopped serving: {0}")]
+    OutOfService(String),
+    /// The request timed out. A write with an idempotency key may have committed, and can be
+    /// retried with the same key.
+    #[error("timed out: {0}")]
+    TimedOut(String),
+    /// The write may or may not have been committed; the server does not know and does not retry.
+    #[error("outcome unknown: {0}; the write may or may not have been committed")]
+    Unknown(String),
+}
+
+/// Why an operation that only the leader can perform failed.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, thiserror::Error)]
+pub enum LeaderError {
+    /// The node is not the leader, or no longer is. Nothing was done, so the request can be routed
+    /// again.
+    #[error("not leader")]
+    NotLeader,
+    /// The request failed for a reason that is reported to the client.
+    #[error(transparent)]
+    Rejected(#[from] RequestError),
+}
+
+impl LeaderError {
+    /// Converts the error for a request that is not routed again.
+    pub fn into_request_error(self) -> RequestError {
+        match self {
+            Self::NotLeader => RequestError::LeaderNotFound,
+            Self::Rejected(error) => error,
+        }
+    }
+}
+
+/// What a load takes from its data, and what it may overwrite.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct LoadOptions {
+    /// If not empty, only these tables are loaded.
+    pub tables: Vec<String>,
+    /// Whether the database, or the selected tables, are replaced. By default a SQLite file and
+    /// selected tables replace what exists, and SQL text is added to it.
+    pub replace: Option<bool>,
+}

@@ -1,0 +1,199 @@
+//! Sessions and their interactive transactions, as clients and operators see them.
+
+use std::net::IpAddr;
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde::{Deserialize, Serialize};
+
+use crate::active_requests::RequestInfo;
+use crate::auth::Credentials;
+use crate::idempotency_key::IdempotencyKey;
+use crate::message;
+use sql::{ErrorCode, Program, SessionState, Step};
+
+/// The state of one client connection between two requests.
+///
+/// The client keeps this value, so a session without a transaction uses no server resources and can
+/// continue on any node. The caller must authenticate it with the session secret. Its encoding is a
+/// wire format, because a session can outlive an upgrade.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+pub struct Session {
+    pub state: SessionState,
+    pub transaction: TransactionState,
+}
+
+/// Whether a session is inside a transaction.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+pub enum TransactionState {
+    #[default]
+    Autocommit,
+    Open(TransactionHandle),
+    /// The server has ended the transaction. Statements fail with this code until the client ends
+    /// it too; running them in autocommit mode would commit half of the client's work.
+    Aborted(ErrorCode),
+    /// No transaction is open, and none can begin. The session has lost a temporary object, so a
+    /// statement could change the permanent object of that name instead.
+    Unusable,
+}
+
+impl TransactionState {
+    pub const fn is_autocommit(self) -> bool {
+        matches!(self, Self::Autocommit | Self::Unusable)
+    }
+}
+
+/// Identifies a transaction in the cluster. It is also the ID of its commit in the reply cache.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
+pub struct TransactionId(pub u128);
+
+impl TransactionId {
+    /// The key that the reply cache has if the transaction was committed.
+    pub const fn commit_key(self) -> IdempotencyKey {
+        IdempotencyKey {
+            id: self.0,
+            content: 0,
+        }
+    }
+
+    /// The key under which the reply cache has the results of the segment that committed.
+    pub fn results_key(self, sequence: u64, segment: &Program) -> IdempotencyKey {
+        let request = message::encode(&(self, sequence, &segment.steps));
+        IdempotencyKey {
+            id: xxhash_rust::xxh3::xxh3_128(&request),
+            content: 0,
+        }
+    }
+}
+
+/// Entitles its holder to run the next steps of a transaction.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub struct TransactionHandle {
+    pub id: TransactionId,
+    /// The Raft ID of the node that holds a read-only transaction. The leader holds any other.
+    pub reader: Option<u64>,
+    /// The number of segments that have run. A repeated request has an outdated number.
+    pub sequence: u64,
+    /// When the handle was issued, as Unix time.
+    issued_s: u64,
+}
+
+impl TransactionHandle {
+    /// The handle of a transaction that has run `sequence` segments.
+    pub fn new(id: TransactionId, reader: Option<u64>, sequence: u64) -> Self {
+        let issued_s = now_s();
+        Self {
+            id,
+            reader,
+            sequence,
+            issued_s,
+        }
+    }
+
+    /// The difference between the time of issue and this node's clock.
+    pub fn age(self) -> Duration {
+        Duration::from_secs(now_s().abs_diff(self.issued_s))
+    }
+}
+
+fn now_s() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
+
+/// The client that began a transaction.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct TransactionOwner {
+    pub client: IpAddr,
+    pub caller: Option<Credentials>,
+}
+
+impl Session {
+    /// Whether the session is outside a transaction.
+    #[must_use]
+    pub const fn is_autocommit(&self) -> bool {
+        self.transaction.is_autocommit()
+    }
+
+    /// Whether the session has a transaction open on the leader.
+    #[must_use]
+    pub const fn holds_write_lock(&self) -> bool {
+        matches!(self.transaction, TransactionState::Open(handle) if handle.reader.is_none())
+    }
+
+    /// Encodes the session in a few dozen bytes at most.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        message::encode(self)
+    }
+
+    /// Decodes the result of [`Self::encode`]. Returns `None` if the bytes are malformed.
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        message::decode(bytes).ok()
+    }
+}
+
+/// Steps to run in a session.
+#[derive(Clone, Debug)]
+pub struct SessionRequest {
+    /// The session as the previous response returned it.
+    pub session: Session,
+    /// The steps, in order.
+    pub steps: Vec<Step>,
+    /// The client and its credentials. The request is listed with this description while it runs.
+    pub info: RequestInfo,
+    /// Limits each wait for a leader, for the write lock or for the quorum. Outside a transaction,
+    /// it also limits the running time.
+    pub timeout: Duration,
+    /// Whether the result of a large query may be returned in pages.
+    pub is_streamed: bool,
+}
+
+/// A request used a session that a later response of the same transaction has replaced. Nothing
+/// was executed, and the transaction is unaffected.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
+#[error("the transaction has already run another request from this point")]
+pub struct StaleSession;
+
+/// The limits on the interactive transactions of a node.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct TransactionLimits {
+    /// The longest pause between two requests of the transaction that holds the write lock, while
+    /// other writers wait.
+    pub idle_timeout: Duration,
+    /// The limit for the sum of such pauses, unless the user has one of its own. `idle_timeout`
+    /// takes its place if that is longer.
+    pub hold_timeout: Duration,
+    /// The maximum age of a transaction or a streamed cursor.
+    pub age_max: Duration,
+    /// The maximum number of transactions that wait for the write lock, and of those that wait for
+    /// a read connection.
+    pub waiters_max: usize,
+    /// The maximum number of read transactions and streamed cursors. Each holds a connection.
+    pub readers_max: usize,
+}
+
+impl Default for TransactionLimits {
+    fn default() -> Self {
+        Self {
+            idle_timeout: Duration::from_secs(5),
+            // Shorter than the default timeout of the writes that wait.
+            hold_timeout: Duration::from_secs(25),
+            age_max: Duration::from_secs(600),
+            waiters_max: 1024,
+            readers_max: 64,
+        }
+    }
+}
+
+/// The interactive transactions of a node at one moment.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct TransactionStats {
+    /// The number of transactions that hold the write lock: 0 or 1.
+    pub writing: usize,
+    /// The number of transactions and streamed cursors that hold a read connection.
+    pub reading: usize,
+    /// The number of transactions and ordinary writes that wait for the writer.
+    pub waiting: usize,
+    /// The age of the oldest transaction, or zero.
+    pub oldest: Duration,
+}

@@ -1,0 +1,63 @@
+//! The timers of a replica's periodic work with a fixed period.
+//!
+//! A timer fires at the multiples of its period since one common origin, and every period is a
+//! multiple of the shortest. Work that is due at the same time therefore shares one wake-up.
+
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+/// A kind of periodic work.
+#[derive(Clone, Copy, Debug)]
+pub enum Timer {
+    /// Reconnects to the members. Each attempt to reach a stopped node costs a few packets.
+    Connections,
+    /// Looks for foreign keys without a parent table.
+    DanglingKeys,
+    /// Measures the free disk space.
+    DiskSpace,
+    /// Samples the health checks, and logs the peers that do not respond.
+    Health,
+    /// Compares the end of the log with what this node has acknowledged, after a start.
+    LogTail,
+    /// Checks that this node is still a member.
+    Membership,
+    /// Replaces `DiskSpace` for a named database that has ample space.
+    NamedDiskSpace,
+    /// Reads the schema of a named database, unless the last read has failed.
+    NamedSchema,
+    /// Polls the other members for their progress and health.
+    Progress,
+    /// Purges the log, since a node that needed it may have left or caught up.
+    Purge,
+    /// Looks for the voter that can perform a pending restore.
+    Restore,
+    /// Deletes the spool of an abandoned snapshot transfer.
+    Spools,
+    /// Enforces the limits of interactive transactions.
+    Transactions,
+}
+
+impl Timer {
+    /// The time between two firings.
+    pub const fn period(self) -> Duration {
+        Duration::from_millis(match self {
+            Self::Transactions => 100,
+            Self::DiskSpace | Self::LogTail | Self::Restore => 200,
+            Self::Connections | Self::Membership => 500,
+            Self::Health | Self::NamedDiskSpace => 1000,
+            Self::DanglingKeys | Self::Progress => 2000,
+            Self::NamedSchema | Self::Purge => 5000,
+            Self::Spools => 60_000,
+        })
+    }
+
+    /// Waits until the timer fires next. That is at most one period from now, and may be at once.
+    pub async fn wait(self) {
+        static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+        let origin = *ORIGIN;
+        let period_ms = self.period().as_millis();
+        let due_ms = (origin.elapsed().as_millis() / period_ms + 1) * period_ms;
+        let due = origin + Duration::from_millis(u64::try_from(due_ms).unwrap_or(u64::MAX));
+        tokio::time::sleep_until(due.into()).await;
+    }
+}

@@ -1,0 +1,502 @@
+//! The openraft state machine, which applies committed log entries to the local database.
+//!
+//! Entries are applied in order. A delta that this node is waiting to commit is *released*: SQLite
+//! finishes its own COMMIT. Any other accepted delta is *injected*: its pages are written into the
+//! database without running SQL. All remaining entries leave the database unchanged.
+//!
+//! Nothing is released or injected until the entry is durable in the local log. openraft may call
+//! `apply` earlier, but recovery could not account for a page that reached the database before its
+//! log record.
+
+use std::fmt::Display;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
+
+use futures_util::{Stream, StreamExt as _};
+use openraft::storage::EntryResponder;
+use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
+use tokio::sync::{oneshot, watch};
+
+use crate::applied_state::AppliedStateTracker;
+use crate::chunks::StagedChunks;
+use crate::disk_space::DiskSpace;
+use crate::disk_watch::write_back_time;
+use crate::gate::Origin;
+use crate::hash_chain::{HashChain, RESTART_ADVICE};
+use crate::in_flight::{Discard, InFlight};
+use crate::members::{describe_changes, is_fully_joined};
+use crate::rebuild;
+use crate::received_snapshot::ReceivedSnapshot;
+use crate::repair::Repairs;
+use crate::reply_cache::{self, ReplyCache};
+use crate::reservation::Reservation;
+use crate::settings::SettingsStore;
+use crate::stages::{Stage, Stages};
+use crate::watches::DurableCheckpoint;
+use crate::writer_thread::{Job, WriterHandle};
+use mutants::{self, Bug};
+use raft_log::log::Log;
+use raft_log::{
+    Applied, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id_of,
+    position_of,
+};
+use runtime::authorizer::Authorizer;
+use runtime::counters::{Counters, NodeCounter};
+use runtime::error::Error;
+use runtime::events::EventKind;
+use runtime::health::Health;
+use wal::{Delta, FenceDecision, Position};
+
+/// The snapshot handle that openraft passes to and from the state machine.
+pub enum SnapshotData {
+    /// A snapshot received from the leader, verified and synced.
+    Incoming(Box<ReceivedSnapshot>),
+    /// This node's own database. The sender pins a snapshot only when a transfer starts.
+    Own,
+}
+
+/// Applies committed entries and installs received snapshots.
+pub struct StateMachine {
+    pub writer_thread: Arc<WriterHandle>,
+    pub in_flight: Arc<InFlight>,
+    pub applied_state: Arc<AppliedStateTracker>,
+    pub log: Log,
+    pub health: Arc<Health>,
+    pub origin: Origin,
+    pub hash_chain: Arc<HashChain>,
+    pub reply_cache: Arc<ReplyCache>,
+    pub settings: Arc<SettingsStore>,
+    pub stages: Arc<Stages>,
+    pub disk_space: Arc<DiskSpace>,
+    pub recorded: watch::Receiver<Option<DurableCheckpoint>>,
+    pub dir: PathBuf,
+    pub repairs: Arc<Repairs>,
+    pub spool_bytes_max: u64,
+    pub chunks: Option<StagedChunks>,
+    pub counters: Arc<Counters<NodeCounter>>,
+    /// Set when this node has been admitted as a member since the process started.
+    pub admitted_flag: Arc<AtomicBool>,
+    pub authorizer: Arc<Authorizer>,
+    /// The last log entry at startup. Entries up to this position are replays, not new events.
+    pub last_at_startup: Option<Position>,
+}
+
+impl StateMachine {
+    async fn apply_entry(&mut self, entry: Entry) -> io::Result<Applied> {
+        let log_id = entry.log_id;
+        let position = position_of(&log_id);
+        // A large transaction loads the leader's disk more than the others, whichever node leads.
+        // One that any disk writes within a second cannot explain a stall, however it is split.
+        let transaction_bytes = self.chunks.as_ref().map_or(0, StagedChunks::expected_bytes);
+        let is_comparable = write_back_time(transaction_bytes).is_zero();
+        let wait = is_comparable.then(|| self.health.disk.begin_log_wait(position.index));
+        let durable = self.log.wait_durable(position).await;
+        drop(wait);
+        durable.map_err(io::Error::other)?;
+        let reason = "another leader has taken over";
+        wait_settled(self.in_flight.discard_before(log_id.leader_id, reason)).await;
+        self.check_not_failed()?;
+        match entry.payload {
+            EntryPayload::Blank => Ok(self.pass(position, None)),
+            EntryPayload::Membership(membership) => {
+                let stored = StoredMembership::new(Some(log_id), membership);
+                Ok(self.pass(position, Some(stored)))
+            }
+            EntryPayload::Normal(payload) if payload.0.is_empty() => Ok(self.pass(position, None)),
+            EntryPayload::Normal(payload) => {
+                // Entries from peers are decoded and validated before they are appended. A decode
+                // error therefore means that another version wrote the entry, or that it was
+                // corrupted afterwards.
+                let delta = match Delta::decode(payload.0) {
+                    Ok(delta) => delta,
+                    Err(error) => return Err(self.unappliable(position, 0, &error).await),
+                };
+                let traced_since = self.traced_since(&delta, position);
+                let applied = self.apply_delta(delta, position).await?;
+                if let (Some(started), Applied::Data) = (traced_since, &applied) {
+                    self.record_trace(position, started);
+                }
+                Ok(applied)
+            }
+        }
+    }
+
+    /// A failed database may lack a released transaction, so nothing counts as applied any more.
+    fn check_not_failed(&self) -> io::Result<()> {
+        let failure = self.health.failure();
+        failure.map_or(Ok(()), |cause| Err(io::Error::other(cause)))
+    }
+
+    /// Applies an entry that does not change the database.
+    fn pass(&mut self, position: Position, membership: Option<StoredMembership>) -> Applied {
+        let config = membership.as_ref().map(StoredMembership::membership);
+        if Some(position) > self.last_at_startup
+            && config.is_some_and(|config| is_fully_joined(config, self.origin.node))
+        {
+            self.admitted_flag.store(true, Ordering::Release);
+        }
+        // Only the node that proposed a change records it, so that it is listed once.
+        let is_own = position.node == self.origin.node && Some(position) > self.last_at_startup;
+        if let Some(new) = config.filter(|_| is_own) {
+            let old = self.applied_state.state().membership;
+            for text in describe_changes(old.membership(), new) {
+                self.authorizer.record_event(EventKind::Membership, &text);
+            }
+        }
+        self.applied_state.advance(|state| {
+            state.fence.advance(position);
+            if let Some(membership) = membership {
+                state.membership = membership;
+            }
+        });
+        Applied::Nothing
+    }
+
+    /// Returns the current time if the entry belongs to a traced batch and is not a replay.
+    fn traced_since(&self, delta: &Delta, position: Position) -> Option<Instant> {
+        self.stages.traced.as_ref()?;
+        let is_traced =
+            Some(position) > self.last_at_startup && reply_cache::is_traced(delta.metadata());
+        is_traced.then(Instant::now)
+    }
+
+    /// Records the trace spans of a batch whose apply started at `started`.
+    fn record_trace(&self, position: Position, started: Instant) {
+        let Some(traced) = &self.stages.traced else {
+            return;
+        };
+        if let Some(time) = self.log.synced(position.index) {
+            traced.record(position, Stage::Appended, time);
+        }
+        traced.record(position, Stage::Applied, started..Instant::now());
+    }
+
+    async fn apply_delta(&mut self, delta: Delta, position: Position) -> io::Result<Applied> {
+        let header = delta.header();
+        if header.cluster != self.origin.cluster {
+            let what = format!("the delta belongs to cluster {}", header.cluster);
+            return Err(self.unappliable(position, header.origin, &what).await);
+        }
+        self.count(&delta);
+        let sequence = header.sequence;
+        let after = header.hash_after;
+        let from_us = (header.origin, header.epoch) == (self.origin.node, self.origin.epoch);
+        let ours = from_us && self.in_flight.is_waiting(sequence);
+        let mut fence = self.applied_state.state().fence;
+        let verdict = fence.evaluate(header, position);
+        if verdict == FenceDecision::Accept {
+            // All of this must be recorded before the next batch can start.
+            self.hash_chain.record(position, after);
+            self.reply_cache.insert(position.index, delta.metadata());
+            self.settings.apply(position.index, &delta);
+        }
+        // A leftover chunk of an earlier, discarded proposal from this node does not affect the
+        // current proposal. Any delta that changes the database does: it invalidates the proposal's
+        // base.
+        if !ours && (!from_us || verdict == FenceDecision::Accept) {
+            let reason = "another leader's transaction replaced it";
+            wait_settled(self.in_flight.discard_any(reason)).await;
+        }
+        match (verdict, ours) {
+            (FenceDecision::Accept, true) => match self.in_flight.release(sequence, position) {
+                Some(proposal) => {
+                    wait_settled(Some(proposal)).await;
+                    self.check_not_failed()?;
+                    self.chunks = None;
+                }
+                // The proposal was discarded concurrently, so SQLite is rolling back a transaction
+                // that Raft has committed. Inject the delta instead.
+                None => {
+                    wait_settled(self.in_flight.discard_any("this node is shutting down")).await;
+                    self.inject(delta, position).await?;
+                }
+            },
+            (FenceDecision::Accept, false) => self.inject(delta, position).await?,
+            // Stage this node's own chunks too: the proposal may be discarded while its chunks stay
+            // in the log.
+            (FenceDecision::Stage, _) => {
+                self.stage(delta)?;
+                self.applied_state.advance(|state| state.fence = fence);
+            }
+            (FenceDecision::Reject, ours) => {
+                if ours {
+                    let reason =
+                        "the transaction was executed on a stale database state".to_owned();
+                    wait_settled(
+                        self.in_flight
+                            .discard(sequence, Discard::NotCommitted(reason)),
+                    )
+                    .await;
+                }
+                self.chunks = None;
+                self.applied_state.advance(|state| state.fence = fence);
+            }
+        }
+        if verdict != FenceDecision::Stage {
+            self.disk_space.release(position.index);
+        }
+        Ok(match verdict {
+            FenceDecision::Accept => Applied::Data,
+            FenceDecision::Reject => Applied::Rejected,
+            FenceDecision::Stage => Applied::Staged,
+        })
+    }
+
+    fn count(&self, delta: &Delta) {
+        let stored: usize = delta.page_table().map(|entry| entry.bytes).sum();
+        let images = delta.len() as u64 * u64::from(delta.header().page_size.bytes());
+        self.counters.count(NodeCounter::Deltas);
+        self.counters
+            .add(NodeCounter::DeltaPages, delta.len() as u64);
+        self.counters.add(NodeCounter::DeltaImageBytes, images);
+        self.counters
+            .add(NodeCounter::DeltaStoredBytes, stored as u64);
+        let bytes = delta.bytes().len() as u64;
+        self.counters.add(NodeCounter::DeltaBytes, bytes);
+    }
+
+    async fn inject(&mut self, delta: Delta, position: Position) -> io::Result<()> {
+        let earlier = if delta.header().chunk.of > 1 {
+            self.chunks.take()
+        } else {
+            None
+        };
+        let staged = earlier.as_ref().map_or(0, StagedChunks::len);
+        if staged + 1 != delta.header().chunk.of as usize {
+            let what = format!("found {staged} staged chunks before the last one at {position}");
+            return Err(io::Error::other(what));
+        }
+        self.chunks = None;
+        let pages = delta.len() + earlier.as_ref().map_or(0, StagedChunks::pages);
+        let reservation = Reservation::of(pages as u64, delta.header().page_size);
+        // A failed replica cannot reopen while this waits, and nothing purges its log any more.
+        let mut failure = self.health.watch();
+        tokio::select! {
+            biased;
+            () = self.disk_space.wait_to_apply(reservation) => {}
+            _ = failure.wait_for(Option::is_some) => {}
+        }
+        self.check_not_failed()?;
+        let origin = delta.header().origin;
+        let (done, result) = oneshot::channel();
+        self.writer_thread.submit(Job::Inject {
+            delta: Box::new(delta),
+            earlier,
+            position,
+            done,
+        });
+        let result = result
+            .await
+            .map_err(|_| io::Error::other("the writer thread has stopped"))?;
+        match result {
+            Ok(()) => Ok(()),
+            // This is the first point at which the delta can be checked against the database,
+            // because the check needs all earlier entries to be applied.
+            Err(
+                error @ Error::Sqlite(
+                    pages::Error::HashMismatch { .. }
+                    | pages::Error::Delta(_)
+                    | pages::Error::InvalidChange { .. },
+                ),
+            ) => Err(self.unappliable(position, origin, &error).await),
+            // Repair failed because the other nodes have already changed the page.
+            Err(error @ Error::Sqlite(pages::Error::CorruptPage(_))) => {
+                let reason = "no node has a valid copy of the corrupt page";
+                Err(self
+                    .schedule_rebuild(&format!("{reason}: injecting entry {position}: {error}")))
+            }
+            Err(error) => {
+                let what = format!("injecting entry {position}: {error}");
+                Err(io::Error::other(what))
+            }
+        }
+    }
+
+    /// Builds the fatal error for an entry that does not match the local database.
+    ///
+    /// If another node has applied the entry, this node is the one that diverged. A rebuild is then
+    /// scheduled, so that the next start does not fail on the same entry.
+    async fn unappliable(
+        &self,
+        position: Position,
+        origin: u64,
+        error: &(impl Display + Sync),
+    ) -> io::Error {
+        let what = format!("entry {position} cannot be applied: {error}");
+        if self.repairs.has_diverged(position.index, origin).await {
+            let reason = "the database has diverged from the other nodes";
+            return self.schedule_rebuild(&format!("{reason}: {what}"));
+        }
+        self.fail_permanently(what)
+    }
+
+    fn schedule_rebuild(&self, what: &str) -> io::Error {
+        match rebuild::schedule(&self.dir, what) {
+            Ok(()) => self.fail_permanently(format!("{what}; {RESTART_ADVICE}")),
+            Err(error) => self.fail_permanently(error.to_string()),
+        }
+    }
+
+    /// Builds the error for an entry that would fail again after reopening.
+    fn fail_permanently(&self, what: String) -> io::Error {
+        let cause = format!("failed to apply the log: {what}");
+        self.health.fail_permanently(cause);
+        io::Error::other(what)
+    }
+
+    fn stage(&mut self, delta: Delta) -> io::Result<()> {
+        if delta.header().chunk.is_first() {
+            self.chunks = Some(StagedChunks::new(self.dir.clone(), self.spool_bytes_max));
+        }
+        let chunks = self.chunks.as_mut();
+        let chunks =
+            chunks.ok_or_else(|| io::Error::other("received a chunk without the first chunk"))?;
+        chunks.push(delta)?;
+        let time = write_back_time(chunks.expected_bytes());
+        self.health.host.expect_write_back(time);
+        Ok(())
+    }
+
+    async fn install(&mut self, snapshot: SnapshotData) -> io::Result<()> {
+        let SnapshotData::Incoming(received) = snapshot else {
+            // openraft uses this path to restore non-persistent state machines. This one is already
+            // up to date.
+            return Ok(());
+        };
+        wait_settled(
+            self.in_flight
+                .discard_any("a snapshot replaced the database"),
+        )
+        .await;
+        self.chunks = None;
+        self.disk_space.release(received.manifest.applied.index);
+        let (done, result) = oneshot::channel();
+        self.writer_thread.submit(Job::Install { received, done });
+        let result = result
+            .await
+            .map_err(|_| io::Error::other("the writer thread has stopped"))?;
+        result.map_err(io::Error::other)
+    }
+
+    /// Fails the replica if `result` is an error. openraft stops on the error as well.
+    fn fail_on_error<T>(&self, result: io::Result<T>) -> io::Result<T> {
+        if let Err(error) = &result {
+            self.health
+                .fail(format!("failed to apply the log: {error}"));
+        }
+        result
+    }
+}
+
+impl Drop for StateMachine {
+    /// openraft drops the state machine some time after Raft has stopped.
+    fn drop(&mut self) {
+        self.health.fail_if_panicking("the state machine");
+        self.applied_state.mark_stopped();
+    }
+}
+
+impl openraft::storage::RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = SnapshotData;
+    type SnapshotBuilder = CheckpointSnapshotBuilder;
+
+    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
+        let state = self.applied_state.state();
+        Ok((
+            state.fence.materialized().map(log_id_of),
+            state.materialized_membership().clone(),
+        ))
+    }
+
+    async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
+    where
+        Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
+    {
+        while let Some(next) = entries.next().await {
+            let (entry, responder) = self.fail_on_error(next)?;
+            let applied = self.apply_entry(entry).await;
+            let applied = self.fail_on_error(applied)?;
+            if let Some(responder) = responder {
+                responder.send(applied);
+            }
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> CheckpointSnapshotBuilder {
+        let mut recorded = self.recorded.clone();
+        if mutants::is(Bug::PurgedBeforeRecord) {
+            let state = self.applied_state.state();
+            let applied = state.fence.materialized().map(|applied| DurableCheckpoint {
+                applied,
+                membership: state.materialized_membership().clone(),
+            });
+            recorded = watch::channel(applied).1;
+        }
+        CheckpointSnapshotBuilder { recorded }
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        _meta: &SnapshotMeta,
+        snapshot: SnapshotData,
+    ) -> Result<(), io::Error> {
+        let result = self.install(snapshot).await;
+        self.fail_on_error(result)
+    }
+
+    /// Runs on the worker that also applies entries, so it must not wait for the writer thread,
+    /// which may itself be waiting for an entry to be applied. The sender pins the snapshot later.
+    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<SnapshotData>>, io::Error> {
+        let state = self.applied_state.state();
+        let Some(applied) = state
+            .fence
+            .materialized()
+            .filter(|_| state.fence.last_data.is_some())
+        else {
+            return Ok(None);
+        };
+        let meta = SnapshotMeta {
+            last_log_id: Some(log_id_of(applied)),
+            last_membership: state.materialized_membership().clone(),
+        };
+        Ok(Some(Snapshot {
+            meta,
+            snapshot: SnapshotData::Own,
+        }))
+    }
+}
+
+/// Builds a snapshot by naming the last durable checkpoint. No data is copied, because the database
+/// file is the snapshot.
+pub struct CheckpointSnapshotBuilder {
+    recorded: watch::Receiver<Option<DurableCheckpoint>>,
+}
+
+impl RaftSnapshotBuilder<TypeConfig> for CheckpointSnapshotBuilder {
+    type SnapshotData = SnapshotData;
+
+    async fn build_snapshot(&mut self) -> Result<Snapshot<SnapshotData>, io::Error> {
+        let recorded = self.recorded.borrow().clone();
+        let recorded = recorded.ok_or_else(|| io::Error::other("no checkpoint record yet"))?;
+        let meta = SnapshotMeta {
+            last_log_id: Some(log_id_of(recorded.applied)),
+            last_membership: recorded.membership,
+        };
+        Ok(Snapshot {
+            meta,
+            snapshot: SnapshotData::Own,
+        })
+    }
+}
+
+/// Waits until SQLite has committed or rolled back the proposal, if there is one.
+async fn wait_settled(proposal: Option<oneshot::Receiver<()>>) {
+    if let Some(proposal) = proposal {
+        // The sender is dropped only together with the proposal.
+        let _ = proposal.await;
+    }
+}

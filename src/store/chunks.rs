@@ -1,0 +1,252 @@
+//! Stages the chunks of a large transaction until the last one arrives.
+//!
+//! The leader stages its own chunks too, because its proposal may be discarded while the first
+//! chunks stay in the log.
+//!
+//! Chunks are kept in memory up to a limit, and beyond that in an unlinked spool file in the data
+//! directory. Staged chunks need not survive a crash: the durable applied position stays before the
+//! first chunk, so the log delivers them all again.
+
+use std::borrow::Cow;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use tokio::runtime::Handle;
+
+use crate::snapshot::PageImage;
+use pages::SpooledBytes;
+use runtime::blocking::blocking_in_place;
+use wal::{Chunk, DatabaseHash, Delta, DeltaError, PageNumber, Stored};
+
+/// The chunks received so far, in order.
+pub struct StagedChunks {
+    dir: PathBuf,
+    memory_bytes_max: u64,
+    bytes: u64,
+    expected_bytes: u64,
+    chunks: Vec<ChunkLocation>,
+    pages: usize,
+    has_patches: bool,
+    spool: SpooledBytes,
+}
+
+enum ChunkLocation {
+    Memory(Delta),
+    Spool { offset: u64, bytes: usize },
+}
+
+impl StagedChunks {
+    pub fn new(dir: PathBuf, memory_bytes_max: u64) -> Self {
+        Self {
+            spool: SpooledBytes::new(dir.join(SPOOL_NAME), 0),
+            dir,
+            memory_bytes_max,
+            bytes: 0,
+            expected_bytes: 0,
+            chunks: Vec::new(),
+            pages: 0,
+            has_patches: false,
+        }
+    }
+
+    /// The number of staged chunks.
+    pub fn len(&self) -> usize {
+        self.chunks.len()
+    }
+
+    /// The total number of pages in the staged chunks.
+    pub fn pages(&self) -> usize {
+        self.pages
+    }
+
+    /// The uncompressed size of the whole transaction, rounded up to whole chunks.
+    pub fn expected_bytes(&self) -> u64 {
+        self.expected_bytes
+    }
+
+    /// Stages the next chunk.
+    pub fn push(&mut self, chunk: Delta) -> io::Result<()> {
+        let header = chunk.header();
+        if header.chunk.is_first() {
+            let pages_bytes = chunk.len() as u64 * u64::from(header.page_size.bytes());
+            let rows_bytes = Delta::peek_rows_bytes(chunk.bytes()).unwrap_or(0) as u64;
+            self.expected_bytes = (pages_bytes + rows_bytes).saturating_mul(header.chunk.of.into());
+        }
+        self.pages += chunk.len();
+        self.has_patches |= !chunk.is_self_contained();
+        let bytes = chunk.bytes().len();
+        if self.bytes + bytes as u64 <= self.memory_bytes_max {
+            self.bytes += bytes as u64;
+            self.chunks.push(ChunkLocation::Memory(chunk));
+            return Ok(());
+        }
+        let offset = self.spool.len();
+        blocking_in_place(|| self.spool.write_all(chunk.bytes()))?;
+        self.chunks.push(ChunkLocation::Spool { offset, bytes });
+        Ok(())
+    }
+
+    /// Iterates over the chunks in order, reading spooled ones back one at a time.
+    pub fn chunks(&self) -> impl Iterator<Item = Result<Delta, pages::Error>> + '_ {
+        self.chunks.iter().map(|location| match location {
+            ChunkLocation::Memory(delta) => Ok(delta.clone()),
+            ChunkLocation::Spool { offset, bytes } => {
+                let mut encoded = vec![0; *bytes];
+                let read = self.spool.read_at(&mut encoded, *offset);
+                read.map_err(spool_error("read", &self.dir))?;
+                Ok(Delta::decode(Bytes::from(encoded))?)
+            }
+        })
+    }
+}
+
+impl Drop for StagedChunks {
+    /// Closing the spool frees its blocks, which takes seconds on a busy disk. On Raft's worker
+    /// that would stop the heartbeats.
+    fn drop(&mut self) {
+        if !self.spool.is_empty()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let spool = std::mem::take(&mut self.spool);
+            runtime.spawn_blocking(|| drop(spool));
+        }
+    }
+}
+
+/// The database hash that a transaction requires, which is stored in its first chunk.
+pub fn first_hash(
+    earlier: Option<&StagedChunks>,
+    last: &Delta,
+) -> Result<DatabaseHash, pages::Error> {
+    match earlier.and_then(|chunks| chunks.chunks().next()) {
+        Some(first) => Ok(first?.header().hash_before),
+        None => Ok(last.header().hash_before),
+    }
+}
+
+/// Iterates over all pages of a transaction in ascending order, with one chunk in memory at a time.
+///
+/// `old` reads the previous version of a page. It is called before this function returns, because
+/// the pages may be overwritten during iteration.
+pub fn all_pages<'a>(
+    earlier: Option<&'a StagedChunks>,
+    last: &'a Delta,
+    old: impl FnMut(PageNumber, &mut [u8]) -> Result<(), pages::Error>,
+) -> Result<AllPages<'a>, pages::Error> {
+    if last.header().chunk == Chunk::WHOLE {
+        let pages: Result<Vec<_>, _> = last.pages(old).collect();
+        let mut pages = pages?;
+        pages.sort_unstable_by_key(|(page, _)| *page);
+        let pages = pages.into_iter().map(|page| owned(Ok(page)));
+        return Ok(Box::new(pages.collect::<Vec<_>>().into_iter()));
+    }
+    let chunks = move || {
+        let earlier = earlier.into_iter().flat_map(StagedChunks::chunks);
+        earlier.chain([Ok(last.clone())])
+    };
+    let mut patched = match earlier.filter(|_| has_patches(earlier, last)) {
+        Some(earlier) => Some(PatchedPages::create(&earlier.dir, chunks(), old)?),
+        None => None,
+    };
+    Ok(Box::new(chunks().flat_map(move |chunk| match chunk {
+        Ok(chunk) => pages_of(&chunk, patched.as_mut()),
+        Err(error) => vec![Err(error)],
+    })))
+}
+
+/// Returns the pages of the next chunk in ascending order.
+fn pages_of(
+    chunk: &Delta,
+    mut patched: Option<&mut PatchedPages<'_>>,
+) -> Vec<Result<PageImage<'static>, pages::Error>> {
+    let mut full = chunk.full_pages().map(owned);
+    let page_bytes = chunk.header().page_size.len();
+    let pages = chunk.page_numbers().zip(patch_flags(chunk));
+    let next = |(number, is_patch)| match &mut patched {
+        Some(patched) if is_patch => Some(
+            patched
+                .next(page_bytes)
+                .map(|image| (number, Cow::Owned(image))),
+        ),
+        _ => full.next(),
+    };
+    pages.filter_map(next).collect()
+}
+
+/// For each page of a chunk, whether it is stored as a patch.
+fn patch_flags(chunk: &Delta) -> impl Iterator<Item = bool> + '_ {
+    let entries = chunk.page_table();
+    entries.flat_map(|entry| std::iter::repeat_n(entry.stored == Stored::Patch, entry.pages))
+}
+
+/// Whether applying a transaction requires the previous versions of its pages.
+pub fn has_patches(earlier: Option<&StagedChunks>, last: &Delta) -> bool {
+    earlier.is_some_and(|earlier| earlier.has_patches) || !last.is_self_contained()
+}
+
+/// The results of a transaction's patches, kept in a file until they are read in order.
+///
+/// Full images are not copied here. Together with the staged chunks, the file is then about as
+/// large as the transaction's pages, which is what the disk space reservation assumes.
+struct PatchedPages<'a> {
+    dir: &'a Path,
+    spool: SpooledBytes,
+    /// The offset of the next page to read.
+    offset: u64,
+}
+
+impl<'a> PatchedPages<'a> {
+    fn create(
+        dir: &'a Path,
+        chunks: impl Iterator<Item = Result<Delta, pages::Error>>,
+        mut old: impl FnMut(PageNumber, &mut [u8]) -> Result<(), pages::Error>,
+    ) -> Result<Self, pages::Error> {
+        let mut spool = SpooledBytes::new(dir.join(SPOOL_NAME), BUFFER_BYTES);
+        for chunk in chunks {
+            let chunk = chunk?;
+            if chunk.is_self_contained() {
+                continue;
+            }
+            for (page, is_patch) in chunk.pages(&mut old).zip(patch_flags(&chunk)) {
+                let (_, image) = page?;
+                if is_patch {
+                    spool.write_all(&image).map_err(spool_error("write", dir))?;
+                }
+            }
+        }
+        Ok(Self {
+            dir,
+            spool,
+            offset: 0,
+        })
+    }
+
+    fn next(&mut self, page_bytes: usize) -> Result<Vec<u8>, pages::Error> {
+        let mut image = vec![0; page_bytes];
+        let read = self.spool.read_at(&mut image, self.offset);
+        self.offset += page_bytes as u64;
+        read.map(|()| image).map_err(spool_error("read", self.dir))
+    }
+}
+
+fn spool_error(what: &'static str, dir: &Path) -> impl FnOnce(io::Error) -> pages::Error {
+    move |source| pages::Error::Io {
+        what,
+        file: dir.join(SPOOL_NAME),
+        source,
+    }
+}
+
+/// See [`all_pages`].
+type AllPages<'a> = Box<dyn Iterator<Item = Result<PageImage<'a>, pages::Error>> + 'a>;
+
+/// Copies a page so that it can outlive its chunk.
+fn owned(page: Result<PageImage<'_>, DeltaError>) -> Result<PageImage<'static>, pages::Error> {
+    let (number, image) = page?;
+    Ok((number, Cow::Owned(image.into_owned())))
+}
+
+const BUFFER_BYTES: usize = 256 << 10;
+/// The name of the spool file until it is unlinked.
+const SPOOL_NAME: &str = "parts.spool";

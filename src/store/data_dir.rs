@@ -1,0 +1,98 @@
+//! Creates or claims the data directory.
+//!
+//! A node uses only a directory that is unused or already belongs to it. Otherwise it could
+//! overwrite another program's files, or mistake them for its own.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use crate::identity::{self, Identity};
+use runtime::config::{DatabaseConfig, NodeConfig, check};
+use runtime::error::Error;
+
+/// Creates the data directory if necessary and writes this node's identity into it.
+///
+/// # Errors
+///
+/// - `Configuration` if the options are inconsistent, or if the directory belongs to another node
+///   or program.
+/// - `Corrupt` if the identity file is corrupt.
+/// - `Io` if the directory cannot be created, read or written.
+pub fn take_data_dir(node: &NodeConfig, options: &DatabaseConfig) -> Result<(), Error> {
+    check(options)?;
+    let dir = &options.data_dir;
+    fs::create_dir_all(dir).map_err(Error::io(format!("create {}", dir.display())))?;
+    expect_unused(dir)?;
+    // Only the node's user may read the database.
+    match fs::set_permissions(dir, fs::Permissions::from_mode(0o700)) {
+        // Container volumes are often writable but owned by another user.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            let dir = dir.display();
+            tracing::warn!(
+                %dir,
+                "cannot restrict access: the data directory is owned by another user"
+            );
+        }
+        set => set.map_err(Error::io(format!("set permissions on {}", dir.display())))?,
+    }
+    let name = node.name.as_deref();
+    Identity::load_or_create(dir, name, node.advertised_raft_addr())?;
+    // rqlite's recovery procedure writes `raft/peers.json` without creating the directory. The node
+    // itself does not need it, and must be able to start on a full disk.
+    let raft = dir.join("raft");
+    if let Err(error) = fs::create_dir_all(&raft) {
+        tracing::warn!(dir = %raft.display(), %error, "cannot create the directory for peers.json");
+    }
+    Ok(())
+}
+
+/// Rejects a directory that has no identity file but contains files that a node would write.
+fn expect_unused(dir: &Path) -> Result<(), Error> {
+    if is_used(&dir.join(identity::FILE))? {
+        return Ok(());
+    }
+    for name in NAMES {
+        if is_used(&dir.join(name))? {
+            return Err(Error::Configuration(format!(
+                "{dir} contains {name:?} but no {identity:?} file, so it is not a Wallaby data \
+                 directory. Nothing was changed. Start this node with an empty directory, then \
+                 load an SQLite database or an rqlite backup with: curl -X POST \
+                 localhost:4001/db/load --data-binary @FILE",
+                dir = dir.display(),
+                identity = identity::FILE,
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Whether `path` is a file or a non-empty directory. An empty directory may be a mount point
+/// prepared for this node.
+fn is_used(path: &Path) -> Result<bool, Error> {
+    let used = match fs::read_dir(path) {
+        Ok(mut entries) => Ok(entries.any(|entry| match entry {
+            Ok(entry) => entry.file_name() != "lost+found",
+            Err(_) => true,
+        })),
+        Err(error) if error.kind() == ErrorKind::NotADirectory => Ok(true),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(error),
+    };
+    used.map_err(Error::io(format!("inspect {}", path.display())))
+}
+
+/// The files that a node creates first, plus rqlite's `raft.db`: an operator who starts a node in
+/// an rqlite directory expects its data to be used.
+const NAMES: [&str; 9] = [
+    "db.sqlite",
+    "db.sqlite-wal",
+    "db.sqlite-journal",
+    "checkpoint",
+    "extensions",
+    "log",
+    "pages.hash",
+    "raft.db",
+    "receipts",
+];

@@ -1,0 +1,83 @@
+//! The local copy of the database: the leader's write path, applying committed entries, and
+//! recovery.
+//!
+//! `write` queues a write and adds it to a batch, and `writer_thread` executes the batch. `gate`
+//! captures the changed pages in xSync and passes them to `proposer`. Once the entry is committed,
+//! `apply` releases the transaction on the leader and has `writer_thread` inject it on followers.
+//!
+//! | Modules | Responsibility |
+//! |---|---|
+//! | `write`, `group_commit`, `waiters` | write queue, batching and results |
+//! | `fairness` | sharing the writer and the read connections between clients |
+//! | `writer_thread`, `watches` | all database writes, including checkpoints |
+//! | `gate`, `in_flight`, `proposer` | proposing a batch and waiting for its outcome |
+//! | `apply`, `applied_state`, `chunks` | applying committed entries |
+//! | `split` | dividing a commit into deltas |
+//! | `hash_chain`, `rebuild` | detecting divergence; rebuilding a node from its peers |
+//! | `repair`, `repair_task`, `page_history` | repairing corrupt pages |
+//! | `snapshot`, `manifest`, `spool`, `received_snapshot` | reading and receiving snapshots |
+//! | `upload`, `scratch` | uploads and temporary files |
+//! | `disk_space`, `reservation`, `purge_requests` | disk space limits |
+//! | `disk_watch`, `watched_files` | detecting a hung disk |
+//! | `data_dir`, `identity`, `members` | node identity and membership |
+//! | `recovery`, `redo_start`, `replay` | crash recovery |
+//! | `reply_cache` | cached replies for idempotency keys |
+//! | `commit_clock`, `settings` | commit timestamps and replicated settings |
+//! | `stages`, `traced` | write metrics and tracing |
+//!
+//! Invariants:
+//! * Only `apply` decides the outcome of a proposal, except when an append is definitely rejected
+//!   or the node shuts down.
+//! * Only the writer thread modifies the database.
+//! * Any failure after the quorum's decision fails the replica. Reopening recovers it from
+//!   the log.
+
+pub mod applied_state;
+pub mod apply;
+pub mod chunks;
+pub mod commit_clock;
+pub mod data_dir;
+pub mod disk_space;
+pub mod disk_watch;
+mod fairness;
+pub mod gate;
+pub mod group_commit;
+pub mod hash_chain;
+pub mod identity;
+pub mod in_flight;
+pub mod manifest;
+pub mod member_list;
+pub mod members;
+pub mod mounts;
+pub mod page_history;
+pub mod proposer;
+pub mod purge_requests;
+pub mod rebuild;
+pub mod received_snapshot;
+pub mod recovery;
+pub mod redo_start;
+pub mod repair;
+pub mod repair_task;
+pub mod replay;
+pub mod reply_cache;
+pub mod reservation;
+pub mod scratch;
+pub mod settings;
+pub mod snapshot;
+mod split;
+pub mod spool;
+pub mod stages;
+pub mod traced;
+pub mod transaction;
+pub mod transactions;
+pub mod upload;
+pub mod waiters;
+mod watched_files;
+pub mod watches;
+pub mod write;
+pub mod writer_thread;
+
+use raft_log::TypeConfig;
+
+/// The openraft handle, with Wallaby's type configuration and state machine.
+pub type Raft = openraft::Raft<TypeConfig, apply::StateMachine>;

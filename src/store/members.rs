@@ -1,0 +1,110 @@
+//! Queries on the cluster membership recorded in the Raft log.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use openraft::async_runtime::WatchReceiver as _;
+use parking_lot::Mutex;
+
+use crate::Raft;
+use raft_log::{LeaderId, Member, Membership, Role, StoredMembership};
+
+/// A copy of Raft's membership and vote, for the parts that Raft itself is built from: its network
+/// and its state machine. It is empty until Raft starts, and then follows it with a short delay.
+#[derive(Clone, Default)]
+pub struct MembershipView(Arc<Mutex<KnownMembership>>);
+
+/// The content of a [`MembershipView`].
+#[derive(Clone, Default)]
+pub struct KnownMembership {
+    pub config: Arc<StoredMembership>,
+    pub leader: Option<u64>,
+    pub vote: Option<LeaderId>,
+}
+
+impl MembershipView {
+    pub fn get(&self) -> KnownMembership {
+        self.0.lock().clone()
+    }
+
+    /// Copies the current state of `raft`.
+    pub fn update(&self, raft: &Raft) {
+        let metrics = raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        *self.0.lock() = KnownMembership {
+            config: Arc::clone(&metrics.membership_config),
+            leader: metrics.current_leader,
+            vote: Some(metrics.vote.leader_id),
+        };
+    }
+}
+
+/// The leader's Raft address, if it is known.
+pub fn leader_addr(raft: &Raft) -> Option<String> {
+    let leader = raft.metrics().borrow_watched().current_leader?;
+    membership(raft)
+        .get_node(&leader)
+        .map(|node| node.raft_addr.clone())
+}
+
+/// The effective membership.
+pub fn membership(raft: &Raft) -> Membership {
+    let config = raft.metrics().borrow_watched().membership_config.clone();
+    config.membership().clone()
+}
+
+/// Whether `nodes` includes a majority of each voter set.
+pub fn is_quorum(config: &Membership, nodes: &BTreeSet<u64>) -> bool {
+    let mut sets = config.get_joint_config().iter();
+    sets.all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
+}
+
+/// The voters, or an empty set while a joint configuration is in effect.
+pub fn stable_voters(config: &Membership) -> BTreeSet<u64> {
+    match &config.get_joint_config()[..] {
+        [voters] => voters.clone(),
+        _ => BTreeSet::new(),
+    }
+}
+
+/// Returns the member `id` unless it is unknown or being removed.
+pub fn active_member(config: &Membership, id: u64) -> Option<&Member> {
+    let known = config.get_node(&id);
+    known.filter(|known| known.role != Role::Leaving)
+}
+
+/// Describes a change of the membership for operators, without its intermediate steps.
+pub fn describe_changes(old: &Membership, new: &Membership) -> Vec<String> {
+    let role = |config: &Membership, id: u64| match config.get_node(&id)?.role {
+        _ if config.voter_ids().any(|voter| voter == id) => Some("voter"),
+        Role::Replica => Some("read replica"),
+        Role::Leaving | Role::Voter => None,
+    };
+    let changed = new.nodes().filter_map(|(id, Member { name, .. })| {
+        let role = role(new, *id).filter(|new_role| Some(*new_role) != role(old, *id))?;
+        Some(format!("node {name} became a {role}"))
+    });
+    let gone = old.nodes().filter(|(id, _)| new.get_node(id).is_none());
+    let gone = gone.map(|(_, Member { name, .. })| {
+        if new.nodes().any(|(_, member)| member.name == *name) {
+            format!("node {name} was replaced by a new node of that name")
+        } else {
+            format!("node {name} was removed")
+        }
+    });
+    changed.chain(gone).collect()
+}
+
+/// Whether member `id` has finished joining: a voter is in the final configuration, and a read
+/// replica has replaced any earlier member with the same name.
+pub fn is_fully_joined(config: &Membership, id: u64) -> bool {
+    let Some(member) = active_member(config, id) else {
+        return false;
+    };
+    let has_same_name = |(other, node): (&u64, &Member)| *other != id && node.name == member.name;
+    match member.role {
+        Role::Leaving => false,
+        Role::Replica => !config.nodes().any(has_same_name),
+        Role::Voter => stable_voters(config).contains(&id),
+    }
+}

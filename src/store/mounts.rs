@@ -1,0 +1,262 @@
+//! The registry of the mounts that are connected to this node while it is the leader.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use mount_protocol::MountId;
+use runtime::auth::Permission;
+use runtime::client::Client;
+use runtime::mounts::{MountState, MountStatus, MountsStatus};
+use wal::MountLease;
+
+/// The connected mounts, and what the rest of the replica must know about them.
+#[derive(Default)]
+pub struct MountRegistry {
+    /// By the number of their connection.
+    mounts: watch::Sender<BTreeMap<u64, ConnectedMount>>,
+    connections: AtomicU64,
+    /// The names of the mounts that have stopped responding, and since when, oldest first.
+    silent: Mutex<Vec<(String, Instant)>>,
+    /// Asks the holder of the write lock to return it, although no writer waits.
+    pub recall: Notify,
+    /// Until when a mount with an open transaction is expected to connect.
+    reclaim_until: Mutex<Option<Instant>>,
+    /// When the mounts that may only read have their whole allowance for delays again.
+    allowance_full_at: Mutex<Option<Instant>>,
+    /// When this node's view of the leader last changed.
+    pub leader_changed_at: Mutex<Option<Instant>>,
+}
+
+/// What the leader knows about one mount.
+#[derive(Clone)]
+pub struct ConnectedMount {
+    pub id: MountId,
+    pub name: String,
+    address: Option<IpAddr>,
+    may_write: bool,
+    state: MountState,
+    state_since: Instant,
+    applied_index: u64,
+    /// The commit that it must have by the next heartbeat.
+    due_index: u64,
+    pub has_write_lock: bool,
+    /// Whether change data capture would break its programs.
+    pub writes: bool,
+    pub wants_lease: bool,
+    pub rejection: Option<(String, Instant)>,
+}
+
+impl ConnectedMount {
+    pub fn new(id: MountId, name: &str, writes: bool, client: &Client, due_index: u64) -> Self {
+        let may_write = client.permits(&[Permission::Mount]);
+        let printable = name.chars().filter(|character| !character.is_control());
+        Self {
+            id,
+            name: printable.take(NAME_CHARACTERS_MAX).collect(),
+            address: client.address(),
+            may_write,
+            state: MountState::CatchingUp,
+            state_since: Instant::now(),
+            applied_index: 0,
+            due_index,
+            has_write_lock: false,
+            writes: writes && may_write,
+            wants_lease: false,
+            rejection: None,
+        }
+    }
+
+    pub fn set_state(&mut self, state: MountState) {
+        if (self.state == MountState::Current) != (state == MountState::Current) {
+            self.state_since = Instant::now();
+        }
+        self.state = state;
+    }
+
+    /// Notes that the mount asks for the commits after `index`, or for a snapshot.
+    pub fn record_follow(&mut self, index: Option<u64>) {
+        if self.state != MountState::Blocked {
+            self.set_state(MountState::CatchingUp);
+        }
+        if let Some(index) = index {
+            self.record_applied(index);
+        }
+    }
+
+    pub fn record_applied(&mut self, index: u64) {
+        // A mount whose cache fails keeps trying again, and counts as blocked until it succeeds.
+        if self.state == MountState::Blocked && index > self.applied_index {
+            self.set_state(MountState::CatchingUp);
+        }
+        self.applied_index = index;
+        if index >= self.due_index {
+            self.set_state(MountState::Current);
+        }
+    }
+
+    /// Checks that the mount has the commit that was due, and makes `index` the next one. Returns
+    /// whether the mount is current.
+    pub fn advance_due(&mut self, index: u64) -> bool {
+        if self.is_awaited(self.due_index) {
+            self.set_state(MountState::Late);
+        }
+        self.due_index = index;
+        self.state == MountState::Current
+    }
+
+    fn is_awaited(&self, index: u64) -> bool {
+        self.state == MountState::Current && self.applied_index < index
+    }
+}
+
+/// Keeps a mount in the registry until it is dropped.
+pub struct MountRegistration<'a> {
+    registry: &'a MountRegistry,
+    connection: u64,
+}
+
+impl MountRegistration<'_> {
+    /// Returns `None` if a later connection of the same mount has replaced this one.
+    pub fn update<T>(&self, change: impl FnOnce(&mut ConnectedMount) -> T) -> Option<T> {
+        let mounts = &self.registry.mounts;
+        let mut result = None;
+        mounts.send_modify(|all| result = all.get_mut(&self.connection).map(change));
+        result
+    }
+}
+
+impl Drop for MountRegistration<'_> {
+    fn drop(&mut self) {
+        let mounts = &self.registry.mounts;
+        mounts.send_modify(|all| drop(all.remove(&self.connection)));
+    }
+}
+
+impl MountRegistry {
+    pub fn register(&self, mount: ConnectedMount) -> MountRegistration<'_> {
+        self.silent.lock().retain(|(name, _)| *name != mount.name);
+        let connection = self.connections.fetch_add(1, Ordering::Relaxed);
+        self.mounts.send_modify(|all| {
+            all.retain(|_, other| other.id != mount.id || other.may_write && !mount.may_write);
+            all.insert(connection, mount);
+        });
+        MountRegistration {
+            registry: self,
+            connection,
+        }
+    }
+
+    /// Remembers a mount that has stopped responding, until one with its name connects.
+    pub fn note_silent(&self, name: &str) {
+        let mut silent = self.silent.lock();
+        if silent.len() == SILENT_MOUNTS_MAX {
+            silent.remove(0);
+        }
+        silent.push((name.to_owned(), Instant::now()));
+    }
+
+    /// The name of a mount that matches.
+    pub fn find(&self, matches: impl Fn(&ConnectedMount) -> bool) -> Option<String> {
+        let mounts = self.mounts.borrow();
+        Some(mounts.values().find(|mount| matches(mount))?.name.clone())
+    }
+
+    /// The name of the mount that holds the write lock.
+    pub fn lock_holder(&self) -> Option<String> {
+        self.find(|mount| mount.has_write_lock)
+    }
+
+    /// Gives the holder of the write lock until `deadline` to finish its transaction.
+    pub async fn recall_lock(&self, deadline: Instant) {
+        self.recall.notify_waiters();
+        let mut mounts = self.mounts.subscribe();
+        let returned = mounts.wait_for(|all| !all.values().any(|mount| mount.has_write_lock));
+        drop(tokio::time::timeout_at(deadline.into(), returned).await);
+    }
+
+    /// Waits until the current mounts have applied a commit. Those that take too long become late.
+    ///
+    /// A user who may only read must not be able to throttle the writers. Those mounts therefore
+    /// share one allowance for delays, which reconnecting does not renew.
+    pub async fn wait_applied(&self, index: u64) {
+        self.wait_for_group(index, true, APPLY_TIMEOUT).await;
+        let now = Instant::now();
+        let full_at = self
+            .allowance_full_at
+            .lock()
+            .map_or(now, |full_at| full_at.max(now));
+        let allowance = APPLY_TIMEOUT.saturating_sub((full_at - now) / ALLOWANCE_RATIO);
+        self.wait_for_group(index, false, FREE_DELAY + allowance)
+            .await;
+        let used = now.elapsed().saturating_sub(FREE_DELAY).min(allowance);
+        *self.allowance_full_at.lock() = Some(full_at + used * ALLOWANCE_RATIO);
+    }
+
+    async fn wait_for_group(&self, index: u64, may_write: bool, timeout: Duration) {
+        let is_awaited =
+            |mount: &ConnectedMount| mount.may_write == may_write && mount.is_awaited(index);
+        let mut mounts = self.mounts.subscribe();
+        let applied = mounts.wait_for(|all| !all.values().any(is_awaited));
+        if tokio::time::timeout(timeout, applied).await.is_ok() {
+            return;
+        }
+        self.mounts.send_modify(|all| {
+            for late in all.values_mut().filter(|mount| is_awaited(mount)) {
+                late.set_state(MountState::Late);
+                late.due_index = index;
+            }
+        });
+    }
+
+    /// Notes that a mount with an open transaction is looking for the leader.
+    pub fn expect_reclaim(&self) {
+        *self.reclaim_until.lock() = Some(Instant::now() + RECLAIM_TIMEOUT);
+    }
+
+    /// Delays the first writes after an election, if a mount is about to reclaim the write lock.
+    /// Any other commit would invalidate its transaction, which a program cannot retry.
+    pub async fn wait_for_reclaim(&self) {
+        let until = *self.reclaim_until.lock();
+        if let Some(until) = until.filter(|until| *until > Instant::now()) {
+            Box::pin(tokio::time::sleep_until(until.into())).await;
+        }
+    }
+
+    pub fn status(&self, lease: MountLease, index: u64) -> MountsStatus {
+        let age = |(text, at): &(String, Instant)| (text.clone(), at.elapsed());
+        let status = |mount: ConnectedMount| MountStatus {
+            name: mount.name,
+            address: mount.address,
+            state: mount.state,
+            state_age: mount.state_since.elapsed(),
+            applied_index: mount.applied_index,
+            lag_entries: index.saturating_sub(mount.applied_index),
+            has_write_lock: mount.has_write_lock,
+            wants_lease: mount.wants_lease,
+            has_lease: lease.holder == Some(mount.id.0),
+            rejection: mount.rejection.as_ref().map(age),
+        };
+        MountsStatus {
+            mounts: self.mounts.borrow().values().cloned().map(status).collect(),
+            silent: self.silent.lock().iter().map(age).collect(),
+            lease_epoch: lease.epoch,
+            is_leased: lease.holder.is_some(),
+        }
+    }
+}
+
+const SILENT_MOUNTS_MAX: usize = 16;
+const NAME_CHARACTERS_MAX: usize = 128;
+/// The delay that a frozen mount causes for one commit of another.
+const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
+/// The delay per commit that does not count: ample for a mount in the same region.
+const FREE_DELAY: Duration = Duration::from_millis(10);
+/// Longer delays may take one part in this many of the time.
+const ALLOWANCE_RATIO: u32 = 20;
+/// Several rounds of a mount's search for the leader.
+const RECLAIM_TIMEOUT: Duration = Duration::from_millis(400);

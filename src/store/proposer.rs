@@ -1,0 +1,201 @@
+//! Proposes deltas to Raft in order, under a single leader term, with a bounded number of chunks in
+//! flight.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use openraft::errors::{ClientWriteError, ForwardReason};
+use openraft::raft::ClientWriteResult;
+use tokio::sync::{Semaphore, mpsc};
+
+use crate::Raft;
+use crate::in_flight::{Discard, InFlight};
+use crate::reservation::Reservation;
+use crate::stages::{Stage, Stages};
+use crate::waiters::Waiters;
+use raft_log::{LeaderId, Payload, ProposalResponder, TypeConfig};
+use runtime::tasks::Tasks;
+
+/// What the commit gate needs from the cluster. Raft is built on top of the writer thread, so the
+/// gate receives this with each batch.
+pub trait Consensus: Send + Sync {
+    fn raft(&self) -> &Raft;
+
+    /// Checks that the cluster has the disk space for a transaction, after which the database has
+    /// `database_bytes`. May block.
+    fn reserve(
+        self: Arc<Self>,
+        required: Reservation,
+        database_bytes: u64,
+    ) -> Result<(), pages::SpaceError>;
+}
+
+/// The leadership under which a batch is executed and proposed, and the batch's waiters.
+#[derive(Clone)]
+pub struct Ticket {
+    pub consensus: Arc<dyn Consensus>,
+    /// Raft rejects the proposal unless this is still the current leader.
+    pub leader: LeaderId,
+    /// Notified if the outcome becomes unknown while the proposal is still in flight.
+    pub waiters: Waiters,
+}
+
+/// Submits proposals on behalf of the writer thread.
+pub struct Proposer {
+    tasks: Tasks,
+    pub in_flight: Arc<InFlight>,
+    pub stages: Arc<Stages>,
+}
+
+impl Proposer {
+    pub fn new(tasks: Tasks, in_flight: Arc<InFlight>, stages: Arc<Stages>) -> Arc<Self> {
+        Arc::new(Self {
+            tasks,
+            in_flight,
+            stages,
+        })
+    }
+
+    /// Proposes a single-chunk transaction directly from the writer thread. An intermediate task
+    /// would cost two more wake-ups: one for the proposal and one for the outcome.
+    pub fn propose_whole(self: &Arc<Self>, sequence: u64, ticket: Ticket, chunk: Bytes) {
+        let consensus = Arc::clone(&ticket.consensus);
+        let proposer = Arc::clone(self);
+        let leader = ticket.leader;
+        let outcome = ProposalResponder::with_callback(move |outcome| {
+            proposer.conclude(sequence, &ticket, outcome);
+        });
+        let proposal = consensus.raft().write(Payload(chunk)).with_leader(leader);
+        // This returns immediately unless thousands of messages are queued for Raft.
+        let proposed = self
+            .tasks
+            .runtime()
+            .block_on(proposal.responder(outcome).into_future());
+        if let Err(fatal) = proposed {
+            self.reject(sequence, &format!("Raft has stopped: {fatal}"));
+        }
+    }
+
+    /// Starts a chunked proposal. The caller sends the encoded chunks in order on the returned
+    /// channel.
+    pub fn begin(self: &Arc<Self>, sequence: u64, ticket: Ticket) -> mpsc::Sender<Bytes> {
+        self.in_flight.mark_chunked();
+        let (chunks, queue) = mpsc::channel(1);
+        self.tasks.spawn(
+            "propose chunks",
+            Arc::clone(self).run(sequence, ticket, queue),
+        );
+        chunks
+    }
+
+    async fn run(
+        self: Arc<Self>,
+        sequence: u64,
+        ticket: Ticket,
+        mut chunks: mpsc::Receiver<Bytes>,
+    ) {
+        let window = Arc::new(Semaphore::new(CHUNKS_IN_FLIGHT_MAX.into()));
+        let mut is_first = true;
+        while let Some(chunk) = chunks.recv().await {
+            tracing::trace!(sequence, "proposing a chunk");
+            // The writer thread may be waiting for capacity to send its next chunk.
+            self.in_flight.wake();
+            let permit = Arc::clone(&window)
+                .acquire_owned()
+                .await
+                .expect("the window is never closed");
+            let raft = ticket.consensus.raft();
+            let outcome = loop {
+                let (responder, mut outcome) = ProposalResponder::channel();
+                let proposal = raft
+                    .write(Payload(chunk.clone()))
+                    .with_leader(ticket.leader)
+                    .responder(responder);
+                if let Err(fatal) = proposal.await {
+                    return self.reject(sequence, &format!("Raft has stopped: {fatal}"));
+                }
+                // The Raft core handles messages in order, so when this query returns the chunk has
+                // been appended or rejected. If Raft has stopped, the outcome reports that too. The
+                // first chunk is never retried, so it skips the wait.
+                if !is_first {
+                    drop(raft.with_raft_state(|_| ()).await);
+                }
+                match (&mut outcome).now_or_never() {
+                    Some(Ok(rejected))
+                        if !is_first
+                            && is_lease_expired(&rejected)
+                            && self.in_flight.is_waiting(sequence) =>
+                    {
+                        tokio::time::sleep(LEASE_RETRY).await;
+                    }
+                    Some(known) => break Some(known.ok()),
+                    None => {
+                        let proposer = Arc::clone(&self);
+                        let ticket = ticket.clone();
+                        self.tasks.spawn("await a chunk", async move {
+                            proposer.conclude(sequence, &ticket, outcome.await.ok());
+                            drop(permit);
+                        });
+                        break None;
+                    }
+                }
+            };
+            if let Some(known) = outcome {
+                self.conclude(sequence, &ticket, known);
+            }
+            is_first = false;
+        }
+        // The followers were not told of the commit while this node applied the last chunk.
+        drop(window.acquire_many(CHUNKS_IN_FLIGHT_MAX.into()).await);
+        drop(ticket.consensus.raft().trigger().heartbeat().await);
+    }
+
+    /// Handles Raft's result for one chunk. Success is only counted, because `apply` releases the
+    /// proposal.
+    fn conclude(
+        &self,
+        sequence: u64,
+        ticket: &Ticket,
+        outcome: Option<ClientWriteResult<TypeConfig>>,
+    ) {
+        match outcome {
+            Some(Ok(_)) => self.stages.count(Stage::Committed),
+            Some(Err(ClientWriteError::LogEntryDiscarded(_))) => {
+                let reason = "another leader replaced the log entry";
+                ticket.waiters.report_unknown(reason);
+            }
+            Some(Err(rejected)) => self.reject(sequence, &rejected.to_string()),
+            None => ticket
+                .waiters
+                .report_unknown("Raft has stopped on this node"),
+        }
+    }
+
+    /// Discards the proposal. A chunk was definitely not appended, so the transaction cannot
+    /// commit.
+    fn reject(&self, sequence: u64, reason: &str) {
+        drop(
+            self.in_flight
+                .discard(sequence, Discard::NotCommitted(reason.to_owned())),
+        );
+    }
+}
+
+/// Whether the chunk was rejected only because the leader lease had expired.
+///
+/// Under load, follower replies can be late although no other node leads. Retrying the chunk is
+/// much cheaper than abandoning all the chunks that are already appended.
+fn is_lease_expired(outcome: &ClientWriteResult<TypeConfig>) -> bool {
+    matches!(
+        outcome,
+        Err(ClientWriteError::ForwardToLeader(forward))
+            if forward.reason == ForwardReason::LeaseExpired
+    )
+}
+
+const LEASE_RETRY: Duration = Duration::from_millis(20);
+
+/// With chunks of at most 2 MiB, up to 8 MiB of a large transaction is in flight.
+const CHUNKS_IN_FLIGHT_MAX: u8 = 4;

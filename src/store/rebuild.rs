@@ -1,0 +1,372 @@
+//! Rebuilds a node with corrupt durable state, which rejoins as a new member with the same name.
+//!
+//! If the log is corrupt before its tail, or the checkpoint record is unreadable, the node may have
+//! lost entries that it acknowledged. Under its old Raft ID it could help to elect a leader that
+//! lacks them too, so it never uses that ID again. It moves the corrupt files aside, generates a
+//! new Raft ID, and joins like a node that lost its data directory.
+//!
+//! The node then receives a snapshot, except for pages that are still valid in its old database
+//! (see [`old_pages`]). A leader elected by the intact voters replaces the old voter with the new
+//! one. While a majority of the old voters is being rebuilt there is no leader, and all of them
+//! wait. A node that knows no other member has no source to rebuild from, and fails to start.
+//!
+//! Two text files in the data directory hold the state. The last line of each is the hexadecimal
+//! CRC-32 of the preceding lines.
+//!
+//! | File | Lines |
+//! |---|---|
+//! | `members` | see [`crate::member_list`] |
+//! | `rebuild` | `to` and the new Raft ID; `quarantine` and a directory; `moving` or `moved`; |
+//! |           | per peer: `peer` and a Raft address |
+//!
+//! In state `moving`, the node finishes moving its files before it does anything else. A `rebuild`
+//! file with only `wanted` and a reason schedules a rebuild for the next start.
+
+mod old_pages;
+
+use std::fs;
+use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use crate::identity::{Identity, random_u64, write_durably};
+use crate::member_list::MemberList;
+use pages::{self, StartLock};
+use raft_log::log::LogError;
+use runtime::blocking::blocking_in_place;
+use runtime::config::{DatabaseConfig, NodeConfig};
+use runtime::error::Error;
+
+/// Whether a startup error means that the durable state is corrupt, rather than inaccessible.
+pub fn is_corruption(error: &Error) -> bool {
+    // Without its plan, nothing says which files of an interrupted rebuild are the corrupt ones.
+    if matches!(error, Error::Corrupt { file, .. } if file.ends_with(PLAN_FILE)) {
+        return false;
+    }
+    matches!(
+        error,
+        Error::Corrupt { .. }
+            | Error::Log(LogError::Corrupt { .. })
+            | Error::Sqlite(
+                pages::Error::Corrupt { .. }
+                    | pages::Error::HashMismatch { .. }
+                    | pages::Error::ChecksumMismatch { .. }
+            )
+    )
+}
+
+/// Starts a rebuild: moves the corrupt files aside and updates `options` to join the peers.
+///
+/// # Errors
+///
+/// `Configuration` if no peer is known, and `Io` if the files cannot be moved.
+pub fn begin(
+    node: &NodeConfig,
+    options: &mut DatabaseConfig,
+    corruption: &Error,
+) -> Result<(), Error> {
+    let dir = &options.data_dir;
+    let name = node.name.as_deref();
+    let identity = Identity::load_or_create(dir, name, node.advertised_raft_addr())?;
+    let mut known = MemberList::load(dir).addrs;
+    known.remove(&identity.raft_id);
+    let mut peers: Vec<String> = known.into_values().collect();
+    let own = node.advertised_raft_addr().to_owned();
+    peers.extend(options.join.iter().cloned());
+    peers.sort_unstable();
+    peers.dedup();
+    peers.retain(|addr| *addr != own);
+    if identity.cluster.is_none() || peers.is_empty() {
+        return Err(Error::Configuration(format!(
+            "{}; this node cannot start: it knows no other cluster member to rebuild from. If \
+             there are other members, start it with -join and their addresses; otherwise restore \
+             a backup: move {} away, restart the node, and POST the backup to /db/load",
+            describe(corruption),
+            dir.display()
+        )));
+    }
+    let seconds = SystemTime::now().duration_since(UNIX_EPOCH);
+    let quarantine = format!("corrupt-{}", seconds.unwrap_or_default().as_secs());
+    let plan = RebuildPlan {
+        raft_id: random_u64()?,
+        quarantine,
+        is_moved: false,
+        peers,
+    };
+    tracing::error!(
+        quarantine = plan.quarantine,
+        peers = ?plan.peers,
+        "{}; moving this node's files aside and rejoining with a new Raft ID; the node will \
+         fetch the database from its peers and then replace its old membership entry",
+        describe(corruption)
+    );
+    plan.save(dir)?;
+    execute(node, options, plan)
+}
+
+/// Describes the corruption without the error's usual advice, which does not apply to a rebuild.
+pub fn describe(corruption: &Error) -> String {
+    match corruption {
+        Error::Log(LogError::Corrupt { what, file, offset }) => format!(
+            "the log is corrupt before its tail: {what} in {} at offset {offset}",
+            file.display()
+        ),
+        Error::Corrupt { what, file, .. } => format!("{} is corrupt: {what}", file.display()),
+        other => other.to_string(),
+    }
+}
+
+/// Resumes an interrupted rebuild, or starts one that the previous run scheduled.
+///
+/// # Errors
+///
+/// Fails like [`begin`], or with `Corrupt` if the `rebuild` file is invalid.
+pub fn resume(node: &NodeConfig, options: &mut DatabaseConfig) -> Result<(), Error> {
+    let Some(lines) = load(&options.data_dir, PLAN_FILE)? else {
+        return Ok(());
+    };
+    if let Some(reason) = lines.strip_prefix("wanted ") {
+        let corruption = Error::Corrupt {
+            what: reason.trim_end().to_owned(),
+            file: options.data_dir.clone(),
+            advice: "",
+        };
+        if options.is_named {
+            return Err(corruption);
+        }
+        return begin(node, options, &corruption);
+    }
+    let plan = RebuildPlan::parse(&lines).ok_or_else(|| Error::Corrupt {
+        what: "invalid rebuild plan".to_owned(),
+        file: options.data_dir.join(PLAN_FILE),
+        advice: runtime::error::REBUILD,
+    })?;
+    execute(node, options, plan)
+}
+
+/// Schedules a rebuild for the next start.
+pub fn schedule(dir: &Path, reason: &str) -> Result<(), Error> {
+    let reason = reason.replace(|c: char| c.is_control(), " ");
+    blocking_in_place(|| save(dir, PLAN_FILE, format!("wanted {reason}\n")))
+}
+
+/// Removes the plan once the node is a member again. A newly scheduled rebuild is kept.
+pub fn finish(dir: &Path) {
+    let is_scheduled = |lines: &String| lines.starts_with("wanted ");
+    if load(dir, PLAN_FILE)
+        .ok()
+        .flatten()
+        .as_ref()
+        .is_some_and(is_scheduled)
+    {
+        return;
+    }
+    match fs::remove_file(dir.join(PLAN_FILE)) {
+        Ok(()) => tracing::info!("rebuild complete; this node has rejoined the cluster"),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+        Err(error) => tracing::warn!(%error, "failed to remove the rebuild plan"),
+    }
+}
+
+/// Executes the plan. Idempotent, so that it can be repeated after a crash.
+fn execute(
+    node: &NodeConfig,
+    options: &mut DatabaseConfig,
+    mut plan: RebuildPlan,
+) -> Result<(), Error> {
+    let dir = options.data_dir.clone();
+    if !plan.is_moved {
+        // Save the new ID first: the node must never vote with its old ID and without its log.
+        let name = node.name.as_deref();
+        let identity = Identity::load_or_create(&dir, name, node.advertised_raft_addr())?;
+        let fresh = Identity {
+            raft_id: plan.raft_id,
+            is_bootstrapper: false,
+            ..identity
+        };
+        fresh.save(&dir)?;
+        let quarantine = dir.join(&plan.quarantine);
+        fs::create_dir_all(&quarantine)
+            .map_err(Error::io(format!("create {}", quarantine.display())))?;
+        for name in QUARANTINED_FILES {
+            match fs::rename(dir.join(name), quarantine.join(name)) {
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                    return Err(Error::io(format!(
+                        "move {name} to {}",
+                        quarantine.display()
+                    ))(error));
+                }
+                _ => {}
+            }
+        }
+        for path in [&quarantine, &dir] {
+            let synced = fs::File::open(path).and_then(|dir| dir.sync_all());
+            synced.map_err(Error::io(format!("sync {}", path.display())))?;
+        }
+        old_pages::seed_spool(&dir, &quarantine.join(StartLock::FILE_NAME));
+        plan.is_moved = true;
+        plan.save(&dir)?;
+    }
+    tracing::warn!(peers = ?plan.peers, "rebuilding this node from its peers");
+    // Retry indefinitely, because only a leader can complete the rebuild.
+    options.join_attempts = u32::MAX;
+    options.join.extend(plan.peers);
+    options.join.sort_unstable();
+    options.join.dedup();
+    Ok(())
+}
+
+/// The content of the `rebuild` file while a rebuild is in progress.
+#[derive(Debug, Eq, PartialEq)]
+struct RebuildPlan {
+    raft_id: u64,
+    quarantine: String,
+    is_moved: bool,
+    peers: Vec<String>,
+}
+
+impl RebuildPlan {
+    fn save(&self, dir: &Path) -> Result<(), Error> {
+        let state = if self.is_moved { "moved" } else { "moving" };
+        let mut text = format!(
+            "to {:x}\naside {}\n{state}\n",
+            self.raft_id, self.quarantine
+        );
+        for peer in &self.peers {
+            text += &format!("peer {peer}\n");
+        }
+        save(dir, PLAN_FILE, text)
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let mut lines = text.lines();
+        let raft_id = u64::from_str_radix(lines.next()?.strip_prefix("to ")?, 16).ok()?;
+        let quarantine = lines.next()?.strip_prefix("aside ")?.to_owned();
+        let is_moved = match lines.next()? {
+            "moved" => true,
+            "moving" => false,
+            _ => return None,
+        };
+        // Accept only names that `begin` generates, which cannot escape the data directory.
+        // The second prefix is that of version 0.2.
+        let (prefix, seconds) = quarantine.split_once('-')?;
+        let is_ours = matches!(prefix, "corrupt" | "damaged");
+        if raft_id == 0 || !is_ours || !seconds.bytes().all(|byte| byte.is_ascii_digit()) {
+            return None;
+        }
+        let peers = lines.map(|line| line.strip_prefix("peer ").map(str::to_owned));
+        Some(Self {
+            raft_id,
+            quarantine,
+            is_moved,
+            peers: peers.collect::<Option<_>>()?,
+        })
+    }
+}
+
+/// Atomically writes `text` and its checksum to the `members` or `rebuild` file.
+pub fn save(dir: &Path, name: &str, mut text: String) -> Result<(), Error> {
+    text += &format!("{:08x}\n", crc32fast::hash(text.as_bytes()));
+    write_durably(dir, name, text.as_bytes())
+}
+
+/// Reads and verifies a file written by [`save`]. Returns `None` if it does not exist.
+pub fn load(dir: &Path, name: &str) -> Result<Option<String>, Error> {
+    let path = dir.join(name);
+    let corrupt = |what: &str| Error::Corrupt {
+        what: what.to_owned(),
+        file: path.clone(),
+        advice: runtime::error::REBUILD,
+    };
+    let length = match fs::metadata(&path) {
+        Ok(metadata) => metadata.len(),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(Error::io(format!("inspect {}", path.display()))(error)),
+    };
+    if length > BYTES_MAX {
+        return Err(corrupt("file is too large"));
+    }
+    let bytes = fs::read(&path).map_err(Error::io(format!("read {}", path.display())))?;
+    let text = String::from_utf8(bytes).map_err(|_| corrupt("file is not valid UTF-8"))?;
+    let lines = text.strip_suffix('\n').unwrap_or_default();
+    let (lines, sum) = lines.rsplit_once('\n').unwrap_or(("", lines));
+    let lines = if lines.is_empty() {
+        String::new()
+    } else {
+        format!("{lines}\n")
+    };
+    let is_valid = u32::from_str_radix(sum, 16) == Ok(crc32fast::hash(lines.as_bytes()));
+    if !is_valid || sum.len() != 8 {
+        return Err(corrupt("checksum mismatch"));
+    }
+    Ok(Some(lines))
+}
+
+pub const PLAN_FILE: &str = "rebuild";
+/// The durable state that a rebuild moves aside.
+const QUARANTINED_FILES: [&str; 9] = [
+    "log",
+    "checkpoint",
+    "pages.hash",
+    crate::reply_cache::DIRECTORY,
+    "db.sqlite",
+    "db.sqlite-wal",
+    "db.sqlite-shm",
+    crate::settings::FILE,
+    crate::spool::INSTALLING,
+];
+/// Far larger than the member list of any cluster.
+const BYTES_MAX: u64 = 1 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn example() -> RebuildPlan {
+        RebuildPlan {
+            raft_id: 0xabc,
+            quarantine: "damaged-17".to_owned(),
+            is_moved: true,
+            peers: vec!["a:1".to_owned(), "[::1]:2".to_owned()],
+        }
+    }
+
+    #[test]
+    fn plan_round_trips_and_detects_corruption() {
+        let dir = std::env::temp_dir().join(format!("wallaby-orders-{}", std::process::id()));
+        fs::create_dir_all(&dir).unwrap();
+        example().save(&dir).unwrap();
+        let read = load(&dir, PLAN_FILE).unwrap().unwrap();
+        assert_eq!(RebuildPlan::parse(&read), Some(example()));
+        let path = dir.join(PLAN_FILE);
+        let bytes = fs::read(&path).unwrap();
+        for bit in 0..bytes.len() * 8 {
+            let mut corrupted = bytes.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            fs::write(&path, &corrupted).unwrap();
+            // The checksum is parsed case-insensitively, so some bit flips are harmless.
+            let read = load(&dir, PLAN_FILE).ok().flatten();
+            assert!(
+                read.is_none_or(|lines| lines == read_lines(&bytes)),
+                "bit {bit}"
+            );
+        }
+        for length in 0..bytes.len() {
+            fs::write(&path, &bytes[..length]).unwrap();
+            assert!(load(&dir, PLAN_FILE).is_err(), "{length} bytes");
+        }
+        fs::remove_dir_all(&dir).unwrap();
+    }
+
+    fn read_lines(bytes: &[u8]) -> String {
+        let text = String::from_utf8(bytes.to_vec()).unwrap();
+        text[..text.len() - 9].to_owned()
+    }
+
+    #[test]
+    fn plan_rejects_paths_outside_data_directory() {
+        for quarantine in ["..", "corrupt-1/../..", "/tmp"] {
+            let text = format!("to 1\naside {quarantine}\nmoving\n");
+            assert_eq!(RebuildPlan::parse(&text), None);
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! A snapshot that has been received and verified but not yet installed.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use tokio::sync::OwnedMutexGuard;
+
+use crate::manifest::Manifest;
+use crate::snapshot::PinnedSnapshot;
+use crate::spool::{IncomingPages, Spool};
+use pages::DatabaseSnapshot;
+use runtime::error::Error;
+use wal::PageNumber;
+
+/// Local pages that failed their hash check and must be included in the next transfer.
+pub type SuspectPages = BTreeSet<PageNumber>;
+
+/// A complete, verified snapshot: the received pages, plus a pinned local snapshot that supplies
+/// the pages that were not sent.
+pub struct ReceivedSnapshot {
+    pub manifest: Manifest,
+    pub pages: IncomingPages,
+    pub base: Option<PinnedSnapshot>,
+    /// Grants exclusive access to the spool file.
+    pub suspect_pages: OwnedMutexGuard<SuspectPages>,
+}
+
+impl ReceivedSnapshot {
+    /// Makes the snapshot durable, so that recovery can finish the installation after a crash.
+    ///
+    /// First adds the pages of `base` that recovery would not find in the main file. `current` is
+    /// the current database, which must not change any more. Blocks.
+    pub fn persist(self, dir: &Path, current: Option<&DatabaseSnapshot>) -> Result<Spool, Error> {
+        let Self {
+            manifest,
+            mut pages,
+            base,
+            mut suspect_pages,
+        } = self;
+        if let Some((base, current)) = base.as_ref().zip(current) {
+            let size = manifest.page_size;
+            let failed = |source| Error::io("read the database")(source);
+            let mut image = vec![0; size.len()];
+            for number in 1..=manifest.page_count.0.min(base.page_count().0) {
+                let page = PageNumber::new(number).expect("page numbers start at 1");
+                if page == size.lock_byte_page() || pages.hash(page).is_some() {
+                    continue;
+                }
+                let [expected] = base.hashes(number..=number).map_err(failed)?[..] else {
+                    unreachable!("one hash for one page");
+                };
+                // A page must be spooled if a later entry has changed it, or if it is only in the
+                // WAL.
+                if current.page_hash(page) == Some(expected) && !current.is_in_wal(page) {
+                    continue;
+                }
+                if base.page(page, &mut image).map_err(failed)?.is_none() {
+                    let what = format!("page {page} is corrupt");
+                    return Err(failed(std::io::Error::other(what)));
+                }
+                pages.put(page, &image)?;
+            }
+        }
+        drop(base);
+        let spool = pages.finalize(dir, manifest)?;
+        suspect_pages.clear();
+        Ok(spool)
+    }
+}

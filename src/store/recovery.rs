@@ -1,0 +1,374 @@
+//! Crash recovery, which brings the database to exactly the committed prefix of the log.
+//!
+//! The checkpoint record names the exact state of the database files. Later entries are replayed
+//! from the log, up to the durable commit index, before any connection is opened. The cost depends
+//! on the log since the last checkpoint, not on the size of the database.
+//!
+//! The exception is a database that another process opened while the node was down. SQLite
+//! checkpoints the whole WAL when its last connection closes, so the main file then matches a later
+//! entry. Recovery hashes the file to find that entry in the log.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+
+use openraft::EntryPayload;
+use openraft::storage::RaftLogStorage as _;
+
+use crate::applied_state::AppliedLogState;
+use crate::redo_start::RedoStart;
+use crate::replay::Replay;
+use crate::reply_cache::ReplyCache;
+use crate::settings::SettingsStore;
+use crate::spool::Spool;
+use crate::watched_files::Watched;
+use pages::{Change, CheckpointRecord, Installation, PageHashes, StartLock, is_remnant};
+use pages::{DiskTarget, disk_call};
+use raft_log::codec::{decode_membership, encode_membership};
+use raft_log::log::{Files, Log, LogIdentity, RealFiles};
+use raft_log::{StoredMembership, log_id_of, position_of};
+use runtime::blocking::blocking;
+use runtime::config::DatabaseConfig;
+use runtime::error::{Error, REBUILD};
+use wal::{ClusterId, DatabaseHash, DeltaHeader, Fence, PageNumber, Position};
+
+/// The state from which a node starts.
+pub struct Recovered {
+    pub log: Log,
+    /// The log's directory, which stays locked for as long as a handle to it exists.
+    pub log_files: Arc<dyn Files>,
+    pub reply_cache: Arc<ReplyCache>,
+    pub settings: Arc<SettingsStore>,
+    /// Held until the database is opened.
+    pub lock: StartLock,
+    /// `None` if the database does not exist yet.
+    pub hashes: Option<PageHashes>,
+    pub fence: Fence,
+    pub membership: StoredMembership,
+    /// Applied position of the durable checkpoint record.
+    pub recorded: Option<Position>,
+    /// Pages of the main file that failed their hash check.
+    pub corrupted: Vec<PageNumber>,
+    /// Whether the database was last closed cleanly, or never existed.
+    pub was_closed: bool,
+    /// The corruption for which a prefix of the log was discarded.
+    pub discarded: Option<String>,
+}
+
+fn log_files(options: &DatabaseConfig) -> Result<Arc<dyn Files>, Error> {
+    Ok(Watched::files(match options.log_files.clone() {
+        Some(files) => files,
+        None => real_files(&options.data_dir.join("log"))?,
+    }))
+}
+
+/// Returns the spool of an interrupted snapshot installation, unless the checkpoint record already
+/// covers that snapshot.
+fn pending_spool(dir: &Path, record: Option<&CheckpointRecord>) -> Result<Option<Spool>, Error> {
+    let is_newer =
+        |spool: &Spool| record.is_none_or(|record| record.applied < spool.manifest().applied);
+    Ok(Spool::pending(dir)?.filter(is_newer))
+}
+
+fn real_files(dir: &Path) -> Result<Arc<dyn Files>, Error> {
+    fs::create_dir_all(dir).map_err(Error::io(format!("create {}", dir.display())))?;
+    let files = RealFiles::open(dir).map_err(Error::io(format!("open {}", dir.display())))?;
+    Ok(Arc::new(files))
+}
+
+/// Opens the log and brings the database up to date with it. Blocks.
+///
+/// `reopened` is the log's directory of a failed replica that this process is replacing.
+pub fn recover(
+    options: &DatabaseConfig,
+    cluster: ClusterId,
+    node: u64,
+    reopened: Option<Arc<dyn Files>>,
+) -> Result<Recovered, Error> {
+    let dir = &options.data_dir;
+    let is_first = reopened.is_none();
+    let files = reopened.map_or_else(|| log_files(options), Ok)?;
+    let identity = LogIdentity { cluster, node };
+    let (log, prefix) = Log::open_intact_suffix(&files, identity, options.log_options())?;
+    // Uploads and backups outlive a replica. The log's lock shows that no other process has any.
+    if is_first {
+        crate::spool::remove_scratch_files(dir)?;
+    }
+    sync_names(dir)?;
+    let record = CheckpointRecord::load(dir)?;
+    let recorded = record.as_ref().map(|record| record.applied);
+    let prefix = prefix
+        .map(|prefix| prefix.covered_by(recorded))
+        .transpose()?;
+    let mut recovered = recover_database(options, log, files, record, prefix.is_some())?;
+    if let Some(prefix) = prefix {
+        // The prefix may have the only intact copy of a corrupt page.
+        if !recovered.corrupted.is_empty() {
+            return Err(prefix.into_error().into());
+        }
+        let finding = prefix.discard(&recovered.log)?;
+        tracing::warn!(
+            finding,
+            "discarded a corrupt part of the Raft log; the database is intact"
+        );
+        recovered.discarded = Some(finding);
+    }
+    Ok(recovered)
+}
+
+fn recover_database(
+    options: &DatabaseConfig,
+    log: Log,
+    log_files: Arc<dyn Files>,
+    record: Option<CheckpointRecord>,
+    verifies_pages: bool,
+) -> Result<Recovered, Error> {
+    let dir = &options.data_dir;
+    let reply_cache = Arc::new(ReplyCache::of(options)?);
+    let settings = Arc::new(SettingsStore::open(options)?);
+    let pending = pending_spool(dir, record.as_ref())?;
+    let mut lock = StartLock::acquire(dir, options.open_timeout)?;
+    let was_closed = record.as_ref().is_none_or(|record| record.is_closed);
+    // Verify every page if this may be the last copy of the data. Also do so after an interrupted
+    // installation, which relies on the local pages that were not sent.
+    let last_copy = options.recovery.is_some() || options.is_salvaged;
+    let force_verify = verifies_pages || last_copy || pending.is_some();
+    let record = match (pending, record) {
+        (Some(spool), record) => {
+            lock = install(lock, &spool, record.as_ref(), &settings)?;
+            CheckpointRecord::load(dir)?.expect("the installation was recorded")
+        }
+        (None, Some(record)) => record,
+        (None, None) => return without_database(lock, log, log_files, reply_cache, settings),
+    };
+    let start = RedoStart::find(lock, &record, &log, options, force_verify)?;
+    let mut replay = Replay {
+        state: state_of(&record, dir)?,
+        chunks: None,
+        covered: start.covered,
+        reply_cache: &reply_cache,
+        settings: &settings,
+    };
+    let mut redo = start.redo;
+    let mut corrupted = start.corrupted;
+    replay.run(&log, &mut redo, options)?;
+    corrupted.retain(|page| !redo.has_changed(*page));
+    if last_copy {
+        reject_corrupt_pages(&corrupted, dir)?;
+    }
+    let Replay { state, .. } = replay;
+    let membership = state.materialized_membership().clone();
+    // Drop any staged chunks; openraft delivers them again.
+    let fence = Fence::at(state.fence.materialized(), state.fence.last_data);
+    let applied = fence
+        .last_applied
+        .expect("a record has an applied position");
+    if let Some(data) = fence.last_data {
+        verify_against_log(&log, data, redo.hash(), &dir.join(StartLock::FILE_NAME))?;
+    }
+    reply_cache.sync()?;
+    settings.sync()?;
+    let is_wake = options.is_named && !force_verify && applied == record.applied;
+    let (lock, hashes) = if is_wake && redo.is_recorded_by(&record)? {
+        redo.finish_unchanged()
+    } else {
+        redo.finish(applied, fence.last_data, &encode_membership(&membership))?
+    };
+    remove_installed(dir)?;
+    Ok(Recovered {
+        log,
+        log_files,
+        reply_cache,
+        settings,
+        lock,
+        hashes: Some(hashes),
+        fence,
+        membership,
+        recorded: Some(applied),
+        corrupted,
+        was_closed,
+        discarded: None,
+    })
+}
+
+/// The last process may have died between a rename and its sync, and recovery relies on names.
+fn sync_names(dir: &Path) -> Result<(), Error> {
+    let synced = disk_call(DiskTarget::Directory, || fs::File::open(dir)?.sync_all());
+    synced.map_err(Error::io(format!("sync {}", dir.display())))
+}
+
+/// The applied state that `record` describes.
+fn state_of(record: &CheckpointRecord, dir: &Path) -> Result<AppliedLogState, Error> {
+    let membership = decode_membership(&record.membership).map_err(|error| Error::Corrupt {
+        what: error.to_string(),
+        file: dir.join(CheckpointRecord::FILE_NAME),
+        advice: REBUILD,
+    })?;
+    let fence = Fence::at(Some(record.applied), record.data);
+    Ok(AppliedLogState::new(fence, membership))
+}
+
+/// Checks the database hash against the last data entry, if the log still has it. Files that are
+/// consistent with each other may still differ from what was replicated.
+fn verify_against_log(
+    log: &Log,
+    data: Position,
+    found: DatabaseHash,
+    file: &Path,
+) -> Result<(), Error> {
+    if log
+        .purged()
+        .is_some_and(|purged| purged.index >= data.index)
+    {
+        return Ok(());
+    }
+    let entries = log.read_blocking(data.index, data.index, 1)?;
+    let entry = entries.into_iter().next();
+    let payload = match entry.filter(|entry| position_of(&entry.log_id) == data) {
+        Some(entry) => entry.payload,
+        // The log is behind the database, as it is after a snapshot installation.
+        None => return Ok(()),
+    };
+    let EntryPayload::Normal(payload) = payload else {
+        return Ok(());
+    };
+    match DeltaHeader::peek(&payload.0) {
+        Some(header) if header.chunk.is_last() && header.hash_after != found => {
+            let after = header.hash_after;
+            Err(Error::Corrupt {
+                what: format!(
+                    "the database has diverged from the log: after entry {data} the database \
+                     hash is {found}, but the log has {after}"
+                ),
+                file: file.to_owned(),
+                advice: REBUILD,
+            })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Repairs the log after a crash during snapshot installation.
+///
+/// If the log does not have the applied entry, it is emptied and restarted at that position. A
+/// conflicting entry at the applied index, and all entries after it, cannot have been committed,
+/// because the snapshot was.
+pub async fn reconcile(mut log: Log, applied: Option<Position>) -> Result<(), Error> {
+    let Some(applied) = applied else {
+        return Ok(());
+    };
+    let purged = log.purged();
+    if purged.is_some_and(|purged| purged.index >= applied.index) {
+        return Ok(());
+    }
+    let reader = log.clone();
+    let found = blocking(move || reader.read_blocking(applied.index, applied.index, 1)).await?;
+    let found = found.first().map(|entry| position_of(&entry.log_id));
+    if found == Some(applied) {
+        return Ok(());
+    }
+    tracing::info!(
+        %applied,
+        "the log is behind the database, as expected after installing a snapshot"
+    );
+    let dropped = log.truncate_after(purged.map(log_id_of)).await;
+    dropped.map_err(Error::io("truncate the log"))?;
+    let dropped = log.purge(log_id_of(applied)).await;
+    dropped.map_err(Error::io("purge the log"))
+}
+
+/// Fails if any page is corrupt. Used when this may be the last copy, so that no peer can repair
+/// it.
+fn reject_corrupt_pages(corrupted: &[PageNumber], dir: &Path) -> Result<(), Error> {
+    let Some(first) = corrupted.first() else {
+        return Ok(());
+    };
+    Err(Error::Corrupt {
+        what: format!(
+            "checksum mismatch on {} of its pages, starting with page {first}",
+            corrupted.len()
+        ),
+        file: dir.join(StartLock::FILE_NAME),
+        advice: REBUILD,
+    })
+}
+
+/// Handles a node without a checkpoint record or snapshot, which has never had a database.
+fn without_database(
+    lock: StartLock,
+    log: Log,
+    log_files: Arc<dyn Files>,
+    reply_cache: Arc<ReplyCache>,
+    settings: Arc<SettingsStore>,
+) -> Result<Recovered, Error> {
+    if log.purged().is_some() {
+        return Err(Error::Corrupt {
+            what: "the checkpoint record is missing, but the log was purged".to_owned(),
+            file: lock.dir().join(CheckpointRecord::FILE_NAME),
+            advice: REBUILD,
+        });
+    }
+    if !is_remnant(&lock)? {
+        return Err(Error::Configuration(format!(
+            "{} is a database that this node did not create. Nothing was changed. Move the file \
+             and its -wal and -shm files away, start the node, and POST the file to /db/load",
+            lock.path().display()
+        )));
+    }
+    Ok(Recovered {
+        log,
+        log_files,
+        reply_cache,
+        settings,
+        lock,
+        hashes: None,
+        fence: Fence::default(),
+        membership: StoredMembership::default(),
+        recorded: None,
+        corrupted: Vec::new(),
+        was_closed: true,
+        discarded: None,
+    })
+}
+
+/// Finishes an interrupted snapshot installation. The spooled pages are written over the main file
+/// as of `record`, or form the whole database if there is no usable record.
+fn install(
+    lock: StartLock,
+    spool: &Spool,
+    record: Option<&CheckpointRecord>,
+    settings: &SettingsStore,
+) -> Result<StartLock, Error> {
+    let manifest = spool.manifest();
+    tracing::info!(applied = %manifest.applied, "resuming an interrupted snapshot installation");
+    let record = record.filter(|record| record.page_size == manifest.page_size);
+    let mut installation = match record {
+        Some(record) => Installation::begin(lock, record)?,
+        None => Installation::replace(lock, manifest.page_size)?,
+    };
+    let mut pages = spool.pages();
+    installation.apply(Change {
+        page_count: manifest.page_count,
+        hash_before: record.map_or(DatabaseHash::default(), |record| record.hash),
+        hash_after: manifest.hash,
+        pages: &mut pages,
+    })?;
+    let (lock, mut hashes) = installation.finish()?;
+    let applied = manifest.applied;
+    let data = manifest.data;
+    let membership = encode_membership(&manifest.membership);
+    settings.install_snapshot(manifest);
+    settings.sync()?;
+    CheckpointRecord::save(&lock, &mut hashes, applied, data, &membership)?;
+    Ok(lock)
+}
+
+/// Deletes the snapshot spool, which a checkpoint record now covers.
+fn remove_installed(dir: &Path) -> Result<(), Error> {
+    tracing::debug!("the checkpoint record covers the replayed entries");
+    match fs::remove_file(dir.join(crate::spool::INSTALLING)) {
+        Ok(()) => Ok(()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(Error::io("remove the installed snapshot")(error)),
+    }
+}

@@ -1,0 +1,136 @@
+//! Replays the committed log entries after the checkpoint record during recovery.
+
+use openraft::EntryPayload;
+
+use crate::applied_state::AppliedLogState;
+use crate::chunks::{StagedChunks, all_pages, first_hash};
+use crate::reply_cache::ReplyCache;
+use crate::settings::SettingsStore;
+use pages::{Change, Redo};
+use raft_log::log::Log;
+use raft_log::{StoredMembership, position_of};
+use runtime::config::DatabaseConfig;
+use runtime::error::{Error, REBUILD};
+use wal::{Delta, FenceDecision, Position};
+
+/// The state of a log replay.
+pub struct Replay<'a> {
+    /// The applied state reached so far.
+    pub state: AppliedLogState,
+    pub chunks: Option<StagedChunks>,
+    /// Index of the last entry that the main file already contains.
+    pub covered: u64,
+    pub reply_cache: &'a ReplyCache,
+    pub settings: &'a SettingsStore,
+}
+
+impl Replay<'_> {
+    /// Replays every entry after the checkpoint record, up to the durable commit index.
+    pub fn run(
+        &mut self,
+        log: &Log,
+        redo: &mut Redo,
+        options: &DatabaseConfig,
+    ) -> Result<(), Error> {
+        // Entries in the main file are committed, even if the commit index was not yet saved.
+        let committed = log.committed().map_or(0, |committed| committed.index);
+        let last = log.last().filter(|_| options.is_salvaged);
+        let committed = last.map_or(committed, |last| last.index);
+        let upto = committed.max(self.covered);
+        let applied = self.state.fence.last_applied;
+        let mut next = applied.map_or(0, |applied| applied.index + 1);
+        let mut redone = 0_u64;
+        while next <= upto {
+            let entries = log.read_blocking(next, upto, READ_BYTES)?;
+            if entries.first().map(|entry| entry.log_id.index) != Some(next) {
+                return Err(Error::Corrupt {
+                    what: format!("entry {next} is committed, but not in the log"),
+                    file: options.data_dir.join("log"),
+                    advice: REBUILD,
+                });
+            }
+            for entry in entries {
+                next = entry.log_id.index + 1;
+                redone += 1;
+                let position = position_of(&entry.log_id);
+                match entry.payload {
+                    EntryPayload::Membership(membership) => {
+                        let stored = StoredMembership::new(Some(entry.log_id), membership);
+                        self.state.change(|state| {
+                            state.fence.advance(position);
+                            state.membership = stored;
+                        });
+                    }
+                    EntryPayload::Normal(payload) if !payload.0.is_empty() => {
+                        let delta = Delta::decode(payload.0).map_err(|error| Error::Corrupt {
+                            what: format!("entry {position}: {error}"),
+                            file: options.data_dir.join("log"),
+                            advice: REBUILD,
+                        })?;
+                        self.redo(delta, position, redo, options)?;
+                    }
+                    EntryPayload::Blank | EntryPayload::Normal(_) => {
+                        self.state.change(|state| state.fence.advance(position));
+                    }
+                }
+            }
+        }
+        if redone > 0 {
+            tracing::info!(entries = redone, upto, "replayed entries from the log");
+        }
+        Ok(())
+    }
+
+    fn redo(
+        &mut self,
+        delta: Delta,
+        position: Position,
+        redo: &mut Redo,
+        options: &DatabaseConfig,
+    ) -> Result<(), Error> {
+        let spooling = Error::io("spool the chunks of a transaction");
+        let verdict = self
+            .state
+            .change(|state| state.fence.evaluate(delta.header(), position));
+        if verdict == FenceDecision::Accept {
+            self.reply_cache.insert(position.index, delta.metadata());
+            self.settings.apply(position.index, &delta);
+        }
+        match verdict {
+            FenceDecision::Reject => self.chunks = None,
+            FenceDecision::Stage => {
+                if delta.header().chunk.is_first() {
+                    let dir = options.data_dir.clone();
+                    self.chunks = Some(StagedChunks::new(dir, options.spool_bytes_max));
+                }
+                let chunks = self
+                    .chunks
+                    .as_mut()
+                    .expect("the fence stages chunk 1 first");
+                chunks.push(delta).map_err(spooling)?;
+            }
+            FenceDecision::Accept if position.index <= self.covered => self.chunks = None,
+            FenceDecision::Accept => {
+                let earlier = self
+                    .chunks
+                    .take()
+                    .filter(|_| !delta.header().chunk.is_first());
+                let hash_before = first_hash(earlier.as_ref(), &delta)?;
+                // Check the hash first: patches applied to the wrong state would produce garbage.
+                redo.expect_hash(hash_before)?;
+                let old = |page, image: &mut [u8]| redo.read_verified(page, image);
+                let mut pages = all_pages(earlier.as_ref(), &delta, old)?;
+                redo.apply(Change {
+                    page_count: delta.header().page_count,
+                    hash_before,
+                    hash_after: delta.header().hash_after,
+                    pages: &mut pages,
+                })?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Maximum size of one log read.
+pub const READ_BYTES: usize = 8 << 20;

@@ -1,0 +1,398 @@
+//! The owner of this node's copy of the replicated [`Settings`].
+//!
+//! There is one way to change them. A [`Change`] is proposed on the leader, and the writer thread
+//! adds the resulting record to its next commit. The fence accepts that commit only on the state
+//! that the record was derived from. Every node then publishes the record as it applies the entry.
+//!
+//! The file `settings` is saved before each checkpoint record. It may be ahead of that record,
+//! which is harmless because redo passes through the same records again. Its layout:
+//!
+//! | Offset | Size | Field | Meaning |
+//! |---|---|---|---|
+//! | 0 | 4 | magic | `WBST` |
+//! | 4 | n | record | see [`Settings`] |
+//! | 4+n | 4 | checksum | CRC-32 of all preceding bytes, little-endian |
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::commit_clock::CommitClock;
+use crate::disk_space::reserve;
+use crate::identity::write_durably;
+use crate::manifest::Manifest;
+use crate::reply_cache::legacy_settings;
+use pages::{CheckpointRecord, DiskTarget, disk_call};
+use runtime::config::DatabaseConfig;
+use runtime::error::{Error, REBUILD};
+use sql::{Capture, CaptureLimits};
+use wal::{CatalogLocation, CommitTime, Delta, MountLease, RestoredFrom, SessionSecret, Settings};
+
+/// A change to the settings.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Change {
+    /// A client's `PRAGMA foreign_keys`.
+    ForeignKeys(bool, CommitTime),
+    /// Restores `-fk`, unless a client has set the pragma again since this time.
+    RestoreForeignKeys(CommitTime),
+    EnableCapture,
+    /// Also forgets the webhook.
+    DisableCapture,
+    /// Enables capture. Delivery starts after the entry that carries this change.
+    StartWebhook,
+    /// The webhook's receiver has everything up to this index.
+    Acknowledge(u64),
+    /// Has no effect if there is a secret.
+    CreateSecret(SessionSecret),
+    /// Has no effect unless the epoch is the next one.
+    MountLease(MountLease),
+    /// Has no effect unless the location is `from`.
+    Catalog {
+        from: Option<CatalogLocation>,
+        to: CatalogLocation,
+    },
+    /// Data is loaded. What was on in its archive is turned on, and nothing is turned off.
+    Load {
+        foreign_keys: bool,
+        capture: bool,
+        catalog: Option<CatalogLocation>,
+        restored_from: Option<RestoredFrom>,
+    },
+}
+
+impl Change {
+    /// The change for a load, with the settings of the archive that it comes from, if any.
+    pub fn load(archived: Option<Settings>) -> Self {
+        let archived = archived.unwrap_or_default();
+        Self::Load {
+            foreign_keys: archived.foreign_keys == Some(true),
+            capture: archived.capture_index.is_some(),
+            catalog: archived.catalog,
+            restored_from: archived.restored_from,
+        }
+    }
+
+    fn applied_to(self, mut settings: Settings) -> Settings {
+        let start = |index: Option<u64>| index.or(Some(Settings::THIS_ENTRY));
+        match self {
+            Self::ForeignKeys(is_on, time) => {
+                (settings.foreign_keys, settings.foreign_keys_time) = (Some(is_on), time);
+            }
+            Self::RestoreForeignKeys(time) if time != settings.foreign_keys_time => {}
+            Self::RestoreForeignKeys(_) => settings.foreign_keys = Some(true),
+            Self::EnableCapture => settings.capture_index = start(settings.capture_index),
+            Self::DisableCapture => (settings.capture_index, settings.webhook_index) = (None, None),
+            Self::StartWebhook => {
+                settings.capture_index = start(settings.capture_index);
+                settings.webhook_index = start(settings.webhook_index);
+            }
+            Self::Acknowledge(index) => {
+                settings.webhook_index = settings.webhook_index.map(|known| known.max(index))
+            }
+            Self::CreateSecret(secret) => {
+                settings.session_secret = settings.session_secret.or(Some(secret))
+            }
+            Self::MountLease(next) => {
+                if next.epoch == settings.mount_lease.epoch.wrapping_add(1) {
+                    settings.mount_lease = next;
+                }
+            }
+            Self::Catalog { from, .. } if from != settings.catalog => {}
+            Self::Catalog { to, .. } => settings.catalog = Some(to),
+            Self::Load {
+                foreign_keys,
+                capture,
+                catalog,
+                restored_from,
+            } => {
+                settings.restored_from = settings.restored_from.or(restored_from);
+                settings.catalog = settings.catalog.or(catalog);
+                (settings.created_by, settings.awaits_restore) = (None, false);
+                settings.foreign_keys = foreign_keys.then_some(true).or(settings.foreign_keys);
+                settings.capture_index = start(settings.capture_index)
+                    .filter(|_| capture)
+                    .or(settings.capture_index);
+            }
+        }
+        settings
+    }
+}
+
+/// The committed settings, the changes that wait for a commit, and the state that follows them.
+pub struct SettingsStore {
+    /// The timestamp of the last commit.
+    pub clock: Arc<CommitClock>,
+    /// The capture of the write connection.
+    pub capture: Arc<Capture>,
+    /// Whether the SQL connections enforce foreign keys.
+    pub foreign_keys: Arc<AtomicBool>,
+    committed: watch::Sender<Settings>,
+    /// The index of the last change, and the settings before it. Locked while publishing.
+    replaced: Mutex<(u64, Settings)>,
+    proposed: Mutex<Vec<Change>>,
+    /// The content of the file. Locked during disk I/O.
+    saved: Mutex<Option<Settings>>,
+    dir: PathBuf,
+    /// The value of `-fk`.
+    foreign_keys_flag: bool,
+    /// The next replica of this process takes this over, because reopening is not a restart.
+    pub history: Mutex<PragmaHistory>,
+}
+
+/// Tells whether `PRAGMA foreign_keys` was set while this process was running.
+#[derive(Clone, Copy)]
+pub struct PragmaHistory {
+    started: CommitTime,
+    /// The time of the last pragma before the start, which a wrong clock may put after it.
+    earlier_pragma: CommitTime,
+    /// Whether this process has executed `PRAGMA foreign_keys=OFF`, which may yet commit.
+    has_turned_off: bool,
+}
+
+/// Withdraws a change when it is dropped, so that a failed request has no effect later.
+pub struct Proposal<'a>(&'a SettingsStore, Change);
+
+impl Drop for Proposal<'_> {
+    fn drop(&mut self) {
+        let mut proposed = self.0.proposed.lock();
+        if let Some(offset) = proposed.iter().position(|change| *change == self.1) {
+            proposed.remove(offset);
+        }
+    }
+}
+
+impl SettingsStore {
+    /// Reads the settings in the data directory, whose reply cache must exist. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if the file is corrupt or missing, and `Io` if it cannot be read.
+    pub fn open(options: &DatabaseConfig) -> Result<Self, Error> {
+        let dir = &options.data_dir;
+        let saved = read(&dir.join(FILE))?;
+        let stored = saved.map_or_else(|| legacy_settings::read(dir), Ok)?;
+        // Every checkpoint record follows the settings, and version 0.2 stored at least a time.
+        let has_record = dir.join(CheckpointRecord::FILE_NAME).exists();
+        if has_record && saved.is_none() && stored == Settings::default() {
+            return Err(Error::Corrupt {
+                what: "the replicated settings are missing".to_owned(),
+                file: dir.join(FILE),
+                advice: REBUILD,
+            });
+        }
+        let limits = CaptureLimits {
+            // An update has two images of its row.
+            bytes_max: options.transaction_bytes_max.saturating_mul(2),
+            change_bytes_max: options.memory.change_bytes(),
+            disk_reserve_bytes: reserve(options),
+            ..CaptureLimits::default()
+        };
+        let store = Self {
+            clock: Arc::default(),
+            capture: Arc::new(Capture::new(dir.clone(), limits)),
+            foreign_keys: Arc::new(stored.foreign_keys.unwrap_or(options.foreign_keys).into()),
+            committed: watch::Sender::default(),
+            replaced: Mutex::default(),
+            proposed: Mutex::default(),
+            // The file is saved again, because the sync of its directory may have failed.
+            saved: Mutex::default(),
+            dir: dir.clone(),
+            foreign_keys_flag: options.foreign_keys,
+            history: Mutex::new(PragmaHistory {
+                started: CommitClock::default().now(),
+                earlier_pragma: stored.foreign_keys_time,
+                has_turned_off: false,
+            }),
+        };
+        store.capture.set_enabled(stored.capture_index.is_some());
+        store.install(0, stored);
+        Ok(store)
+    }
+
+    /// The committed settings. A change is visible shortly before its entry counts as applied.
+    pub fn get(&self) -> Settings {
+        *self.committed.borrow()
+    }
+
+    /// Subscribes to the committed settings.
+    pub fn watch(&self) -> watch::Receiver<Settings> {
+        self.committed.subscribe()
+    }
+
+    /// Whether committing `change` would have no effect.
+    pub fn includes(&self, change: Change) -> bool {
+        let committed = self.get();
+        change.applied_to(committed) == committed
+    }
+
+    /// Makes commits carry `change` until the result is dropped.
+    pub fn propose(&self, change: Change) -> Proposal<'_> {
+        self.proposed.lock().push(change);
+        Proposal(self, change)
+    }
+
+    /// Makes commits carry an acknowledgement until the next one replaces it.
+    pub fn propose_acknowledgement(&self, index: u64) {
+        let mut proposed = self.proposed.lock();
+        proposed.retain(|change| !matches!(change, Change::Acknowledge(_)));
+        proposed.push(Change::Acknowledge(index));
+    }
+
+    /// Adds the settings to a commit's metadata if the proposed changes, or the commit's `own`,
+    /// have an effect. Returns whether they have. Runs on the writer thread.
+    pub fn annotate(&self, metadata: &mut Vec<u8>, own: Option<Change>) -> bool {
+        let committed = self.get();
+        let proposed = self.proposed.lock();
+        let changes = proposed.iter().chain(&own);
+        let next = changes.fold(committed, |settings, change| change.applied_to(settings));
+        if next != committed {
+            // Deltas are archived, so only the one that creates the secret carries it.
+            let session_secret = next
+                .session_secret
+                .filter(|_| committed.session_secret.is_none());
+            *metadata = Settings {
+                session_secret,
+                ..next
+            }
+            .to_metadata(metadata);
+        }
+        next != committed
+    }
+
+    /// The change for a `PRAGMA foreign_keys` that this node has executed. A pragma that changes
+    /// nothing is replicated once per process, for [`Self::has_seen_pragma`].
+    pub fn pragma(&self, is_on: bool) -> Option<Change> {
+        self.history.lock().has_turned_off |= !is_on;
+        let is_known = self.get().foreign_keys == Some(is_on) && self.is_pragma_recent();
+        (!is_known).then(|| Change::ForeignKeys(is_on, self.clock.now()))
+    }
+
+    /// Whether foreign keys are enforced.
+    pub fn enforces_foreign_keys(&self) -> bool {
+        self.foreign_keys.load(Ordering::Acquire)
+    }
+
+    /// Whether a client has turned enforcement off although this node has `-fk`.
+    pub fn contradicts_flag(&self) -> bool {
+        self.foreign_keys_flag && !self.enforces_foreign_keys()
+    }
+
+    /// Whether a client set `PRAGMA foreign_keys` while this process was running.
+    pub fn has_seen_pragma(&self) -> bool {
+        let has_turned_off = self.history.lock().has_turned_off;
+        has_turned_off || self.is_pragma_recent()
+    }
+
+    fn is_pragma_recent(&self) -> bool {
+        let time = self.get().foreign_keys_time;
+        let history = *self.history.lock();
+        time >= history.started && time != history.earlier_pragma
+    }
+
+    /// Applies the delta at `index`, which the fence has accepted.
+    pub fn apply(&self, index: u64, delta: &Delta) {
+        let metadata = delta.metadata();
+        let time = delta.header().time;
+        self.clock.observe(time);
+        // A malformed record is rejected before its entry is appended.
+        let carried = Settings::from_metadata(metadata, index).ok().flatten();
+        let carried = carried.map(|carried| Settings {
+            session_secret: carried.session_secret.or(self.get().session_secret),
+            ..carried
+        });
+        let legacy = || legacy_settings::apply(self.get(), index, time, metadata);
+        self.publish(index, carried.unwrap_or_else(legacy));
+    }
+
+    /// Takes the settings of a snapshot. Version 0.2 has stored those of its snapshots on receipt.
+    pub fn install_snapshot(&self, manifest: &Manifest) {
+        if let Some(settings) = manifest.settings {
+            self.install(manifest.applied.index, settings);
+        }
+    }
+
+    /// Replaces the settings with a copy from [`Self::export`] that covers the log up to `index`.
+    fn install(&self, index: u64, mut settings: Settings) {
+        self.clock
+            .observe(std::mem::take(&mut settings.last_commit));
+        self.publish(index, settings);
+    }
+
+    /// The settings after the applied entry at `index`, for use without the log.
+    pub fn export(&self, index: u64) -> Settings {
+        // Only the entry that is being applied can be ahead.
+        let replaced = self.replaced.lock();
+        let is_ahead = replaced.0 > index;
+        Settings {
+            last_commit: self.clock.last(),
+            ..if is_ahead { replaced.1 } else { self.get() }
+        }
+    }
+
+    fn publish(&self, index: u64, settings: Settings) {
+        let mut replaced = self.replaced.lock();
+        let old = self.get();
+        if settings == old {
+            return;
+        }
+        *replaced = (index, old);
+        let is_on = settings.foreign_keys.unwrap_or(self.foreign_keys_flag);
+        if self.foreign_keys.swap(is_on, Ordering::AcqRel) != is_on {
+            let value = if is_on { "ON" } else { "OFF" };
+            tracing::info!(index, "PRAGMA foreign_keys is now {value} for all clients");
+        }
+        let is_enabled = settings.capture_index.is_some();
+        if self.capture.is_enabled() != is_enabled {
+            self.capture.set_enabled(is_enabled);
+            tracing::info!(
+                index,
+                is_enabled,
+                "the change data capture setting has changed"
+            );
+        }
+        self.committed.send_replace(settings);
+    }
+
+    /// Makes the settings durable. Recovery does not replay the entries that a checkpoint record
+    /// covers, so this must precede the saving of one. Blocks.
+    pub fn sync(&self) -> Result<(), Error> {
+        let mut saved = self.saved.lock();
+        let settings = self.export(u64::MAX);
+        // The file of an idle database is old enough to have rotted.
+        let is_corrupt =
+            || disk_call(DiskTarget::Checkpoint, || read(&self.dir.join(FILE))).is_err();
+        if *saved != Some(settings) || is_corrupt() {
+            let mut bytes = [&MAGIC[..], &settings.encode()].concat();
+            bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+            disk_call(DiskTarget::Checkpoint, || {
+                write_durably(&self.dir, FILE, &bytes)
+            })?;
+            *saved = Some(settings);
+        }
+        Ok(())
+    }
+}
+
+fn read(path: &Path) -> Result<Option<Settings>, Error> {
+    let bytes = match std::fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        read => read.map_err(Error::io(format!("read {}", path.display())))?,
+    };
+    let record = bytes
+        .split_last_chunk()
+        .filter(|(body, checksum)| crc32fast::hash(body).to_le_bytes() == **checksum)
+        .and_then(|(body, _)| Settings::decode(body.strip_prefix(&MAGIC)?).ok());
+    record.map(Some).ok_or_else(|| Error::Corrupt {
+        what: "checksum mismatch in the replicated settings".to_owned(),
+        file: path.to_owned(),
+        advice: REBUILD,
+    })
+}
+
+/// The name of the file in the data directory.
+pub const FILE: &str = "settings";
+const MAGIC: [u8; 4] = *b"WBST";

@@ -1,0 +1,496 @@
+//! The snapshot spool: a file in the data directory that holds received pages until they are
+//! installed.
+//!
+//! | Offset | Size | Field | Meaning |
+//! |---|---|---|---|
+//! | 0 | 8 | magic | `8E 57 4C 42 53 50 0A 1A` |
+//! | 8 | 4 | version | 2 |
+//! | 12 | 4 | page size | bytes |
+//! | 16 | ... | records | one per page, in any order |
+//! | ... | ... | trailer | only when complete |
+//!
+//! | Record offset | Size | Field | Meaning |
+//! |---|---|---|---|
+//! | 0 | 4 | page number | |
+//! | 4 | 4 | CRC-32 | of the page number, the record's offset in the file (8 bytes), the page |
+//! | 8 | page size | page | |
+//!
+//! | Trailer offset | Size | Field | Meaning |
+//! |---|---|---|---|
+//! | 0 | 4 | zero | distinguishes the trailer from a record |
+//! | 4 | 4 | manifest length | bytes |
+//! | 8 | n | manifest | see [`Manifest`] |
+//!
+//! Integers are little-endian. The spool holds only the pages in which the local database differs
+//! from the snapshot, or could differ after a crash.
+//!
+//! During a transfer the file is named `incoming-pages`. It survives a lost connection or a
+//! restart, and its pages are not sent again. Once complete and verified, it is synced and renamed
+//! to `installing`. From then on it is durable state: a node that finds it at startup finishes the
+//! installation first.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use crate::manifest::{Manifest, ManifestError};
+use crate::scratch::is_scratch_file;
+use crate::snapshot::PageImage;
+use pages::{DiskTarget, disk_call, disk_sync};
+use runtime::error::{Error, REBUILD};
+use wal::{PageHash, PageNumber, PageSize};
+
+/// The location and hash of a spooled page.
+#[derive(Clone, Copy, Debug)]
+struct Slot {
+    /// Zero-based position of the record in the file.
+    ordinal: u32,
+    hash: [u8; 16],
+}
+
+/// The pages of a snapshot that is being received.
+#[derive(Debug)]
+pub struct IncomingPages {
+    file: File,
+    path: PathBuf,
+    page_size: PageSize,
+    slots: BTreeMap<PageNumber, Slot>,
+}
+
+impl IncomingPages {
+    /// Reopens the spool of an interrupted transfer. Returns `None` if there is none or its header
+    /// is invalid. Blocks.
+    pub fn resume(dir: &Path) -> Result<Option<Self>, Error> {
+        let path = dir.join(INCOMING);
+        let context = Error::io(format!("read {}", path.display()));
+        let file = match File::options().read(true).write(true).open(&path) {
+            Ok(file) => file,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(context(error)),
+        };
+        let Ok(page_size) = read_header(&file) else {
+            return Ok(None);
+        };
+        let mut found = Self {
+            file,
+            path,
+            page_size,
+            slots: BTreeMap::new(),
+        };
+        found.scan().map_err(context)?;
+        Ok(Some(found))
+    }
+
+    /// Opens a complete or partial spool read-only, and indexes its records up to the first invalid
+    /// one. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// `Io` if the file cannot be read, and `Corrupt` if its header is invalid.
+    pub fn read_only(path: &Path) -> Result<Self, Error> {
+        let file = File::open(path).map_err(Error::io(format!("open {}", path.display())))?;
+        let page_size = read_header(&file).map_err(|error| Error::Corrupt {
+            what: error.to_string(),
+            file: path.to_owned(),
+            advice: REBUILD,
+        })?;
+        let mut found = Self {
+            file,
+            path: path.to_owned(),
+            page_size,
+            slots: BTreeMap::new(),
+        };
+        let scanned = found.scan();
+        scanned.map_err(Error::io(format!("read {}", path.display())))?;
+        Ok(found)
+    }
+
+    /// Iterates over the page number, record offset and hash of each page, in page order.
+    pub fn contents(&self) -> impl Iterator<Item = (PageNumber, u64, PageHash)> + '_ {
+        self.slots.iter().map(|(page, slot)| {
+            let offset = record_offset(slot.ordinal, self.page_size);
+            (*page, offset, PageHash(u128::from_le_bytes(slot.hash)))
+        })
+    }
+
+    /// Reads a page, or returns `None` if it is not in the spool. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// `Io` if the record cannot be read or fails its checksum.
+    pub fn image(&self, page: PageNumber) -> Option<Result<Vec<u8>, pages::Error>> {
+        let slot = self.slots.get(&page)?;
+        Some(self.read(page, *slot))
+    }
+
+    /// Creates an empty spool, replacing any existing one. Blocks.
+    pub fn create(dir: &Path, page_size: PageSize) -> Result<Self, Error> {
+        let path = dir.join(INCOMING);
+        let write = || -> io::Result<File> {
+            let file = OpenOptions::new()
+                .create(true)
+                .truncate(true)
+                .read(true)
+                .write(true)
+                .mode(0o600)
+                .open(&path)?;
+            file.write_all_at(&header(page_size), 0)?;
+            Ok(file)
+        };
+        let file = write().map_err(Error::io(format!("write {}", path.display())))?;
+        Ok(Self {
+            file,
+            path,
+            page_size,
+            slots: BTreeMap::new(),
+        })
+    }
+
+    /// The page size of the snapshot.
+    #[must_use]
+    pub fn page_size(&self) -> PageSize {
+        self.page_size
+    }
+
+    /// The number of spooled pages.
+    pub fn len(&self) -> usize {
+        self.slots.len()
+    }
+
+    /// The highest spooled page number, or 0 if the spool is empty.
+    pub fn last(&self) -> u32 {
+        let last = self.slots.last_key_value();
+        last.map_or(0, |(page, _)| page.number())
+    }
+
+    /// The hash of `page`, if it is in the spool.
+    pub fn hash(&self, page: PageNumber) -> Option<PageHash> {
+        let slot = self.slots.get(&page)?;
+        Some(PageHash(u128::from_le_bytes(slot.hash)))
+    }
+
+    /// Writes a page, replacing any earlier version. Blocks.
+    pub fn put(&mut self, page: PageNumber, image: &[u8]) -> Result<(), Error> {
+        let next = u32::try_from(self.slots.len()).expect("page numbers are 32 bits");
+        let ordinal = self.slots.get(&page).map_or(next, |slot| slot.ordinal);
+        let offset = record_offset(ordinal, self.page_size);
+        let mut record = Vec::with_capacity(RECORD_HEAD_BYTES + image.len());
+        record.extend_from_slice(&page.number().to_le_bytes());
+        record.extend_from_slice(&checksum(page, offset, image).to_le_bytes());
+        record.extend_from_slice(image);
+        disk_call(DiskTarget::Temporary, || {
+            self.file.write_all_at(&record, offset)
+        })
+        .map_err(Error::io(format!("write {}", self.path.display())))?;
+        let hash = PageHash::of(page, image).0.to_le_bytes();
+        self.slots.insert(page, Slot { ordinal, hash });
+        Ok(())
+    }
+
+    /// Rereads and verifies the file header. Blocks.
+    pub fn check_header(&self) -> Result<(), HeaderError> {
+        match read_header(&self.file)? {
+            size if size == self.page_size => Ok(()),
+            _ => Err(HeaderError::PageSizeChanged),
+        }
+    }
+
+    /// Rereads `page` from the file and returns its hash. Fails if the record is corrupt. Blocks.
+    pub fn reread(&self, page: PageNumber) -> Result<Option<PageHash>, pages::Error> {
+        let Some(slot) = self.slots.get(&page) else {
+            return Ok(None);
+        };
+        let image = self.read(page, *slot)?;
+        Ok(Some(PageHash::of(page, &image)))
+    }
+
+    /// Syncs the pages without marking the snapshot as complete. Blocks.
+    pub fn sync(&self) -> Result<(), Error> {
+        disk_sync(DiskTarget::Temporary, self.file_bytes(), || {
+            self.file.sync_data()
+        })
+        .map_err(Error::io(format!("sync {}", self.path.display())))
+    }
+
+    /// The approximate size of the file.
+    pub fn file_bytes(&self) -> u64 {
+        self.slots.len() as u64 * u64::from(self.page_size.bytes())
+    }
+
+    /// Appends the manifest, syncs the file and renames it to `installing`. Blocks.
+    ///
+    /// Applied to the database as of the last checkpoint record, the pages must produce the
+    /// database that `manifest` describes.
+    pub fn finalize(self, dir: &Path, manifest: Manifest) -> Result<Spool, Error> {
+        let installing = dir.join(INSTALLING);
+        let encoded = manifest.encode();
+        let mut trailer = vec![0; 4];
+        let length = u32::try_from(encoded.len()).expect("manifests are small");
+        trailer.extend_from_slice(&length.to_le_bytes());
+        trailer.extend_from_slice(&encoded);
+        let count = u32::try_from(self.slots.len()).expect("page numbers are 32 bits");
+        let end = record_offset(count, self.page_size);
+        let finalize = || -> io::Result<()> {
+            self.file.write_all_at(&trailer, end)?;
+            self.file.set_len(end + trailer.len() as u64)?;
+            disk_call(DiskTarget::Temporary, || self.file.sync_all())?;
+            fs::rename(&self.path, &installing)?;
+            File::open(dir)?.sync_all()
+        };
+        disk_sync(DiskTarget::Temporary, self.file_bytes(), finalize)
+            .map_err(Error::io(format!("finalize {}", self.path.display())))?;
+        Ok(Spool {
+            pages: Self {
+                path: installing,
+                ..self
+            },
+            manifest,
+        })
+    }
+
+    /// Indexes the records up to the first incomplete or corrupt one.
+    fn scan(&mut self) -> io::Result<()> {
+        let mut record = vec![0; RECORD_HEAD_BYTES + self.page_size.len()];
+        for ordinal in 0.. {
+            let offset = record_offset(ordinal, self.page_size);
+            match self.file.read_exact_at(&mut record, offset) {
+                Ok(()) => {}
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
+                Err(error) => return Err(error),
+            }
+            let (page, crc) = parse_head(&record);
+            let image = &record[RECORD_HEAD_BYTES..];
+            let Some(page) = page.filter(|page| checksum(*page, offset, image) == crc) else {
+                return Ok(());
+            };
+            // Each page is written to one record only, so a duplicate is corruption.
+            if self.slots.contains_key(&page) {
+                return Ok(());
+            }
+            let hash = PageHash::of(page, image).0.to_le_bytes();
+            self.slots.insert(page, Slot { ordinal, hash });
+        }
+        Ok(())
+    }
+
+    fn read(&self, page: PageNumber, slot: Slot) -> Result<Vec<u8>, pages::Error> {
+        let offset = record_offset(slot.ordinal, self.page_size);
+        let mut record = vec![0; RECORD_HEAD_BYTES + self.page_size.len()];
+        let failed = |source| pages::Error::Io {
+            what: "read",
+            file: self.path.clone(),
+            source,
+        };
+        disk_call(DiskTarget::Temporary, || {
+            self.file.read_exact_at(&mut record, offset)
+        })
+        .map_err(failed)?;
+        let (found, crc) = parse_head(&record);
+        let image = record.split_off(RECORD_HEAD_BYTES);
+        if found != Some(page) || checksum(page, offset, &image) != crc {
+            let what = format!("the record of page {page} is corrupt");
+            return Err(failed(io::Error::new(io::ErrorKind::InvalidData, what)));
+        }
+        Ok(image)
+    }
+}
+
+/// A finalized spool, with all pages needed to turn the local database into a verified snapshot.
+#[derive(Debug)]
+pub struct Spool {
+    pages: IncomingPages,
+    manifest: Manifest,
+}
+
+impl Spool {
+    pub fn manifest(&self) -> &Manifest {
+        &self.manifest
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.pages.path
+    }
+
+    /// Opens the spool of an interrupted installation, if any.
+    pub fn pending(dir: &Path) -> Result<Option<Self>, Error> {
+        let path = dir.join(INSTALLING);
+        let pages = match IncomingPages::read_only(&path) {
+            Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+                return Ok(None);
+            }
+            read => read?,
+        };
+        let page_size = pages.page_size;
+        let corrupt = |what: String| Error::Corrupt {
+            what,
+            file: path.clone(),
+            advice: REBUILD,
+        };
+        let manifest = pages
+            .trailer()
+            .map_err(|error| corrupt(error.to_string()))?;
+        if manifest.page_size != page_size {
+            return Err(corrupt(
+                "header and manifest have different page sizes".to_owned(),
+            ));
+        }
+        Ok(Some(Self { pages, manifest }))
+    }
+
+    /// The size of the pages as frames of the WAL.
+    pub fn wal_bytes(&self) -> u64 {
+        self.pages.len() as u64 * wal::format::frame_bytes(self.pages.page_size)
+    }
+
+    /// Whether the spool has no pages, because the database already matches the snapshot.
+    pub fn is_empty(&self) -> bool {
+        self.pages.slots.is_empty()
+    }
+
+    /// Iterates in order over the pages that are within the snapshot's page count.
+    pub fn pages(&self) -> impl Iterator<Item = Result<PageImage<'static>, pages::Error>> + '_ {
+        let count = self.manifest.page_count;
+        self.pages
+            .slots
+            .iter()
+            .filter(move |(page, _)| count.contains(**page))
+            .map(|(page, slot)| {
+                let image = self.pages.read(*page, *slot)?;
+                tracing::trace!(page = page.number(), "installing a received page");
+                Ok((*page, Cow::Owned(image)))
+            })
+    }
+}
+
+impl IncomingPages {
+    /// Reads the manifest that follows the last record.
+    ///
+    /// # Errors
+    ///
+    /// [`TrailerError`] if the spool is incomplete or corrupt.
+    pub fn trailer(&self) -> Result<Manifest, TrailerError> {
+        let count = u32::try_from(self.slots.len()).expect("page numbers are 32 bits");
+        let offset = record_offset(count, self.page_size);
+        let mut head = [0; 8];
+        let truncated = TrailerError::Missing;
+        self.file
+            .read_exact_at(&mut head, offset)
+            .map_err(truncated)?;
+        let [0, 0, 0, 0, l0, l1, l2, l3] = head else {
+            return Err(TrailerError::CorruptRecord);
+        };
+        let length = u32::from_le_bytes([l0, l1, l2, l3]);
+        if length > MANIFEST_BYTES_MAX {
+            return Err(TrailerError::InvalidLength);
+        }
+        let mut manifest = vec![0; length as usize];
+        self.file
+            .read_exact_at(&mut manifest, offset + 8)
+            .map_err(truncated)?;
+        Ok(Manifest::decode(&manifest)?)
+    }
+}
+
+/// Why the header of a spool file is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum HeaderError {
+    #[error("not a snapshot spool file")]
+    BadMagic,
+    #[error("invalid page size")]
+    InvalidPageSize,
+    #[error("the page size in the header has changed")]
+    PageSizeChanged,
+    #[error("truncated header: {0}")]
+    Truncated(#[source] io::Error),
+    #[error("unsupported version {0}; expected {VERSION}")]
+    UnsupportedVersion(u32),
+}
+
+/// Why a spool file has no valid trailer.
+#[derive(Debug, thiserror::Error)]
+pub enum TrailerError {
+    /// An invalid page record is at the offset where the trailer should start.
+    #[error("corrupt page record")]
+    CorruptRecord,
+    /// The manifest length exceeds the limit.
+    #[error("invalid manifest length")]
+    InvalidLength,
+    /// The manifest could not be decoded.
+    #[error(transparent)]
+    Manifest(#[from] ManifestError),
+    /// The trailer could not be read, typically because the transfer is incomplete.
+    #[error("the manifest is missing: {0}")]
+    Missing(#[source] io::Error),
+}
+
+fn header(page_size: PageSize) -> [u8; HEADER_BYTES] {
+    let mut header = [0; HEADER_BYTES];
+    header[..8].copy_from_slice(&MAGIC);
+    header[8..12].copy_from_slice(&VERSION.to_le_bytes());
+    header[12..].copy_from_slice(&page_size.bytes().to_le_bytes());
+    header
+}
+
+fn read_header(file: &File) -> Result<PageSize, HeaderError> {
+    let mut found = [0; HEADER_BYTES];
+    file.read_exact_at(&mut found, 0)
+        .map_err(HeaderError::Truncated)?;
+    let [m @ .., v0, v1, v2, v3, s0, s1, s2, s3] = found;
+    if m != MAGIC {
+        return Err(HeaderError::BadMagic);
+    }
+    let version = u32::from_le_bytes([v0, v1, v2, v3]);
+    if version != VERSION {
+        return Err(HeaderError::UnsupportedVersion(version));
+    }
+    PageSize::new(u32::from_le_bytes([s0, s1, s2, s3])).ok_or(HeaderError::InvalidPageSize)
+}
+
+fn record_offset(ordinal: u32, page_size: PageSize) -> u64 {
+    let record = RECORD_HEAD_BYTES as u64 + u64::from(page_size.bytes());
+    HEADER_BYTES as u64 + u64::from(ordinal) * record
+}
+
+fn checksum(page: PageNumber, offset: u64, image: &[u8]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(&page.number().to_le_bytes());
+    hasher.update(&offset.to_le_bytes());
+    hasher.update(image);
+    hasher.finalize()
+}
+
+fn parse_head(record: &[u8]) -> (Option<PageNumber>, u32) {
+    let word = |offset: usize| {
+        let bytes = record[offset..offset + 4].try_into();
+        u32::from_le_bytes(bytes.expect("4 bytes"))
+    };
+    (PageNumber::new(word(0)), word(4))
+}
+
+/// Deletes the scratch files that a crash left behind.
+pub fn remove_scratch_files(dir: &Path) -> Result<(), Error> {
+    let context = || format!("clean {}", dir.display());
+    for entry in fs::read_dir(dir).map_err(Error::io(context()))? {
+        let entry = entry.map_err(Error::io(context()))?;
+        if is_scratch_file(&entry.file_name().to_string_lossy()) {
+            fs::remove_file(entry.path()).map_err(Error::io(context()))?;
+        }
+    }
+    Ok(())
+}
+
+/// The file name of a complete spool.
+pub const INSTALLING: &str = "installing";
+/// The file name of a spool that is still being received.
+pub const INCOMING: &str = "incoming-pages";
+const MAGIC: [u8; 8] = [0x8e, b'W', b'L', b'B', b'S', b'P', b'\n', 0x1a];
+const VERSION: u32 = 2;
+const HEADER_BYTES: usize = 16;
+const RECORD_HEAD_BYTES: usize = 8;
+const MANIFEST_BYTES_MAX: u32 = 2 << 20;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,332 @@
+//! The state of one interactive transaction, shared by its requests and the thread that runs them.
+//!
+//! ```text
+//!   BEGIN ----------> Queued ---> Writer ---> Ended
+//!                                  |  ^         ^
+//!                  idle, only read v  | writes  |
+//!   BEGIN READONLY -------------> Reader -------+
+//! ```
+//!
+//! Any thread can end a transaction with [`Transaction::abort`], except while it is being
+//! committed. The writer thread notices that and rolls back.
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, OwnedMutexGuard, oneshot};
+
+use crate::transactions::{ReaderSlot, Transactions};
+use runtime::active_requests::ActiveRequestReport;
+use runtime::auth::Permission;
+use runtime::client::{self, Client, ClientKey};
+use runtime::requests::LeaderError;
+use runtime::session::{TransactionId, TransactionOwner};
+use sql::{CancelToken, ErrorCode, HeldReader, Program, Progress, StepError};
+use wal::Position;
+
+/// An interactive transaction, or the implicit read transaction of a streamed cursor.
+pub struct Transaction {
+    pub id: TransactionId,
+    pub owner: TransactionOwner,
+    /// The owner as this node has authenticated it.
+    pub client: Option<Client>,
+    pub since: Instant,
+    /// The number of segments that have run. It is locked while one runs.
+    pub sequence: Arc<tokio::sync::Mutex<u64>>,
+    /// Wakes the running request, which may be waiting in a queue.
+    pub aborted: Notify,
+    registry: Weak<Transactions>,
+    state: Mutex<State>,
+}
+
+struct State {
+    location: Location,
+    /// Cancels the running segment, if there is one.
+    running: Option<CancelToken>,
+    idle_since: Instant,
+    /// The beginning of the latest statement.
+    sql: String,
+}
+
+/// The connection that a transaction holds.
+pub enum Location {
+    /// None yet: the transaction waits for the write lock.
+    Queued,
+    Writer,
+    Reader(ReadTransaction),
+    Ended(Ending),
+}
+
+/// A transaction on a read connection.
+pub struct ReadTransaction {
+    /// `None` while a segment runs.
+    pub held: Option<HeldReader>,
+    /// `None` once another transaction has taken it.
+    pub slot: Option<ReaderSlot>,
+    /// For a demoted transaction, the last data entry in its snapshot.
+    pub base: Option<Position>,
+    /// The size of the WAL when the reader began to keep it from being reset.
+    pub wal_bytes: u64,
+}
+
+/// How a transaction ended.
+#[derive(Clone, Debug)]
+pub enum Ending {
+    Committed,
+    /// The client's own statement rolled it back.
+    RolledBack,
+    /// The server rolled it back.
+    Aborted(StepError),
+    /// It was proposed, and only the next leader knows the outcome.
+    Unknown,
+}
+
+impl Transaction {
+    pub fn new(
+        id: TransactionId,
+        owner: TransactionOwner,
+        location: Location,
+        registry: Weak<Transactions>,
+    ) -> Self {
+        let since = Instant::now();
+        Self {
+            id,
+            owner,
+            client: Client::current(),
+            since,
+            sequence: Arc::default(),
+            aborted: Notify::new(),
+            registry,
+            state: Mutex::new(State {
+                location,
+                running: None,
+                idle_since: since,
+                sql: String::new(),
+            }),
+        }
+    }
+
+    pub fn client_key(&self) -> ClientKey {
+        self.client.as_ref().map(Client::key).unwrap_or_default()
+    }
+
+    /// Calls `inspect` with the location, which cannot change meanwhile.
+    pub fn with_location<T>(&self, inspect: impl FnOnce(&mut Location) -> T) -> T {
+        inspect(&mut self.state.lock().location)
+    }
+
+    /// How the transaction ended, or `None` while it is open.
+    pub fn ending(&self) -> Option<Ending> {
+        self.with_location(|location| match location {
+            Location::Ended(ending) => Some(ending.clone()),
+            _ => None,
+        })
+    }
+
+    /// Whether the owner still has the permission for a transaction of this kind.
+    pub fn is_permitted(&self) -> bool {
+        let permission = self.with_location(|location| match location {
+            Location::Reader(ReadTransaction { base: None, .. }) => Permission::Query,
+            _ => Permission::Execute,
+        });
+        let client = self.client.as_ref();
+        client.is_none_or(|client| client.permits(&[permission]))
+    }
+
+    /// How long the transaction has run no segment, or `None` if one is running.
+    pub fn idle(&self) -> Option<Duration> {
+        let state = self.state.lock();
+        state.running.is_none().then(|| state.idle_since.elapsed())
+    }
+
+    /// Gives the write lock to the transaction. Returns `false` if it has ended.
+    pub fn take_write_lock(&self) -> bool {
+        self.with_location(|location| {
+            let is_open = !matches!(location, Location::Ended(_));
+            if is_open {
+                *location = Location::Writer;
+            }
+            is_open
+        })
+    }
+
+    /// Moves the transaction from the writer to a reader. Returns `false` if a request has arrived,
+    /// the transaction has ended, or there are too many readers.
+    pub fn demote(&self, open: impl FnOnce(ReaderSlot) -> Option<ReadTransaction>) -> bool {
+        let slot = |registry: Arc<Transactions>| {
+            let free = registry.free_reader_slot();
+            free.or_else(|| registry.evict_reader(self.client_key()))
+        };
+        let Some(reader) = self.registry.upgrade().and_then(slot).and_then(open) else {
+            return false;
+        };
+        let mut state = self.state.lock();
+        let is_idle = state.running.is_none() && matches!(state.location, Location::Writer);
+        if is_idle {
+            state.location = Location::Reader(reader);
+        }
+        is_idle
+    }
+
+    /// Rolls the transaction back and interrupts its statement. Does nothing if it has ended or is
+    /// being committed.
+    pub fn abort(&self, error: StepError) {
+        let state = self.state.lock();
+        if state.running.as_ref().is_none_or(CancelToken::cancel) {
+            self.end_locked(state, Ending::Aborted(error));
+            self.aborted.notify_one();
+        }
+    }
+
+    /// Records the end of the transaction, unless it has ended already.
+    pub fn end(&self, ending: Ending) {
+        self.end_locked(self.state.lock(), ending);
+    }
+
+    fn end_locked(&self, mut state: parking_lot::MutexGuard<'_, State>, ending: Ending) {
+        if matches!(state.location, Location::Ended(_)) {
+            return;
+        }
+        let released = std::mem::replace(&mut state.location, Location::Ended(ending.clone()));
+        drop(state);
+        drop(released);
+        if let Some(registry) = self.registry.upgrade() {
+            registry.remove(self.id, ending);
+        }
+    }
+
+    /// Records the statement that listings show.
+    pub fn show(&self, sql: &str) {
+        self.state.lock().sql = sql.chars().take(SQL_CHARS_MAX).collect();
+    }
+
+    /// The id that listings and messages show. Unlike [`Self::id`], it is not part of the handle.
+    pub fn public_id(&self) -> String {
+        let hash = xxhash_rust::xxh3::xxh3_64(&self.id.0.to_le_bytes());
+        format!("tx-{hash:016x}")
+    }
+
+    /// Describes the transaction for `/statements`.
+    pub fn report(&self, node: &str) -> ActiveRequestReport {
+        let state = self.state.lock();
+        let holds = match state.location {
+            Location::Queued => "waiting for the write lock",
+            Location::Writer => "holding the write lock",
+            Location::Reader(_) => "holding a snapshot",
+            Location::Ended(_) => "ended",
+        };
+        let activity = match &state.running {
+            _ if matches!(state.location, Location::Queued) => "",
+            None => ", idle",
+            Some(running) if running.is_uncancellable() => ", waiting for the quorum",
+            Some(_) => ", running",
+        };
+        ActiveRequestReport {
+            id: self.public_id(),
+            node: node.to_owned(),
+            age_ms: u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX),
+            client: self.owner.client.to_string(),
+            user: self
+                .owner
+                .caller
+                .as_ref()
+                .map(|caller| caller.username.clone()),
+            request: None,
+            statements: 1,
+            sql: state.sql.clone(),
+            state: format!("transaction: {holds}{activity}"),
+        }
+    }
+}
+
+/// The exclusive right to run one segment of a transaction. It stays with the thread that does the
+/// work, so the next request waits for that thread even if this request's client has disconnected.
+pub struct SegmentGuard {
+    pub transaction: Arc<Transaction>,
+    pub cancel_token: CancelToken,
+    _sequence: OwnedMutexGuard<u64>,
+}
+
+impl SegmentGuard {
+    pub fn new(transaction: &Arc<Transaction>, sequence: OwnedMutexGuard<u64>) -> Self {
+        let cancel_token = client::cancel_token();
+        let mut state = transaction.state.lock();
+        if matches!(state.location, Location::Ended(_)) {
+            cancel_token.cancel();
+        }
+        state.running = Some(cancel_token.clone());
+        Self {
+            transaction: Arc::clone(transaction),
+            cancel_token,
+            _sequence: sequence,
+        }
+    }
+}
+
+impl Drop for SegmentGuard {
+    /// Ends a transaction that the segment has left without a connection.
+    fn drop(&mut self) {
+        let mut state = self.transaction.state.lock();
+        state.running = None;
+        state.idle_since = Instant::now();
+        if std::thread::panicking() && self.cancel_token.is_uncancellable() {
+            // The COMMIT may have been proposed, so its outcome is unknown.
+            self.transaction.end_locked(state, Ending::Unknown);
+        } else if let Location::Queued | Location::Reader(ReadTransaction { held: None, .. }) =
+            state.location
+        {
+            let ending = Ending::Aborted(lost("the server could not run its statements"));
+            self.transaction.end_locked(state, ending);
+        }
+    }
+}
+
+/// A segment of a transaction on its way to a connection.
+pub struct TransactionJob {
+    pub guard: SegmentGuard,
+    pub segment: Program,
+    /// The sequence number of the request's handle.
+    pub sequence: u64,
+    /// Whether a commit among the steps is traced.
+    pub is_traced: bool,
+    /// Dropped if the transaction ends without results; [`Transaction::ending`] then says why.
+    pub done: oneshot::Sender<Result<Progress, LeaderError>>,
+}
+
+impl TransactionJob {
+    /// Releases the guard and then delivers the result, so that the next request does not wait.
+    pub fn finish(self, result: Result<Progress, LeaderError>) {
+        drop(self.guard);
+        // The client may have disconnected.
+        let _ = self.done.send(result);
+    }
+}
+
+/// The error for a transaction that was rolled back through no fault of its own.
+pub fn lost(reason: &str) -> StepError {
+    let message = format!("the transaction was rolled back because {reason}; run it again");
+    StepError::new(ErrorCode::BUSY, message)
+}
+
+/// The error for a transaction that a user has cancelled, or whose client has disconnected.
+pub fn cancelled() -> StepError {
+    StepError::new(
+        ErrorCode::CANCELLED,
+        "the transaction was cancelled and rolled back",
+    )
+}
+
+/// The error for a transaction whose owner may no longer continue it.
+pub fn revoked() -> StepError {
+    let message = "the transaction was rolled back because its user has lost the permission for it";
+    StepError::new(ErrorCode::DENIED, message)
+}
+
+/// The error for a transaction that has exceeded a time limit.
+pub fn timed_out(reason: &str) -> StepError {
+    let message = format!("the transaction was rolled back because {reason}");
+    StepError::new(ErrorCode::TransactionTimeout, message)
+}
+
+const SQL_CHARS_MAX: usize = 200;

@@ -1,0 +1,263 @@
+//! Buffers uploaded data in a scratch file until it is loaded into the database.
+//!
+//! An upload never uses the disk space that is reserved for the Raft log.
+
+use std::fs::File;
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use flate2::read::MultiGzDecoder;
+
+use crate::disk_space::reserve;
+use crate::scratch::{Scratch, check_space_with_reserve};
+use runtime::blocking::{blocking, blocking_in_place};
+use runtime::config::DatabaseConfig;
+use runtime::requests::RequestError;
+use sql::{CancelToken, MAGIC};
+
+/// The kind of uploaded data, detected from its first bytes.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Content {
+    /// A SQLite database.
+    Database,
+    /// No data.
+    Empty,
+    /// Any other data, which is treated as SQL.
+    Script,
+}
+
+/// Data that is being uploaded or has been uploaded. It uses disk space until it is dropped.
+#[derive(Debug)]
+pub struct Upload {
+    /// Closed first, so that the disk frees the space when the name is removed.
+    file: File,
+    scratch: Scratch,
+    dir: PathBuf,
+    bytes: u64,
+    /// CRC-32 of the bytes written so far.
+    checksum: crc32fast::Hasher,
+    limits: Limits,
+    /// Bytes not yet written, so that small pieces do not cost a system call each.
+    buffer: Vec<u8>,
+}
+
+/// The size limits of an upload.
+#[derive(Clone, Copy, Debug)]
+struct Limits {
+    /// The maximum transaction size, because a load is one transaction.
+    bytes_max: u64,
+    /// Bytes that must stay free on the disk.
+    spare_bytes: u64,
+}
+
+impl Upload {
+    pub async fn begin(options: &DatabaseConfig) -> Result<Self, RequestError> {
+        let dir = options.data_dir.clone();
+        let limits = Limits {
+            bytes_max: options.transaction_bytes_max,
+            spare_bytes: reserve(options),
+        };
+        blocking(move || Self::create(dir, limits)).await
+    }
+
+    /// Takes over a file on the same file system, without copying it.
+    pub async fn adopt(options: &DatabaseConfig, path: PathBuf) -> Result<Self, RequestError> {
+        let mut upload = Self::begin(options).await?;
+        let adopted = blocking(move || {
+            std::fs::rename(path, upload.path())?;
+            upload.file = File::open(upload.path())?;
+            upload.bytes = upload.file.metadata()?.len();
+            io::Result::Ok(upload)
+        });
+        adopted.await.map_err(|error| failed(&error))
+    }
+
+    fn create(dir: PathBuf, limits: Limits) -> Result<Self, RequestError> {
+        check_space_with_reserve(&dir, 0, limits.spare_bytes)?;
+        let scratch = Scratch::name(&dir).map_err(|error| failed(&error))?;
+        let file = scratch.create().map_err(|error| failed(&error))?;
+        Ok(Self {
+            scratch,
+            file,
+            dir,
+            bytes: 0,
+            checksum: crc32fast::Hasher::new(),
+            limits,
+            buffer: Vec::new(),
+        })
+    }
+
+    /// Appends `bytes` to the upload.
+    ///
+    /// # Errors
+    ///
+    /// `TooLarge` if the upload exceeds the maximum transaction size, `Busy` if disk space is low,
+    /// and `Failed` if the file cannot be written.
+    pub async fn push(mut self, bytes: &[u8]) -> Result<Self, RequestError> {
+        if self.bytes + (self.buffer.len() + bytes.len()) as u64 > self.limits.bytes_max {
+            return Err(too_large(self.limits.bytes_max));
+        }
+        self.buffer.extend_from_slice(bytes);
+        if self.buffer.len() < BUFFER_BYTES {
+            return Ok(self);
+        }
+        self.flush().await
+    }
+
+    /// Checks the free disk space and writes the buffer to the file.
+    async fn flush(mut self) -> Result<Self, RequestError> {
+        blocking(move || {
+            let buffer = std::mem::take(&mut self.buffer);
+            self.append(&buffer)?;
+            Ok(self)
+        })
+        .await
+    }
+
+    fn append(&mut self, bytes: &[u8]) -> Result<(), RequestError> {
+        let spare_bytes = self.limits.spare_bytes;
+        check_space_with_reserve(&self.dir, bytes.len() as u64, spare_bytes)?;
+        self.file.write_all(bytes).map_err(|error| failed(&error))?;
+        self.bytes += bytes.len() as u64;
+        self.checksum.update(bytes);
+        Ok(())
+    }
+
+    /// The length and CRC-32 of the data, which distinguish it from other uploads.
+    #[must_use]
+    pub fn digest(&self) -> [u8; 12] {
+        let mut digest = [0; 12];
+        digest[..8].copy_from_slice(&self.bytes.to_le_bytes());
+        digest[8..].copy_from_slice(&self.checksum.clone().finalize().to_le_bytes());
+        digest
+    }
+
+    /// Completes the upload. Gzip data is decompressed, subject to the same size limit.
+    ///
+    /// # Errors
+    ///
+    /// `InvalidInput` if the gzip data is invalid; otherwise like [`push`](Self::push).
+    pub async fn finish(self) -> Result<Self, RequestError> {
+        let upload = self.flush().await?;
+        let head = upload.head(2).map_err(|error| failed(&error))?;
+        if head != GZIP_MAGIC {
+            return Ok(upload);
+        }
+        let cancel_token = CancelToken::default();
+        let _cancel_on_drop = cancel_token.drop_guard();
+        blocking(move || upload.uncompressed(&cancel_token)).await
+    }
+
+    /// The time that a load of this size may need. SQL with short rows loads at only 512 KiB/s.
+    #[must_use]
+    pub const fn load_time_max(&self) -> Duration {
+        Duration::from_secs(1 + self.bytes / (512 << 10))
+    }
+
+    fn uncompressed(self, cancel_token: &CancelToken) -> Result<Self, RequestError> {
+        let mut plain = Self::create(self.dir.clone(), self.limits)?;
+        let source = File::open(self.path()).map_err(|error| failed(&error))?;
+        let mut gzip = MultiGzDecoder::new(io::BufReader::new(source));
+        let mut chunk = vec![0; BUFFER_BYTES];
+        while !cancel_token.is_cancelled() {
+            let count = gzip.read(&mut chunk).map_err(|error| {
+                RequestError::InvalidInput(format!("invalid gzip data: {error}"))
+            })?;
+            if count == 0 {
+                return Ok(plain);
+            }
+            if plain.bytes + count as u64 > plain.limits.bytes_max {
+                return Err(too_large(plain.limits.bytes_max));
+            }
+            plain.append(&chunk[..count])?;
+        }
+        Err(failed(&"the request was cancelled"))
+    }
+
+    /// Detects the kind of data.
+    ///
+    /// # Errors
+    ///
+    /// `Failed` if the file cannot be read.
+    pub fn content(&self) -> Result<Content, RequestError> {
+        let head = self.head(MAGIC.len()).map_err(|error| failed(&error))?;
+        Ok(if head == MAGIC {
+            Content::Database
+        } else if head.is_empty() {
+            Content::Empty
+        } else {
+            Content::Script
+        })
+    }
+
+    fn head(&self, length: usize) -> io::Result<Vec<u8>> {
+        let mut head = vec![0; length];
+        let count = blocking_in_place(|| self.file.read_at(&mut head, 0))?;
+        head.truncate(count);
+        Ok(head)
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    pub fn path(&self) -> &Path {
+        self.scratch.path()
+    }
+
+    /// Reads up to `BUFFER_BYTES` at offset `from`. The result is empty at the end. Blocks.
+    pub fn run(&self, from: u64) -> io::Result<Vec<u8>> {
+        let mut run = vec![0; BUFFER_BYTES];
+        let count = self.file.read_at(&mut run, from)?;
+        run.truncate(count);
+        Ok(run)
+    }
+}
+
+fn too_large(bytes_max: u64) -> RequestError {
+    RequestError::TooLarge(format!(
+        "cannot load more than {bytes_max} bytes: a load is a single transaction; raise \
+         -max-transaction-bytes on all nodes, or load less data at a time"
+    ))
+}
+
+pub fn failed(error: &dyn std::fmt::Display) -> RequestError {
+    RequestError::Failed(format!("failed to store the uploaded data: {error}"))
+}
+
+const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
+/// The size of one file write, and of one frame when the upload is forwarded.
+const BUFFER_BYTES: usize = 1 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn upload_leaves_disk_reserve_free() {
+        let dir = tempfile::tempdir().unwrap();
+        let start_upload = |spare_bytes| {
+            let limits = Limits {
+                bytes_max: 100,
+                spare_bytes,
+            };
+            Upload::create(dir.path().to_owned(), limits)
+        };
+        let mut upload = start_upload(0).unwrap();
+        assert_eq!(upload.append(b"SELECT 1"), Ok(()));
+        // No disk has this much free space.
+        upload.limits.spare_bytes = u64::MAX;
+        assert!(matches!(
+            upload.append(b"SELECT 1"),
+            Err(RequestError::Busy(_))
+        ));
+        assert!(matches!(start_upload(u64::MAX), Err(RequestError::Busy(_))));
+        assert_eq!(upload.bytes(), 8);
+    }
+}

@@ -1,0 +1,85 @@
+//! State that the writer thread publishes, so that other tasks can read it without submitting a
+//! job.
+
+use std::sync::{Arc, OnceLock};
+
+use tokio::sync::watch;
+
+use raft_log::StoredMembership;
+use runtime::requests::RequestError;
+use sql::Readers;
+use wal::Position;
+
+/// The size and hash of the database, as shown in `/status`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DatabaseStats {
+    pub wal_bytes: u64,
+    pub page_count: u32,
+    pub page_size: u32,
+    pub hash: u128,
+    /// Index of the entry that produced this hash.
+    pub data_index: u64,
+}
+
+/// The fields of the last durable checkpoint record that Raft needs for its snapshot metadata.
+#[derive(Clone, Debug)]
+pub struct DurableCheckpoint {
+    pub applied: Position,
+    pub membership: StoredMembership,
+}
+
+/// The publishing side, owned by the writer thread.
+pub struct WatchSenders {
+    /// Set once the database exists.
+    pub readers: Arc<OnceLock<Readers>>,
+    /// The pragma values of the write connection. Set once the database exists.
+    pub pragmas: Arc<OnceLock<Vec<(String, String)>>>,
+    /// The last durable checkpoint record.
+    pub recorded: watch::Sender<Option<DurableCheckpoint>>,
+    /// Describes why checkpoints cannot complete, if they are blocked.
+    pub blocked: watch::Sender<Option<String>>,
+    /// The size and hash of the database after the last job.
+    pub db_stats: watch::Sender<DatabaseStats>,
+}
+
+/// The receiving side of [`WatchSenders`].
+pub struct Watches {
+    pub readers: Arc<OnceLock<Readers>>,
+    pub pragmas: Arc<OnceLock<Vec<(String, String)>>>,
+    pub recorded: watch::Receiver<Option<DurableCheckpoint>>,
+    pub blocked: watch::Receiver<Option<String>>,
+    pub db_stats: watch::Receiver<DatabaseStats>,
+}
+
+impl Watches {
+    /// The pool of read connections.
+    pub fn readers(&self) -> Result<&Readers, RequestError> {
+        let missing = || RequestError::NotReady("the database does not exist yet".to_owned());
+        self.readers.get().ok_or_else(missing)
+    }
+}
+
+impl WatchSenders {
+    pub fn new(recorded: Option<DurableCheckpoint>) -> (Self, Watches) {
+        let readers = Arc::new(OnceLock::new());
+        let pragmas = Arc::new(OnceLock::new());
+        let (recorded, recorded_watch) = watch::channel(recorded);
+        let (blocked, blocked_watch) = watch::channel(None);
+        let (db_stats, extent_watch) = watch::channel(DatabaseStats::default());
+        let watches = Watches {
+            readers: Arc::clone(&readers),
+            pragmas: Arc::clone(&pragmas),
+            recorded: recorded_watch,
+            blocked: blocked_watch,
+            db_stats: extent_watch,
+        };
+        let watch_senders = Self {
+            readers,
+            pragmas,
+            recorded,
+            blocked,
+            db_stats,
+        };
+        (watch_senders, watches)
+    }
+}

@@ -1,0 +1,182 @@
+//! What the writer thread takes from the queue, and what it reports back.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::mount_lock::Grantee;
+use crate::reply_cache::{CacheLookup, ReplyCache};
+use crate::transaction::TransactionJob;
+use crate::waiters::{Waiter, Waiters};
+use raft_log::LeaderId;
+use runtime::client::ClientKey;
+use runtime::requests::LeaderError;
+use sql::{Program, Reply, Savepoints};
+use wal::Position;
+
+/// The next use of the writer.
+pub enum Turn {
+    Batch(Batch),
+    Begin(LeaderId, Box<Begin>),
+}
+
+/// A write request, with all that is needed to run it and to respond to it.
+pub struct Pending {
+    pub program: Program,
+    /// [`Program::runs_alone`], which is too slow to call while the queue is locked.
+    pub runs_alone: bool,
+    pub waiter: Arc<Waiter>,
+    pub(super) client: ClientKey,
+    pub(super) since: Instant,
+    /// Its share of the queue's capacity, in bytes.
+    pub(super) permit: OwnedSemaphorePermit,
+}
+
+/// A request to have the writer for longer than one batch.
+pub enum LockRequest {
+    Transaction(Box<Begin>),
+    Mount(ClientKey, Grantee),
+}
+
+impl LockRequest {
+    pub(super) fn client(&self) -> ClientKey {
+        match self {
+            Self::Transaction(begin) => begin.job.guard.transaction.client_key(),
+            Self::Mount(client, _) => *client,
+        }
+    }
+
+    /// The memory that it holds while it waits, in bytes.
+    pub(super) fn weight(&self) -> usize {
+        match self {
+            Self::Transaction(begin) => begin.job.segment.weight(),
+            Self::Mount(..) => 0,
+        }
+    }
+
+    pub(super) fn is_cancelled(&self) -> bool {
+        match self {
+            Self::Transaction(begin) => begin.job.guard.cancel_token.is_cancelled(),
+            Self::Mount(_, grantee) => grantee.is_closed(),
+        }
+    }
+
+    pub(super) fn fail(self, error: LeaderError) {
+        match self {
+            Self::Transaction(begin) => begin.job.finish(Err(error)),
+            Self::Mount(_, grantee) => drop(grantee.send(Err(error))),
+        }
+    }
+}
+
+/// A transaction that waits for the write lock, with the steps to run once it has the lock.
+pub struct Begin {
+    pub job: TransactionJob,
+    /// For a demoted transaction, its levels and the last data entry in its snapshot.
+    pub resumed: Option<(Savepoints, Position)>,
+    /// The limit for one pause between requests while others wait.
+    pub idle_timeout: Duration,
+    /// The limit for the sum of those pauses.
+    pub hold_timeout: Duration,
+}
+
+/// Requests that share one SQLite transaction, as far as its time budget allows.
+pub struct Batch {
+    /// The only leadership under which they can commit.
+    pub leader: LeaderId,
+    /// The requests that have no outcome yet.
+    pub requests: Vec<Pending>,
+    pub(super) since: Instant,
+    /// Until when its time has been charged to clients.
+    pub(super) charged_until: Instant,
+    /// The number of writes that have an outcome. A pipeline counts as one.
+    pub(super) completed: usize,
+}
+
+/// What became of a transaction.
+#[derive(Debug)]
+pub enum Outcome {
+    /// A quorum has committed it at this log index.
+    Committed(u64),
+    /// It ran and changed nothing, so it has no log entry.
+    NothingWritten,
+    /// It has had no effect, and never will.
+    NotCommitted(LeaderError),
+    /// It may have had an effect, or may still have one, for this reason.
+    Unknown(String),
+}
+
+/// The result of running the first requests of a batch, or a load.
+pub struct Executed {
+    /// One for each request that `outcome` applies to. They are valid only if it succeeded.
+    pub replies: Vec<Reply>,
+    pub outcome: Outcome,
+}
+
+impl Executed {
+    /// The result if `count` requests are not committed.
+    pub fn rejected(count: usize, error: impl Into<LeaderError>) -> Self {
+        Self {
+            replies: vec![Reply::default(); count],
+            outcome: Outcome::NotCommitted(error.into()),
+        }
+    }
+}
+
+impl Batch {
+    /// Responds to the requests whose idempotency key is in the reply cache, and removes them.
+    /// Returns how many of the others can run now: the second request with some key, and all after
+    /// it, must wait until the first one is decided.
+    pub fn reply_from_cache(&mut self, reply_cache: &ReplyCache) -> usize {
+        let mut ready = 0;
+        let mut is_repeated = false;
+        let mut seen_keys = HashSet::new();
+        self.requests.retain(|request| {
+            if let Some(key) = request.waiter.key.filter(|_| !is_repeated) {
+                match reply_cache.lookup_request(key, request.runs_alone) {
+                    CacheLookup::Miss => is_repeated = !seen_keys.insert(key.id),
+                    CacheLookup::Hit(reply, index) => {
+                        request.waiter.respond(Ok((reply, Some(index))))
+                    }
+                    CacheLookup::Rejected(error) => request.waiter.respond(Err(error.into())),
+                }
+            }
+            // This includes a request that was told that the outcome of its batch is unknown.
+            let is_pending = !request.waiter.has_result();
+            ready += usize::from(is_pending && !is_repeated);
+            is_pending
+        });
+        ready
+    }
+
+    /// Removes the first request and those that must commit after it.
+    pub fn take_pipeline(&mut self) -> Vec<Pending> {
+        let mut pipelines = self
+            .requests
+            .chunk_by(|a, b| a.waiter.is_pipelined_with(&b.waiter));
+        let count = pipelines.next().map_or(0, <[_]>::len);
+        self.requests.drain(..count).collect()
+    }
+
+    /// Removes the first `count` requests, and returns their waiters.
+    pub(super) fn take(&mut self, count: usize) -> Waiters {
+        Waiters(
+            self.requests
+                .drain(..count)
+                .map(|request| request.waiter)
+                .collect(),
+        )
+    }
+}
+
+/// The waiters of `requests`.
+pub fn waiters_of(requests: &[Pending]) -> Waiters {
+    Waiters(
+        requests
+            .iter()
+            .map(|request| Arc::clone(&request.waiter))
+            .collect(),
+    )
+}

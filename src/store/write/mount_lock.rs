@@ -1,0 +1,99 @@
+//! The write lock of a mount: a turn of the write queue that lasts until the mount returns it.
+//!
+//! The writer thread is free meanwhile, so checkpoints continue. The lock only prevents conflicts.
+//! Safety comes from the base of each transaction, which the writer thread and the fence check.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use tokio::sync::{Notify, oneshot};
+
+use super::WriteQueue;
+use super::batch::LockRequest;
+use crate::writer_thread::Job;
+use raft_log::LeaderId;
+use runtime::client::ClientKey;
+use runtime::requests::LeaderError;
+
+/// Keeps all other writes out until it is dropped.
+pub struct MountLock {
+    pub queue: Arc<WriteQueue>,
+    /// The only leadership under which the mount can commit.
+    pub leader: LeaderId,
+    /// Notified once another writer waits.
+    pub wanted: Arc<Notify>,
+    client: ClientKey,
+}
+
+/// Receives the lock.
+pub type Grantee = oneshot::Sender<Result<MountLock, LeaderError>>;
+
+/// The queue's side of a [`MountLock`].
+#[derive(Default)]
+pub(super) struct MountTurn {
+    wanted: Arc<Notify>,
+    wanted_since: Option<Instant>,
+    /// Loads bypass the lanes, and wait here.
+    postponed: Vec<Job>,
+}
+
+impl MountTurn {
+    pub(super) fn recall(&mut self) {
+        self.wanted_since.get_or_insert_with(Instant::now);
+        self.wanted.notify_one();
+    }
+}
+
+impl WriteQueue {
+    /// Queues a mount for the write lock. Returns whether other writes are ahead of it.
+    pub fn lock_for_mount(self: &Arc<Self>, client: ClientKey, grantee: Grantee) -> bool {
+        let mut state = self.state.lock();
+        // A mount that reconnects leaves a request behind each time.
+        state.lanes.remove_cancelled();
+        let is_contended = state.is_scheduled;
+        drop(state);
+        // The number of mounts has a limit of its own.
+        self.request_lock(LockRequest::Mount(client, grantee), usize::MAX);
+        is_contended
+    }
+
+    /// Gives the current turn to a mount.
+    pub(super) fn grant(self: &Arc<Self>, leader: LeaderId, client: ClientKey, grantee: Grantee) {
+        let mut state = self.state.lock();
+        let wanted = Arc::clone(&state.mount_turn.insert(MountTurn::default()).wanted);
+        self.schedule(state);
+        // If the mount has gone, this ends the turn.
+        drop(grantee.send(Ok(MountLock {
+            queue: Arc::clone(self),
+            leader,
+            wanted,
+            client,
+        })));
+    }
+
+    /// Returns the job if it can run now. Otherwise it is submitted again after the mount's turn.
+    pub(crate) fn unless_locked(&self, job: Job) -> Option<Job> {
+        let mut state = self.state.lock();
+        let Some(turn) = &mut state.mount_turn else {
+            return Some(job);
+        };
+        turn.postponed.push(job);
+        turn.recall();
+        None
+    }
+}
+
+impl Drop for MountLock {
+    fn drop(&mut self) {
+        let mut state = self.queue.state.lock();
+        let turn = state.mount_turn.take().unwrap_or_default();
+        // A mount keeps a lock that no writer wants, and is not charged for that time.
+        let since = turn.wanted_since.unwrap_or_else(Instant::now);
+        state.lanes.release(self.client, since);
+        drop(state);
+        for job in turn.postponed {
+            self.queue.writer_thread.submit(job);
+        }
+        self.queue.end_turn(self.queue.state.lock());
+    }
+}

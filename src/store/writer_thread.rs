@@ -1,0 +1,469 @@
+//! The writer thread, the only thread in the process that writes to the database.
+//!
+//! It executes batches on the leader, injects deltas on followers, runs checkpoints and pins
+//! snapshots, one job at a time in arrival order. While a batch waits for the quorum the thread is
+//! blocked in xSync, so a caller that needs the thread must first decide the in-flight proposal.
+//! While an interactive transaction is open, most jobs are postponed; see [`interactive`].
+//!
+//! The database belongs to [`Storage`], the current checkpoint to [`Checkpointer`], and the open
+//! transaction to [`WriteLock`]. [`batches`] and loads keep no state between jobs.
+//!
+//! When the replica fails, the thread runs no further job. It drops the database without writing
+//! anything, as a crash would, and exits.
+
+mod audit;
+mod batches;
+mod checkpoint_error;
+mod checkpoints;
+mod interactive;
+mod load;
+mod recorder;
+mod storage;
+pub mod submit;
+
+use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use tokio::sync::oneshot;
+
+pub use checkpoint_error::CheckpointError;
+use checkpoints::Checkpointer;
+use interactive::{LEADER_CHANGED, WriteLock};
+pub use load::{Load, LoadKind};
+use storage::Storage;
+use submit::{Submit, SubmitResult};
+
+use crate::chunks::StagedChunks;
+use crate::disk_space::DiskSpace;
+use crate::gate::GateState;
+use crate::proposer::Ticket;
+use crate::received_snapshot::ReceivedSnapshot;
+use crate::repair::Repairs;
+use crate::reply_cache::ReplyCache;
+use crate::snapshot::PinnedSnapshot;
+use crate::transaction::{TransactionJob, lost};
+use crate::watches::WatchSenders;
+use crate::write::WriteQueue;
+use crate::write::batch::Turn;
+use pages::{DatabaseOptions, PageHashes, StartLock};
+use raft_log::log::Log;
+use runtime::counters::{Counters, NodeCounter};
+use runtime::error::Error;
+use runtime::health::Health;
+use runtime::status::CheckpointResult;
+use sql::{ReadersOptions, STACK_BYTES, WriterOptions};
+use wal::{Delta, PageNumber, Position};
+
+/// A job for the writer thread. The result, if any, is sent to `done`.
+pub enum Job {
+    /// Checkpoint as far as possible, unless the replica has failed. Then stop.
+    Close { done: oneshot::Sender<()> },
+    /// Run the next batch of queued writes, or begin the next interactive transaction.
+    Writes(Arc<WriteQueue>),
+    /// Return large writes to their queue.
+    Resume(Arc<WriteQueue>),
+    /// Continue the interactive transaction that holds the write lock.
+    Steps(Box<TransactionJob>),
+    /// Checkpoint as far as possible now.
+    Checkpoint {
+        done: oneshot::Sender<Result<CheckpointResult, CheckpointError>>,
+    },
+    /// Run a load as a batch of its own.
+    Load {
+        load: Load,
+        ticket: Ticket,
+        queue: Arc<WriteQueue>,
+    },
+    /// Commit the pages of a mount.
+    Submit {
+        submit: Box<Submit>,
+        done: oneshot::Sender<SubmitResult>,
+    },
+    /// Serve the queued snapshot requests.
+    PinSnapshot,
+    /// Inject an accepted delta. For the last chunk of a transaction, `earlier` has the other
+    /// chunks.
+    Inject {
+        delta: Box<Delta>,
+        earlier: Option<StagedChunks>,
+        position: Position,
+        done: oneshot::Sender<Result<(), Error>>,
+    },
+    /// Replace the database with a received snapshot.
+    Install {
+        received: Box<ReceivedSnapshot>,
+        done: oneshot::Sender<Result<(), Error>>,
+    },
+}
+
+impl Job {
+    /// Keeps a load from invalidating the transaction of a mount.
+    fn unless_postponed(self) -> Option<Self> {
+        match &self {
+            Self::Load { queue, .. } => Arc::clone(queue).unless_locked(self),
+            _ => Some(self),
+        }
+    }
+}
+
+/// The configuration and shared state of the writer thread.
+pub struct WriterContext {
+    pub database: DatabaseOptions,
+    pub writer: WriterOptions,
+    pub readers: ReadersOptions,
+    pub gate_state: Arc<GateState>,
+    pub log: Log,
+    pub reply_cache: Arc<ReplyCache>,
+    pub health: Arc<Health>,
+    pub disk_space: Arc<DiskSpace>,
+    pub counters: Arc<Counters<NodeCounter>>,
+    /// The data directory.
+    pub dir: PathBuf,
+    pub is_named: bool,
+    pub checkpoint_wal_bytes: u64,
+    /// Number of entries since the last checkpoint record that triggers a checkpoint; 0 disables
+    /// it.
+    pub checkpoint_entries: u64,
+    /// Bytes by which the WAL may grow before pinned snapshots are revoked.
+    pub snapshot_wal_bytes_max: u64,
+    /// How often `checkpoint_entries` is checked.
+    pub checkpoint_interval: Duration,
+    pub watch_senders: WatchSenders,
+    pub repairs: Arc<Repairs>,
+    /// How long to wait for another process that has the database open.
+    pub open_timeout: Duration,
+}
+
+/// A handle for submitting jobs to the writer thread.
+pub struct WriterHandle {
+    jobs: mpsc::Sender<Job>,
+    gate_state: Arc<GateState>,
+    thread: parking_lot::Mutex<Option<JoinHandle<()>>>,
+}
+
+impl WriterHandle {
+    /// Starts the thread. If `hashes` is given the database exists, and the thread opens it first.
+    pub fn start(
+        context: WriterContext,
+        lock: StartLock,
+        hashes: Option<PageHashes>,
+        corrupted: Vec<PageNumber>,
+    ) -> Result<Arc<Self>, Error> {
+        let (jobs, queue) = mpsc::channel();
+        let gate_state = Arc::clone(&context.gate_state);
+        let (opened, result) = mpsc::channel();
+        let thread = std::thread::Builder::new()
+            .name("writer".to_owned())
+            .stack_size(STACK_BYTES)
+            .spawn(move || {
+                context.health.disk.calls.attach_thread();
+                let _span = context.health.enter_span();
+                match Storage::new(&context, lock, hashes, &corrupted) {
+                    // If the caller is no longer waiting for the result, the thread is not needed.
+                    Ok(storage) if opened.send(Ok(())).is_ok() => {
+                        WriterThread::new(storage).run(&queue);
+                    }
+                    Ok(_) => {}
+                    Err(error) => drop(opened.send(Err(error))),
+                }
+            })
+            .map_err(Error::io("start the writer thread"))?;
+        result
+            .recv()
+            .map_err(|_| Error::Raft("the writer thread exited unexpectedly".to_owned()))??;
+        Ok(Arc::new(Self {
+            jobs,
+            gate_state,
+            thread: parking_lot::Mutex::new(Some(thread)),
+        }))
+    }
+
+    /// Queues a job. After `Close`, jobs are dropped together with their `done` senders.
+    pub fn submit(&self, job: Job) {
+        // If the queue is closed, the caller sees its oneshot channel close.
+        drop(self.jobs.send(job));
+    }
+
+    /// Pins a snapshot of the published database state, even while a batch waits for the quorum.
+    /// Returns `None` if the database does not exist yet or pinning fails.
+    pub async fn pin_snapshot(&self) -> Option<PinnedSnapshot> {
+        let (done, snapshot) = oneshot::channel();
+        self.gate_state.request_snapshot(done);
+        self.submit(Job::PinSnapshot);
+        self.gate_state.in_flight.wake();
+        snapshot.await.ok().flatten()
+    }
+
+    /// Waits for the thread to exit after `Close`. Blocks.
+    pub fn join(&self) {
+        let thread = self.thread.lock().take();
+        if let Some(thread) = thread {
+            // The thread has closed its files even if it panicked.
+            drop(thread.join());
+        }
+    }
+}
+
+/// The job loop. It decides which of its parts may use the database next.
+struct WriterThread<'a> {
+    context: &'a WriterContext,
+    storage: Storage<'a>,
+    checkpointer: Checkpointer<'a>,
+    write_lock: WriteLock,
+    /// When the oldest pending snapshot request arrived. Such a request may wait for a checkpoint.
+    snapshot_requested_at: Option<Instant>,
+    /// The jobs that wait for the end of the transaction that holds the write lock.
+    postponed: VecDeque<Job>,
+    /// The large transactions that wait for the checkpoint of a flooded WAL.
+    deferred: Vec<Job>,
+}
+
+impl<'a> WriterThread<'a> {
+    fn new(storage: Storage<'a>) -> Self {
+        Self {
+            context: storage.context,
+            checkpointer: Checkpointer::new(storage.context),
+            storage,
+            write_lock: WriteLock::default(),
+            snapshot_requested_at: None,
+            postponed: VecDeque::new(),
+            deferred: Vec::new(),
+        }
+    }
+
+    fn run(mut self, queue: &mpsc::Receiver<Job>) {
+        // After a panic, the thread's state is only dropped.
+        let done = catch_unwind(AssertUnwindSafe(|| {
+            let done = self.serve(queue);
+            self.prepare_close();
+            done
+        }));
+        if done.is_err() {
+            let cause = "the writer thread has panicked".to_owned();
+            self.context.health.fail(cause);
+        }
+        self.close();
+        if let Ok(Some(done)) = done {
+            // The caller may have stopped waiting.
+            let _ = done.send(());
+        }
+    }
+
+    /// Runs jobs until the replica fails or is closed. Returns the sender of [`Job::Close`].
+    fn serve(&mut self, queue: &mpsc::Receiver<Job>) -> Option<oneshot::Sender<()>> {
+        loop {
+            let job = self.next_job(queue);
+            if self.context.health.failure().is_some() {
+                return None;
+            }
+            match job {
+                Ok(Job::Close { done }) => return Some(done),
+                Ok(job) => job.unless_postponed().map_or((), |job| self.work(job)),
+                Err(RecvTimeoutError::Timeout) if self.write_lock.is_held() => {}
+                Err(RecvTimeoutError::Timeout) => {
+                    if let Some(open) = self.storage.get_mut() {
+                        self.checkpointer.step_when_idle(open);
+                    }
+                }
+                Err(RecvTimeoutError::Disconnected) => return None,
+            }
+            self.serve_snapshot_requests();
+            self.storage.publish_stats();
+        }
+    }
+
+    /// Waits for a job that can run now.
+    fn next_job(&mut self, queue: &mpsc::Receiver<Job>) -> Result<Job, RecvTimeoutError> {
+        if !self.write_lock.is_held() {
+            if !self.checkpointer.is_wal_flooded() {
+                self.postponed.extend(self.deferred.drain(..));
+            }
+            let postponed = self.postponed.pop_front();
+            return postponed
+                .map_or_else(|| queue.recv_timeout(self.checkpointer.step_timeout()), Ok);
+        }
+        let is_waiting = |job: &Job| match job {
+            Job::Writes(queue) => queue.waiting() > 0,
+            job => matches!(job, Job::Load { .. }),
+        };
+        let has_waiters = self.postponed.iter().any(is_waiting);
+        let since = Instant::now();
+        let job = queue.recv_timeout(POLL_INTERVAL);
+        let blocked = has_waiters.then(|| since.elapsed());
+        self.write_lock.supervise(&mut self.storage, blocked);
+        match job? {
+            job @ (Job::Steps(_) | Job::Resume(_) | Job::PinSnapshot | Job::Close { .. }) => {
+                Ok(job)
+            }
+            job @ (Job::Inject { .. } | Job::Install { .. }) => {
+                self.write_lock
+                    .abort(&mut self.storage, lost(LEADER_CHANGED));
+                Ok(job)
+            }
+            job @ (Job::Writes(_)
+            | Job::Load { .. }
+            | Job::Submit { .. }
+            | Job::Checkpoint { .. }) => {
+                self.postponed.push_back(job);
+                Err(RecvTimeoutError::Timeout)
+            }
+        }
+    }
+
+    /// A failed send means that the caller has stopped waiting, and is ignored.
+    fn work(&mut self, job: Job) {
+        match job {
+            Job::Writes(queue) => {
+                self.take_turn(queue);
+                self.checkpoint_when_due();
+            }
+            Job::Resume(queue) => queue.resume(),
+            Job::Load { ref load, .. }
+                if self.checkpointer.is_wal_flooded() && load.files.0.bytes() > LARGE_BYTES =>
+            {
+                self.defer(job);
+            }
+            Job::Steps(job) => {
+                self.write_lock.run_steps(&mut self.storage, *job);
+                self.checkpoint_when_due();
+            }
+            Job::Load {
+                load,
+                ticket,
+                queue,
+            } => {
+                let executed = load::run(&mut self.storage, &load, &ticket);
+                drop(load);
+                self.storage.publish_stats();
+                queue.respond(ticket.leader, ticket.waiters, executed, false);
+                self.checkpoint_when_due();
+            }
+            Job::Submit { submit, done } => {
+                let result = submit::run(&mut self.storage, *submit);
+                self.storage.publish_stats();
+                let _ = done.send(result);
+                self.checkpoint_when_due();
+            }
+            Job::Checkpoint { done } => match self.storage.get_mut() {
+                Some(open) => self.checkpointer.request(open, done),
+                None => drop(done.send(Err(CheckpointError::NoDatabase))),
+            },
+            Job::Inject {
+                delta,
+                earlier,
+                position,
+                done,
+            } => {
+                let result = self.storage.inject(&delta, earlier.as_ref(), position);
+                self.storage.publish_stats();
+                let _ = done.send(result);
+                self.checkpoint_when_due();
+            }
+            Job::PinSnapshot => {
+                self.snapshot_requested_at.get_or_insert_with(Instant::now);
+                self.checkpoint_when_due();
+            }
+            Job::Install { received, done } => {
+                let _ = done.send(self.install(*received));
+            }
+            Job::Close { .. } => unreachable!("`serve` handles `Job::Close`"),
+        }
+    }
+
+    fn take_turn(&mut self, queue: Arc<WriteQueue>) {
+        match queue.next_turn() {
+            Some(Turn::Batch(batch)) => {
+                let is_flooded = self.checkpointer.is_wal_flooded();
+                let large = batches::run(&mut self.storage, &queue, batch, is_flooded);
+                if !large.is_empty() {
+                    queue.defer(large);
+                    self.defer(Job::Resume(queue));
+                }
+            }
+            Some(Turn::Begin(leader, begin)) => {
+                self.write_lock
+                    .begin(&mut self.storage, queue, leader, *begin);
+            }
+            None => {}
+        }
+    }
+
+    fn defer(&mut self, job: Job) {
+        tracing::info!("a large transaction waits for the checkpoint");
+        self.deferred.push(job);
+    }
+
+    fn install(&mut self, received: ReceivedSnapshot) -> Result<(), Error> {
+        // The main file must be durable, because pages that already match there are not spooled.
+        self.checkpointer.wait_for_disk();
+        self.storage.install(received)?;
+        // The spool is kept until a checkpoint record covers the snapshot.
+        self.checkpointer.force();
+        Ok(())
+    }
+
+    /// Takes one short step if a checkpoint is due and no transaction holds the connection.
+    fn checkpoint_when_due(&mut self) {
+        if let Some(open) = self.storage.get_mut()
+            && !self.write_lock.is_held()
+        {
+            self.checkpointer.step_when_due(open);
+        }
+    }
+
+    /// Serves the queued snapshot requests. A checkpoint that is making progress goes first, so
+    /// that back-to-back snapshots cannot starve it.
+    fn serve_snapshot_requests(&mut self) {
+        let Some(since) = self.snapshot_requested_at else {
+            return;
+        };
+        let gate_state = &self.context.gate_state;
+        match self.storage.get() {
+            Some(open)
+                if !self.write_lock.is_held()
+                    && self.checkpointer.is_backfilling(open)
+                    && since.elapsed() <= SNAPSHOT_DELAY_MAX =>
+            {
+                return;
+            }
+            Some(open) => gate_state.serve_snapshot_requests(|| open.database.snapshot()),
+            None => gate_state.reject_snapshot_requests(),
+        }
+        self.snapshot_requested_at = None;
+    }
+
+    fn prepare_close(&mut self) {
+        self.write_lock.abort(&mut self.storage, lost(CLOSED));
+        // Snapshot transfers must not block the final checkpoint.
+        self.context.gate_state.pinned_snapshots.revoke();
+        if let Some(open) = self.storage.get_mut() {
+            self.checkpointer.finish_at_shutdown(open);
+        }
+    }
+
+    /// Closes the database, and marks it as cleanly closed unless the replica has failed.
+    fn close(&mut self) {
+        let gate_state = &self.context.gate_state;
+        let health = &self.context.health;
+        gate_state.stop(health.failure().as_deref().unwrap_or(CLOSED));
+        *health.disk.checkpoint_step.lock() = None;
+        // Each of these uses the main file, whose locks are lost when the database closes it.
+        gate_state.pinned_snapshots.revoke();
+        self.checkpointer.wait_for_disk();
+        self.storage.close();
+    }
+}
+
+/// A transaction that changes more waits while the WAL is flooded.
+const LARGE_BYTES: u64 = 8 << 20;
+const CLOSED: &str = "this node is closing its database";
+/// How soon the thread notices that an idle transaction was cancelled or has exceeded a limit.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Limits how long a checkpoint delays a snapshot. Checkpointing several GiB takes longer, and the
+/// waiting transfer could time out.
+const SNAPSHOT_DELAY_MAX: Duration = Duration::from_secs(2);

@@ -1,0 +1,63 @@
+//! Writes the schema changes and loads that the writer thread has committed to the audit log and
+//! the recent events.
+
+use crate::gate::BatchOutcome;
+use crate::in_flight::Discard;
+use runtime::audit::{AuditEvent, AuditKind};
+use runtime::client::Client;
+use runtime::events::EventKind;
+use sql::SchemaChanges;
+
+/// Logs the changes of a batch, unless it is known that it did not commit. `client` returns the
+/// client of the request with a given number.
+pub(super) fn schema_changes<'a>(
+    changes: &SchemaChanges,
+    client: impl Fn(usize) -> Option<&'a Client>,
+    outcome: &BatchOutcome,
+) {
+    for change in &changes.recorded {
+        let kind = if change.is_destructive {
+            AuditKind::Destruction
+        } else {
+            AuditKind::Definition
+        };
+        record(client(change.request), kind, &change.summary, outcome);
+    }
+    if let (count @ 1.., Some(last)) = (changes.omitted, changes.recorded.last()) {
+        let action = format!("{count} more changes of this commit were suppressed");
+        record(
+            client(last.request),
+            AuditKind::Destruction,
+            &action,
+            outcome,
+        );
+    }
+}
+
+/// Logs one action of a batch, unless it is known that the batch did not commit. The node's own
+/// writes have no client, and are not logged.
+pub(super) fn record(client: Option<&Client>, kind: AuditKind, action: &str, batch: &BatchOutcome) {
+    let outcome = match (batch.committed, &batch.discarded) {
+        (Some(_), None) => "committed",
+        // The next leader may commit the entry, but cannot know who sent it.
+        (Some(_), Some(_)) | (None, Some(Discard::Unknown(_))) => "unknown",
+        (None, Some(Discard::NotCommitted(_)) | None) => return,
+    };
+    let raft_index = batch.committed.map(|position| position.index);
+    if let Some(client) = client {
+        client.audit(AuditEvent {
+            kind,
+            action,
+            outcome,
+            raft_index,
+        });
+        let kind = match kind {
+            AuditKind::Load => EventKind::Load,
+            _ => EventKind::Schema,
+        };
+        match batch.discarded {
+            None => client.record_event(kind, action),
+            Some(_) => client.record_event(kind, &format!("outcome unknown: {action}")),
+        }
+    }
+}

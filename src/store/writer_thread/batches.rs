@@ -1,0 +1,185 @@
+//! Executes batches on the writer thread, and retries them after corrupt pages are repaired.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use super::storage::{Open, Storage};
+use super::{LARGE_BYTES, audit};
+use crate::gate::{BatchOutcome, GateState};
+use crate::in_flight::Discard;
+use crate::proposer::Ticket;
+use crate::repair::wait_for_repair;
+use crate::reply_cache::batch_metadata;
+use crate::write::batch::{Batch, Executed, Outcome, Pending, waiters_of};
+use crate::write::{WriteQueue, not_committed};
+use pages::CorruptPage;
+use runtime::requests::{LeaderError, RequestError};
+use sql::{BatchResult, Member, Reply, SqlCommit};
+
+/// The error is a corrupt page that a transaction has read before it proposed anything.
+pub(super) type Attempt = Result<Executed, CorruptPage>;
+
+/// Runs a batch that was taken from `queue`. While the WAL `is_flooded`, a request that turns out
+/// to be large is rolled back. Such requests are returned, to run again after the checkpoint.
+pub(super) fn run(
+    storage: &mut Storage<'_>,
+    queue: &Arc<WriteQueue>,
+    mut batch: Batch,
+    is_flooded: bool,
+) -> Vec<Pending> {
+    let gate_state = &storage.context.gate_state;
+    let mut deferred = Vec::new();
+    defer_large(storage, is_flooded);
+    while let ready @ 1.. = batch.reply_from_cache(&storage.context.reply_cache) {
+        // A request with a VACUUM commits in several steps, so it cannot be tried first.
+        if is_flooded && batch.requests[0].runs_alone {
+            deferred.extend(batch.take_pipeline());
+            continue;
+        }
+        let executed = with_repairs(storage, ready, |open, count| {
+            let requests = &batch.requests[..count];
+            let ticket = queue.ticket(batch.leader, waiters_of(requests));
+            attempt(gate_state, open, ticket, requests)
+        });
+        storage.publish_stats();
+        match executed.outcome {
+            Outcome::NotCommitted(LeaderError::Rejected(RequestError::Busy(_))) if is_flooded => {
+                deferred.extend(batch.take_pipeline());
+            }
+            _ => queue.conclude(&mut batch, executed),
+        }
+    }
+    defer_large(storage, false);
+    queue.end_batch(&batch);
+    deferred
+}
+
+fn defer_large(storage: &mut Storage<'_>, defers: bool) {
+    if let Some(open) = storage.get_mut() {
+        open.database.defer_above(defers.then_some(LARGE_BYTES));
+        open.writer.set_expects_space(defers);
+    }
+}
+
+/// Calls `attempt` for the first `count` requests, and again after each corrupt page that they
+/// need has been repaired. If a repair fails, only the first request runs, so that just those
+/// requests are rejected that need the page.
+pub(super) fn with_repairs(
+    storage: &mut Storage<'_>,
+    mut count: usize,
+    attempt: impl Fn(&mut Open, usize) -> Attempt,
+) -> Executed {
+    let repairs = &storage.context.repairs;
+    let Some(open) = storage.get_mut() else {
+        return Executed::rejected(count, LeaderError::NotLeader);
+    };
+    let mut reason = "the leader keeps finding corrupt pages".to_owned();
+    for _ in 0..REPAIR_ATTEMPTS_MAX {
+        match attempt(open, count) {
+            Ok(executed) => return executed,
+            Err(page) if wait_for_repair(repairs, page) => {}
+            Err(_) if count > 1 => count = 1,
+            Err(page) => {
+                reason = repairs.explain(page);
+                break;
+            }
+        }
+    }
+    Executed::rejected(count, RequestError::Corrupt(reason))
+}
+
+/// Runs the first of `requests`, and as many more as fit, as one transaction.
+fn attempt(
+    gate_state: &GateState,
+    open: &mut Open,
+    ticket: Ticket,
+    requests: &[Pending],
+) -> Attempt {
+    let is_stepwise = matches!(requests, [request] if request.runs_alone);
+    // Clear any corruption that earlier work found on this connection.
+    let _ = open.database.take_corruption();
+    gate_state.open(ticket);
+    let connection = open.database.connection();
+    let is_set = Cell::new(false);
+    let annotate = |replies: &[Reply], foreign_keys: Option<bool>| {
+        let cached = requests.iter().zip(replies);
+        let cached =
+            cached.map(|(request, reply)| (request.waiter.key, request.program.transaction, reply));
+        let mut metadata = batch_metadata(cached);
+        let settings = &gate_state.settings;
+        let pragma = foreign_keys.and_then(|is_on| settings.pragma(is_on));
+        is_set.set(settings.annotate(&mut metadata, pragma));
+        gate_state.annotate(metadata);
+    };
+    let writer = &mut open.writer;
+    let members = requests.iter();
+    let members =
+        members.map(|request| Member::new(&request.program, Some(&request.waiter.cancel_token)));
+    let mut end = writer.run_cancellable(connection, &members.collect::<Vec<_>>(), &annotate);
+    let is_full = writer.ran_out_of_space() && !is_stepwise;
+    if is_stepwise || gate_state.has_metadata() {
+        // After a failed COMMIT the metadata still reports the rolled-back requests as
+        // successful. A stepwise request has no metadata yet.
+        annotate(&end.replies, writer.foreign_keys_requested());
+    }
+    // A write that changed nothing could change something when retried, so its idempotency key
+    // must be committed anyway.
+    let mut keys = requests.iter().filter_map(|request| request.waiter.key);
+    let is_named = keys.any(|key| !key.is_generated());
+    if (is_named || is_set.get()) && end.sql_commit == SqlCommit::Done && gate_state.has_metadata()
+    {
+        end.sql_commit = writer.touch(connection);
+    }
+    if end.sql_commit != SqlCommit::Done {
+        end.replies.resize(requests.len(), Reply::default());
+    }
+    let changes = writer.take_schema_changes();
+    let corruption = open.database.take_corruption();
+    let proposals = gate_state.close();
+    let client = |number: usize| requests.get(number)?.waiter.client.as_ref();
+    audit::schema_changes(&changes, client, &proposals);
+    judge(end, proposals, corruption, is_full)
+}
+
+/// Derives the outcome of a transaction from what SQLite and the gate report. `is_full` means that
+/// it was rolled back for lack of disk space.
+pub(super) fn judge(
+    BatchResult {
+        replies,
+        sql_commit,
+    }: BatchResult,
+    proposals: BatchOutcome,
+    corruption: Option<CorruptPage>,
+    is_full: bool,
+) -> Attempt {
+    if let Some(page) = corruption.filter(|_| proposals == BatchOutcome::default()) {
+        return Err(page);
+    }
+    let first = replies.first().filter(|_| is_full);
+    if let Some(reason) = first.and_then(|reply| Some(reply.error.as_ref()?.message.clone())) {
+        return Ok(Executed::rejected(
+            replies.len(),
+            RequestError::Busy(reason),
+        ));
+    }
+    let unknown = |reason: &str| Outcome::Unknown(reason.to_owned());
+    let outcome = match (sql_commit, proposals.committed, proposals.discarded) {
+        (SqlCommit::Done, Some(position), None) => Outcome::Committed(position.index),
+        (SqlCommit::Done, None, None) => Outcome::NothingWritten,
+        (_, None, None) => Outcome::NotCommitted(not_committed("SQLite rolled back the batch")),
+        (_, None, Some(Discard::NotCommitted(reason))) => {
+            tracing::debug!(reason, "batch was not committed; rerouting its requests");
+            Outcome::NotCommitted(LeaderError::NotLeader)
+        }
+        (_, None, Some(Discard::Unknown(reason))) => Outcome::Unknown(reason),
+        // Only a request that contains VACUUM can be partly committed.
+        (_, Some(_), None) => unknown("only part of the request was committed"),
+        (_, Some(_), Some(_)) => {
+            unknown("leadership was lost between two statements of the request")
+        }
+    };
+    Ok(Executed { replies, outcome })
+}
+
+/// Maximum number of page repairs that one batch waits for.
+const REPAIR_ATTEMPTS_MAX: usize = 16;

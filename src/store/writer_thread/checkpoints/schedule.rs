@@ -1,0 +1,229 @@
+//! Decides when a checkpoint is due and when its next step runs.
+
+use std::time::{Duration, Instant};
+
+use super::super::CheckpointError;
+use super::super::recorder::Requester;
+use super::super::storage::Open;
+use super::{Checkpointer, Next, PendingRequest, RETRY, RETRY_REQUESTED, is_large};
+use runtime::status::CheckpointResult;
+use wal::Position;
+
+impl Checkpointer<'_> {
+    /// How long to wait for a job before taking the next checkpoint step.
+    pub(in super::super) fn step_timeout(&self) -> Duration {
+        match self.next {
+            Next::Now => Duration::ZERO,
+            Next::Soon => SOON,
+            Next::Later if !self.requesters.is_empty() => RETRY_REQUESTED,
+            Next::Idle | Next::Later => IDLE_CHECKPOINT,
+        }
+    }
+
+    /// Called when no job has arrived within [`Self::step_timeout`].
+    pub(in super::super) fn step_when_idle(&mut self, open: &mut Open) {
+        if self.step_timeout() == IDLE_CHECKPOINT {
+            // On a slow disk, the syncs of this optional checkpoint would hold up the next write.
+            let is_fast = !self.context.health.disk.calls.sync_latency().is_suspect();
+            if is_fast && self.is_behind() && open.wal_bytes() > 0 {
+                self.is_forced = true;
+            }
+            // A reader may have blocked truncation at the last checkpoint.
+            if self.context.health.failure().is_none() && self.can_truncate_wal(open) {
+                let cut = self.restart_wal(open, Duration::ZERO, RETRY);
+                self.next = cut.unwrap_or_else(|error| self.fail(&error));
+            }
+        }
+        self.step_when_due(open);
+    }
+
+    /// Takes one short step if a checkpoint is due.
+    pub(in super::super) fn step_when_due(&mut self, open: &mut Open) {
+        if self.context.health.failure().is_some() {
+            self.next = Next::Idle;
+            self.fail_requests(&CheckpointError::OutOfService);
+        } else if !self.is_due(open) {
+            self.next = Next::Idle;
+        } else if self.is_backing_off() {
+            self.next = Next::Later;
+        } else {
+            self.step(open);
+            self.hurry(open);
+        }
+        // Large transactions must not wait for a checkpoint that a long reader blocks.
+        let is_advancing = self.next != Next::Idle
+            && self
+                .progressed_at
+                .is_some_and(|at| at.elapsed() < BLOCKED_TIME_MAX);
+        self.flooded_bytes = is_advancing
+            .then(|| open.wal_bytes())
+            .filter(|bytes| *bytes > self.flood_bytes());
+    }
+
+    /// Whether large transactions should wait for the running checkpoint.
+    pub(in super::super) const fn is_wal_flooded(&self) -> bool {
+        self.flooded_bytes.is_some()
+    }
+
+    /// The size above which the WAL is flooded.
+    fn flood_bytes(&self) -> u64 {
+        let by_flag = self
+            .context
+            .checkpoint_wal_bytes
+            .saturating_mul(FLOOD_FACTOR);
+        let by_space = self.context.disk_space.limits().wal_bytes_max;
+        by_flag
+            .min(by_space)
+            .clamp(FLOOD_BYTES_MIN, FLOOD_BYTES_MAX)
+    }
+
+    /// Continues the checkpoint without yielding to jobs, if the WAL must stop growing.
+    fn hurry(&mut self, open: &mut Open) {
+        let wal_bytes = open.wal_bytes();
+        let bytes_max = self.context.disk_space.limits().wal_bytes_max;
+        let (bytes, time_max) = if wal_bytes >= bytes_max && bytes_max < FLOOD_BYTES_MIN {
+            // The disk is almost full. The next transaction may need the space of the WAL, and
+            // cannot checkpoint in its COMMIT.
+            (u64::MAX, HURRY_TIME_MAX)
+        } else if let Some(before) = self.flooded_bytes {
+            let grown = wal_bytes.saturating_sub(before);
+            (
+                2 * grown,
+                Duration::from_micros(grown / FLOOD_BYTES_PER_MICROSECOND),
+            )
+        } else {
+            return;
+        };
+        let copied_bytes = |open: &Open| {
+            let frames = open.database.backfilled().map_or(0, |now| now.backfilled);
+            u64::from(frames) * u64::from(open.database.page_size().bytes())
+        };
+        let started = Instant::now();
+        let goal = copied_bytes(open).saturating_add(bytes);
+        while self.is_running()
+            && self.context.health.failure().is_none()
+            && started.elapsed() < time_max
+            && copied_bytes(open) < goal
+        {
+            std::thread::sleep(self.step_timeout());
+            self.step(open);
+        }
+    }
+
+    /// Starts a checkpoint regardless of the WAL size.
+    pub(in super::super) fn force(&mut self) {
+        self.is_forced = true;
+        self.next = Next::Now;
+    }
+
+    /// Whether a checkpoint is copying frames. Pinning a snapshot now would block it.
+    pub(in super::super) fn is_backfilling(&self, open: &Open) -> bool {
+        self.is_running() && open.database.backfilled().is_ok_and(|now| !now.complete)
+    }
+
+    fn is_due(&mut self, open: &Open) -> bool {
+        let wal_bytes = open.wal_bytes();
+        let is_frozen = open.database.is_frozen();
+        // If shared memory is unreadable, the next commit reports the error.
+        let is_complete = open.database.backfilled().is_ok_and(|now| now.complete);
+        // A WAL that was fully copied can restart under a snapshot.
+        if !is_frozen || wal_bytes < self.unpinned_wal_bytes {
+            self.unpinned_wal_bytes = wal_bytes;
+        }
+        let limits = self.context.disk_space.limits();
+        let is_long = wal_bytes >= self.context.checkpoint_wal_bytes.min(limits.wal_bytes_max);
+        let grown_max = limits
+            .pinned_wal_bytes_max()
+            .min(self.context.snapshot_wal_bytes_max);
+        if is_long && wal_bytes - self.unpinned_wal_bytes > grown_max {
+            self.context.gate_state.pinned_snapshots.revoke();
+        }
+        if self.has_many_entries() {
+            self.is_forced = true;
+        }
+        self.is_forced
+            || !self.requesters.is_empty()
+            || (is_long && (!is_complete || self.is_behind()))
+    }
+
+    /// Whether the WAL file is large and fully backfilled. I/O errors are reported elsewhere.
+    fn can_truncate_wal(&self, open: &Open) -> bool {
+        let disk_space = &self.context.disk_space;
+        is_large(disk_space, &open.database)
+            && open.database.backfilled().is_ok_and(|now| now.complete)
+    }
+
+    /// Whether any entry was applied since the last checkpoint record.
+    fn is_behind(&self) -> bool {
+        self.materialized() != self.applied
+    }
+
+    /// The last entry whose effect is in the database.
+    fn materialized(&self) -> Option<Position> {
+        let state = self.context.gate_state.applied_state.state();
+        state.fence.materialized()
+    }
+
+    /// Whether it is too early to retry a blocked step.
+    fn is_backing_off(&self) -> bool {
+        let retry_at = self.retry_at;
+        retry_at.is_some_and(|at| Instant::now() < at)
+    }
+
+    /// Whether the WAL is so large that stopping its growth justifies a longer wait for readers.
+    pub(super) fn is_wal_oversized(&self, open: &Open) -> bool {
+        let limit = self.context.checkpoint_wal_bytes.saturating_mul(4);
+        open.wal_bytes() > limit
+    }
+
+    /// Whether enough entries were applied since the last record. Checked once per interval.
+    fn has_many_entries(&mut self) -> bool {
+        let limit = self.context.checkpoint_entries;
+        let interval = self.context.checkpoint_interval;
+        let counted = self.counted;
+        if limit == 0 || counted.is_some_and(|counted| counted.elapsed() < interval) {
+            return false;
+        }
+        self.counted = Some(Instant::now());
+        let materialized = self.materialized();
+        let recorded = self.context.watch_senders.recorded.borrow().clone();
+        let recorded = recorded.map(|recorded| recorded.applied);
+        // A record that is still being saved counts too.
+        let recorded = self.applied.or(recorded).map_or(0, |at| at.index);
+        materialized
+            .is_some_and(|materialized| materialized.index.saturating_sub(recorded) >= limit)
+    }
+
+    /// Handles an explicit checkpoint request.
+    pub(in super::super) fn request(&mut self, open: &mut Open, requester: Requester) {
+        let materialized = self.materialized();
+        let recorded = self.context.watch_senders.recorded.borrow().clone();
+        let recorded = recorded.map(|recorded| recorded.applied);
+        if recorded == materialized {
+            let _ = requester.send(Ok(CheckpointResult::default()));
+            return;
+        }
+        let has_moved_wal = open.database.backfilled().is_ok_and(|now| !now.complete);
+        self.requesters.push(PendingRequest {
+            requester,
+            has_moved_wal,
+            until: None,
+        });
+        self.retry_at = None;
+        self.step_when_due(open);
+    }
+}
+
+/// An idle node checkpoints after this time, so that its next start is fast.
+const IDLE_CHECKPOINT: Duration = Duration::from_secs(2);
+/// Writes wait meanwhile.
+const HURRY_TIME_MAX: Duration = Duration::from_secs(2);
+/// The WAL is flooded at this multiple of the size that starts a checkpoint, within these limits.
+const FLOOD_FACTOR: u64 = 32;
+const FLOOD_BYTES_MIN: u64 = 32 << 20;
+const FLOOD_BYTES_MAX: u64 = 1 << 30;
+/// A checkpoint that waits for the disk slows the growth of a flooded WAL to no less than this.
+const FLOOD_BYTES_PER_MICROSECOND: u64 = 10;
+/// Longer than the pause before a blocked step is retried.
+const BLOCKED_TIME_MAX: Duration = Duration::from_secs(3);
+const SOON: Duration = Duration::from_millis(1);

@@ -1,0 +1,294 @@
+//! Runs an interactive transaction on the writer thread, across several requests.
+//!
+//! The transaction is an ordinary SQLite transaction on the write connection. Nothing of it reaches
+//! the WAL or the log before COMMIT, which passes the gate like the commit of a batch. Between its
+//! requests, the thread treats other jobs as follows:
+//!
+//! | Job | Treatment |
+//! |---|---|
+//! | a snapshot request | served, because the quorum may depend on the follower that needs it |
+//! | a write, a load | postponed; the transaction's idle time counts meanwhile |
+//! | a checkpoint | postponed |
+//! | another leader's delta or snapshot, shutdown | the transaction is rolled back first |
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::audit;
+use super::storage::Storage;
+use crate::in_flight::Discard;
+use crate::reply_cache::{REPLY_BYTES_MAX, batch_metadata};
+use crate::transaction::{
+    Ending, ReadTransaction, Transaction, TransactionJob, cancelled, lost, timed_out,
+};
+use crate::waiters::Waiters;
+use crate::write::WriteQueue;
+use crate::write::batch::Begin;
+use mutants::{self, Bug};
+use raft_log::LeaderId;
+use runtime::counters::NodeCounter;
+use sql::{
+    ErrorCode, Progress, Reply, SessionState, SqlCommit, StepError, StepOutcome, StepResult, Stop,
+};
+
+/// The lock that reserves the write connection for one interactive transaction.
+#[derive(Default)]
+pub(super) struct WriteLock {
+    holder: Option<Holder>,
+}
+
+/// The transaction that holds the write lock.
+struct Holder {
+    transaction: Arc<Transaction>,
+    /// The only leadership under which the transaction can commit.
+    leader: LeaderId,
+    queue: Arc<WriteQueue>,
+    /// When it got the lock.
+    since: Instant,
+    state: SessionState,
+    idle_timeout: Duration,
+    hold_timeout: Duration,
+    /// How long the transaction has kept others waiting without running a statement.
+    idle_total: Duration,
+    /// The part of `idle_total` since its last request.
+    idle_current: Duration,
+}
+
+impl Holder {
+    /// Describes the limit that the transaction has exceeded, if any.
+    fn exceeded_limit(&self) -> Option<String> {
+        let idle_timeout = self.idle_timeout;
+        let hold_timeout = self.hold_timeout;
+        if self.idle_current >= idle_timeout {
+            return Some(format!(
+                "it was idle for {idle_timeout:?} while other writers waited \
+                 (-transaction-idle-timeout); keep transactions short"
+            ));
+        }
+        (self.idle_total >= hold_timeout).then(|| {
+            format!(
+                "it kept other writers waiting for {hold_timeout:?} (-transaction-hold-timeout); \
+                 send fewer requests, commit more often, or give its user a longer `hold_limit`"
+            )
+        })
+    }
+}
+
+impl WriteLock {
+    pub(super) const fn is_held(&self) -> bool {
+        self.holder.is_some()
+    }
+
+    /// Enforces the limits after a pause in which the transaction has kept others waiting for
+    /// `blocked`.
+    pub(super) fn supervise(&mut self, storage: &mut Storage<'_>, blocked: Option<Duration>) {
+        let Some(holder) = &mut self.holder else {
+            return;
+        };
+        holder.idle_total += blocked.unwrap_or_default();
+        holder.idle_current += blocked.unwrap_or_default();
+        if holder.transaction.ending().is_some() {
+            self.release(storage);
+        } else if !holder.queue.leadership.is_leader(holder.leader) {
+            self.abort(storage, lost(LEADER_CHANGED));
+        } else if let Some(reason) = holder.exceeded_limit() {
+            let owner = &holder.transaction.owner;
+            let age = holder.transaction.since.elapsed();
+            let client = owner.client;
+            tracing::warn!(%client, ?age, reason, "rolled back a transaction that blocked writers");
+            self.abort(storage, timed_out(&reason));
+        } else if holder.idle_current >= holder.idle_timeout / DEMOTIONS_PER_IDLE_TIMEOUT {
+            self.demote(storage);
+        }
+    }
+
+    /// Moves a deferred transaction that has only read to a reader. Nothing can commit in between,
+    /// so the reader's snapshot is the state that the transaction has seen.
+    fn demote(&mut self, storage: &mut Storage<'_>) {
+        let context = storage.context;
+        let (Some(holder), Some(open)) = (&self.holder, storage.get()) else {
+            return;
+        };
+        let Some(savepoints) = open.writer.savepoints_if_unwritten() else {
+            return;
+        };
+        let reader = |slot| {
+            let readers = context.watch_senders.readers.get()?;
+            Some(ReadTransaction {
+                // On failure, the transaction keeps the lock until its idle timeout.
+                held: Some(readers.adopt(savepoints, &holder.state).ok()?),
+                slot: Some(slot),
+                base: context.gate_state.applied_state.positions().data,
+                wal_bytes: open.wal_bytes(),
+            })
+        };
+        if holder.transaction.demote(reader) {
+            context.counters.count(NodeCounter::TransactionsDemoted);
+            self.release(storage);
+        }
+    }
+
+    /// Gives the write lock to a transaction, and runs its first steps.
+    pub(super) fn begin(
+        &mut self,
+        storage: &mut Storage<'_>,
+        queue: Arc<WriteQueue>,
+        leader: LeaderId,
+        begin: Begin,
+    ) {
+        let context = storage.context;
+        let (job, Some(open)) = (begin.job, storage.get_mut()) else {
+            return;
+        };
+        let state = job.segment.state;
+        let transaction = Arc::clone(&job.guard.transaction);
+        let latest = context.gate_state.applied_state.positions().data;
+        let is_outdated = matches!(&begin.resumed, Some((_, base)) if Some(*base) != latest);
+        if is_outdated && !mutants::is(Bug::StaleTransactionResumed) {
+            return job.finish(Ok(outdated(state)));
+        }
+        if !transaction.take_write_lock() {
+            return;
+        }
+        let _ = open.database.take_corruption();
+        let resumed = begin.resumed.map(|(savepoints, _)| (savepoints, &state));
+        let begun = open
+            .writer
+            .begin_interactive(open.database.connection(), resumed);
+        self.holder = Some(Holder {
+            transaction,
+            leader,
+            queue,
+            since: Instant::now(),
+            state,
+            idle_timeout: begin.idle_timeout,
+            hold_timeout: begin.hold_timeout,
+            idle_total: Duration::ZERO,
+            idle_current: Duration::ZERO,
+        });
+        match begun {
+            Ok(()) => self.run_steps(storage, job),
+            Err(error) => self.abort(storage, error),
+        }
+    }
+
+    /// Runs a segment, and commits or rolls back if it ends the transaction.
+    pub(super) fn run_steps(&mut self, storage: &mut Storage<'_>, job: TransactionJob) {
+        let context = storage.context;
+        let (Some(holder), Some(open)) = (&mut self.holder, storage.get_mut()) else {
+            return;
+        };
+        if holder.transaction.id != job.guard.transaction.id {
+            return;
+        }
+        let connection = open.database.connection();
+        let cancel_token = &job.guard.cancel_token;
+        let ran = open
+            .writer
+            .run_interactive(connection, &job.segment, cancel_token);
+        if let Some(corruption) = open.database.take_corruption() {
+            let reason = context.repairs.explain(corruption);
+            return self.abort(storage, lost(&format!("it read a corrupt page ({reason})")));
+        }
+        let progress = match ran {
+            Ok(progress) => progress,
+            Err(error) => return self.abort(storage, error),
+        };
+        holder.state = progress.state;
+        holder.idle_current = Duration::ZERO;
+        let ending = match progress.stop {
+            Stop::Commit if cancel_token.begin_commit() => self.commit(storage, &job, &progress),
+            Stop::Commit => Ending::Aborted(cancelled()),
+            Stop::Rollback => Ending::RolledBack,
+            _ => return job.finish(Ok(progress)),
+        };
+        let has_results = matches!(ending, Ending::Committed | Ending::RolledBack);
+        job.guard.transaction.end(ending);
+        storage.publish_stats();
+        if has_results {
+            job.finish(Ok(progress));
+        }
+        self.release(storage);
+    }
+
+    /// Commits the transaction together with the cached replies that make its COMMIT safe to retry.
+    fn commit(
+        &self,
+        storage: &mut Storage<'_>,
+        job: &TransactionJob,
+        progress: &Progress,
+    ) -> Ending {
+        let context = storage.context;
+        let (Some(holder), Some(open)) = (&self.holder, storage.get_mut()) else {
+            return Ending::Aborted(cancelled());
+        };
+        let id = holder.transaction.id;
+        let gate_state = &context.gate_state;
+        gate_state.open(holder.queue.ticket(holder.leader, Waiters::default()));
+        let keys = [id.commit_key(), id.results_key(job.sequence, &job.segment)].map(Some);
+        // Without cached results, a retry learns only that the transaction committed.
+        let fits = progress.result_bytes <= REPLY_BYTES_MAX && !context.reply_cache.is_half_full();
+        let results = fits.then(|| progress.clone().into());
+        let replies: Vec<_> = std::iter::once(Reply::default()).chain(results).collect();
+        // The ID was chosen at BEGIN, which may not have been traced, so the mark is another key.
+        let is_traced = job.is_traced && !context.reply_cache.is_half_full();
+        let mark = (is_traced.then(|| id.commit_key().traced()), &replies[0]);
+        let cached = keys.into_iter().zip(&replies).chain([mark]);
+        let mut metadata = batch_metadata(cached.map(|(key, reply)| (key, false, reply)));
+        gate_state.settings.annotate(&mut metadata, None);
+        gate_state.annotate(metadata);
+        let committed = open.writer.commit_interactive(open.database.connection());
+        let outcome = gate_state.close();
+        let client = holder.transaction.client.as_ref();
+        audit::schema_changes(&open.writer.take_schema_changes(), |_| client, &outcome);
+        match (committed, outcome.discarded) {
+            (_, Some(Discard::Unknown(_))) => Ending::Unknown,
+            (_, Some(Discard::NotCommitted(_))) => Ending::Aborted(lost(LEADER_CHANGED)),
+            (Ok(SqlCommit::Done), None) => Ending::Committed,
+            (Ok(SqlCommit::Rejected { .. }), None) => {
+                Ending::Aborted(lost("SQLite could not commit it"))
+            }
+            (Err(error), None) => Ending::Aborted(error),
+        }
+    }
+
+    /// Rolls back the transaction that holds the write lock, if any.
+    pub(super) fn abort(&mut self, storage: &mut Storage<'_>, error: StepError) {
+        if let Some(holder) = &self.holder {
+            holder.transaction.abort(error);
+            self.release(storage);
+        }
+    }
+
+    fn release(&mut self, storage: &mut Storage<'_>) {
+        if let Some(holder) = self.holder.take() {
+            let client = holder.transaction.client_key();
+            holder.queue.end_transaction(client, holder.since);
+        }
+        if let Some(open) = storage.get_mut() {
+            open.writer.end_interactive(open.database.connection());
+        }
+    }
+}
+
+/// The result of a write in a demoted transaction whose snapshot is no longer the latest state. As
+/// in SQLite, the transaction stays open and can still read.
+fn outdated(state: SessionState) -> Progress {
+    let message = "database is locked: another client committed while this transaction was idle; \
+                   roll back and run it again, or begin it with BEGIN IMMEDIATE";
+    let result = StepResult {
+        outcome: StepOutcome::Failed(StepError::new(ErrorCode::OUTDATED, message)),
+        is_autocommit: false,
+    };
+    Progress {
+        results: vec![result],
+        state,
+        result_bytes: 0,
+        stop: Stop::Finished,
+    }
+}
+
+pub(super) const LEADER_CHANGED: &str = "the leader changed or lost its quorum";
+/// A transaction is demoted after this fraction of the idle timeout: one second by default. A
+/// demoted transaction can rarely write again, so a stall of a busy client must not suffice.
+const DEMOTIONS_PER_IDLE_TIMEOUT: u32 = 5;

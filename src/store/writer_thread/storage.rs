@@ -1,0 +1,212 @@
+//! The database's files and its write connection, from their opening or creation until they close.
+
+mod inject;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::WriterContext;
+use crate::gate::QuorumGate;
+use crate::watches::DatabaseStats;
+use pages::{Database, PageCheck, PageHashes, StartLock};
+use runtime::error::Error;
+use sql::{Readers, Writer};
+use wal::PageNumber;
+
+/// The writer thread's database, which may not exist yet.
+pub(super) struct Storage<'a> {
+    pub(super) context: &'a WriterContext,
+    state: DatabaseState,
+}
+
+/// Whether the database exists.
+enum DatabaseState {
+    /// The database has not been created yet. Holds the lock under which it will be created.
+    Closed(Option<StartLock>),
+    Open(Box<Open>),
+}
+
+/// A database that exists.
+pub(super) struct Open {
+    pub(super) writer: Writer,
+    pub(super) database: Database,
+    /// The spool of a snapshot that is installed but not yet covered by a checkpoint record.
+    pub(super) installed: Option<PathBuf>,
+}
+
+impl Open {
+    /// Bytes of the WAL in use. If shared memory is unreadable, the next commit reports the error.
+    pub(super) fn wal_bytes(&self) -> u64 {
+        self.database.wal_bytes().unwrap_or(0)
+    }
+}
+
+impl<'a> Storage<'a> {
+    /// Opens the database if it exists, which is if it has `hashes`.
+    pub(super) fn new(
+        context: &'a WriterContext,
+        lock: StartLock,
+        hashes: Option<PageHashes>,
+        corrupted: &[PageNumber],
+    ) -> Result<Self, Error> {
+        let state = DatabaseState::Closed(None);
+        let mut storage = Self { context, state };
+        match hashes {
+            Some(hashes) => storage.open(lock, &hashes, corrupted)?,
+            None => storage.state = DatabaseState::Closed(Some(lock)),
+        }
+        Ok(storage)
+    }
+
+    /// The database, if it exists.
+    pub(super) fn get(&self) -> Option<&Open> {
+        match &self.state {
+            DatabaseState::Open(open) => Some(open),
+            DatabaseState::Closed(_) => None,
+        }
+    }
+
+    pub(super) fn get_mut(&mut self) -> Option<&mut Open> {
+        match &mut self.state {
+            DatabaseState::Open(open) => Some(open),
+            DatabaseState::Closed(_) => None,
+        }
+    }
+
+    pub(super) fn publish_stats(&self) {
+        if let DatabaseState::Open(open) = &self.state {
+            let pages = open.database.page_count();
+            let page_size = open.database.page_size();
+            self.context.disk_space.claim_growth(pages, page_size);
+            // The database and its data position change only on this thread, so they agree.
+            let data = self.context.gate_state.applied_state.positions().data;
+            self.context
+                .watch_senders
+                .db_stats
+                .send_replace(DatabaseStats {
+                    wal_bytes: open.wal_bytes(),
+                    page_count: open.database.page_count().0,
+                    page_size: open.database.page_size().bytes(),
+                    hash: open.database.hash().0,
+                    data_index: data.map_or(0, |data| data.index),
+                });
+        }
+    }
+
+    /// Closes the database, and marks it as cleanly closed unless the replica has failed. Snapshots
+    /// and the recorder must have let go of the main file.
+    pub(super) fn close(&mut self) {
+        if let Some(readers) = self.context.watch_senders.readers.get() {
+            readers.close();
+        }
+        if let DatabaseState::Open(open) =
+            std::mem::replace(&mut self.state, DatabaseState::Closed(None))
+        {
+            let Open {
+                writer, database, ..
+            } = *open;
+            drop(writer);
+            if std::panic::catch_unwind(pages::resume_callback_panic).is_err() {
+                let cause = "a callback has panicked while a connection was closed";
+                self.context.health.fail(cause.to_owned());
+            }
+            let close = if self.context.is_named {
+                Database::close_and_remove_wal
+            } else {
+                Database::close
+            };
+            if self.context.health.failure().is_none()
+                && let Err(error) = close(database)
+            {
+                tracing::warn!(%error, "closing the database failed");
+            }
+        }
+    }
+
+    /// Opens the database, first repairing any corrupt pages that prevent it from opening.
+    fn open(
+        &mut self,
+        mut lock: StartLock,
+        hashes: &PageHashes,
+        corrupted: &[PageNumber],
+    ) -> Result<(), Error> {
+        let repairs = Arc::clone(&self.context.repairs);
+        let started = Instant::now();
+        loop {
+            let dir = lock.dir().to_owned();
+            let path = lock.path().to_owned();
+            let page_check = repairs.page_check_of(&path, hashes, corrupted);
+            let Err(error) = self.open_watched(lock, hashes.clone(), &page_check) else {
+                repairs.set_page_check(page_check);
+                return Ok(());
+            };
+            let found = page_check.corrupt_pages();
+            let Some(first) = found.first() else {
+                return Err(error);
+            };
+            let what = page_check.describe(first.location);
+            tracing::error!(%error, what, "cannot open the database because a page is corrupt");
+            lock = StartLock::acquire(&dir, self.context.open_timeout)?;
+            if !repairs.repair_before_open(&lock, hashes, &found)? {
+                if repairs.is_alone() || started.elapsed() > OPEN_REPAIR_TIMEOUT {
+                    // Not `Corrupt`, which would trigger a rebuild and move aside data that is
+                    // otherwise intact.
+                    let what = format!("{what} is corrupt; {RESTORE_ADVICE}");
+                    return Err(Error::Configuration(what));
+                }
+                std::thread::sleep(OPEN_REPAIR_RETRY);
+            }
+        }
+    }
+
+    fn open_watched(
+        &mut self,
+        lock: StartLock,
+        hashes: PageHashes,
+        page_check: &Arc<PageCheck>,
+    ) -> Result<(), Error> {
+        let gate = QuorumGate(
+            Arc::clone(&self.context.gate_state),
+            Arc::clone(&self.context.health),
+            Arc::clone(&self.context.disk_space),
+        );
+        let gate = Box::new(gate);
+        let options = self.context.database;
+        let database = Database::open_with_page_check(options, lock, hashes, gate, page_check)?;
+        let mut writer = Writer::new(database.connection(), &self.context.writer)?;
+        writer.set_page_check(page_check);
+        // Set the pragmas before the readers, because callers check the readers first.
+        let _ = self.context.watch_senders.pragmas.set(writer.pragmas());
+        let watched = Some(Arc::clone(page_check));
+        let readers = Readers::open_verified(self.context.readers.clone(), watched);
+        let readers = readers.map_err(Error::io("start the read threads"))?;
+        if self.context.watch_senders.readers.set(readers).is_err() {
+            unreachable!("the database is opened once");
+        }
+        self.state = DatabaseState::Open(Box::new(Open {
+            writer,
+            database,
+            installed: None,
+        }));
+        self.publish_stats();
+        Ok(())
+    }
+
+    fn take_lock(&mut self) -> Result<StartLock, Error> {
+        match std::mem::replace(&mut self.state, DatabaseState::Closed(None)) {
+            DatabaseState::Closed(Some(lock)) => Ok(lock),
+            _ => Err(Error::Raft(
+                "an earlier attempt to create the database failed".to_owned(),
+            )),
+        }
+    }
+}
+
+/// Operator advice for an essential page that is corrupt and has no valid copy.
+const RESTORE_ADVICE: &str = "start the other nodes, which may have a valid copy; otherwise \
+     restore the database from a backup: move the data directory away, restart the node, and \
+     POST the backup to /db/load";
+/// How long to wait for peers, which may also be starting.
+const OPEN_REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
+const OPEN_REPAIR_RETRY: Duration = Duration::from_millis(200);

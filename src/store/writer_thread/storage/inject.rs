@@ -1,0 +1,186 @@
+//! Writes replicated pages into the database: deltas from the log, and received snapshots.
+
+use super::{DatabaseState, Storage};
+use crate::chunks::{StagedChunks, all_pages, first_hash, has_patches};
+use crate::received_snapshot::ReceivedSnapshot;
+use crate::repair::wait_for_repair;
+use crate::spool::Spool;
+use crate::watches::DurableCheckpoint;
+use pages::{Change, Database, DiskTarget, Installation, disk_call};
+use raft_log::codec::encode_membership;
+use runtime::counters::NodeCounter;
+use runtime::error::Error;
+use wal::{DatabaseHash, Delta, Fence, PageNumber, Position};
+
+impl Storage<'_> {
+    /// Injects an accepted delta, retrying after page repairs, and advances the applied state.
+    pub(in super::super) fn inject(
+        &mut self,
+        delta: &Delta,
+        earlier: Option<&StagedChunks>,
+        position: Position,
+    ) -> Result<(), Error> {
+        match &mut self.state {
+            DatabaseState::Open(open) => {
+                let before = first_hash(earlier, delta)?;
+                let mut injected = inject_delta(&mut open.database, delta, earlier);
+                while let Err(pages::Error::CorruptPage(corruption)) = injected
+                    && wait_for_repair(&self.context.repairs, corruption)
+                {
+                    injected = inject_delta(&mut open.database, delta, earlier);
+                }
+                // Only the in-memory page hashes may be wrong, so recompute them and retry.
+                if matches!(injected, Err(pages::Error::HashMismatch { .. }))
+                    && open.database.hash() != before
+                    && open.database.rehash(before)?
+                {
+                    injected = inject_delta(&mut open.database, delta, earlier);
+                }
+                injected?;
+            }
+            DatabaseState::Closed(_) => self.create(delta, position)?,
+        }
+        self.context.gate_state.applied_state.advance(|state| {
+            state.fence = Fence::at(Some(position), Some(position));
+        });
+        Ok(())
+    }
+
+    /// Creates the database from the genesis entry: the first data entry, which contains page 1
+    /// only.
+    fn create(&mut self, delta: &Delta, position: Position) -> Result<(), Error> {
+        let Some((PageNumber::FIRST, image)) = delta
+            .full_pages()
+            .next()
+            .transpose()
+            .map_err(pages::Error::from)?
+            .filter(|_| delta.len() == 1)
+        else {
+            let what = format!("the first data entry {position} is not a single page image");
+            return Err(Error::Raft(what));
+        };
+        let state = self.context.gate_state.applied_state.state();
+        let membership = state.materialized_membership().clone();
+        let encoded = encode_membership(&membership);
+        let lock = self.take_lock()?;
+        // The checkpoint record of the new database covers the entry's settings.
+        self.context.gate_state.settings.sync()?;
+        let create = || pages::create(&lock, &image, position, Some(position), &encoded);
+        let hashes = disk_call(DiskTarget::Database, create)?;
+        if hashes.sum() != delta.header().hash_after {
+            let expected = delta.header().hash_after;
+            let found = hashes.sum();
+            return Err(pages::Error::HashMismatch { expected, found }.into());
+        }
+        let recorded = &self.context.watch_senders.recorded;
+        recorded.send_replace(Some(DurableCheckpoint {
+            applied: position,
+            membership,
+        }));
+        self.open(lock, &hashes, &[])
+    }
+
+    /// Installs a snapshot: first makes the spool durable, then writes its pages to the database.
+    ///
+    /// An open database gets the pages through its WAL, so that readers continue. If that third
+    /// copy does not fit, the replica is reopened, and recovery writes them to the main file.
+    pub(in super::super) fn install(&mut self, received: ReceivedSnapshot) -> Result<(), Error> {
+        let dir = self.context.dir.clone();
+        let now = match &self.state {
+            DatabaseState::Open(open) => Some(open.database.snapshot()?),
+            DatabaseState::Closed(_) => None,
+        };
+        let spool = received.persist(&dir, now.as_ref())?;
+        tracing::debug!("the received snapshot is ready to install");
+        drop(now);
+        let manifest = spool.manifest().clone();
+        if self.get().is_some() && !self.fits_in_wal(&spool) {
+            self.context.counters.count(NodeCounter::SnapshotsInstalled);
+            self.context
+                .health
+                .reopen("a snapshot is being installed in place, to save disk space");
+            return Ok(());
+        }
+        self.context.gate_state.settings.install_snapshot(&manifest);
+        let mut pages = spool.pages();
+        if let DatabaseState::Open(open) = &mut self.state {
+            let hash_before = open.database.hash();
+            if !spool.is_empty() || hash_before != manifest.hash {
+                let change = Change {
+                    page_count: manifest.page_count,
+                    hash_before,
+                    hash_after: manifest.hash,
+                    pages: &mut pages,
+                };
+                open.database.inject(change)?;
+            }
+            open.installed = Some(spool.path().to_owned());
+        } else {
+            let lock = self.take_lock()?;
+            let mut installation = Installation::replace(lock, manifest.page_size)?;
+            installation.apply(Change {
+                page_count: manifest.page_count,
+                hash_before: DatabaseHash::default(),
+                hash_after: manifest.hash,
+                pages: &mut pages,
+            })?;
+            let (lock, hashes) = installation.finish()?;
+            self.open(lock, &hashes, &[])?;
+            if let DatabaseState::Open(open) = &mut self.state {
+                open.installed = Some(spool.path().to_owned());
+            }
+        }
+        if let Some(data) = manifest.data {
+            self.context
+                .gate_state
+                .hash_chain
+                .record(data, manifest.hash);
+        }
+        self.context.gate_state.applied_state.advance(|state| {
+            state.fence = Fence::at(Some(manifest.applied), manifest.data);
+            state.membership = manifest.membership.clone();
+        });
+        self.context.counters.count(NodeCounter::SnapshotsInstalled);
+        Ok(())
+    }
+
+    fn fits_in_wal(&self, spool: &Spool) -> bool {
+        let manifest = spool.manifest();
+        let bytes = spool.wal_bytes();
+        let database_bytes = manifest.page_count.file_bytes(manifest.page_size);
+        // The WAL-index and the page hashes grow too.
+        let bytes = bytes + bytes / 16;
+        self.context
+            .disk_space
+            .check_snapshot(database_bytes, 0, bytes..=bytes)
+            .is_ok()
+    }
+}
+
+fn inject_delta(
+    database: &mut Database,
+    delta: &Delta,
+    earlier: Option<&StagedChunks>,
+) -> Result<(), pages::Error> {
+    let header = delta.header();
+    let hash_before = first_hash(earlier, delta)?;
+    // Check the hash first: patches applied to the wrong state would fail or produce garbage.
+    let expected = hash_before;
+    let found = database.hash();
+    if expected != found {
+        return Err(pages::Error::HashMismatch { expected, found });
+    }
+    let published = has_patches(earlier, delta).then(|| database.published());
+    let published = published.transpose()?;
+    let old = |page, image: &mut [u8]| match &published {
+        Some(published) => published.read(page, image),
+        None => Ok(()),
+    };
+    let mut pages = all_pages(earlier, delta, old)?;
+    database.inject(Change {
+        page_count: header.page_count,
+        hash_before,
+        hash_after: header.hash_after,
+        pages: &mut pages,
+    })
+}

@@ -1,0 +1,97 @@
+//! Commits the pages that a mount has submitted. They pass the gate like those of a batch.
+//!
+//! A mount that loses its connection submits the transaction again. The outcome of the earlier
+//! attempt is decided by then: that attempt kept the write lock until it ended, or belongs to a
+//! term before one in which this leader has applied an entry. The reply cache has that outcome.
+
+use std::sync::Arc;
+
+use super::storage::Storage;
+use crate::reply_cache::{CacheLookup, batch_metadata};
+use crate::waiters::Waiters;
+use crate::write::mount_lock::MountLock;
+use mount_protocol::{MountId, Submission};
+use mutants::Bug;
+use pages::{SubmitError, SubmittedPages};
+use runtime::idempotency_key::IdempotencyKey;
+use sql::Reply;
+use wal::{DatabaseHash, MountLease, PageCount};
+
+/// A transaction of a mount.
+pub struct Submit {
+    pub mount: MountId,
+    pub submission: Submission,
+    /// Even after an error, only the writer thread can tell that no earlier attempt has committed.
+    pub pages: Result<SubmittedPages, Rejection>,
+    /// Held until the outcome is decided, even if the mount disconnects.
+    pub lock: Arc<MountLock>,
+}
+
+/// The index of the commit, or `None` if the mount must ask the next leader.
+pub type SubmitResult = Result<Option<u64>, Rejection>;
+
+/// Why a mount's transaction will never commit. The mount logs the message.
+#[derive(Debug, thiserror::Error)]
+pub enum Rejection {
+    #[error(
+        "the mount's user lacks the permission `mount`, which no token has; grant it to a user in \
+         the -auth file of every node"
+    )]
+    NotPermitted,
+    #[error(
+        "change data capture is enabled, and the rows that a mount changes cannot be captured; \
+         write through HTTP, or disable capture with POST /db/changes/disable"
+    )]
+    Capture,
+    #[error("this mount has lost the lease to another; write on the host that holds the lease")]
+    LeaseLost,
+    #[error(
+        "another client committed after this transaction had lost the write lock, through a leader \
+         change or by being idle; run the transaction again"
+    )]
+    Conflict,
+    #[error(transparent)]
+    Pages(#[from] SubmitError),
+}
+
+pub(super) fn run(storage: &mut Storage<'_>, submit: Submit) -> SubmitResult {
+    let context = storage.context;
+    let submission = submit.submission;
+    let lock = submit.lock;
+    let key = IdempotencyKey::of_mount(submit.mount, submission.sequence);
+    let gate_state = &context.gate_state;
+    // Read first: a commit is in the reply cache before it counts as applied.
+    let latest = gate_state.applied_state.positions().data;
+    if let CacheLookup::Hit(_, index) = context.reply_cache.lookup(key)
+        && !mutants::is(Bug::MountRetryNotResolved)
+    {
+        return Ok(Some(index));
+    }
+    let is_leader = lock.queue.leadership.is_leader(lock.leader);
+    let Some(open) = storage.get_mut().filter(|_| is_leader) else {
+        return Ok(None);
+    };
+    // The fence accepts the delta only on the state that has these settings.
+    let settings = gate_state.settings.get();
+    let holder = Some(submit.mount.0);
+    let is_lost = |epoch| settings.mount_lease != MountLease { epoch, holder };
+    if submission.lease_epoch.is_some_and(is_lost) {
+        return Err(Rejection::LeaseLost);
+    }
+    if settings.capture_index.is_some() {
+        return Err(Rejection::Capture);
+    }
+    let checks_base = !mutants::is(Bug::MountBaseIgnored);
+    if checks_base && latest.map(|commit| commit.index) != Some(submission.base_index) {
+        return Err(Rejection::Conflict);
+    }
+    let pages = submit.pages?;
+    let page_count = PageCount(submission.page_count);
+    let hash = checks_base.then_some(DatabaseHash(submission.hash));
+    gate_state.open(lock.queue.ticket(lock.leader, Waiters::default()));
+    gate_state.annotate(batch_metadata([(Some(key), false, &Reply::default())]));
+    let validated = open.database.commit_submitted(&pages, page_count, hash);
+    let outcome = gate_state.close();
+    validated?;
+    Ok(outcome.committed.map(|position| position.index))
+}
