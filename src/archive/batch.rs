@@ -6,8 +6,8 @@
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | 89 57 41 4c 41 52 0a 1a |
-//! | 8 | 4 | version | 2; 1 has no settings |
-//! | 12 | 4 | s | the length of the settings, in bytes; zero in version 1 |
+//! | 8 | 4 | version | 2 |
+//! | 12 | 4 | s | the length of the settings, in bytes |
 //! | 16 | 16 | cluster | the id of the cluster that wrote the log |
 //! | 32 | 8 | begin | the index that precedes the first entry |
 //! | 40 | 8 | last | the last index covered; equal to `begin` in an anchor |
@@ -61,8 +61,9 @@ impl Batch {
                 return None;
             }
             let metadata = Delta::peek_metadata(delta).unwrap_or_default();
-            let carried = Settings::from_metadata(metadata, position.index);
-            state = state.with_settings(carried.ok().flatten());
+            if let Ok(Some(carried)) = Settings::from_metadata(metadata, position.index) {
+                state = state.with_settings(carried);
+            }
             Some(state)
         })
     }
@@ -112,11 +113,8 @@ impl Batch {
         );
         let mut bytes = Vec::with_capacity(HEADER_BYTES);
         bytes.extend_from_slice(&MAGIC);
-        let (version, mut body) = match self.begin.settings {
-            Some(settings) => (VERSION, settings.encode()),
-            None => (VERSION_WITHOUT_SETTINGS, Vec::new()),
-        };
-        bytes.extend_from_slice(&version.to_le_bytes());
+        let mut body = self.begin.settings.encode();
+        bytes.extend_from_slice(&VERSION.to_le_bytes());
         let length = u32::try_from(body.len()).expect("a few short fields");
         bytes.extend_from_slice(&length.to_le_bytes());
         bytes.extend_from_slice(&self.begin.cluster.0.to_le_bytes());
@@ -146,7 +144,7 @@ impl Batch {
     /// # Errors
     ///
     /// Returns [`Error::Corrupt`] if the object is truncated, fails its checksum or has an
-    /// unsupported version.
+    /// unknown version, and [`Error::Obsolete`] if version 0.2 wrote it.
     pub fn decode(key: &str, bytes: &[u8]) -> Result<Self, Error> {
         let corrupt = |what: &str| Error::corrupt(key, &what);
         let (head, body) = bytes
@@ -155,7 +153,7 @@ impl Batch {
             .ok_or_else(|| corrupt("invalid or truncated header"))?;
         let mut fields = &head[8..];
         let version = fields.get_u32_le();
-        if version != VERSION && version != VERSION_WITHOUT_SETTINGS {
+        if !(1..=VERSION).contains(&version) {
             let what = format!("unsupported format version {version}");
             return Err(corrupt(&what));
         }
@@ -163,13 +161,13 @@ impl Batch {
         if checksum(&head[..100], body) != sum {
             return Err(corrupt("checksum mismatch"));
         }
+        if version < VERSION {
+            return Err(Error::Obsolete(key.to_owned()));
+        }
         let (settings, frame) = body
             .split_at_checked(fields.get_u32_le() as usize)
             .ok_or_else(|| corrupt("invalid header"))?;
-        let settings = (version == VERSION).then(|| Settings::decode(settings));
-        let settings = settings
-            .transpose()
-            .map_err(|error| Error::corrupt(key, &error))?;
+        let settings = Settings::decode(settings).map_err(|error| Error::corrupt(key, &error))?;
         let cluster = ClusterId(fields.get_u128_le());
         let begin = fields.get_u64_le();
         let last = fields.get_u64_le();
@@ -232,7 +230,6 @@ fn checksum(head: &[u8], body: &[u8]) -> u32 {
 
 const MAGIC: [u8; 8] = [0x89, b'W', b'A', b'L', b'A', b'R', 0x0a, 0x1a];
 const VERSION: u32 = 2;
-const VERSION_WITHOUT_SETTINGS: u32 = 1;
 const HEADER_BYTES: usize = 104;
 const ENTRY_HEADER_BYTES: usize = 28;
 /// Encodes `None`. It cannot be a real position, because Raft ids are never zero.
@@ -262,10 +259,10 @@ mod tests {
         let data = Some(at(7));
         let hash = DatabaseHash(5);
         let time = CommitTime(6);
-        let settings = Some(Settings {
+        let settings = Settings {
             capture_index: Some(2),
             ..Settings::default()
-        });
+        };
         Batch {
             begin: State::at(ClusterId(1), 8, data, hash, time).with_settings(settings),
             last: 20,

@@ -137,7 +137,7 @@ impl Catalog {
 
     /// Notes in the settings of a restored database that it continues the default timeline.
     #[must_use]
-    pub fn with_origin(&self, settings: Option<Settings>) -> Settings {
+    pub fn with_origin(&self, settings: Settings) -> Settings {
         let restored_from = self.choose(None).ok().and_then(|timeline| {
             let commit = Some((timeline.id().0, last_commit(timeline)));
             let cluster = timeline.head?.state?.cluster;
@@ -145,7 +145,7 @@ impl Catalog {
         });
         Settings {
             restored_from,
-            ..settings.unwrap_or_default()
+            ..settings
         }
     }
 

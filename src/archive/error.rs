@@ -59,10 +59,10 @@ pub enum Error {
     /// The object with this key does not exist.
     #[error("{0} is missing")]
     Missing(String),
-    /// The object with this key has a format from before 0.2.0.
+    /// The object with this key has a format that is no longer read. That is not a defect.
     #[error(
-        "{0} was written by a build of Wallaby older than 0.2.0; restore this archive to a file \
-         with 0.2.0, and give the cluster a new archive URL"
+        "{0} was written by Wallaby 0.2 or earlier; open the archive with 0.3 first to restore \
+         from it, and give the cluster a new -archive URL"
     )]
     Obsolete(String),
     /// The archive or backup belongs to a cluster with another name.

@@ -22,8 +22,8 @@ pub struct Restored {
     pub time: CommitTime,
     /// The database hash, which matches the one that the cluster recorded.
     pub hash: DatabaseHash,
-    /// The settings that a restore keeps, which the file lacks. `None` if none were archived.
-    pub settings: Option<Settings>,
+    /// The settings that a restore keeps, which the file lacks.
+    pub settings: Settings,
     /// The file size.
     pub bytes: u64,
     /// Messages that the operator must see: skipped objects, or doubts about a target time.

@@ -17,8 +17,8 @@ pub struct State {
     pub hash: DatabaseHash,
     /// The timestamp of the last commit.
     pub time: CommitTime,
-    /// The settings that a restore keeps. `None` if version 0.2 has archived the state.
-    pub settings: Option<Settings>,
+    /// The settings that a restore keeps.
+    pub settings: Settings,
     fence: Fence,
     /// Whether a chunked transaction may have started before the fence did.
     is_mid_log: bool,
@@ -27,7 +27,7 @@ pub struct State {
 impl State {
     /// The state after the entry at `index`. `data` is the last entry that changed a page.
     #[must_use]
-    pub const fn at(
+    pub fn at(
         cluster: ClusterId,
         index: u64,
         data: Option<Position>,
@@ -39,7 +39,7 @@ impl State {
             index,
             hash,
             time,
-            settings: None,
+            settings: Settings::default(),
             fence: Fence::at(None, data),
             is_mid_log: false,
         }
@@ -48,17 +48,14 @@ impl State {
     /// Adds the settings that belong to the database. The others, such as the session secret and
     /// the webhook's progress, belong to the history of one cluster.
     #[must_use]
-    pub fn with_settings(self, settings: Option<Settings>) -> Self {
-        let kept = settings.map(|settings| Settings {
+    pub fn with_settings(self, settings: Settings) -> Self {
+        let settings = Settings {
             foreign_keys: settings.foreign_keys,
             capture_index: settings.capture_index,
             catalog: settings.catalog,
             ..Settings::default()
-        });
-        Self {
-            settings: kept.or(self.settings),
-            ..self
-        }
+        };
+        Self { settings, ..self }
     }
 
     /// Marks a state that was read from a log object, which can start within a transaction.

@@ -56,7 +56,7 @@ pub struct Record {
     pub created_by: String,
     /// The creation time in RFC 3339.
     pub created_at: String,
-    /// The first state. `None` if version 0.2 has created the timeline.
+    /// The first state. A timeline that version 0.3 has only continued has none.
     pub anchor: Option<EmbeddedAnchor>,
 }
 

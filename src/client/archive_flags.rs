@@ -143,10 +143,10 @@ pub(crate) fn restored_json(restored: &Restored) -> Value {
         "time": timestamp::text(restored.time),
         "bytes": restored.bytes,
         "hash": restored.hash.to_string(),
-        "settings": restored.settings.map(|settings| json!({
-            "foreign_keys": settings.foreign_keys,
-            "change_capture": settings.capture_index.is_some(),
-        })),
+        "settings": {
+            "foreign_keys": restored.settings.foreign_keys,
+            "change_capture": restored.settings.capture_index.is_some(),
+        },
     })
 }
 

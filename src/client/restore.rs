@@ -169,7 +169,7 @@ struct Setting {
 
 impl Setting {
     fn on_in(restored: &Restored) -> impl Iterator<Item = Self> + use<> {
-        let settings = restored.settings.unwrap_or_default();
+        let settings = restored.settings;
         let foreign_keys = (settings.foreign_keys == Some(true)).then_some(Self {
             name: "Foreign key enforcement",
             command: "curl HOST/db/execute --json '[\"PRAGMA foreign_keys=ON\"]'",

@@ -33,6 +33,12 @@ pub enum Error {
     /// The log could not be opened or has failed.
     #[error(transparent)]
     Log(#[from] LogError),
+    /// This file or directory is intact, but has a format that is no longer read.
+    #[error(
+        "{0} was written by Wallaby 0.2; open the data directory with 0.3 first: start the node \
+         with that version, wait until it is ready, and stop it"
+    )]
+    Obsolete(PathBuf),
     /// Raft stopped.
     #[error("Raft: {0}")]
     Raft(String),

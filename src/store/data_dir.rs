@@ -9,6 +9,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use crate::identity::{self, Identity};
+use crate::{reply_cache, settings};
+use pages::CheckpointRecord;
 use runtime::config::{DatabaseConfig, NodeConfig, check};
 use runtime::error::Error;
 
@@ -19,12 +21,14 @@ use runtime::error::Error;
 /// - `Configuration` if the options are inconsistent, or if the directory belongs to another node
 ///   or program.
 /// - `Corrupt` if the identity file is corrupt.
+/// - `Obsolete` if version 0.2 wrote the directory.
 /// - `Io` if the directory cannot be created, read or written.
 pub fn take_data_dir(node: &NodeConfig, options: &DatabaseConfig) -> Result<(), Error> {
     check(options)?;
     let dir = &options.data_dir;
     fs::create_dir_all(dir).map_err(Error::io(format!("create {}", dir.display())))?;
     expect_unused(dir)?;
+    expect_converted(dir)?;
     // Only the node's user may read the database.
     match fs::set_permissions(dir, fs::Permissions::from_mode(0o700)) {
         // Container volumes are often writable but owned by another user.
@@ -64,6 +68,20 @@ fn expect_unused(dir: &Path) -> Result<(), Error> {
                 identity = identity::FILE,
             )));
         }
+    }
+    Ok(())
+}
+
+/// Rejects a directory whose settings are still in the journal of version 0.2. The identity does
+/// not show that, because 0.3 raises its version before it converts the settings.
+fn expect_converted(dir: &Path) -> Result<(), Error> {
+    if is_used(&dir.join(settings::FILE))? || !is_used(&dir.join(CheckpointRecord::FILE_NAME))? {
+        return Ok(());
+    }
+    let journals = fs::read_dir(dir.join(reply_cache::DIRECTORY));
+    let mut journals = journals.into_iter().flatten().flatten();
+    if journals.any(|entry| entry.file_name().to_string_lossy().starts_with("settings.")) {
+        return Err(Error::Obsolete(dir.to_owned()));
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | `8E 57 4C 42 49 44 0A 1A` |
-//! | 8 | 4 | version | 2; version 1 has the same layout |
+//! | 8 | 4 | version | 2 |
 //! | 12 | 4 | name length | bytes, at most 1024 |
 //! | 16 | 8 | Raft ID | random, never zero, never reused |
 //! | 24 | 16 | cluster ID | zero while the node belongs to no cluster |
@@ -15,8 +15,8 @@
 //! rename, fsync the directory). A crash therefore cannot corrupt it, and a corrupt file is an
 //! error.
 //!
-//! The version also stands for the whole directory. Opening raises it, so that an older release
-//! rejects the directory instead of overlooking its new files.
+//! The version also stands for the whole directory. A release rejects a directory of another
+//! version instead of overlooking some of its files.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -76,12 +76,7 @@ impl Identity {
                         dir.display(),
                         identity.name
                     ))),
-                    _ if bytes == identity.encode() => Ok(identity),
-                    // A node must start on a full disk. The next start raises the version.
-                    _ => match identity.save(dir) {
-                        Err(error) if !error.is_disk_full() => Err(error),
-                        _ => Ok(identity),
-                    },
+                    _ => Ok(identity),
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -139,8 +134,8 @@ impl Identity {
     ///
     /// # Errors
     ///
-    /// `Corrupt` if the bytes are invalid, and `Configuration` if the format version is
-    /// unsupported.
+    /// `Corrupt` if the bytes are invalid, and `Obsolete` or `Configuration` if the format version
+    /// is older or newer.
     pub fn decode(bytes: &[u8], file: &Path) -> Result<Self, Error> {
         let corrupt = |what: &str| Error::Corrupt {
             what: what.to_owned(),
@@ -164,6 +159,9 @@ impl Identity {
         }
         if crc32fast::hash(body).to_le_bytes() != crc {
             return Err(corrupt("checksum mismatch"));
+        }
+        if version < VERSION {
+            return Err(Error::Obsolete(file.to_owned()));
         }
         let name_bytes = fields.get_u32_le();
         let name = &body[HEAD_BYTES..];
@@ -248,18 +246,6 @@ mod tests {
     fn identity_round_trips() {
         let read = Identity::decode(&example().encode(), Path::new("identity")).unwrap();
         assert_eq!(read, example());
-    }
-
-    #[test]
-    fn opening_raises_the_version() {
-        let dir = tempfile::tempdir().unwrap();
-        let current = example().encode();
-        let mut old = current[..current.len() - 4].to_vec();
-        old[8] = 1;
-        old.extend(crc32fast::hash(&old).to_le_bytes());
-        fs::write(dir.path().join(FILE), old).unwrap();
-        Identity::load_or_create(dir.path(), None, "other").unwrap();
-        assert_eq!(fs::read(dir.path().join(FILE)).unwrap(), current);
     }
 
     #[test]

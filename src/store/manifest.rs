@@ -3,7 +3,7 @@
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | `8E 57 4C 42 53 4E 0A 1A` |
-//! | 8 | 4 | version | 2; 1 has no settings |
+//! | 8 | 4 | version | 2 |
 //! | 12 | 4 | page size | bytes |
 //! | 16 | 4 | page count | |
 //! | 20 | 4 | membership length | bytes, at most 1 MiB |
@@ -31,8 +31,8 @@ pub struct Manifest {
     pub data: Option<Position>,
     /// The membership at `applied`.
     pub membership: StoredMembership,
-    /// The settings at `applied`. `None` in a spool that version 0.2 has left.
-    pub settings: Option<Settings>,
+    /// The settings at `applied`.
+    pub settings: Settings,
     /// The page size of the database.
     pub page_size: PageSize,
     /// The number of pages in the database.
@@ -65,6 +65,9 @@ pub enum ManifestError {
     /// The page count is zero.
     #[error("snapshot manifest has no pages")]
     NoPages,
+    /// The manifest is intact, but has a format that is no longer read.
+    #[error("the snapshot was written by Wallaby 0.2; open it with 0.3 first")]
+    Obsolete,
     /// The settings could not be decoded.
     #[error(transparent)]
     Settings(#[from] SettingsError),
@@ -80,8 +83,7 @@ impl Manifest {
         let membership = encode_membership(&self.membership);
         let mut bytes = Vec::with_capacity(HEAD_BYTES + membership.len() + 4);
         bytes.extend_from_slice(&MAGIC);
-        let version = self.settings.map_or(VERSION_WITHOUT_SETTINGS, |_| VERSION);
-        bytes.extend_from_slice(&version.to_le_bytes());
+        bytes.extend_from_slice(&VERSION.to_le_bytes());
         bytes.extend_from_slice(&self.page_size.bytes().to_le_bytes());
         bytes.extend_from_slice(&self.page_count.0.to_le_bytes());
         let membership_bytes = u32::try_from(membership.len()).expect("memberships are small");
@@ -90,7 +92,7 @@ impl Manifest {
         encode_position(&mut bytes, self.data);
         bytes.extend_from_slice(&self.hash.0.to_le_bytes());
         bytes.extend_from_slice(&membership);
-        bytes.extend(self.settings.iter().flat_map(Settings::encode));
+        bytes.extend(self.settings.encode());
         let crc = crc32fast::hash(&bytes);
         bytes.extend_from_slice(&crc.to_le_bytes());
         bytes
@@ -107,26 +109,27 @@ impl Manifest {
         }
         let mut fields = &bytes[8..];
         let version = fields.get_u32_le();
-        if version != VERSION && version != VERSION_WITHOUT_SETTINGS {
+        if !(1..=VERSION).contains(&version) {
             return Err(ManifestError::UnsupportedVersion(version));
         }
         let (body, crc) = bytes.split_at(bytes.len() - 4);
         if crc32fast::hash(body).to_le_bytes() != crc {
             return Err(ManifestError::ChecksumMismatch);
         }
+        if version < VERSION {
+            return Err(ManifestError::Obsolete);
+        }
         let page_bytes = fields.get_u32_le();
         let page_count = fields.get_u32_le();
         let (membership, settings) = body[HEAD_BYTES..]
             .split_at_checked(fields.get_u32_le() as usize)
-            .filter(|(_, settings)| version == VERSION || settings.is_empty())
             .ok_or(ManifestError::MembershipLength)?;
-        let settings = (version == VERSION).then(|| Settings::decode(settings));
         let membership = decode_membership(membership)?;
         Ok(Self {
             applied: decode_position(&mut fields).ok_or(ManifestError::NoAppliedEntry)?,
             data: decode_position(&mut fields),
             membership,
-            settings: settings.transpose()?,
+            settings: Settings::decode(settings)?,
             page_size: PageSize::new(page_bytes).ok_or(ManifestError::InvalidPageSize)?,
             page_count: match page_count {
                 0 => return Err(ManifestError::NoPages),
@@ -156,7 +159,6 @@ fn decode_position(fields: &mut &[u8]) -> Option<Position> {
 
 const MAGIC: [u8; 8] = [0x8e, b'W', b'L', b'B', b'S', b'N', b'\n', 0x1a];
 const VERSION: u32 = 2;
-const VERSION_WITHOUT_SETTINGS: u32 = 1;
 const HEAD_BYTES: usize = 88;
 
 #[cfg(test)]
@@ -176,7 +178,7 @@ mod tests {
                 index: 2,
             }),
             membership: StoredMembership::default(),
-            settings: Some(Settings::genesis(wal::ClusterId(5), true)),
+            settings: Settings::genesis(wal::ClusterId(5), true),
             page_size: PageSize::DEFAULT,
             page_count: PageCount(9),
             hash: DatabaseHash(77),
@@ -187,7 +189,7 @@ mod tests {
     fn manifest_round_trips() {
         assert_eq!(Manifest::decode(&example().encode()), Ok(example()));
         let mut without_data = example();
-        (without_data.data, without_data.settings) = (None, None);
+        without_data.data = None;
         assert_eq!(Manifest::decode(&without_data.encode()), Ok(without_data));
     }
 

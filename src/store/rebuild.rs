@@ -247,7 +247,7 @@ impl RebuildPlan {
             _ => return None,
         };
         // Accept only names that `begin` generates, which cannot escape the data directory.
-        // The second prefix is that of version 0.2.
+        // Version 0.3 keeps the second prefix when it continues a rebuild of its predecessor.
         let (prefix, seconds) = quarantine.split_once('-')?;
         let is_ours = matches!(prefix, "corrupt" | "damaged");
         if raft_id == 0 || !is_ours || !seconds.bytes().all(|byte| byte.is_ascii_digit()) {

@@ -166,7 +166,7 @@ impl Drop for Proposal<'_> {
 }
 
 impl SettingsStore {
-    /// Reads the settings in the data directory, whose reply cache must exist. Blocks.
+    /// Reads the settings in the data directory. Blocks.
     ///
     /// # Errors
     ///
@@ -174,16 +174,15 @@ impl SettingsStore {
     pub fn open(options: &DatabaseConfig) -> Result<Self, Error> {
         let dir = &options.data_dir;
         let saved = read(&dir.join(FILE))?;
-        let stored = saved.map_or_else(|| legacy_settings::read(dir), Ok)?;
-        // Every checkpoint record follows the settings, and version 0.2 stored at least a time.
-        let has_record = dir.join(CheckpointRecord::FILE_NAME).exists();
-        if has_record && saved.is_none() && stored == Settings::default() {
+        // Every checkpoint record follows the settings.
+        if saved.is_none() && dir.join(CheckpointRecord::FILE_NAME).exists() {
             return Err(Error::Corrupt {
                 what: "the replicated settings are missing".to_owned(),
                 file: dir.join(FILE),
                 advice: REBUILD,
             });
         }
+        let stored = saved.unwrap_or_default();
         let limits = CaptureLimits {
             // An update has two images of its row.
             bytes_max: options.transaction_bytes_max.saturating_mul(2),
@@ -308,11 +307,9 @@ impl SettingsStore {
         self.publish(index, carried.unwrap_or_else(legacy));
     }
 
-    /// Takes the settings of a snapshot. Version 0.2 has stored those of its snapshots on receipt.
+    /// Takes the settings of a snapshot.
     pub fn install_snapshot(&self, manifest: &Manifest) {
-        if let Some(settings) = manifest.settings {
-            self.install(manifest.applied.index, settings);
-        }
+        self.install(manifest.applied.index, manifest.settings);
     }
 
     /// Replaces the settings with a copy from [`Self::export`] that covers the log up to `index`.

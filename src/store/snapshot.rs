@@ -111,7 +111,7 @@ impl PinnedSnapshot {
             applied: self.state.fence.materialized()?,
             data: self.state.fence.last_data,
             membership: self.state.materialized_membership().clone(),
-            settings: Some(self.settings),
+            settings: self.settings,
             page_size: self.page_size,
             page_count: self.page_count,
             hash: self.hash,

@@ -329,9 +329,10 @@ impl Spool {
             file: path.clone(),
             advice: REBUILD,
         };
-        let manifest = pages
-            .trailer()
-            .map_err(|error| corrupt(error.to_string()))?;
+        let manifest = pages.trailer().map_err(|error| match error {
+            TrailerError::Manifest(ManifestError::Obsolete) => Error::Obsolete(path.clone()),
+            error => corrupt(error.to_string()),
+        })?;
         if manifest.page_size != page_size {
             return Err(corrupt(
                 "header and manifest have different page sizes".to_owned(),

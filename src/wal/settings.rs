@@ -263,7 +263,7 @@ impl Settings {
     }
 }
 
-/// The low bit is set because version 0.2 gave even values other meanings.
+/// Stored fingerprints have the low bit set.
 fn fingerprint(cluster: ClusterId) -> u64 {
     xxhash_rust::xxh3::xxh3_64(&cluster.0.to_le_bytes()) | 1
 }

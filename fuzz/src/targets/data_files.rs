@@ -37,12 +37,7 @@ pub fn data_files(data: &[u8]) -> Verdict {
         "identity" => {
             let read = decoders::identity(&dir);
             if read.is_ok() {
-                // The version, and with it the checksum, may have been raised.
-                let written = fs::read(&path).expect("the file was rewritten");
-                assert_eq!(
-                    written[12..written.len() - 4],
-                    content[12..content.len() - 4]
-                );
+                assert_eq!(fs::read(&path).expect("the file was rewritten"), content);
             }
             Verdict::accepted(read.is_ok())
         }
@@ -105,7 +100,7 @@ fn record_checksum(page: &[u8], offset: usize, image: &[u8]) -> u32 {
 }
 
 fn identity() -> Vec<u8> {
-    let mut bytes = vec![0x8e, b'W', b'L', b'B', b'I', b'D', b'\n', 0x1a, 1, 0, 0, 0];
+    let mut bytes = vec![0x8e, b'W', b'L', b'B', b'I', b'D', b'\n', 0x1a, 2, 0, 0, 0];
     bytes.extend_from_slice(&[4, 0, 0, 0]);
     bytes.extend_from_slice(&77_u64.to_le_bytes());
     bytes.extend_from_slice(&5_u128.to_le_bytes());

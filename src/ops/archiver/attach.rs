@@ -54,9 +54,6 @@ pub(super) fn attach(
             && history::can_continue(context, &state)?
         {
             tracing::info!(timeline = %timeline.id(), index = state.index, "archiving resumed");
-            // Version 0.2 did not archive the settings. The current ones are the best substitute.
-            let current = context.database.archiving().applied_state()?.settings;
-            let state = state.with_settings(state.settings.or(Some(current)));
             return Ok((Session::resume(timeline, state, head.next)?, None));
         }
     }
@@ -122,9 +119,7 @@ fn start_timeline(
             (Reason::Restore, Some(parent), !is_unchanged)
         }
         (None, _) => {
-            let has_catalog = state
-                .settings
-                .is_some_and(|settings| settings.catalog.is_some());
+            let has_catalog = state.settings.catalog.is_some();
             (Reason::New, None, has_catalog || snapshot.page_count() > 1)
         }
     };

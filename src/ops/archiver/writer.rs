@@ -273,6 +273,7 @@ impl Writer {
             Some(ArchiveError::Store(error)) if error.lacks_conditional_put() => CONDITION_REMEDY,
             Some(ArchiveError::Store(archive::Error::Key { .. })) => KEY_REMEDY,
             Some(ArchiveError::Store(archive::Error::OtherCluster { .. })) => NAME_REMEDY,
+            Some(ArchiveError::Store(archive::Error::Obsolete(_))) => OBSOLETE_REMEDY,
             Some(ArchiveError::Node(_) | ArchiveError::Staging(_)) => NODE_REMEDY,
             _ => STORE_REMEDY,
         };
@@ -373,4 +374,5 @@ const KEY_REMEDY: &str = "Start the node with the archive's -archive-key. Turnin
 const NAME_REMEDY: &str = "Give each cluster its own -archive URL. If the archive is this \
                            cluster's, correct -cluster-name, or run `wallaby archive rename URL \
                            --cluster-name NAME`.";
+const OBSOLETE_REMEDY: &str = "Restart the nodes with a new -archive URL.";
 const NODE_REMEDY: &str = "Check the cluster's quorum and this node's disk space.";

@@ -1,25 +1,10 @@
-//! Reads the settings of version 0.2, which stored each as a cached reply with a reserved ID: in
-//! the metadata of deltas, and in the journals `settings`, `webhook` and `drawn`.
+//! Reads the settings in log entries of version 0.2, which are cached replies with reserved IDs.
+//!
+//! Version 0.3 does not rewrite its log, so it retains such entries and sends them to new members.
+//! A member that skipped them would silently have other settings than its peers.
 
-use std::path::Path;
-
-use super::{DIRECTORY, MetadataReader, ttl_cache};
-use runtime::error::Error;
+use super::MetadataReader;
 use wal::{CommitTime, SessionSecret, Settings};
-
-/// The settings in the journals of a data directory. Blocks.
-pub(crate) fn read(data_dir: &Path) -> Result<Settings, Error> {
-    let dir = data_dir.join(DIRECTORY);
-    let mut settings = Settings::default();
-    for name in ["settings", "webhook", "drawn"] {
-        for number in ttl_cache::numbers(&dir, name)? {
-            ttl_cache::recover(&ttl_cache::path(&dir, name, number), |index, metadata| {
-                settings = apply(settings, index, CommitTime(0), metadata);
-            })?;
-        }
-    }
-    Ok(settings)
-}
 
 /// The settings after the entry at `index`, which has this timestamp and metadata.
 pub(crate) fn apply(

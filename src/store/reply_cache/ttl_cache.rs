@@ -330,7 +330,7 @@ impl Generation {
 }
 
 /// Calls `each` with the index and metadata of every frame in a journal.
-pub(super) fn recover(path: &Path, each: impl FnMut(u64, &[u8])) -> Result<(), Error> {
+fn recover(path: &Path, each: impl FnMut(u64, &[u8])) -> Result<(), Error> {
     if journal::recover(path, each).map_err(Error::io(format!("read {}", path.display())))? {
         return Ok(());
     }
@@ -341,12 +341,12 @@ pub(super) fn recover(path: &Path, each: impl FnMut(u64, &[u8])) -> Result<(), E
     })
 }
 
-pub(super) fn path(dir: &Path, name: &str, number: u64) -> PathBuf {
+fn path(dir: &Path, name: &str, number: u64) -> PathBuf {
     dir.join(format!("{name}.{number}"))
 }
 
 /// The generation numbers of the existing journals, in ascending order.
-pub(super) fn numbers(dir: &Path, name: &str) -> Result<Vec<u64>, Error> {
+fn numbers(dir: &Path, name: &str) -> Result<Vec<u64>, Error> {
     let listing = || format!("list {}", dir.display());
     let begin = format!("{name}.");
     let mut numbers = Vec::new();

@@ -21,7 +21,7 @@ fn manifest() -> Manifest {
         index: 4,
     };
     Manifest {
-        settings: None,
+        settings: wal::Settings::default(),
         applied,
         data: Some(applied),
         membership: StoredMembership::default(),
@@ -64,6 +64,23 @@ fn resumes_and_keeps_latest_page_version() {
     assert_eq!(found(&spool), [(2, 2), (5, 5), (7, 7)]);
     assert_eq!(*spool.manifest(), manifest());
     assert!(IncomingPages::resume(dir.path()).unwrap().is_none());
+}
+
+#[test]
+fn spool_of_0_2_is_not_corrupt() {
+    let dir = tempfile::tempdir().unwrap();
+    let incoming = IncomingPages::create(dir.path(), SIZE).unwrap();
+    let spool = incoming.finalize(dir.path(), manifest()).unwrap();
+    let mut bytes = fs::read(spool.path()).unwrap();
+    let start = bytes.len() - manifest().encode().len();
+    bytes.truncate(bytes.len() - 4);
+    bytes[start + 8] = 1;
+    bytes.extend(crc32fast::hash(&bytes[start..]).to_le_bytes());
+    fs::write(spool.path(), bytes).unwrap();
+    assert!(matches!(
+        Spool::pending(dir.path()),
+        Err(Error::Obsolete(_))
+    ));
 }
 
 #[test]

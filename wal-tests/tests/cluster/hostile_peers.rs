@@ -493,7 +493,7 @@ impl Generator {
         let nodes = BTreeMap::from([(UNKNOWN_ID, Member::default())]);
         let members = Membership::new(vec![BTreeSet::from([UNKNOWN_ID])], nodes).unwrap();
         let manifest = Manifest {
-            settings: None,
+            settings: wal::Settings::default(),
             applied,
             data: self.position(),
             membership: StoredMembership::new(self.position().map(log_id_of), members),

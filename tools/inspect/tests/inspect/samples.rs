@@ -95,7 +95,7 @@ fn spool() -> Vec<u8> {
         index: 40,
     };
     let manifest = Manifest {
-        settings: None,
+        settings: wal::Settings::default(),
         applied,
         data: Some(applied),
         membership: StoredMembership::default(),

@@ -1,5 +1,6 @@
 //! Data directories and archives of earlier versions. `stored/README.md` describes the examples.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -11,7 +12,7 @@ use wal_tests::scratch;
 use wal_tests::third_party::copy;
 
 use super::fixture::{
-    Archive, assert_contains, insert, kill_all, printed, rows, start, wait_healthy,
+    Archive, assert_contains, insert, kill_all, printed, rows, start, wait_healthy, wait_problem,
 };
 use crate::security::raw;
 
@@ -25,30 +26,89 @@ fn archives_of_0_3_0_restore_and_continue() {
     continue_archives("0.3.0");
 }
 
+/// The new member replays the whole log, in which 0.2 has turned foreign keys on.
 #[test]
-fn data_directories_of_0_2_0_open() {
-    open_data_directories("0.2.0");
+fn directory_that_0_3_0_upgraded_opens_and_replicates() {
+    let example = unpack("0.3.0-upgraded");
+    let mut cluster = ProcessCluster::prepare(2, &Formation::Join, &["-confirm-move"]);
+    copy(&example.path().join("node"), cluster.data_dir(0));
+    cluster.start_all(&Formation::Join);
+    insert(&mut cluster, 6);
+    check_data(&mut cluster, 6);
+    let _ = cluster.wait_converged();
+    for address in cluster.addresses() {
+        let sql = "SELECT * FROM pragma_foreign_keys";
+        assert_eq!(
+            cluster.client().query(&address, "none", sql),
+            Ok(vec![vec![json!(1)]])
+        );
+    }
+}
+
+/// Version 0.3 converts the identity and the settings, and may have got to only one of them.
+#[test]
+fn directory_of_0_2_is_rejected_unchanged() {
+    for unconverted in ["identity", "settings"] {
+        let example = unpack("0.3.0-upgraded");
+        let original = example.path().join("node");
+        let file = original.join(unconverted);
+        if unconverted == "identity" {
+            let mut bytes = fs::read(&file).unwrap();
+            bytes.truncate(bytes.len() - 4);
+            bytes[8] = 1;
+            bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+            fs::write(file, bytes).unwrap();
+        } else {
+            fs::remove_file(file).unwrap();
+        }
+        // With a peer to copy from, corruption would start a rebuild.
+        let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &["-join", "127.0.0.1:1"]);
+        copy(&original, cluster.data_dir(0));
+        cluster.start_node(0);
+        assert!(!cluster.wait_end(0).success());
+        assert_contains(&cluster.log_text(0), OBSOLETE);
+        assert_same_files(&original, cluster.data_dir(0));
+    }
 }
 
 #[test]
-fn data_directories_of_7de509b4_open() {
-    open_data_directories("7de509b4");
-}
+fn archived_objects_of_0_2_are_rejected_unchanged() {
+    let example = unpack("0.3.0-upgraded");
+    let archive = Archive::new();
+    copy(&example.path().join("plain"), &archive.path("archive"));
+    // The newest state needs only what 0.3.0 has written.
+    assert_eq!(archive.restore(&[]).unwrap().0, [1, 2, 3, 4, 5]);
+    assert_contains(&archive.run(&["verify"]).unwrap_err(), OBSOLETE);
 
-#[test]
-fn archives_of_0_2_0_restore_and_continue() {
-    continue_archives("0.2.0");
-}
+    // Version 0.3.0 took over at index 0x1a.
+    for object in archive.objects("") {
+        let name = object.file_name().unwrap().to_str().unwrap();
+        if name.contains("1a") || name.contains("1b") {
+            fs::remove_file(object).unwrap();
+        }
+    }
+    copy(&archive.path("archive"), &archive.path("original"));
+    assert_contains(&archive.restore(&[]).unwrap_err(), OBSOLETE);
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &["-confirm-move"]);
+    cluster
+        .arguments(0)
+        .insert(0, format!("-archive={}", archive.url));
+    copy(&example.path().join("node"), cluster.data_dir(0));
+    start(&mut cluster);
+    wait_problem(&mut cluster, "archive", OBSOLETE);
+    assert!(cluster.stop(0).success());
+    assert_same_files(&archive.path("original"), &archive.path("archive"));
 
-#[test]
-fn archives_of_7de509b4_restore_and_continue() {
-    continue_archives("7de509b4");
+    let remedy = Archive::new();
+    cluster.arguments(0)[0] = format!("-archive={}", remedy.url);
+    start(&mut cluster);
+    remedy.extend(&mut cluster, 6);
 }
 
 #[test]
 fn archives_from_before_0_2_0_are_rejected() {
     for_each_archive("1dfc4b3", |archive, flags| {
-        assert_contains(&archive.restore(flags).unwrap_err(), "older than 0.2.0");
+        assert_contains(&archive.restore(flags).unwrap_err(), OBSOLETE);
     });
 }
 
@@ -113,6 +173,7 @@ fn store_example_by_hand() {
 
 /// The data directories of an example, each with the last row of its table `t`.
 const STATES: [(&str, i64); 3] = [("killed", 2), ("stopped", 3), ("restarted", 4)];
+const OBSOLETE: &str = "with 0.3 first";
 const SMALL_ENTRIES: [&str; 2] = ["-entry-bytes", "131072"];
 
 /// Starts the cluster with `binary`, changes its settings, and writes each version of the delta.
@@ -222,6 +283,15 @@ fn for_each_archive(version: &str, check: impl Fn(&Archive, &[&str])) {
         copy(&example.path().join(folder), &archive.path("archive"));
         check(&archive, flags);
     }
+}
+
+#[track_caller]
+fn assert_same_files(expected: &Path, found: &Path) {
+    let output = Command::new("diff")
+        .arg("-r")
+        .args([expected, found])
+        .output();
+    printed(&output.unwrap()).unwrap();
 }
 
 fn unpack(version: &str) -> scratch::Dir {
