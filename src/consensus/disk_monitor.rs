@@ -6,67 +6,108 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::Cluster;
+use crate::Consensus;
 use crate::error::StepDownError;
-use crate::leadership_transfer::step_down;
+use crate::leadership_transfer::LeadershipTransfer;
+use crate::progress::MembersProgress;
+use raft_log::log::Log;
+use runtime::config::DatabaseConfig;
+use runtime::environment::Environment;
+use runtime::health::Health;
 use runtime::timers::Timer;
-use store::disk_space::reserve;
+use store::disk_space::{DiskSpace, reserve};
 use store::members::membership;
+use store::open::Store;
 
-/// Checks the free disk space periodically until the node fails.
-pub async fn run(cluster: Arc<Cluster>) {
-    while cluster.health.failure().is_none() {
-        if cluster.poll_disk_space().await {
-            cluster.disk_space.purge_for(0).await;
-            if cluster.raft.is_leader() && cluster.poll_disk_space().await {
-                step_down_for_disk_space(&cluster).await;
-            }
-        }
-        let is_ample = cluster.disk_space.limits().free_bytes > AMPLE_BYTES;
-        if cluster.options.is_named && is_ample {
-            Timer::NamedDiskSpace.wait().await
-        } else {
-            Timer::DiskSpace.wait().await
-        }
-    }
+/// Keeps leadership away from a full disk.
+pub struct DiskMonitor {
+    consensus: Arc<Consensus>,
+    progress: Arc<MembersProgress>,
+    leadership_transfer: Arc<LeadershipTransfer>,
+    options: Arc<DatabaseConfig>,
+    health: Arc<Health>,
+    log: Log,
+    disk_space: Arc<DiskSpace>,
 }
 
-/// Transfers leadership to a responsive voter with enough disk space, if there is one. Without
-/// that condition, nodes that are all low on space would pass leadership around forever.
-async fn step_down_for_disk_space(cluster: &Arc<Cluster>) {
-    let me = cluster.membership.raft_id();
-    let config = membership(&cluster.raft);
-    // Disks of the same size fill up together, so the successor must be well above its reserve.
-    let wanted_bytes = reserve(&cluster.options) / 4 * 5;
-    let is_suitable = |id: u64| {
-        let has_margin = cluster
-            .progress
-            .offered(id)
-            .is_some_and(|offered| offered.free_bytes >= wanted_bytes);
-        cluster.is_responsive(id) && cluster.progress.has_disk_space(id) && has_margin
-    };
-    let successor = config
-        .voter_ids()
-        .find(|voter| *voter != me && is_suitable(*voter));
-    let Some(successor) = successor else { return };
-    // The successor's report may be seconds old. A purge request makes it measure again.
-    let members = cluster.known_members();
-    if let Some(member) = members.iter().find(|member| member.raft_id == successor) {
-        cluster.purge_member(member, 1).await;
+impl DiskMonitor {
+    pub(crate) fn new(
+        env: &Environment,
+        store: &Store,
+        consensus: &Arc<Consensus>,
+        progress: &Arc<MembersProgress>,
+        leadership_transfer: &Arc<LeadershipTransfer>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            consensus: Arc::clone(consensus),
+            progress: Arc::clone(progress),
+            leadership_transfer: Arc::clone(leadership_transfer),
+            options: Arc::clone(&env.options),
+            health: Arc::clone(&env.health),
+            log: store.log.clone(),
+            disk_space: Arc::clone(&store.disk_space),
+        })
     }
-    if !is_suitable(successor) {
-        return;
+
+    /// Checks the free disk space periodically until the node fails.
+    pub async fn run(self: Arc<Self>) {
+        while self.health.failure().is_none() {
+            if self.disk_space.poll_with(&self.log).await {
+                self.disk_space.purge_for(0).await;
+                if self.consensus.raft().is_leader() && self.disk_space.poll_with(&self.log).await {
+                    self.step_down_for_disk_space().await;
+                }
+            }
+            let is_ample = self.disk_space.limits().free_bytes > AMPLE_BYTES;
+            if self.options.is_named && is_ample {
+                Timer::NamedDiskSpace.wait().await
+            } else {
+                Timer::DiskSpace.wait().await
+            }
+        }
     }
-    let name = cluster.name_of(successor);
-    tracing::warn!(
-        to = name,
-        "transferring leadership because this node's disk is almost full"
-    );
-    match step_down(cluster, Some(name), true, TRANSFER_TIMEOUT).await {
-        Ok(()) | Err(StepDownError::NotLeader) => {}
-        Err(error) => {
-            tracing::warn!(%error, "failed to transfer leadership");
-            tokio::time::sleep(RETRY_DELAY).await;
+
+    /// Transfers leadership to a responsive voter with enough disk space, if there is one. Without
+    /// that condition, nodes that are all low on space would pass leadership around forever.
+    async fn step_down_for_disk_space(&self) {
+        let me = self.consensus.raft_id();
+        let config = membership(self.consensus.raft());
+        // Disks of the same size fill up together, so the successor must be well above its reserve.
+        let wanted_bytes = reserve(&self.options) / 4 * 5;
+        let is_suitable = |id: u64| {
+            let has_margin = self
+                .progress
+                .offered(id)
+                .is_some_and(|offered| offered.free_bytes >= wanted_bytes);
+            self.consensus.is_responsive(id) && self.progress.has_disk_space(id) && has_margin
+        };
+        let successor = config
+            .voter_ids()
+            .find(|voter| *voter != me && is_suitable(*voter));
+        let Some(successor) = successor else { return };
+        // The successor's report may be seconds old. A purge request makes it measure again.
+        let members = self.consensus.known_members();
+        if let Some(member) = members.iter().find(|member| member.raft_id == successor) {
+            self.progress.purge_member(member, 1).await;
+        }
+        if !is_suitable(successor) {
+            return;
+        }
+        let name = self.consensus.name_of(successor);
+        tracing::warn!(
+            to = name,
+            "transferring leadership because this node's disk is almost full"
+        );
+        match self
+            .leadership_transfer
+            .step_down(Some(name), true, TRANSFER_TIMEOUT)
+            .await
+        {
+            Ok(()) | Err(StepDownError::NotLeader) => {}
+            Err(error) => {
+                tracing::warn!(%error, "failed to transfer leadership");
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
         }
     }
 }

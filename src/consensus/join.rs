@@ -23,15 +23,23 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::WatchReceiver as _;
 
+use crate::add_member::MemberChanges;
+use crate::election::Elections;
+use crate::membership::Membership;
+use crate::peers::addresses::Addresses;
 use crate::peers::wire::{JoinReply, JoinRequest};
 use crate::relocation::duplicate_message;
-use crate::{Cluster, lost_quorum, split_brain};
+use crate::search::ClusterSearch;
+use crate::{Consensus, lost_quorum, split_brain};
 use raft_log::Role;
 use runtime::bootstrap::DiscoveryResult;
 use runtime::call::{CallError, call};
+use runtime::config::DatabaseConfig;
+use runtime::environment::Environment;
+use runtime::health::Health;
 use runtime::timers::Timer;
 use store::members::{is_fully_joined, membership};
-use transport::Peer;
+use transport::{Endpoint, Peer};
 
 /// This node's status in its local copy of the membership.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -74,319 +82,359 @@ struct Attempts {
     last: JoinFailure,
 }
 
-/// Joins the cluster if necessary and monitors the membership until this node fails or is removed.
-pub async fn maintain_membership(cluster: Arc<Cluster>) {
-    let mut attempts = Attempts {
-        may_join: !cluster.membership.search.is_unconfigured(),
-        was_removed: false,
-        made: 0,
-        leaderless: 0,
-        started: Instant::now(),
-        last: JoinFailure::NoReply,
-    };
-    // Raft's metrics are not valid until it has handled one request.
-    if cluster.raft.with_raft_state(|_| ()).await.is_err() {
-        return;
+/// Asks the leader to admit this node, and later whether it is still a member.
+pub struct Joiner {
+    consensus: Arc<Consensus>,
+    elections: Arc<Elections>,
+    member_changes: Arc<MemberChanges>,
+    addresses: Arc<Addresses>,
+    options: Arc<DatabaseConfig>,
+    health: Arc<Health>,
+    endpoint: Endpoint,
+    membership: Arc<Membership>,
+}
+
+impl Joiner {
+    pub(crate) fn new(
+        env: &Environment,
+        consensus: &Arc<Consensus>,
+        elections: &Arc<Elections>,
+        member_changes: &Arc<MemberChanges>,
+        addresses: &Arc<Addresses>,
+        membership: &Arc<Membership>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            consensus: Arc::clone(consensus),
+            elections: Arc::clone(elections),
+            member_changes: Arc::clone(member_changes),
+            addresses: Arc::clone(addresses),
+            options: Arc::clone(&env.options),
+            health: Arc::clone(&env.health),
+            endpoint: env.endpoint.clone(),
+            membership: Arc::clone(membership),
+        })
     }
-    // A membership from a previous run is checked with the leader before any join request.
-    let mut first = true;
-    while cluster.health.failure().is_none() && cluster.health.removal_reason().is_none() {
-        split_brain::check(&cluster);
-        let state = membership_state(&cluster);
-        attempts.may_join &= !cluster.membership.was_admitted();
-        if state == MembershipState::Settled && has_leader_contact(&cluster) {
-            attempts.may_join = false;
-            Timer::Membership.wait().await;
-            continue;
+
+    /// Joins the cluster if necessary and monitors the membership until this node fails or is removed.
+    pub async fn maintain_membership(self: Arc<Self>) {
+        let mut attempts = Attempts {
+            may_join: !self.membership.search.is_unconfigured(),
+            was_removed: false,
+            made: 0,
+            leaderless: 0,
+            started: Instant::now(),
+            last: JoinFailure::NoReply,
+        };
+        // Raft's metrics are not valid until it has handled one request.
+        if self.consensus.raft().with_raft_state(|_| ()).await.is_err() {
+            return;
         }
-        let should_join = match state {
-            MembershipState::Absent { is_empty: true } => attempts.may_join,
-            MembershipState::Absent { is_empty: false } => {
-                attempts.may_join && (attempts.was_removed || (!first && cluster.options.rejoins))
+        // A membership from a previous run is checked with the leader before any join request.
+        let mut first = true;
+        while self.health.failure().is_none() && self.health.removal_reason().is_none() {
+            split_brain::check(
+                &self.consensus,
+                &self.membership,
+                &self.endpoint,
+                &self.health,
+            );
+            let state = self.membership_state();
+            attempts.may_join &= !self.membership.was_admitted();
+            if state == MembershipState::Settled && self.has_leader_contact() {
+                attempts.may_join = false;
+                Timer::Membership.wait().await;
+                continue;
             }
-            MembershipState::Unsettled | MembershipState::Settled => {
-                attempts.may_join && attempts.was_removed
+            let should_join = match state {
+                MembershipState::Absent { is_empty: true } => attempts.may_join,
+                MembershipState::Absent { is_empty: false } => {
+                    attempts.may_join && (attempts.was_removed || (!first && self.options.rejoins))
+                }
+                MembershipState::Unsettled | MembershipState::Settled => {
+                    attempts.may_join && attempts.was_removed
+                }
+            };
+            first = false;
+            if state == MembershipState::Settled
+                && attempts.started.elapsed() < LEADER_CONTACT_TIMEOUT
+            {
+                // The node has just started and may still hear from the leader.
+            } else if should_join {
+                self.try_to_join(&mut attempts).await;
+                continue;
+            } else if state != (MembershipState::Absent { is_empty: true }) {
+                self.check_membership(&mut attempts).await;
+            }
+            self.wait_for_state_change(state, Timer::Membership.period())
+                .await;
+        }
+        self.withdraw().await;
+    }
+
+    fn membership_state(&self) -> MembershipState {
+        let metrics = self.consensus.raft().server_metrics();
+        let metrics = metrics.borrow_watched();
+        let config = metrics.membership_config.membership();
+        match config.get_node(&metrics.id) {
+            None => MembershipState::Absent {
+                is_empty: config.nodes().next().is_none(),
+            },
+            Some(known)
+                if known.has_same_name_and_addrs(self.consensus.member())
+                    && is_fully_joined(config, metrics.id) =>
+            {
+                MembershipState::Settled
+            }
+            Some(_) => MembershipState::Unsettled,
+        }
+    }
+
+    /// Returns whether this node is the leader or has recently heard from the leader.
+    fn has_leader_contact(&self) -> bool {
+        let since_contact = self.consensus.contact().since_contact();
+        self.consensus.raft().is_leader()
+            || since_contact.is_some_and(|elapsed| elapsed < LEADER_CONTACT_TIMEOUT)
+    }
+
+    /// Waits until this node has applied an entry that makes it a member.
+    async fn wait_until_admitted(&self) {
+        while !self.membership.was_admitted() {
+            tokio::time::sleep(ADMISSION_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Makes one join attempt, and stops the node if the last allowed attempt fails.
+    async fn try_to_join(&self, attempts: &mut Attempts) {
+        let state = self.membership_state();
+        // Cancel the attempt as soon as this node becomes a member. The node could be removed
+        // before the next peer is tried, and a late join request would undo the removal.
+        let reply = tokio::select! {
+            reply = self.send_join_request(false) => reply,
+            () = self.wait_until_admitted() => return,
+        };
+        match reply {
+            Ok(JoinReply::Accepted) => {
+                attempts.may_join = false;
+                tracing::info!("joined the cluster");
+                self.check_role();
+                // Wait for the new membership to be replicated to this node.
+                return self
+                    .wait_for_state_change(state, Timer::Membership.period())
+                    .await;
+            }
+            Ok(JoinReply::CatchingUp) => return,
+            // The cluster exists but has no leader. This does not count as an attempt.
+            Err(JoinFailure::NoLeader) | Ok(JoinReply::NotLeader(_)) => {
+                attempts.last = JoinFailure::NoLeader;
+                attempts.leaderless += 1;
+                if attempts
+                    .leaderless
+                    .is_multiple_of(LEADERLESS_BEFORE_WARNING)
+                {
+                    tracing::warn!(
+                        "cannot join yet: the cluster has no leader; a majority of its voters \
+                         must be running with their acknowledged log entries intact"
+                    );
+                }
+                return self
+                    .wait_for_state_change(state, self.membership.search.interval)
+                    .await;
+            }
+            // An earlier, more specific reason is more useful to the operator.
+            Ok(_) | Err(JoinFailure::NoReply) => attempts.made += 1,
+            Err(JoinFailure::Unreachable(_)) if !matches!(attempts.last, JoinFailure::NoReply) => {
+                attempts.made += 1;
+            }
+            Err(failure) => {
+                attempts.last = failure;
+                attempts.made += 1;
+            }
+        }
+        if !attempts.are_exhausted(&self.membership.search) {
+            return self
+                .wait_for_state_change(state, self.membership.search.interval)
+                .await;
+        }
+        attempts.may_join = false;
+        if attempts.was_removed {
+            return self.health.mark_removed(REMOVED.to_owned());
+        }
+        self.health.fail_permanently(format!(
+            "failed to join the cluster after {} attempts (-join-attempts, -join-interval): {}",
+            attempts.made, attempts.last
+        ));
+    }
+
+    /// Asks the leader whether this node is still a member, and reports its current address.
+    async fn check_membership(&self, attempts: &mut Attempts) {
+        match self.send_join_request(true).await {
+            Ok(JoinReply::Removed) if !self.options.rejoins => {
+                self.health.mark_removed(REMOVED_FOR_GOOD.to_owned());
+            }
+            // Rejoin only if the removal preceded this start. Any contact with a leader since the
+            // start means that the node was removed afterwards.
+            Ok(JoinReply::Removed)
+                if attempts.may_join && self.consensus.contact().since_contact().is_none() =>
+            {
+                attempts.was_removed = true;
+                tracing::warn!(
+                    "this node was removed from the cluster; rejoining because -join is set"
+                );
+            }
+            Ok(JoinReply::Removed) => self.health.mark_removed(REMOVED.to_owned()),
+            Ok(JoinReply::Accepted) => self.check_role(),
+            Ok(JoinReply::Duplicate(addr)) => {
+                self.health
+                    .fail_permanently(duplicate_message(&self.options, &addr));
+            }
+            _ => {}
+        }
+    }
+
+    /// Asks the leader whether another process runs as this member, and returns the error if so.
+    pub async fn check_duplicate(&self) -> Option<String> {
+        match self.send_join_request(true).await {
+            Ok(JoinReply::Duplicate(addr)) => Some(duplicate_message(&self.options, &addr)),
+            _ => None,
+        }
+    }
+
+    /// Sends a join request to the known peers, following redirects, and returns the leader's
+    /// reply. With `is_returning`, the request is only a membership check.
+    async fn send_join_request(&self, is_returning: bool) -> Result<JoinReply, JoinFailure> {
+        let request = JoinRequest {
+            raft_id: self.consensus.raft_id(),
+            member: self.consensus.member().clone().into(),
+            is_returning,
+            caller: self.membership.search.caller.clone(),
+        };
+        if self.consensus.raft().is_leader() {
+            return Ok(Arc::clone(&self.member_changes).handle_join(request).await);
+        }
+        let mut tried: Vec<String> = Vec::new();
+        let mut next = self.candidate_addrs(is_returning).await;
+        self.prefer_connected(&mut next).await;
+        let mut failure = JoinFailure::NoReply;
+        while let Some(addr) = next.pop() {
+            if tried.contains(&addr) || tried.len() >= ADDRS_MAX {
+                continue;
+            }
+            tried.push(addr.clone());
+            let peer = self.endpoint.peer(&addr, None);
+            match call(&peer, &request, JOIN_TIMEOUT).await {
+                Ok(JoinReply::NotLeader(leader)) => {
+                    failure = JoinFailure::NoLeader;
+                    lost_quorum::ask(&self.consensus, &self.health, &peer).await;
+                    next.extend(leader);
+                }
+                Ok(JoinReply::Unauthorized(reason)) => {
+                    self.membership.record_rejection(&addr, Some(&reason));
+                    return Err(JoinFailure::Unauthorized(reason));
+                }
+                Ok(JoinReply::Rejected(reason)) => {
+                    self.membership.record_rejection(&addr, Some(&reason));
+                    return Err(JoinFailure::Rejected { addr, reason });
+                }
+                Ok(reply) => {
+                    self.membership.clear_rejections();
+                    return Ok(reply);
+                }
+                Err(error) if matches!(failure, JoinFailure::NoLeader) => {
+                    tracing::debug!(addr, %error, "join request failed");
+                }
+                Err(error) => failure = JoinFailure::Unreachable(error),
+            }
+        }
+        Err(failure)
+    }
+
+    /// Waits for the first connection to any of `addrs`, and moves the connected ones to the end.
+    /// Each node that is down would otherwise cost a connect timeout.
+    async fn prefer_connected(&self, addrs: &mut [String]) {
+        let peers: Vec<_> = addrs
+            .iter()
+            .map(|addr| self.endpoint.peer(addr, None))
+            .collect();
+        let mut connecting: FuturesUnordered<_> = peers.iter().map(Peer::connect).collect();
+        while let Some(Err(_)) = connecting.next().await {}
+        addrs.sort_by_cached_key(|addr| self.endpoint.peer(addr, None).remote().is_some());
+    }
+
+    /// Returns the addresses to try, with the most promising last. A returning member does not use
+    /// service discovery.
+    async fn candidate_addrs(&self, is_returning: bool) -> Vec<String> {
+        let me = self.consensus.raft_id();
+        let config = membership(self.consensus.raft());
+        let others = config.nodes().filter(|(id, _)| **id != me);
+        let mut known: Vec<String> = others
+            .map(|(id, member)| self.addresses.of(*id, &member.raft_addr))
+            .collect();
+        let search = &self.membership.search;
+        let given = if is_returning {
+            search.join.clone()
+        } else {
+            match search.look(false).await {
+                DiscoveryResult::Nodes(given) => given,
+                DiscoveryResult::Bootstrap | DiscoveryResult::Unavailable => Vec::new(),
             }
         };
-        first = false;
-        if state == MembershipState::Settled && attempts.started.elapsed() < LEADER_CONTACT_TIMEOUT
-        {
-            // The node has just started and may still hear from the leader.
-        } else if should_join {
-            try_to_join(&cluster, &mut attempts).await;
-            continue;
-        } else if state != (MembershipState::Absent { is_empty: true }) {
-            check_membership(&cluster, &mut attempts).await;
-        }
-        wait_for_state_change(&cluster, state, Timer::Membership.period()).await;
+        known.extend(given.into_iter().rev());
+        known.retain(|addr| *addr != self.consensus.member().raft_addr);
+        known
     }
-    withdraw(&cluster).await;
+
+    /// Waits until this node's membership status differs from `state`, for at most `at_most`.
+    async fn wait_for_state_change(&self, state: MembershipState, at_most: Duration) {
+        let mut metrics = self.consensus.raft().server_metrics();
+        let changed = async {
+            while self.membership_state() == state {
+                // Raft has stopped, so the status cannot change. Wait for the timeout.
+                if metrics.changed().await.is_err() {
+                    return std::future::pending().await;
+                }
+            }
+        };
+        // The caller checks the status again in either case.
+        let _ = tokio::time::timeout(at_most, changed).await;
+    }
+
+    /// Warns if the flags request a different role than the membership has. The membership wins.
+    fn check_role(&self) {
+        let config = membership(self.consensus.raft());
+        let known = config.get_node(&self.consensus.raft_id());
+        let Some(known) = known.filter(|known| known.role != self.consensus.member().role) else {
+            return;
+        };
+        let what = if known.role == Role::Replica {
+            "this node is a non-voter although -raft-non-voter is not set; to change its role, \
+             remove it from the cluster and restart it with -join"
+        } else {
+            "this node is a voter although -raft-non-voter is set; to change its role, remove it \
+             from the cluster and restart it with -join"
+        };
+        tracing::warn!("{what}");
+    }
+
+    /// Stops a removed node from taking part in Raft.
+    async fn withdraw(&self) {
+        if self.health.removal_reason().is_none() {
+            return;
+        }
+        // Otherwise the node would request votes forever.
+        self.elections.withdraw();
+        if self.options.stops_when_removed
+            && let Err(error) = self.consensus.raft().shutdown().await
+        {
+            tracing::warn!(%error, "Raft did not shut down cleanly");
+        }
+    }
 }
 
 impl Attempts {
-    fn are_exhausted(&self, cluster: &Cluster) -> bool {
-        let search = &cluster.membership.search;
+    fn are_exhausted(&self, search: &ClusterSearch) -> bool {
         // During bootstrap, keep trying until the bootstrap timeout has also expired.
         let waits = search.bootstrap_expect > 0 && self.started.elapsed() < search.timeout;
         self.made >= search.attempts && !waits
-    }
-}
-
-fn membership_state(cluster: &Cluster) -> MembershipState {
-    let metrics = cluster.raft.server_metrics();
-    let metrics = metrics.borrow_watched();
-    let config = metrics.membership_config.membership();
-    match config.get_node(&metrics.id) {
-        None => MembershipState::Absent {
-            is_empty: config.nodes().next().is_none(),
-        },
-        Some(known)
-            if known.has_same_name_and_addrs(cluster.member())
-                && is_fully_joined(config, metrics.id) =>
-        {
-            MembershipState::Settled
-        }
-        Some(_) => MembershipState::Unsettled,
-    }
-}
-
-/// Returns whether this node is the leader or has recently heard from the leader.
-fn has_leader_contact(cluster: &Cluster) -> bool {
-    let since_contact = cluster.contact.since_contact();
-    cluster.raft.is_leader()
-        || since_contact.is_some_and(|elapsed| elapsed < LEADER_CONTACT_TIMEOUT)
-}
-
-/// Waits until this node has applied an entry that makes it a member.
-async fn wait_until_admitted(cluster: &Cluster) {
-    while !cluster.membership.was_admitted() {
-        tokio::time::sleep(ADMISSION_POLL_INTERVAL).await;
-    }
-}
-
-/// Makes one join attempt, and stops the node if the last allowed attempt fails.
-async fn try_to_join(cluster: &Cluster, attempts: &mut Attempts) {
-    let state = membership_state(cluster);
-    // Cancel the attempt as soon as this node becomes a member. The node could be removed
-    // before the next peer is tried, and a late join request would undo the removal.
-    let reply = tokio::select! {
-        reply = send_join_request(cluster, false) => reply,
-        () = wait_until_admitted(cluster) => return,
-    };
-    match reply {
-        Ok(JoinReply::Accepted) => {
-            attempts.may_join = false;
-            tracing::info!("joined the cluster");
-            check_role(cluster);
-            // Wait for the new membership to be replicated to this node.
-            return wait_for_state_change(cluster, state, Timer::Membership.period()).await;
-        }
-        Ok(JoinReply::CatchingUp) => return,
-        // The cluster exists but has no leader. This does not count as an attempt.
-        Err(JoinFailure::NoLeader) | Ok(JoinReply::NotLeader(_)) => {
-            attempts.last = JoinFailure::NoLeader;
-            attempts.leaderless += 1;
-            if attempts
-                .leaderless
-                .is_multiple_of(LEADERLESS_BEFORE_WARNING)
-            {
-                tracing::warn!(
-                    "cannot join yet: the cluster has no leader; a majority of its voters \
-                         must be running with their acknowledged log entries intact"
-                );
-            }
-            return wait_for_state_change(cluster, state, cluster.membership.search.interval).await;
-        }
-        // An earlier, more specific reason is more useful to the operator.
-        Ok(_) | Err(JoinFailure::NoReply) => attempts.made += 1,
-        Err(JoinFailure::Unreachable(_)) if !matches!(attempts.last, JoinFailure::NoReply) => {
-            attempts.made += 1;
-        }
-        Err(failure) => {
-            attempts.last = failure;
-            attempts.made += 1;
-        }
-    }
-    if !attempts.are_exhausted(cluster) {
-        return wait_for_state_change(cluster, state, cluster.membership.search.interval).await;
-    }
-    attempts.may_join = false;
-    if attempts.was_removed {
-        return cluster.health.mark_removed(REMOVED.to_owned());
-    }
-    cluster.health.fail_permanently(format!(
-        "failed to join the cluster after {} attempts (-join-attempts, -join-interval): {}",
-        attempts.made, attempts.last
-    ));
-}
-
-/// Asks the leader whether this node is still a member, and reports its current address.
-async fn check_membership(cluster: &Cluster, attempts: &mut Attempts) {
-    match send_join_request(cluster, true).await {
-        Ok(JoinReply::Removed) if !cluster.options.rejoins => {
-            cluster.health.mark_removed(REMOVED_FOR_GOOD.to_owned());
-        }
-        // Rejoin only if the removal preceded this start. Any contact with a leader since the
-        // start means that the node was removed afterwards.
-        Ok(JoinReply::Removed)
-            if attempts.may_join && cluster.contact.since_contact().is_none() =>
-        {
-            attempts.was_removed = true;
-            tracing::warn!(
-                "this node was removed from the cluster; rejoining because -join is set"
-            );
-        }
-        Ok(JoinReply::Removed) => cluster.health.mark_removed(REMOVED.to_owned()),
-        Ok(JoinReply::Accepted) => check_role(cluster),
-        Ok(JoinReply::Duplicate(addr)) => {
-            cluster
-                .health
-                .fail_permanently(duplicate_message(&cluster.options, &addr));
-        }
-        _ => {}
-    }
-}
-
-/// Asks the leader whether another process runs as this member, and returns the error if so.
-pub async fn check_duplicate(cluster: &Cluster) -> Option<String> {
-    match send_join_request(cluster, true).await {
-        Ok(JoinReply::Duplicate(addr)) => Some(duplicate_message(&cluster.options, &addr)),
-        _ => None,
-    }
-}
-
-/// Sends a join request to the known peers, following redirects, and returns the leader's
-/// reply. With `is_returning`, the request is only a membership check.
-async fn send_join_request(
-    cluster: &Cluster,
-    is_returning: bool,
-) -> Result<JoinReply, JoinFailure> {
-    let request = JoinRequest {
-        raft_id: cluster.membership.raft_id(),
-        member: cluster.member().clone().into(),
-        is_returning,
-        caller: cluster.membership.search.caller.clone(),
-    };
-    if cluster.raft.is_leader() {
-        return Ok(Arc::clone(&cluster.member_changes)
-            .handle_join(request)
-            .await);
-    }
-    let mut tried: Vec<String> = Vec::new();
-    let mut next = candidate_addrs(cluster, is_returning).await;
-    prefer_connected(cluster, &mut next).await;
-    let mut failure = JoinFailure::NoReply;
-    while let Some(addr) = next.pop() {
-        if tried.contains(&addr) || tried.len() >= ADDRS_MAX {
-            continue;
-        }
-        tried.push(addr.clone());
-        let peer = cluster.endpoint.peer(&addr, None);
-        match call(&peer, &request, JOIN_TIMEOUT).await {
-            Ok(JoinReply::NotLeader(leader)) => {
-                failure = JoinFailure::NoLeader;
-                lost_quorum::ask(cluster, &peer).await;
-                next.extend(leader);
-            }
-            Ok(JoinReply::Unauthorized(reason)) => {
-                cluster.membership.record_rejection(&addr, Some(&reason));
-                return Err(JoinFailure::Unauthorized(reason));
-            }
-            Ok(JoinReply::Rejected(reason)) => {
-                cluster.membership.record_rejection(&addr, Some(&reason));
-                return Err(JoinFailure::Rejected { addr, reason });
-            }
-            Ok(reply) => {
-                cluster.membership.clear_rejections();
-                return Ok(reply);
-            }
-            Err(error) if matches!(failure, JoinFailure::NoLeader) => {
-                tracing::debug!(addr, %error, "join request failed");
-            }
-            Err(error) => failure = JoinFailure::Unreachable(error),
-        }
-    }
-    Err(failure)
-}
-
-/// Waits for the first connection to any of `addrs`, and moves the connected ones to the end.
-/// Each node that is down would otherwise cost a connect timeout.
-async fn prefer_connected(cluster: &Cluster, addrs: &mut [String]) {
-    let peers: Vec<_> = addrs
-        .iter()
-        .map(|addr| cluster.endpoint.peer(addr, None))
-        .collect();
-    let mut connecting: FuturesUnordered<_> = peers.iter().map(Peer::connect).collect();
-    while let Some(Err(_)) = connecting.next().await {}
-    addrs.sort_by_cached_key(|addr| cluster.endpoint.peer(addr, None).remote().is_some());
-}
-
-/// Returns the addresses to try, with the most promising last. A returning member does not use
-/// service discovery.
-async fn candidate_addrs(cluster: &Cluster, is_returning: bool) -> Vec<String> {
-    let me = cluster.membership.raft_id();
-    let config = membership(&cluster.raft);
-    let others = config.nodes().filter(|(id, _)| **id != me);
-    let mut known: Vec<String> = others
-        .map(|(id, member)| cluster.addresses.of(*id, &member.raft_addr))
-        .collect();
-    let search = &cluster.membership.search;
-    let given = if is_returning {
-        search.join.clone()
-    } else {
-        match search.look(false).await {
-            DiscoveryResult::Nodes(given) => given,
-            DiscoveryResult::Bootstrap | DiscoveryResult::Unavailable => Vec::new(),
-        }
-    };
-    known.extend(given.into_iter().rev());
-    known.retain(|addr| *addr != cluster.member().raft_addr);
-    known
-}
-
-/// Waits until this node's membership status differs from `state`, for at most `at_most`.
-async fn wait_for_state_change(cluster: &Cluster, state: MembershipState, at_most: Duration) {
-    let mut metrics = cluster.raft.server_metrics();
-    let changed = async {
-        while membership_state(cluster) == state {
-            // Raft has stopped, so the status cannot change. Wait for the timeout.
-            if metrics.changed().await.is_err() {
-                return std::future::pending().await;
-            }
-        }
-    };
-    // The caller checks the status again in either case.
-    let _ = tokio::time::timeout(at_most, changed).await;
-}
-
-/// Warns if the flags request a different role than the membership has. The membership wins.
-fn check_role(cluster: &Cluster) {
-    let config = membership(&cluster.raft);
-    let known = config.get_node(&cluster.membership.raft_id());
-    let Some(known) = known.filter(|known| known.role != cluster.member().role) else {
-        return;
-    };
-    let what = if known.role == Role::Replica {
-        "this node is a non-voter although -raft-non-voter is not set; to change its role, \
-             remove it from the cluster and restart it with -join"
-    } else {
-        "this node is a voter although -raft-non-voter is set; to change its role, remove it \
-             from the cluster and restart it with -join"
-    };
-    tracing::warn!("{what}");
-}
-
-/// Stops a removed node from taking part in Raft.
-async fn withdraw(cluster: &Cluster) {
-    if cluster.health.removal_reason().is_none() {
-        return;
-    }
-    // Otherwise the node would request votes forever.
-    cluster.candidacy.withdraw();
-    if cluster.options.stops_when_removed
-        && let Err(error) = cluster.raft.shutdown().await
-    {
-        tracing::warn!(%error, "Raft did not shut down cleanly");
     }
 }
 

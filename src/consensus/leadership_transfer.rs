@@ -7,28 +7,45 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver as _;
 
-use crate::Cluster;
+use crate::Consensus;
+use crate::add_member::MemberChanges;
+use crate::election::Elections;
 use crate::error::StepDownError;
-use crate::resignation::{next_leader, resign};
+use crate::progress::MembersProgress;
+use crate::resignation::Resignation;
+use runtime::environment::Environment;
+use runtime::health::Health;
+use runtime::tasks::Tasks;
+use store::applied_state::AppliedStateTracker;
+use store::in_flight::InFlight;
 use store::members::membership;
-use store::transaction::lost;
+use store::open::Store;
+use transport::BoxFuture;
+
+/// What a leader's users must finish before another member takes over.
+pub trait TransferHooks: Send + Sync {
+    /// Whether a reader of the log is still on its way to `index`.
+    fn needs_log_up_to(&self, index: u64) -> bool;
+
+    /// Ends whatever holds the write lock, well before `deadline`. New writes are already paused.
+    fn release_write_lock(&self, deadline: Instant) -> BoxFuture<'_, ()>;
+}
 
 /// Pauses writes. Dropping the guard resumes them unless `kept` is set.
 struct WritePause<'a> {
-    cluster: &'a Cluster,
+    consensus: &'a Consensus,
     kept: bool,
 }
 
 impl<'a> WritePause<'a> {
-    fn new(cluster: &'a Cluster, term: u64) -> Self {
-        cluster.transfer_term.store(term, Ordering::Release);
+    fn new(consensus: &'a Consensus, term: u64) -> Self {
+        consensus.pause_writes(term);
         Self {
-            cluster,
+            consensus,
             kept: false,
         }
     }
@@ -37,229 +54,262 @@ impl<'a> WritePause<'a> {
 impl Drop for WritePause<'_> {
     fn drop(&mut self) {
         if !self.kept {
-            self.cluster.transfer_term.store(0, Ordering::Release);
+            self.consensus.resume_writes();
         }
     }
 }
 
-/// Transfers leadership to the member named `to`, or to the most suitable voter. With `wait`,
-/// returns only after another node has become the leader.
-pub async fn step_down(
-    cluster: &Arc<Cluster>,
-    to: Option<String>,
-    wait: bool,
-    timeout: Duration,
-) -> Result<(), StepDownError> {
-    if !cluster.raft.is_leader() {
-        return Err(StepDownError::NotLeader);
-    }
-    successor(cluster, to.as_deref())?;
-    let owned = Arc::clone(cluster);
-    let transfer = async move { transfer_to(&owned, to, timeout).await };
-    let transfer = cluster.tasks.run("transfer leadership", transfer);
-    if !wait {
-        return Ok(());
-    }
-    transfer.await?
+/// Hands the leadership of one replica to another voter.
+pub struct LeadershipTransfer {
+    consensus: Arc<Consensus>,
+    elections: Arc<Elections>,
+    progress: Arc<MembersProgress>,
+    member_changes: Arc<MemberChanges>,
+    health: Arc<Health>,
+    tasks: Tasks,
+    applied_state: Arc<AppliedStateTracker>,
+    in_flight: Arc<InFlight>,
+    resignation: Arc<Resignation>,
+    hooks: Arc<dyn TransferHooks>,
 }
 
-/// Transfers leadership before shutdown if another voter is responsive, so that the cluster
-/// does not have to wait for an election timeout. If the transfer fails, a normal election
-/// follows.
-pub async fn transfer_leadership_on_shutdown(cluster: &Arc<Cluster>) {
-    // Even if the transfer fails, a node that is shutting down must not start an election.
-    cluster.candidacy.withdraw();
-    let me = cluster.membership.raft_id();
-    let config = membership(&cluster.raft);
-    let mut successors = config.voter_ids().filter(|voter| *voter != me);
-    if !cluster.raft.is_leader() || !successors.any(|voter| cluster.is_responsive(voter)) {
-        return;
+impl LeadershipTransfer {
+    pub(crate) fn new(
+        env: &Environment,
+        store: &Store,
+        consensus: &Arc<Consensus>,
+        elections: &Arc<Elections>,
+        progress: &Arc<MembersProgress>,
+        member_changes: &Arc<MemberChanges>,
+        hooks: &Arc<dyn TransferHooks>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            consensus: Arc::clone(consensus),
+            elections: Arc::clone(elections),
+            progress: Arc::clone(progress),
+            member_changes: Arc::clone(member_changes),
+            health: Arc::clone(&env.health),
+            tasks: env.tasks.clone(),
+            applied_state: Arc::clone(&store.applied_state),
+            in_flight: Arc::clone(&store.in_flight),
+            resignation: Resignation::new(env, consensus, progress),
+            hooks: Arc::clone(hooks),
+        })
     }
-    match step_down(cluster, None, true, WRITE_PAUSE_MAX).await {
-        Ok(()) => tracing::info!("leadership transferred"),
-        Err(StepDownError::NotLeader) => {}
-        Err(error) => tracing::info!(%error, "failed to transfer leadership"),
-    }
-}
 
-/// Returns the Raft id of the named voter, or of the best successor: responsive voters first,
-/// then those whose disk responds and is fast, then by the longest matching log.
-fn successor(cluster: &Cluster, to: Option<&str>) -> Result<u64, StepDownError> {
-    let me = cluster.membership.raft_id();
-    let config = membership(&cluster.raft);
-    if let Some(name) = to {
-        let found = config.nodes().find(|(_, node)| node.name == name);
-        let (id, _) = found.ok_or(StepDownError::UnknownNode)?;
-        if *id == me {
-            return Err(StepDownError::AlreadyLeader);
-        }
-        if !config.voter_ids().any(|voter| voter == *id) {
-            return Err(StepDownError::NonVoter);
-        }
-        return Ok(*id);
-    }
-    let matched = matched(cluster);
-    let best = config
-        .voter_ids()
-        .filter(|voter| *voter != me)
-        .max_by_key(|voter| {
-            let at = matched.get(voter).copied().unwrap_or(0);
-            let is_stalled = cluster.progress.is_disk_stalled(*voter);
-            let is_slow = cluster.progress.is_disk_slow(*voter);
-            (cluster.is_responsive(*voter), !is_stalled, !is_slow, at)
-        });
-    best.ok_or(StepDownError::NoSuccessor)
-}
-
-/// Returns the matched log index of each peer.
-fn matched(cluster: &Cluster) -> BTreeMap<u64, u64> {
-    let metrics = cluster.raft.metrics();
-    let metrics = metrics.borrow_watched();
-    let peers = metrics.replication.iter().flatten();
-    peers
-        .map(|(id, matched)| (*id, matched.map_or(0, |at| at.index)))
-        .collect()
-}
-
-/// Gives the transaction that holds the write lock a share of the remaining time to finish, and
-/// then rolls it back. The pause costs other writers nothing, since they wait for it anyway.
-async fn finish_transaction(cluster: &Cluster, deadline: Instant) {
-    let share = deadline.saturating_duration_since(Instant::now()) / 2;
-    let until = Instant::now() + share.min(cluster.options.transactions.idle_timeout);
-    cluster.mounts.recall_lock(until).await;
-    while let Some(holder) = cluster.transactions.lock_holder() {
-        if Instant::now() >= until {
-            holder.abort(lost("leadership is being transferred"));
-            return;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Waits until the archive has the commits that members have received only in a snapshot. Such a
-/// member cannot upload them, so as the leader it would leave a gap. Writes continue meanwhile.
-///
-/// Gives up after `timeout` or if archiving fails, because availability matters more than the gap.
-pub async fn wait_for_archive(cluster: &Cluster, timeout: Duration) {
-    let Some(archive) = &cluster.archive else {
-        return;
-    };
-    // The archived index does not advance over entries that are not commits.
-    let commit = cluster.applied_state.positions().data;
-    let needed = commit.map_or(0, |commit| {
-        commit.index.min(cluster.transfers.newest_sent_index())
-    });
-    let is_pending = || {
-        let status = archive.lock();
-        status.index < needed && status.failure.is_none()
-    };
-    let deadline = Instant::now() + timeout;
-    while is_pending() && cluster.raft.is_leader() && Instant::now() < deadline {
-        tokio::time::sleep(ARCHIVE_POLL_INTERVAL).await;
-    }
-}
-
-async fn transfer_to(
-    cluster: &Arc<Cluster>,
-    name: Option<String>,
-    timeout: Duration,
-) -> Result<(), StepDownError> {
-    let disk = &cluster.health.disk;
-    let transferred = if disk.is_unresponsive() {
-        resign(cluster).await
-    } else {
-        match transfer(cluster, name.as_deref(), timeout).await {
-            // The in-flight proposal is waiting for this node's disk.
-            Err(StepDownError::CatchUpTimeout) if disk.is_stalled() => resign(cluster).await,
-            transferred => transferred,
-        }
-    };
-    match transferred? {
-        leader if leader == cluster.membership.raft_id() => Err(StepDownError::Reelected),
-        // A different node won. Route the request to it, so that it transfers leadership in
-        // turn.
-        leader if name.is_some_and(|name| name != cluster.name_of(leader)) => {
-            Err(StepDownError::NotLeader)
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Returns the Raft id of the next leader, which may not be the intended one.
-async fn transfer(
-    cluster: &Arc<Cluster>,
-    name: Option<&str>,
-    timeout: Duration,
-) -> Result<u64, StepDownError> {
-    let deadline = Instant::now() + timeout;
-    // Wait for any membership change to finish.
-    let change_lock =
-        tokio::time::timeout(timeout, cluster.member_changes.change_lock.lock()).await;
-    let Ok(_guard) = change_lock else {
-        return Err(StepDownError::ChangeInProgress);
-    };
-    // That change may have replaced the member that had this name.
-    let to = successor(cluster, name)?;
-    if cluster.progress.is_disk_stalled(to) {
-        // The report may be out of date.
-        cluster
-            .poll_all_progress(cluster.options.election_timeout())
-            .await;
-        if cluster.progress.is_disk_stalled(to) {
-            return Err(StepDownError::TargetStalled);
-        }
-    }
-    let behind = |lag: u64| {
-        let last = cluster.raft.metrics().borrow_watched().last_log_index;
-        let matched = matched(cluster).get(&to).copied().unwrap_or(0);
-        matched.saturating_add(lag) < last.unwrap_or(0)
-    };
-    // Let the successor get close before pausing writes, to keep the pause short.
-    while behind(NEAR_ENTRIES) {
-        if Instant::now() > deadline || !cluster.raft.is_leader() {
-            return Err(StepDownError::TooFarBehind);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    let remaining = deadline.saturating_duration_since(Instant::now());
-    wait_for_archive(cluster, remaining / 2).await;
-    let term = {
-        let metrics = cluster.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        if !metrics.state.is_leader() {
+    /// Transfers leadership to the member named `to`, or to the most suitable voter. With `wait`,
+    /// returns only after another node has become the leader.
+    pub async fn step_down(
+        self: &Arc<Self>,
+        to: Option<String>,
+        wait: bool,
+        timeout: Duration,
+    ) -> Result<(), StepDownError> {
+        if !self.consensus.raft().is_leader() {
             return Err(StepDownError::NotLeader);
         }
-        metrics.vote.leader_id.term
-    };
-    let mut pause = WritePause::new(cluster, term);
-    finish_transaction(cluster, deadline).await;
-    let pause_max = WRITE_PAUSE_MAX + cluster.health.disk.sync_time() * 2;
-    let pause_deadline = deadline.min(Instant::now() + pause_max);
-    while cluster.in_flight.is_active() || behind(0) {
-        if Instant::now() > pause_deadline || !cluster.raft.is_leader() {
-            return Err(StepDownError::CatchUpTimeout);
+        self.successor(to.as_deref())?;
+        let owned = Arc::clone(self);
+        let transfer = async move { owned.transfer_to(to, timeout).await };
+        let transfer = self.tasks.run("transfer leadership", transfer);
+        if !wait {
+            return Ok(());
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        transfer.await?
     }
-    pause.kept = true;
-    cluster.contact.record_transfer();
-    tracing::info!(successor = cluster.name_of(to), "transferring leadership");
-    let triggered = cluster.raft.trigger().transfer_leader(to).await;
-    triggered.map_err(Box::new)?;
-    // If the successor does not respond, allow enough time for a normal election.
-    let deadline = deadline.max(Instant::now() + cluster.contact_timeout());
-    while Instant::now() < deadline {
-        if let Some(leader) = next_leader(cluster, term) {
-            return Ok(leader);
+
+    /// Transfers leadership before shutdown if another voter is responsive, so that the cluster
+    /// does not have to wait for an election timeout. If the transfer fails, a normal election
+    /// follows.
+    pub async fn step_down_for_shutdown(self: &Arc<Self>) {
+        // Even if the transfer fails, a node that is shutting down must not start an election.
+        self.elections.withdraw();
+        let me = self.consensus.raft_id();
+        let config = membership(self.consensus.raft());
+        let mut successors = config.voter_ids().filter(|voter| *voter != me);
+        if !self.consensus.raft().is_leader()
+            || !successors.any(|voter| self.consensus.is_responsive(voter))
+        {
+            return;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        match self.step_down(None, true, WRITE_PAUSE_MAX).await {
+            Ok(()) => tracing::info!("leadership transferred"),
+            Err(StepDownError::NotLeader) => {}
+            Err(error) => tracing::info!(%error, "failed to transfer leadership"),
+        }
     }
-    Err(StepDownError::ElectionTimeout)
+
+    /// Returns the Raft id of the named voter, or of the best successor: responsive voters first,
+    /// then those whose disk responds and is fast, then by the longest matching log.
+    fn successor(&self, to: Option<&str>) -> Result<u64, StepDownError> {
+        let me = self.consensus.raft_id();
+        let config = membership(self.consensus.raft());
+        if let Some(name) = to {
+            let found = config.nodes().find(|(_, node)| node.name == name);
+            let (id, _) = found.ok_or(StepDownError::UnknownNode)?;
+            if *id == me {
+                return Err(StepDownError::AlreadyLeader);
+            }
+            if !config.voter_ids().any(|voter| voter == *id) {
+                return Err(StepDownError::NonVoter);
+            }
+            return Ok(*id);
+        }
+        let matched = self.matched();
+        let best = config
+            .voter_ids()
+            .filter(|voter| *voter != me)
+            .max_by_key(|voter| {
+                let at = matched.get(voter).copied().unwrap_or(0);
+                let is_stalled = self.progress.is_disk_stalled(*voter);
+                let is_slow = self.progress.is_disk_slow(*voter);
+                (
+                    self.consensus.is_responsive(*voter),
+                    !is_stalled,
+                    !is_slow,
+                    at,
+                )
+            });
+        best.ok_or(StepDownError::NoSuccessor)
+    }
+
+    /// Returns the matched log index of each peer.
+    fn matched(&self) -> BTreeMap<u64, u64> {
+        let metrics = self.consensus.raft().metrics();
+        let metrics = metrics.borrow_watched();
+        let peers = metrics.replication.iter().flatten();
+        peers
+            .map(|(id, matched)| (*id, matched.map_or(0, |at| at.index)))
+            .collect()
+    }
+
+    async fn transfer_to(
+        &self,
+        name: Option<String>,
+        timeout: Duration,
+    ) -> Result<(), StepDownError> {
+        let disk = &self.health.disk;
+        let transferred = if disk.is_unresponsive() {
+            self.resignation.resign().await
+        } else {
+            match self.transfer(name.as_deref(), timeout).await {
+                // The in-flight proposal is waiting for this node's disk.
+                Err(StepDownError::CatchUpTimeout) if disk.is_stalled() => {
+                    self.resignation.resign().await
+                }
+                transferred => transferred,
+            }
+        };
+        match transferred? {
+            leader if leader == self.consensus.raft_id() => Err(StepDownError::Reelected),
+            // A different node won. Route the request to it, so that it transfers leadership in
+            // turn.
+            leader if name.is_some_and(|name| name != self.consensus.name_of(leader)) => {
+                Err(StepDownError::NotLeader)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the Raft id of the next leader, which may not be the intended one.
+    async fn transfer(&self, name: Option<&str>, timeout: Duration) -> Result<u64, StepDownError> {
+        let deadline = Instant::now() + timeout;
+        // Wait for any membership change to finish.
+        let change_lock =
+            tokio::time::timeout(timeout, self.member_changes.change_lock.lock()).await;
+        let Ok(_guard) = change_lock else {
+            return Err(StepDownError::ChangeInProgress);
+        };
+        // That change may have replaced the member that had this name.
+        let to = self.successor(name)?;
+        if self.progress.is_disk_stalled(to) {
+            // The report may be out of date.
+            self.progress
+                .poll_all_progress(self.consensus.election_timeout())
+                .await;
+            if self.progress.is_disk_stalled(to) {
+                return Err(StepDownError::TargetStalled);
+            }
+        }
+        let behind = |lag: u64| {
+            let last = self
+                .consensus
+                .raft()
+                .metrics()
+                .borrow_watched()
+                .last_log_index;
+            let matched = self.matched().get(&to).copied().unwrap_or(0);
+            matched.saturating_add(lag) < last.unwrap_or(0)
+        };
+        // Let the successor get close before pausing writes, to keep the pause short.
+        while behind(NEAR_ENTRIES) {
+            if Instant::now() > deadline || !self.consensus.raft().is_leader() {
+                return Err(StepDownError::TooFarBehind);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        self.wait_for_log_readers(remaining / 2).await;
+        let term = {
+            let metrics = self.consensus.raft().metrics();
+            let metrics = metrics.borrow_watched();
+            if !metrics.state.is_leader() {
+                return Err(StepDownError::NotLeader);
+            }
+            metrics.vote.leader_id.term
+        };
+        let mut pause = WritePause::new(&self.consensus, term);
+        self.hooks.release_write_lock(deadline).await;
+        let pause_max = WRITE_PAUSE_MAX + self.health.disk.sync_time() * 2;
+        let pause_deadline = deadline.min(Instant::now() + pause_max);
+        while self.in_flight.is_active() || behind(0) {
+            if Instant::now() > pause_deadline || !self.consensus.raft().is_leader() {
+                return Err(StepDownError::CatchUpTimeout);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        pause.kept = true;
+        self.consensus.contact().record_transfer();
+        tracing::info!(
+            successor = self.consensus.name_of(to),
+            "transferring leadership"
+        );
+        let triggered = self.consensus.raft().trigger().transfer_leader(to).await;
+        triggered.map_err(Box::new)?;
+        // If the successor does not respond, allow enough time for a normal election.
+        let deadline = deadline.max(Instant::now() + self.consensus.contact_timeout());
+        while Instant::now() < deadline {
+            if let Some(leader) = self.consensus.next_leader(term) {
+                return Ok(leader);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Err(StepDownError::ElectionTimeout)
+    }
+
+    /// Waits while a reader of this leader's log needs commits that members have received only in a
+    /// snapshot. As the leader, such a member would leave the reader a gap. Writes continue meanwhile.
+    ///
+    /// Gives up after `timeout`, because availability matters more than the gap.
+    pub(crate) async fn wait_for_log_readers(&self, timeout: Duration) {
+        // A reader does not advance over entries that are not commits.
+        let commit = self.applied_state.positions().data;
+        let needed = commit.map_or(0, |commit| {
+            commit.index.min(self.progress.newest_snapshot_index())
+        });
+        let deadline = Instant::now() + timeout;
+        while self.hooks.needs_log_up_to(needed)
+            && self.consensus.raft().is_leader()
+            && Instant::now() < deadline
+        {
+            tokio::time::sleep(READER_POLL_INTERVAL).await;
+        }
+    }
 }
 
 /// The maximum lag at which writes are paused: the batches of a few heartbeat intervals.
 const NEAR_ENTRIES: u64 = 64;
+const READER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The longest write pause. A healthy quorum commits a batch in much less time.
 const WRITE_PAUSE_MAX: Duration = Duration::from_secs(2);

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::join_all;
 use openraft::Instant as _;
@@ -13,17 +13,24 @@ use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::{Cluster, lost_quorum};
-use raft_log::Entry;
-use runtime::blocking::blocking;
+use crate::Consensus;
+use crate::peers::transfers::Transfers;
+use crate::peers::wire::Greeting;
+use pages::SyncLatency;
+use raft_log::log::Log;
 use runtime::call::{CallError, call};
 use runtime::checks::Check;
+use runtime::environment::Environment;
+use runtime::health::Health;
 use runtime::health_report::HealthReport;
 use runtime::request;
 use runtime::status::{MemberStatus, Progress};
 use runtime::timers::Timer;
-use store::disk_space::PURGE_TIMEOUT;
+use store::applied_state::AppliedStateTracker;
+use store::disk_space::{DiskSpace, PURGE_TIMEOUT};
+use store::open::Store;
 use store::reservation::{Offer, Reservation};
+use store::watches::Watches;
 use transport::TransportError;
 
 /// A node's report of its own progress.
@@ -39,13 +46,6 @@ pub struct ProgressReport {
     is_disk_stalled: bool,
     /// The disk space that the node has available for transactions.
     offered: Offer,
-}
-
-/// The last reports of the other members, by Raft id.
-#[derive(Debug, Default)]
-pub struct MembersProgress {
-    polled: Mutex<BTreeMap<u64, PolledProgress>>,
-    health: Mutex<BTreeMap<u64, PeerHealth>>,
 }
 
 /// The outcome of polling a member for its health.
@@ -79,14 +79,46 @@ struct PolledProgress {
     unreachable_since: Option<SystemTime>,
 }
 
+/// The last reports of the other members, by Raft ID, and the source of this node's own.
+pub struct MembersProgress {
+    polled: Mutex<BTreeMap<u64, PolledProgress>>,
+    reports: Mutex<BTreeMap<u64, PeerHealth>>,
+    consensus: Arc<Consensus>,
+    transfers: Arc<Transfers>,
+    health: Arc<Health>,
+    log: Log,
+    applied_state: Arc<AppliedStateTracker>,
+    watches: Watches,
+    disk_space: Arc<DiskSpace>,
+}
+
 impl MembersProgress {
+    pub(crate) fn new(
+        env: &Environment,
+        store: &Store,
+        consensus: &Arc<Consensus>,
+        transfers: &Arc<Transfers>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            polled: Mutex::default(),
+            reports: Mutex::default(),
+            consensus: Arc::clone(consensus),
+            transfers: Arc::clone(transfers),
+            health: Arc::clone(&env.health),
+            log: store.log.clone(),
+            applied_state: Arc::clone(&store.applied_state),
+            watches: store.watches.clone(),
+            disk_space: Arc::clone(&store.disk_space),
+        })
+    }
+
     /// Records a member's report.
     fn record(&self, id: u64, progress: ProgressReport, report: HealthReport, committed: u64) {
         let health = PeerHealth {
             report: Some(report),
             ..PeerHealth::default()
         };
-        self.health.lock().insert(id, health);
+        self.reports.lock().insert(id, health);
         let at = SystemTime::now();
         let polled = PolledProgress {
             progress,
@@ -99,7 +131,7 @@ impl MembersProgress {
 
     /// Records that a member did not reply.
     fn record_failure(&self, id: u64, error: CallError) {
-        let mut health = self.health.lock();
+        let mut health = self.reports.lock();
         let peer = health.entry(id).or_default();
         peer.is_unreachable = true;
         peer.error = match error {
@@ -114,7 +146,7 @@ impl MembersProgress {
 
     /// Records that another node has the name of a member, unless that member responds.
     pub fn record_wiped(&self, id: u64) {
-        if let Some(peer) = self.health.lock().get_mut(&id) {
+        if let Some(peer) = self.reports.lock().get_mut(&id) {
             peer.is_wiped = peer.is_unreachable;
         }
     }
@@ -123,12 +155,12 @@ impl MembersProgress {
     fn retain(&self, members: &[MemberStatus]) {
         let is_member = |id: u64| members.iter().any(|member| member.raft_id == id);
         self.polled.lock().retain(|id, _| is_member(*id));
-        self.health.lock().retain(|id, _| is_member(*id));
+        self.reports.lock().retain(|id, _| is_member(*id));
     }
 
     /// Returns the outcome of the last health poll of a member.
     pub fn health(&self, id: u64) -> PeerHealth {
-        self.health.lock().get(&id).cloned().unwrap_or_default()
+        self.reports.lock().get(&id).cloned().unwrap_or_default()
     }
 
     fn of(&self, id: u64) -> Option<PolledProgress> {
@@ -149,7 +181,7 @@ impl MembersProgress {
 
     /// Returns whether a member last reported a slow disk.
     pub fn is_disk_slow(&self, id: u64) -> bool {
-        let health = self.health.lock();
+        let health = self.reports.lock();
         let report = health.get(&id).and_then(|health| health.report.as_ref());
         report.is_some_and(|report| {
             report
@@ -193,27 +225,21 @@ impl MembersProgress {
     }
 
     /// Returns the highest commit index that any member has reported.
-    fn committed(&self) -> u64 {
+    fn reported_committed(&self) -> u64 {
         let polled = self.polled.lock();
         let committed = polled.values().map(|polled| polled.progress.committed);
         committed.max().unwrap_or(0)
     }
-}
 
-/// Polls the other members periodically until the node fails.
-pub async fn poll_members(cluster: Arc<Cluster>) {
-    while cluster.health.failure().is_none() {
-        cluster.progress.retain(&cluster.known_members());
-        // Concurrently, so that a dead member does not delay the reports of the others.
-        tokio::join!(
-            cluster.poll_all_progress(POLL_TIMEOUT),
-            Timer::Progress.wait()
-        );
-        lost_quorum::check(&cluster).await;
+    /// Polls the other members periodically until the node fails.
+    pub async fn poll_members(self: Arc<Self>) {
+        while self.health.failure().is_none() {
+            self.retain(&self.consensus.known_members());
+            // Concurrently, so that a dead member does not delay the reports of the others.
+            tokio::join!(self.poll_all_progress(POLL_TIMEOUT), Timer::Progress.wait());
+        }
     }
-}
 
-impl Cluster {
     /// Returns this node's own progress.
     pub fn progress_report(&self) -> ProgressReport {
         let db_stats = *self.watches.db_stats.borrow();
@@ -224,47 +250,23 @@ impl Cluster {
             hash: db_stats.hash,
             is_low_on_disk: self.disk_space.low_space_warning().is_some(),
             is_disk_stalled: self.health.disk.is_unresponsive(),
-            offered: self.offered(),
+            offered: self.own_offer(),
         }
     }
 
-    /// Measures the disks and returns whether one of them is almost full.
-    pub async fn poll_disk_space(&self) -> bool {
-        let disk_space = Arc::clone(&self.disk_space);
-        let log = self.log.clone();
-        blocking(move || disk_space.poll(log.bytes())).await
-    }
-
-    /// Returns the size of the database in bytes.
-    pub fn database_bytes(&self) -> u64 {
-        let db_stats = *self.watches.db_stats.borrow();
-        u64::from(db_stats.page_count) * u64::from(db_stats.page_size)
-    }
-
     /// Returns the disk space that this node has available for further transactions.
-    pub fn offered(&self) -> Offer {
+    pub fn own_offer(&self) -> Offer {
         let limits = self.disk_space.limits();
         Offer {
-            space: self.disk_space.advertised(self.database_bytes()),
+            space: self.disk_space.advertised(self.watches.database_bytes()),
             database_bytes_max: limits.database_bytes_max,
             free_bytes: limits.free_bytes,
         }
     }
 
-    /// Reserves the disk space to store and apply `entries`. Returns `false` if there is not
-    /// enough.
-    pub async fn reserve_disk_space(&self, entries: &[Entry]) -> bool {
-        if !entries.is_empty() {
-            self.disk_space.refresh().await;
-        }
-        let applied = self.applied_state.positions().index();
-        self.disk_space
-            .try_reserve(entries, applied, self.database_bytes())
-    }
-
     /// Polls all other members concurrently.
     pub async fn poll_all_progress(&self, timeout: Duration) {
-        let members = self.known_members();
+        let members = self.consensus.known_members();
         join_all(
             members
                 .iter()
@@ -275,14 +277,14 @@ impl Cluster {
 
     /// Polls one member and records its report or its failure to reply.
     pub async fn poll_progress(&self, member: &MemberStatus, timeout: Duration) {
-        if member.raft_id != self.membership.raft_id() {
+        if member.raft_id != self.consensus.raft_id() {
             self.poll_with(member, None, timeout).await;
         }
     }
 
     /// Has a member purge its log for a transaction of `needed_bytes`, and then polls it.
     pub async fn purge_member(&self, member: &MemberStatus, needed_bytes: u64) {
-        if member.raft_id == self.membership.raft_id() {
+        if member.raft_id == self.consensus.raft_id() {
             return self.disk_space.purge_for(needed_bytes).await;
         }
         self.poll_with(member, Some(needed_bytes), PURGE_TIMEOUT + POLL_TIMEOUT)
@@ -290,22 +292,22 @@ impl Cluster {
     }
 
     async fn poll_with(&self, member: &MemberStatus, purge_bytes: Option<u64>, timeout: Duration) {
-        let peer = self.endpoint.peer(&member.raft_addr, Some(member.raft_id));
+        let peer = self.consensus.peer(member);
         let committed = self.committed();
         let id = member.raft_id;
         match call(&peer, &ProgressRequest { purge_bytes }, timeout).await {
-            Ok((progress, health)) => self.progress.record(id, progress, health, committed),
+            Ok((progress, health)) => self.record(id, progress, health, committed),
             // This includes a node that responds but has not started Raft, and so cannot vote.
-            Err(error) => self.progress.record_failure(id, error),
+            Err(error) => self.record_failure(id, error),
         }
     }
 
     /// Returns the last known progress of a member.
     pub fn progress_of(&self, id: u64) -> Option<Progress> {
-        if id == self.membership.raft_id() {
+        if id == self.consensus.raft_id() {
             return Some(self.progress(self.progress_report(), self.committed(), None, None));
         }
-        let polled = self.progress.of(id)?;
+        let polled = self.of(id)?;
         let contact = self.last_raft_contact(id).max(Some(polled.at));
         let committed = match polled.unreachable_since {
             None => polled.committed,
@@ -341,11 +343,11 @@ impl Cluster {
 
     /// Returns the highest commit index known to this node or reported by another member.
     fn committed(&self) -> u64 {
-        self.progress.committed().max(self.known_committed())
+        self.reported_committed().max(self.known_committed())
     }
 
     fn known_committed(&self) -> u64 {
-        let metrics = self.raft.metrics();
+        let metrics = self.consensus.raft().metrics();
         let metrics = metrics.borrow_watched();
         metrics.cluster_committed.map_or(0, |id| id.index)
     }
@@ -353,14 +355,64 @@ impl Cluster {
     /// Returns the time of the last Raft contact with a member. The leader has one for each
     /// follower, and a follower only for the leader.
     fn last_raft_contact(&self, id: u64) -> Option<SystemTime> {
-        let metrics = self.raft.metrics();
+        let metrics = self.consensus.raft().metrics();
         let metrics = metrics.borrow_watched();
         let since_contact = match &metrics.heartbeat {
             Some(polled) => polled.get(&id).copied().flatten()?.elapsed(),
-            None if metrics.current_leader == Some(id) => self.contact.since_contact()?,
+            None if metrics.current_leader == Some(id) => {
+                self.consensus.contact().since_contact()?
+            }
             None => return None,
         };
         SystemTime::now().checked_sub(since_contact)
+    }
+    /// Probes a member and fills in its reachability, version and progress.
+    pub async fn probe(&self, mut member: MemberStatus, timeout: Duration) -> MemberStatus {
+        let started = Instant::now();
+        if member.raft_id == self.consensus.raft_id() {
+            member.reachable = true;
+            member.catch_up = self.transfers.catch_up();
+            member.version = env!("CARGO_PKG_VERSION").to_owned();
+            member.elapsed = started.elapsed();
+            member.progress = self.progress_of(member.raft_id);
+            return member;
+        }
+        let greeting = Greeting {
+            raft_id: self.consensus.raft_id(),
+            member: self.consensus.member().clone().into(),
+            bootstrap_expect: 0,
+            caller: None,
+        };
+        let peer = self.consensus.peer(&member);
+        let greeting = call(&peer, &greeting, timeout);
+        let (reply, ()) = tokio::join!(greeting, self.poll_progress(&member, timeout));
+        member.progress = self.progress_of(member.raft_id);
+        match reply {
+            Ok(reply) => {
+                member.reachable = true;
+                member.catch_up = reply.catch_up;
+                member.version = reply.version;
+                member.elapsed = started.elapsed();
+            }
+            Err(error) => {
+                member.leader = false;
+                member.error = Some(error.to_string());
+            }
+        }
+        member
+    }
+
+    /// Whether `peer` stores entries in less than half of the time that this node's syncs take.
+    pub fn is_clearly_faster(&self, peer: u64) -> bool {
+        self.consensus.append_time(peer).is_some_and(|time| {
+            let is_outdated = time < SyncLatency::SLOW && self.is_disk_slow(peer);
+            !is_outdated && time * 2 < self.health.disk.sync_time()
+        })
+    }
+
+    /// The log index of the newest snapshot that this node has sent to a member.
+    pub(crate) fn newest_snapshot_index(&self) -> u64 {
+        self.transfers.newest_sent_index()
     }
 }
 

@@ -18,9 +18,14 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 
-use crate::Cluster;
-use store::disk_space::UNOFFERED_BYTES;
+use crate::Consensus;
+use crate::progress::MembersProgress;
+use runtime::environment::Environment;
+use runtime::tasks::Tasks;
+use store::disk_space::{DiskSpace, UNOFFERED_BYTES};
+use store::open::Store;
 use store::reservation::{Offer, Reservation};
+use store::watches::Watches;
 
 /// A transaction was rejected because too few voters have the disk space for it.
 #[derive(Debug, thiserror::Error)]
@@ -47,67 +52,93 @@ struct Demand {
     database_bytes: u64,
 }
 
-/// Deducts the space for a transaction from the voters' estimates, or rejects the transaction.
-/// Blocks while voters are polled.
-pub fn deduct(
-    cluster: &Arc<Cluster>,
-    required: Reservation,
-    database_bytes: u64,
-) -> Result<(), QuorumSpaceError> {
-    // Fast path: a node without room for a small write would have reported low space, and the
-    // full check would cost more than the write.
-    let is_small = required.log <= LARGE_BYTES;
-    if is_small
-        && cluster.disk_space.low_space_warning().is_none()
-        && cluster.progress.all_have_disk_space()
-    {
-        cluster.progress.spend(required);
-        return Ok(());
-    }
-    cluster.disk_space.measure();
-    let grows = database_bytes > cluster.database_bytes();
-    let demand = Demand {
-        required,
-        database_bytes: if grows { database_bytes } else { 0 },
-    };
-    let mut voters = Voters::known(cluster, demand);
-    if !voters.has_quorum() && (voters.is_short() || !is_small) {
-        let asking = Arc::clone(cluster);
-        block_on(cluster, async move {
-            asking.poll_all_progress(POLL_TIMEOUT).await;
-        });
-        voters = Voters::known(cluster, demand);
-    }
-    if voters.is_short() {
-        let asking = Arc::clone(cluster);
-        let mut short = cluster.known_members();
-        short.retain(|member| voters.without_space.contains_key(&member.raft_id));
-        block_on(cluster, async move {
-            let purges = short
-                .iter()
-                .map(|member| asking.purge_member(member, required.all()));
-            join_all(purges).await;
-        });
-        cluster.disk_space.measure();
-        voters = Voters::known(cluster, demand);
-    }
-    if voters.is_short() {
-        return Err(voters.rejection(cluster, required));
-    }
-    cluster.disk_space.claimed.set(required.all());
-    cluster.progress.spend(required);
-    Ok(())
+/// Admits the leader's transactions by the disk space of the voters.
+pub struct QuorumSpace {
+    consensus: Arc<Consensus>,
+    progress: Arc<MembersProgress>,
+    tasks: Tasks,
+    watches: Watches,
+    disk_space: Arc<DiskSpace>,
 }
 
-fn block_on(cluster: &Cluster, work: impl Future<Output = ()> + Send + 'static) {
-    let (done, finished) = mpsc::channel();
-    cluster.tasks.spawn("poll for disk space", async move {
-        work.await;
-        // The send cannot fail, because the writer thread is waiting for it.
-        let _ = done.send(());
-    });
-    // An error means that the replica is closing.
-    let _ = finished.recv();
+impl QuorumSpace {
+    pub(crate) fn new(
+        env: &Environment,
+        store: &Store,
+        consensus: &Arc<Consensus>,
+        progress: &Arc<MembersProgress>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            consensus: Arc::clone(consensus),
+            progress: Arc::clone(progress),
+            tasks: env.tasks.clone(),
+            watches: store.watches.clone(),
+            disk_space: Arc::clone(&store.disk_space),
+        })
+    }
+
+    /// Deducts the space for a transaction from the voters' estimates, or rejects the transaction.
+    /// Blocks while voters are polled.
+    pub fn deduct(
+        &self,
+        required: Reservation,
+        database_bytes: u64,
+    ) -> Result<(), QuorumSpaceError> {
+        // Fast path: a node without room for a small write would have reported low space, and the
+        // full check would cost more than the write.
+        let is_small = required.log <= LARGE_BYTES;
+        if is_small
+            && self.disk_space.low_space_warning().is_none()
+            && self.progress.all_have_disk_space()
+        {
+            self.progress.spend(required);
+            return Ok(());
+        }
+        self.disk_space.measure();
+        let grows = database_bytes > self.watches.database_bytes();
+        let demand = Demand {
+            required,
+            database_bytes: if grows { database_bytes } else { 0 },
+        };
+        let mut voters = Voters::known(&self.consensus, &self.progress, demand);
+        if !voters.has_quorum() && (voters.is_short() || !is_small) {
+            let asking = Arc::clone(&self.progress);
+            self.block_on(async move {
+                asking.poll_all_progress(POLL_TIMEOUT).await;
+            });
+            voters = Voters::known(&self.consensus, &self.progress, demand);
+        }
+        if voters.is_short() {
+            let asking = Arc::clone(&self.progress);
+            let mut short = self.consensus.known_members();
+            short.retain(|member| voters.without_space.contains_key(&member.raft_id));
+            self.block_on(async move {
+                let purges = short
+                    .iter()
+                    .map(|member| asking.purge_member(member, required.all()));
+                join_all(purges).await;
+            });
+            self.disk_space.measure();
+            voters = Voters::known(&self.consensus, &self.progress, demand);
+        }
+        if voters.is_short() {
+            return Err(voters.rejection(&self.consensus, required));
+        }
+        self.disk_space.claimed.set(required.all());
+        self.progress.spend(required);
+        Ok(())
+    }
+
+    fn block_on(&self, work: impl Future<Output = ()> + Send + 'static) {
+        let (done, finished) = mpsc::channel();
+        self.tasks.spawn("poll for disk space", async move {
+            work.await;
+            // The send cannot fail, because the writer thread is waiting for it.
+            let _ = done.send(());
+        });
+        // An error means that the replica is closing.
+        let _ = finished.recv();
+    }
 }
 
 /// The voters that are known to have, or to lack, the space for a transaction.
@@ -121,9 +152,9 @@ struct Voters {
 }
 
 impl Voters {
-    fn known(cluster: &Cluster, demand: Demand) -> Self {
-        let leader = cluster.membership.raft_id();
-        let metrics = cluster.raft.metrics();
+    fn known(consensus: &Consensus, progress: &MembersProgress, demand: Demand) -> Self {
+        let leader = consensus.raft_id();
+        let metrics = consensus.raft().metrics();
         let config = Arc::clone(&metrics.borrow_watched().membership_config);
         let config = config.membership();
         let mut voters = Self {
@@ -134,9 +165,9 @@ impl Voters {
         };
         for id in config.voter_ids() {
             let offered = if id == leader {
-                Some(cluster.offered())
+                Some(progress.own_offer())
             } else {
-                cluster.progress.offered(id)
+                progress.offered(id)
             };
             let Some(offer) = offered else { continue };
             let fits = demand.database_bytes <= offer.database_bytes_max;
@@ -161,11 +192,11 @@ impl Voters {
         !self.without_space.is_empty() && !self.has_quorum()
     }
 
-    fn rejection(&self, cluster: &Cluster, required: Reservation) -> QuorumSpaceError {
+    fn rejection(&self, consensus: &Consensus, required: Reservation) -> QuorumSpaceError {
         let describe = |(id, offer): (&u64, &Offer)| {
             format!(
                 "{} ({} MiB free)",
-                cluster.name_of(*id),
+                consensus.name_of(*id),
                 offer.free_bytes >> 20
             )
         };

@@ -12,23 +12,29 @@ use std::time::{Duration, Instant};
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 
-use crate::Cluster;
-use crate::remove_member::remove_one;
+use crate::Consensus;
+use crate::member_admin::MemberAdmin;
 use raft_log::Role;
-use runtime::counters::NodeCounter;
-use store::members::membership;
+use runtime::config::DatabaseConfig;
+use runtime::counters::{Counters, NodeCounter};
+use store::Raft;
 
 /// Reaps unresponsive members whenever this node is the leader. Returns at once if reaping is
 /// disabled.
-pub async fn reap(cluster: Arc<Cluster>) {
-    let limits = [cluster.options.reap_voters, cluster.options.reap_replicas];
+pub async fn reap(
+    consensus: Arc<Consensus>,
+    admin: Arc<MemberAdmin>,
+    options: Arc<DatabaseConfig>,
+    counters: Arc<Counters<NodeCounter>>,
+) {
+    let limits = [options.reap_voters, options.reap_replicas];
     let shortest = limits.into_iter().filter(|limit| !limit.is_zero()).min();
     let Some(shortest) = shortest else { return };
     let interval = (shortest / 4).clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX);
     let mut leader_state: Option<(u64, FirstSeen)> = None;
     loop {
         tokio::time::sleep(interval).await;
-        let Some(term) = cluster.leading().map(|leader| leader.term) else {
+        let Some(term) = consensus.leading().map(|leader| leader.term) else {
             leader_state = None;
             continue;
         };
@@ -36,10 +42,10 @@ pub async fn reap(cluster: Arc<Cluster>) {
             Some((before, known)) if before == term => known,
             _ => FirstSeen::new(),
         };
-        let expired = expired_members(&cluster, &mut known);
+        let expired = expired_members(consensus.raft(), &options, &mut known);
         leader_state = Some((term, known));
         for id in expired {
-            if !reap_one(&cluster, id).await {
+            if !reap_one(&admin, &counters, id, &consensus.name_of(id)).await {
                 // The cause is unlikely to clear immediately. Back off to avoid flooding the log.
                 tokio::time::sleep(RETRY_DELAY).await;
                 break;
@@ -52,8 +58,8 @@ pub async fn reap(cluster: Arc<Cluster>) {
 type FirstSeen = BTreeMap<u64, Instant>;
 
 /// Returns the members whose reap timeout has expired.
-fn expired_members(cluster: &Cluster, known: &mut FirstSeen) -> Vec<u64> {
-    let metrics = cluster.raft.metrics();
+fn expired_members(raft: &Raft, options: &DatabaseConfig, known: &mut FirstSeen) -> Vec<u64> {
+    let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let Some(last_ack) = &metrics.heartbeat else {
         return Vec::new();
@@ -71,9 +77,9 @@ fn expired_members(cluster: &Cluster, known: &mut FirstSeen) -> Vec<u64> {
     };
     let expired = config.nodes().filter(|(id, member)| {
         let limit = match member.role {
-            Role::Replica => cluster.options.reap_replicas,
+            Role::Replica => options.reap_replicas,
             // Includes voters that are still joining and may never finish.
-            Role::Voter => cluster.options.reap_voters,
+            Role::Voter => options.reap_voters,
             Role::Leaving => Duration::ZERO,
         };
         **id != metrics.id && is_expired(id, limit)
@@ -82,23 +88,21 @@ fn expired_members(cluster: &Cluster, known: &mut FirstSeen) -> Vec<u64> {
 }
 
 /// Removes one member. Returns whether it is no longer a member.
-async fn reap_one(cluster: &Arc<Cluster>, id: u64) -> bool {
-    let name = cluster.name_of(id);
-    let _guard = cluster.member_changes.change_lock.lock().await;
-    if !membership(&cluster.raft)
-        .nodes()
-        .any(|(member, _)| *member == id)
-    {
-        return true;
-    }
-    match remove_one(cluster, id, false).await {
-        Ok(()) => {
-            cluster.counters.count(NodeCounter::Reaped);
+async fn reap_one(
+    admin: &MemberAdmin,
+    counters: &Counters<NodeCounter>,
+    id: u64,
+    name: &str,
+) -> bool {
+    match admin.remove_by_id(id).await {
+        Ok(false) => true,
+        Ok(true) => {
+            counters.count(NodeCounter::Reaped);
             tracing::warn!(name, "reaped unresponsive member");
             true
         }
         Err(error) => {
-            cluster.counters.count(NodeCounter::ReapsFailed);
+            counters.count(NodeCounter::ReapsFailed);
             tracing::warn!(name, %error, "failed to reap unresponsive member");
             false
         }

@@ -4,38 +4,45 @@ use std::sync::Arc;
 
 use openraft::async_runtime::WatchReceiver as _;
 
-use crate::Cluster;
+use crate::Consensus;
+use crate::join::Joiner;
+use raft_log::log::Log;
 use runtime::blocking::blocking;
+use runtime::config::DatabaseConfig;
+use runtime::health::Health;
 use runtime::timers::Timer;
 use store::hash_chain::RESTART_ADVICE;
 use store::member_list::MemberList;
 use store::members::is_fully_joined;
 use store::rebuild::{finish, schedule};
+use store::repair::Repairs;
 
 /// Keeps the `members` file in sync with the membership, so that a node with corrupt data can still
 /// find its peers.
-pub async fn persist_members(cluster: Arc<Cluster>) {
+pub async fn persist_members(
+    consensus: Arc<Consensus>,
+    options: Arc<DatabaseConfig>,
+    health: Arc<Health>,
+) {
     // Unlike the full metrics, the server metrics do not change with every entry.
-    let mut metrics = cluster.raft.server_metrics();
+    let mut metrics = consensus.raft().server_metrics();
     let mut known = None;
     loop {
         let config = metrics.borrow_and_update().membership_config.clone();
         let config = config.membership().clone();
-        if is_fully_joined(&config, cluster.membership.raft_id()) {
-            let dir = cluster.options.data_dir.clone();
+        if is_fully_joined(&config, consensus.raft_id()) {
+            let dir = options.data_dir.clone();
             blocking(move || finish(&dir)).await;
         }
         if known.as_ref() != Some(&config) {
-            let dir = cluster.options.data_dir.clone();
+            let dir = options.data_dir.clone();
             let list = config.clone();
             match blocking(move || MemberList::save(&dir, &list)).await {
                 Ok(()) => known = Some(config),
                 Err(error) => {
                     // A failed directory sync can lose other new directory entries too, and the
                     // next sync would still report success to its callers. So the replica fails.
-                    cluster
-                        .health
-                        .fail(format!("failed to write the members file: {error}"));
+                    health.fail(format!("failed to write the members file: {error}"));
                     return;
                 }
             }
@@ -52,18 +59,25 @@ pub async fn persist_members(cluster: Arc<Cluster>) {
 /// An acknowledged batch that was corrupted later looks the same on disk. Only the leader can tell
 /// the difference, because it knows what this node has acknowledged. If that exceeds the local log,
 /// the node must not vote with the shortened log, so it schedules a rebuild and stops.
-pub async fn detect_lost_log_tail(cluster: Arc<Cluster>) {
-    let at_start = cluster.log.last().map_or(0, |last| last.index);
+pub async fn detect_lost_log_tail(
+    consensus: Arc<Consensus>,
+    joiner: Arc<Joiner>,
+    log: Log,
+    repairs: Arc<Repairs>,
+    options: Arc<DatabaseConfig>,
+    health: Arc<Health>,
+) {
+    let at_start = log.last().map_or(0, |last| last.index);
     let mut mismatches = 0;
     for _ in 0..TAIL_CHECKS {
         Timer::LogTail.wait().await;
-        if cluster.raft.is_leader() {
+        if consensus.raft().is_leader() {
             return;
         }
-        let Some(acknowledged) = cluster.repairs.acknowledged(&cluster.raft).await else {
+        let Some(acknowledged) = repairs.acknowledged(consensus.raft()).await else {
             continue;
         };
-        let last = cluster.log.last().map_or(0, |last| last.index);
+        let last = log.last().map_or(0, |last| last.index);
         if acknowledged <= last {
             mismatches = 0;
             if acknowledged >= at_start {
@@ -75,18 +89,16 @@ pub async fn detect_lost_log_tail(cluster: Arc<Cluster>) {
         if mismatches == MISMATCHES_MIN {
             // If the member has moved, its new process acknowledged the entries. A rebuild of this
             // leftover directory would try to replace that member.
-            if let Some(error) = crate::join::check_duplicate(&cluster).await {
-                return cluster.health.fail_permanently(error);
+            if let Some(error) = joiner.check_duplicate().await {
+                return health.fail_permanently(error);
             }
             let reason = format!(
                 "the log ends at index {last}, but this node has acknowledged index {acknowledged}"
             );
-            if let Err(error) = schedule(&cluster.options.data_dir, &reason) {
+            if let Err(error) = schedule(&options.data_dir, &reason) {
                 tracing::error!(%error, "failed to schedule a rebuild of this node");
             }
-            return cluster
-                .health
-                .fail_permanently(format!("{reason}; {RESTART_ADVICE}"));
+            return health.fail_permanently(format!("{reason}; {RESTART_ADVICE}"));
         }
     }
 }

@@ -7,10 +7,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use crate::Cluster;
+use crate::Consensus;
 use runtime::call::{Call, call};
 use runtime::events::{Event, Events};
 use runtime::request;
+use runtime::tasks::Tasks;
+use store::applied_state::AppliedStateTracker;
 
 request!(Events, Data, EventsRequest => Vec<Event>);
 request!(Samples, Data, SamplesRequest => Vec<String>);
@@ -37,48 +39,50 @@ pub fn serve_events(events: &Events, request: EventsRequest) -> Vec<Event> {
 }
 
 /// Sends this node's events to the other members, so that they outlive it.
-pub async fn publish_events(cluster: Arc<Cluster>, events: Arc<Events>) {
+pub async fn publish_events(consensus: Arc<Consensus>, tasks: Tasks, events: Arc<Events>) {
     loop {
         let request = EventsRequest::Add(events.take_unsent().await);
-        let sender = Arc::clone(&cluster);
+        let sender = Arc::clone(&consensus);
         // A member that is down must not delay the next events.
         let sending = async move { drop(ask_others(&sender, &request).await) };
-        cluster.tasks.spawn("send events", sending);
+        tasks.spawn("send events", sending);
         tokio::time::sleep(PUBLISH_PAUSE).await;
     }
 }
 
 /// Fetches the events from before this node started, so that they survive a rolling restart.
-pub async fn inherit_events(cluster: Arc<Cluster>, events: Arc<Events>) {
+pub async fn inherit_events(
+    consensus: Arc<Consensus>,
+    applied_state: Arc<AppliedStateTracker>,
+    events: Arc<Events>,
+) {
     // A new node knows no members before it has the database.
-    let mut applied = cluster.applied_state.watch();
+    let mut applied = applied_state.watch();
     if applied
         .wait_for(|applied| applied.data.is_some())
         .await
         .is_ok()
     {
-        fetch_events(&cluster, &events).await;
+        fetch_events(&consensus, &events).await;
     }
 }
 
 /// Adds the events that the other members know.
-pub async fn fetch_events(cluster: &Cluster, events: &Events) {
-    for (_, listed) in ask_others(cluster, &EventsRequest::List).await {
+pub async fn fetch_events(consensus: &Consensus, events: &Events) {
+    for (_, listed) in ask_others(consensus, &EventsRequest::List).await {
         events.merge(listed.unwrap_or_default());
     }
 }
 
 /// Returns the name of each other member, and its response if that arrived in time.
 pub async fn ask_others<C: Call + Sync>(
-    cluster: &Cluster,
+    consensus: &Consensus,
     request: &C,
 ) -> Vec<(String, Option<C::Response>)> {
-    let mut members = cluster.known_members();
-    members.retain(|member| member.raft_id != cluster.membership.raft_id());
+    let mut members = consensus.known_members();
+    members.retain(|member| member.raft_id != consensus.raft_id());
     let calls = members.into_iter().map(|member| async move {
-        let peer = cluster
-            .endpoint
-            .peer(&member.raft_addr, Some(member.raft_id));
+        let peer = consensus.peer(&member);
         (member.name, call(&peer, request, TIMEOUT).await.ok())
     });
     join_all(calls).await

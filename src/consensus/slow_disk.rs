@@ -9,16 +9,20 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::Cluster;
+use crate::Consensus;
 use crate::error::StepDownError;
-use crate::leadership_transfer::step_down;
+use crate::leadership_transfer::LeadershipTransfer;
+use crate::progress::MembersProgress;
 use pages::SyncLatency;
 use raft_log::log::Log;
 use runtime::checks::{Check, Problem};
+use runtime::environment::Environment;
 use runtime::health::Health;
 use runtime::timers::Timer;
+use store::applied_state::AppliedStateTracker;
 use store::disk_space::DiskSpace;
 use store::members::{is_quorum, membership};
+use store::open::Store;
 
 /// Logs and measures a slow disk for the whole host. Runs until the log closes or fails.
 pub async fn report(health: Arc<Health>, log: Log, disk_space: Arc<DiskSpace>) {
@@ -58,54 +62,78 @@ pub fn problem(latency: SyncLatency) -> Option<Problem> {
     })
 }
 
-/// Transfers leadership whenever successive commits show that a majority is clearly faster.
-pub async fn hand_over(cluster: Arc<Cluster>) {
-    let mut applied = cluster.applied_state.watch();
-    let mut slow_commits = 0;
-    while applied.changed().await.is_ok() {
-        let successor = faster_successor(&cluster);
-        slow_commits = successor.map_or(0, |_| slow_commits + 1);
-        if let Some(successor) = successor.filter(|_| slow_commits >= SLOW_COMMITS_MIN) {
-            let to = cluster.name_of(successor);
-            tracing::warn!(
-                to,
-                "transferring leadership because this node's disk is slow"
-            );
-            match step_down(&cluster, Some(to), true, TRANSFER_TIMEOUT).await {
-                Ok(()) | Err(StepDownError::NotLeader) => {}
-                Err(error) => tracing::warn!(%error, "failed to transfer leadership"),
+/// Compares a leader's disk with those of its followers.
+pub struct SlowLeader {
+    consensus: Arc<Consensus>,
+    progress: Arc<MembersProgress>,
+    leadership_transfer: Arc<LeadershipTransfer>,
+    health: Arc<Health>,
+    applied_state: Arc<AppliedStateTracker>,
+}
+
+impl SlowLeader {
+    pub(crate) fn new(
+        env: &Environment,
+        store: &Store,
+        consensus: &Arc<Consensus>,
+        progress: &Arc<MembersProgress>,
+        leadership_transfer: &Arc<LeadershipTransfer>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            consensus: Arc::clone(consensus),
+            progress: Arc::clone(progress),
+            leadership_transfer: Arc::clone(leadership_transfer),
+            health: Arc::clone(&env.health),
+            applied_state: Arc::clone(&store.applied_state),
+        })
+    }
+
+    /// Transfers leadership whenever successive commits show that a majority is clearly faster.
+    pub async fn hand_over(self: Arc<Self>) {
+        let mut applied = self.applied_state.watch();
+        let mut slow_commits = 0;
+        while applied.changed().await.is_ok() {
+            let successor = self.faster_successor();
+            slow_commits = successor.map_or(0, |_| slow_commits + 1);
+            if let Some(successor) = successor.filter(|_| slow_commits >= SLOW_COMMITS_MIN) {
+                let to = self.consensus.name_of(successor);
+                tracing::warn!(
+                    to,
+                    "transferring leadership because this node's disk is slow"
+                );
+                match self
+                    .leadership_transfer
+                    .step_down(Some(to), true, TRANSFER_TIMEOUT)
+                    .await
+                {
+                    Ok(()) | Err(StepDownError::NotLeader) => {}
+                    Err(error) => tracing::warn!(%error, "failed to transfer leadership"),
+                }
+                slow_commits = 0;
             }
-            slow_commits = 0;
+            // The commits of a slow disk are further apart, and those of a fast one need no look.
+            tokio::time::sleep(SyncLatency::SLOW).await;
         }
-        // The commits of a slow disk are further apart, and those of a fast one need no look.
-        tokio::time::sleep(SyncLatency::SLOW).await;
     }
-}
 
-/// The fastest voter, if this node leads with a slow disk and a quorum is clearly faster.
-fn faster_successor(cluster: &Cluster) -> Option<u64> {
-    if !cluster.health.disk.is_slow() || cluster.health.host.is_writing_back() {
-        return None;
+    /// The fastest voter, if this node leads with a slow disk and a quorum is clearly faster.
+    fn faster_successor(&self) -> Option<u64> {
+        if !self.health.disk.is_slow() || self.health.host.is_writing_back() {
+            return None;
+        }
+        self.consensus.leading()?;
+        let config = membership(self.consensus.raft());
+        let is_faster =
+            |id: &u64| self.consensus.is_responsive(*id) && self.progress.is_clearly_faster(*id);
+        let faster: BTreeSet<u64> = config.voter_ids().filter(is_faster).collect();
+        // A successor without disk space would hand leadership back.
+        let suitable = faster
+            .iter()
+            .copied()
+            .filter(|id| self.progress.has_disk_space(*id));
+        let fastest = suitable.min_by_key(|id| self.consensus.append_time(*id));
+        fastest.filter(|_| is_quorum(&config, &faster))
     }
-    cluster.leading()?;
-    let config = membership(&cluster.raft);
-    let is_faster = |id: &u64| cluster.is_responsive(*id) && is_clearly_faster(cluster, *id);
-    let faster: BTreeSet<u64> = config.voter_ids().filter(is_faster).collect();
-    // A successor without disk space would hand leadership back.
-    let suitable = faster
-        .iter()
-        .copied()
-        .filter(|id| cluster.progress.has_disk_space(*id));
-    let fastest = suitable.min_by_key(|id| cluster.quorum.append_time(*id));
-    fastest.filter(|_| is_quorum(&config, &faster))
-}
-
-/// Whether `peer` stores entries in less than half of the time that this node's syncs take.
-pub fn is_clearly_faster(cluster: &Cluster, peer: u64) -> bool {
-    cluster.quorum.append_time(peer).is_some_and(|time| {
-        let is_outdated = time < SyncLatency::SLOW && cluster.progress.is_disk_slow(peer);
-        !is_outdated && time * 2 < cluster.health.disk.sync_time()
-    })
 }
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);

@@ -11,8 +11,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::Cluster;
+use crate::Consensus;
+use crate::membership::Membership;
 use runtime::checks::{Check, Problem};
+use runtime::health::Health;
 use runtime::status::MemberRole;
 use transport::{DialerRole, Endpoint, MisdirectedDial};
 
@@ -55,18 +57,17 @@ pub fn replacement_message(dial: &MisdirectedDial) -> String {
 }
 
 /// Publishes this node's role to the nodes that it dials, and reacts to misdirected dials.
-pub fn check(cluster: &Cluster) {
-    let membership = &cluster.membership;
-    let members = cluster.known_members();
+pub fn check(consensus: &Consensus, membership: &Membership, endpoint: &Endpoint, health: &Health) {
+    let members = consensus.known_members();
     let own = members
         .iter()
         .find(|member| member.raft_id == membership.raft_id());
-    cluster.endpoint.set_role(match own {
+    endpoint.set_role(match own {
         Some(own) if own.role == MemberRole::Leader => DialerRole::Leader,
         Some(own) if own.voter => DialerRole::Voter,
         _ => DialerRole::Other,
     });
-    let dial = cluster.endpoint.last_misdirected_dial();
+    let dial = endpoint.last_misdirected_dial();
     let dial = dial.filter(|dial| dial.at.elapsed() < DIAL_TTL);
     let foreign = dial.filter(|dial| Some(dial.cluster) != membership.cluster());
     let problem = foreign.map(|MisdirectedDial { cluster, addr, .. }| {
@@ -83,14 +84,14 @@ pub fn check(cluster: &Cluster) {
         && foreign.is_some_and(|dial| dial.is_leader)
     {
         let reason = format!("{} {REMEDY}", problem.cause);
-        cluster.health.mark_removed(reason);
+        health.mark_removed(reason);
     }
-    cluster.health.reported.set(Check::SplitBrain, problem);
+    health.reported.set(Check::SplitBrain, problem);
     // An earlier start has adopted the dialer's cluster id, and the flags are still the same.
     if let Some(dial) = dial.filter(|_| foreign.is_none() && members.is_empty())
         && membership.search.is_alone(&membership.member.raft_addr)
     {
-        cluster.health.fail_permanently(replacement_message(&dial));
+        health.fail_permanently(replacement_message(&dial));
     }
 }
 

@@ -34,7 +34,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 
-use crate::Cluster;
+use crate::Consensus;
 use crate::peers::append_frame;
 use crate::peers::invalid_message::{InvalidMessage, Violation};
 use crate::peers::network::ReplyValidator;
@@ -73,8 +73,6 @@ struct LocalState {
     vote: Option<LeaderId>,
     committed: Option<LogId>,
     config: Arc<StoredMembership>,
-    /// The page size, or 0 if there is no database yet. Only a snapshot can change it.
-    page_bytes: u32,
     /// Whether the sender is not a voter, while this node has a leader.
     rejects_sender: bool,
 }
@@ -97,12 +95,12 @@ impl MessageValidator {
     /// Returns the violated rule and logs it, as do the other validation methods.
     pub fn candidate(
         &self,
-        cluster: &Cluster,
+        consensus: &Consensus,
         peer: &PeerReplica,
         vote: &Vote,
         last: Option<LogId>,
     ) -> Result<(), InvalidMessage> {
-        let local = LocalState::of(cluster, peer);
+        let local = LocalState::of(consensus, peer);
         let check = || {
             self.check_sender(&local, peer, vote)?;
             if vote.committed {
@@ -116,31 +114,36 @@ impl MessageValidator {
     /// Validates the vote of a peer that claims to be the leader.
     pub fn leader(
         &self,
-        cluster: &Cluster,
+        consensus: &Consensus,
         peer: &PeerReplica,
         vote: &Vote,
     ) -> Result<(), InvalidMessage> {
         self.log_failure(
             peer.raft_id,
-            self.check_leader(&LocalState::of(cluster, peer), peer, vote),
+            self.check_leader(&LocalState::of(consensus, peer), peer, vote),
         )
     }
 
     /// Validates an append request or heartbeat. A request from a stale leader is stripped of its
     /// entries and commit index, and openraft replies to it with the higher vote.
+    /// `page_bytes` is the page size of the database, or 0 if there is none yet.
     pub fn append(
         &self,
-        cluster: &Cluster,
+        consensus: &Consensus,
         peer: &PeerReplica,
         request: &mut AppendEntriesRequest<TypeConfig>,
+        page_bytes: u32,
     ) -> Result<(), InvalidMessage> {
-        let local = LocalState::of(cluster, peer);
+        let local = LocalState::of(consensus, peer);
         if Some(request.vote.leader_id) < local.vote {
             // openraft would accept the commit index even though it rejects the request.
             request.leader_commit = None;
             request.entries.clear();
         }
-        self.log_failure(peer.raft_id, self.check_append(&local, peer, request))
+        self.log_failure(
+            peer.raft_id,
+            self.check_append(&local, peer, request, page_bytes),
+        )
     }
 
     fn check_append(
@@ -148,6 +151,7 @@ impl MessageValidator {
         local: &LocalState,
         peer: &PeerReplica,
         request: &AppendEntriesRequest<TypeConfig>,
+        page_bytes: u32,
     ) -> Result<(), InvalidMessage> {
         self.check_leader(local, peer, &request.vote)?;
         if Some(request.vote.leader_id) < local.vote {
@@ -156,7 +160,7 @@ impl MessageValidator {
         let cluster = own_cluster(peer.database).or(peer.host.cluster);
         // Decoding reads every entry, so it runs before the lock is taken.
         let mut entries = request.entries.iter();
-        entries.try_for_each(|entry| check_entry(entry, cluster, local.page_bytes))?;
+        entries.try_for_each(|entry| check_entry(entry, cluster, page_bytes))?;
         self.leader_log
             .lock()
             .check_and_record(request, local.committed)
@@ -285,37 +289,30 @@ impl ReplyValidator for MessageValidator {
 }
 
 impl LocalState {
-    fn of(cluster: &Cluster, sender: &PeerReplica) -> Self {
-        let page_bytes = cluster.watches.db_stats.borrow().page_size;
+    fn of(consensus: &Consensus, sender: &PeerReplica) -> Self {
         let mut local = {
-            let metrics = cluster.raft.metrics();
+            let metrics = consensus.raft().metrics();
             let metrics = metrics.borrow_watched();
             Self {
                 raft_id: metrics.id,
                 vote: Some(metrics.vote.leader_id),
                 committed: metrics.local_committed,
                 config: Arc::clone(&metrics.membership_config),
-                page_bytes,
                 rejects_sender: false,
             }
         };
-        local.rejects_sender = local.is_non_voter(sender.raft_id) && local.has_leader(cluster);
+        local.rejects_sender = local.is_non_voter(sender.raft_id) && local.has_leader(consensus);
         local
     }
 
     /// Returns whether this node is an acknowledged leader or has heard from its leader within an
     /// election timeout. In both cases it would not grant a vote.
-    fn has_leader(&self, cluster: &Cluster) -> bool {
+    fn has_leader(&self, consensus: &Consensus) -> bool {
         let since_contact = match self.vote.filter(|vote| vote.node_id == self.raft_id) {
-            Some(own) => {
-                let followed = cluster
-                    .quorum
-                    .last_acknowledged(own, self.config.membership());
-                followed.map(|at| at.elapsed())
-            }
-            None => cluster.contact.since_contact(),
+            Some(own) => consensus.since_quorum(own, &self.config),
+            None => consensus.contact().since_contact(),
         };
-        since_contact.is_some_and(|elapsed| elapsed < cluster.options.election_timeout())
+        since_contact.is_some_and(|elapsed| elapsed < consensus.election_timeout())
     }
 
     /// Returns the highest term that a majority of the voters has reported in replies.

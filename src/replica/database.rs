@@ -146,7 +146,7 @@ impl Database {
     pub fn is_leader(&self) -> bool {
         self.slot
             .replica()
-            .is_ok_and(|replica| replica.cluster.leading().is_some())
+            .is_ok_and(|replica| replica.group.consensus.leading().is_some())
     }
 
     /// Waits until this node is the elected leader, also across a reopening of its database.

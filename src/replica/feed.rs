@@ -19,17 +19,29 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
-use consensus::Cluster;
+use consensus::Consensus;
+use raft_log::log::Log;
 use runtime::budgets::Share;
 use runtime::changes::FeedPosition;
+use runtime::config::DatabaseConfig;
 use runtime::consumers::Consumers;
+use runtime::environment::Environment;
+use store::applied_state::AppliedStateTracker;
+use store::disk_space::DiskSpace;
 use store::hash_chain::HashChain;
+use store::open::Store;
 use store::settings::SettingsStore;
+use store::watches::Watches;
 use wal::Position;
 
 /// Serves this replica's log to the consumers of its changes.
 pub(crate) struct Changes {
-    cluster: Arc<Cluster>,
+    consensus: Arc<Consensus>,
+    options: Arc<DatabaseConfig>,
+    log: Log,
+    applied_state: Arc<AppliedStateTracker>,
+    watches: Watches,
+    disk_space: Arc<DiskSpace>,
     settings: Arc<SettingsStore>,
     hash_chain: Arc<HashChain>,
     pub(crate) consumers: Consumers,
@@ -38,23 +50,24 @@ pub(crate) struct Changes {
 }
 
 impl Changes {
-    pub(crate) fn new(
-        cluster: &Arc<Cluster>,
-        settings: &Arc<SettingsStore>,
-        hash_chain: &Arc<HashChain>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(env: &Environment, store: &Store, consensus: &Arc<Consensus>) -> Arc<Self> {
         Arc::new(Self {
-            consumers: Consumers::new(match &cluster.budgets {
+            consumers: Consumers::new(match &env.budgets {
                 Some(shared) => Arc::clone(&shared.reading_feeds),
-                None => Arc::new(Semaphore::new(cluster.options.memory.reading_feeds())),
+                None => Arc::new(Semaphore::new(env.options.memory.reading_feeds())),
             }),
-            retained: cluster
+            retained: env
                 .budgets
                 .as_ref()
                 .map(|budgets| budgets.retained_entries.share()),
-            cluster: Arc::clone(cluster),
-            settings: Arc::clone(settings),
-            hash_chain: Arc::clone(hash_chain),
+            consensus: Arc::clone(consensus),
+            options: Arc::clone(&env.options),
+            log: store.log.clone(),
+            applied_state: Arc::clone(&store.applied_state),
+            watches: store.watches.clone(),
+            disk_space: Arc::clone(&store.disk_space),
+            settings: Arc::clone(&store.settings),
+            hash_chain: Arc::clone(&store.hash_chain),
         })
     }
 
@@ -64,7 +77,7 @@ impl Changes {
             return FeedPosition::after_index(0);
         };
         match (
-            self.cluster.membership.cluster(),
+            self.consensus.cluster_id(),
             self.hash_chain.hash_after(commit),
         ) {
             (Some(cluster), Some(hash)) => FeedPosition::at(cluster, commit.index, hash),

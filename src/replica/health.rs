@@ -20,29 +20,53 @@ mod write_wait;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
 use crate::health::backup_flags::BackupFlag;
 use crate::loads::Loads;
 use crate::maintenance::Maintenance;
 use crate::mounts::Mounts;
 use crate::restore::Restore;
-use consensus::{Cluster, lost_quorum};
+use consensus::group::RaftGroup;
+use consensus::peers::transfers::Transfers;
+use consensus::progress::MembersProgress;
+use consensus::{Consensus, lost_quorum};
+use raft_log::log::Log;
 use runtime::active_requests::ActiveRequests;
 use runtime::checks::{Check, Problem};
+use runtime::config::DatabaseConfig;
+use runtime::environment::Environment;
+use runtime::health::Health;
 use runtime::health_report::{ClusterHealth, Finding, PendingCheck};
-use runtime::status::MemberStatus;
+use runtime::status::{ArchiveStatus, MemberStatus};
+use store::disk_space::DiskSpace;
+use store::open::Store;
+use store::repair::Repairs;
 use store::reply_cache::ReplyCache;
+use store::transactions::Transactions;
+use store::watches::Watches;
 use store::write::WriteQueue;
-
-pub(crate) use local::monitor;
+use transport::Endpoint;
 
 /// Judges the health of this replica, and combines it with the reports of the other members.
 pub(crate) struct HealthMonitor {
-    cluster: Arc<Cluster>,
+    consensus: Arc<Consensus>,
+    progress: Arc<MembersProgress>,
+    transfers: Arc<Transfers>,
+    options: Arc<DatabaseConfig>,
+    health: Arc<Health>,
+    endpoint: Endpoint,
+    log: Log,
+    watches: Watches,
+    disk_space: Arc<DiskSpace>,
+    repairs: Arc<Repairs>,
+    reply_cache: Arc<ReplyCache>,
+    transactions: Arc<Transactions>,
+    archive: Option<Arc<Mutex<ArchiveStatus>>>,
     restore: Arc<Restore>,
     maintenance: Arc<Maintenance>,
     loads: Arc<Loads>,
     mounts: Arc<Mounts>,
-    reply_cache: Arc<ReplyCache>,
     writes: Arc<WriteQueue>,
     active_requests: Arc<ActiveRequests>,
     backup_flags: [BackupFlag; 2],
@@ -51,23 +75,36 @@ pub(crate) struct HealthMonitor {
 impl HealthMonitor {
     #[expect(clippy::too_many_arguments, reason = "one for each monitored part")]
     pub(crate) fn new(
-        cluster: &Arc<Cluster>,
+        env: &Environment,
+        store: &Store,
+        group: &RaftGroup,
+        archive: Option<Arc<Mutex<ArchiveStatus>>>,
         restore: &Arc<Restore>,
         maintenance: &Arc<Maintenance>,
         loads: &Arc<Loads>,
         mounts: &Arc<Mounts>,
-        reply_cache: &Arc<ReplyCache>,
         writes: &Arc<WriteQueue>,
         active_requests: &Arc<ActiveRequests>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            backup_flags: BackupFlag::load(&cluster.options.data_dir),
-            cluster: Arc::clone(cluster),
+            backup_flags: BackupFlag::load(&env.options.data_dir),
+            consensus: Arc::clone(&group.consensus),
+            progress: Arc::clone(&group.progress),
+            transfers: Arc::clone(&group.transfers),
+            options: Arc::clone(&env.options),
+            health: Arc::clone(&env.health),
+            endpoint: env.endpoint.clone(),
+            log: store.log.clone(),
+            watches: store.watches.clone(),
+            disk_space: Arc::clone(&store.disk_space),
+            repairs: Arc::clone(&store.repairs),
+            reply_cache: Arc::clone(&store.reply_cache),
+            transactions: Arc::clone(&store.transactions),
+            archive,
             restore: Arc::clone(restore),
             maintenance: Arc::clone(maintenance),
             loads: Arc::clone(loads),
             mounts: Arc::clone(mounts),
-            reply_cache: Arc::clone(reply_cache),
             writes: Arc::clone(writes),
             active_requests: Arc::clone(active_requests),
         })
@@ -75,41 +112,45 @@ impl HealthMonitor {
 
     /// Whether a majority of the voters responded to this node's last polls.
     pub(crate) fn reaches_majority(&self) -> bool {
-        let is_unreachable = |id| self.cluster.progress.health(id).is_unreachable;
-        observed::has_quorum(&self.cluster.known_members(), is_unreachable)
+        let is_unreachable = |id| self.progress.health(id).is_unreachable;
+        observed::has_quorum(&self.consensus.known_members(), is_unreachable)
     }
 
     pub(crate) fn cluster_health(&self) -> ClusterHealth {
-        let cluster = &self.cluster;
         let waiting_since = self.writes.activity().waiting_since;
         let mut health = ClusterHealth {
             write_wait: waiting_since.map_or(Duration::ZERO, |since| since.elapsed()),
             ..ClusterHealth::default()
         };
-        let mut members = cluster.known_members();
+        let mut members = self.consensus.known_members();
         // The leader's backup flags win a tie.
         members.sort_by_key(|member| !member.leader);
-        let own_id = cluster.membership.raft_id();
+        let own_id = self.consensus.raft_id();
         let has_quorum = self.reaches_majority();
         let rejected = |member: &MemberStatus| {
-            observed::rejected(member, &cluster.progress.health(member.raft_id))
+            observed::rejected(member, &self.progress.health(member.raft_id))
         };
         if let Some(mut problem) = observed::leader(&members, own_id, has_quorum) {
             if let Some(obstacle) = members.iter().find_map(rejected).filter(|_| !has_quorum) {
                 problem.remedy = obstacle.remedy;
             }
-            let problem = lost_quorum::problem(cluster).unwrap_or(problem);
-            add(&mut health, Check::Leader, &cluster.member().name, problem);
+            let problem = lost_quorum::problem(&self.consensus, &self.progress).unwrap_or(problem);
+            add(
+                &mut health,
+                Check::Leader,
+                &self.consensus.member().name,
+                problem,
+            );
         }
         let leader = members.iter().find(|member| member.leader);
-        let leader = leader.and_then(|leader| cluster.progress_of(leader.raft_id));
+        let leader = leader.and_then(|leader| self.progress.progress_of(leader.raft_id));
         let mut backups = Vec::new();
         for member in &members {
-            let mut peer = cluster.progress.health(member.raft_id);
+            let mut peer = self.progress.health(member.raft_id);
             if member.raft_id == own_id {
                 peer.report = Some(self.health_report());
             }
-            let progress = cluster.progress_of(member.raft_id);
+            let progress = self.progress.progress_of(member.raft_id);
             let report = peer.report.unwrap_or_default();
             let pending = match (&progress, member.leader) {
                 (None, _) => vec![Check::Unreachable.name().to_owned()],

@@ -25,32 +25,39 @@ use crate::loads::preparation::Preparation;
 use crate::reads::Reads;
 use crate::restore::Restore;
 use crate::settings_leader::SettingsLeader;
-use consensus::Cluster;
+use consensus::Consensus;
 use consensus::peers::wire;
 use raft_log::LeaderId;
 use runtime::blocking::blocking;
 use runtime::call::open;
 use runtime::client;
+use runtime::config::DatabaseConfig;
+use runtime::environment::Environment;
 use runtime::idempotency_key::IdempotencyKey;
 use runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
 use sql::{Program, RequestKind, StatementResult, Value};
 use store::disk_space::reserve;
+use store::open::Store;
 use store::reply_cache::{CacheLookup, ReplyCache};
 use store::settings::SettingsStore;
 use store::upload::{Upload, failed};
+use store::watches::Watches;
 use store::write::{WriteQueue, served};
 use store::writer_thread::LoadKind;
-use transport::{FrameReader, FrameWriter, TransportError};
+use transport::{Endpoint, FrameReader, FrameWriter, TransportError};
 use wal::Settings;
 
 /// Performs loads on the leader, and sends them there.
 pub(crate) struct Loads {
-    cluster: Arc<Cluster>,
+    consensus: Arc<Consensus>,
+    options: Arc<DatabaseConfig>,
+    endpoint: Endpoint,
+    watches: Watches,
+    settings: Arc<SettingsStore>,
+    reply_cache: Arc<ReplyCache>,
     restore: Arc<Restore>,
     reads: Arc<Reads>,
-    settings: Arc<SettingsStore>,
     settings_leader: Arc<SettingsLeader>,
-    reply_cache: Arc<ReplyCache>,
     writes: Arc<WriteQueue>,
     /// Allows one load at a time.
     permits: Arc<Semaphore>,
@@ -58,22 +65,25 @@ pub(crate) struct Loads {
 
 impl Loads {
     pub(crate) fn new(
-        cluster: &Arc<Cluster>,
+        env: &Environment,
+        store: &Store,
+        consensus: &Arc<Consensus>,
         restore: &Arc<Restore>,
         reads: &Arc<Reads>,
-        settings: &Arc<SettingsStore>,
         settings_leader: &Arc<SettingsLeader>,
-        reply_cache: &Arc<ReplyCache>,
         writes: &Arc<WriteQueue>,
     ) -> Arc<Self> {
         Arc::new(Self {
             permits: Arc::new(Semaphore::new(1)),
-            cluster: Arc::clone(cluster),
+            consensus: Arc::clone(consensus),
+            options: Arc::clone(&env.options),
+            endpoint: env.endpoint.clone(),
+            watches: store.watches.clone(),
+            settings: Arc::clone(&store.settings),
+            reply_cache: Arc::clone(&store.reply_cache),
             restore: Arc::clone(restore),
             reads: Arc::clone(reads),
-            settings: Arc::clone(settings),
             settings_leader: Arc::clone(settings_leader),
-            reply_cache: Arc::clone(reply_cache),
             writes: Arc::clone(writes),
         })
     }
@@ -97,7 +107,7 @@ impl Loads {
         &self,
         key: Option<IdempotencyKey>,
     ) -> Result<(LeaderId, OwnedSemaphorePermit), LeaderError> {
-        let Some(leader) = self.cluster.leading() else {
+        let Some(leader) = self.consensus.leading() else {
             return Err(LeaderError::NotLeader);
         };
         if let Some(CacheLookup::Rejected(error)) = key.map(|key| self.reply_cache.lookup(key)) {
@@ -134,10 +144,10 @@ impl Loads {
             foreign_keys: self.settings.enforces_foreign_keys(),
             // A load that replaces the database must not wait for a schema that never ends.
             is_empty: options.replace != Some(true) && self.is_empty(deadline).await,
-            page_bytes: self.cluster.watches.db_stats.borrow().page_size,
-            bytes_max: self.cluster.options.transaction_bytes_max,
-            reserve_bytes: reserve(&self.cluster.options),
-            extensions: self.cluster.options.extensions.clone(),
+            page_bytes: self.watches.db_stats.borrow().page_size,
+            bytes_max: self.options.transaction_bytes_max,
+            reserve_bytes: reserve(&self.options),
+            extensions: self.options.extensions.clone(),
             time_max: timeout,
             cancel_token,
         };
@@ -156,7 +166,7 @@ impl Loads {
         if reply.error.is_none() {
             reply.add_notices(notices);
         }
-        let is_named = self.cluster.options.is_named;
+        let is_named = self.options.is_named;
         match reply.error {
             Some(reason) if is_database && is_named && reason.code == sql::ErrorCode::FULL => {
                 Err(RequestError::TooLarge(reason.message).into())
@@ -164,7 +174,11 @@ impl Loads {
             Some(reason) if is_database => {
                 Err(LeaderError::Rejected(RequestError::Failed(reason.message)))
             }
-            _ => Ok(served(reply, raft_index, &self.cluster.member().http_addr)),
+            _ => Ok(served(
+                reply,
+                raft_index,
+                &self.consensus.member().http_addr,
+            )),
         }
     }
 
@@ -177,7 +191,7 @@ impl Loads {
         upload: &Arc<Upload>,
         forwarded: &ForwardedRequest,
     ) -> ForwardedReply {
-        let peer = self.cluster.endpoint.peer(addr, Some(node));
+        let peer = self.endpoint.peer(addr, Some(node));
         let opened = open(&peer, &LoadStream(forwarded.clone())).await;
         let Ok((writer, mut replies, _)) = opened else {
             return Err(LeaderError::NotLeader);
@@ -226,7 +240,7 @@ impl Loads {
         mut frames: FrameReader,
         bytes: u64,
     ) -> Result<Result<Upload, RequestError>, PeerError> {
-        let mut upload = match Upload::begin(&self.cluster.options).await {
+        let mut upload = match Upload::begin(&self.options).await {
             Ok(upload) => upload,
             Err(error) => return Ok(Err(error)),
         };

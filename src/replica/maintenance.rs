@@ -1,23 +1,35 @@
 //! Checkpoints on request, and purging the log. Both affect only this node's files.
 
-pub(crate) mod corrupt_log;
+mod corrupt_log;
 mod disk_usage;
-pub(crate) mod purge;
+mod purge;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::feed::Changes;
 use crate::maintenance::disk_usage::DiskSample;
-use consensus::Cluster;
-use purge::purge_limit;
+use consensus::Consensus;
+use consensus::group::RaftGroup;
+use consensus::peers::transfers::Transfers;
+use raft_log::log::Log;
+use runtime::config::DatabaseConfig;
+use runtime::environment::Environment;
+use runtime::health::Health;
 use runtime::requests::RequestError;
 use runtime::sampled::Sampled;
-use runtime::status::CheckpointResult;
+use runtime::status::{ArchiveStatus, CheckpointResult};
+use store::applied_state::AppliedStateTracker;
+use store::disk_space::DiskSpace;
+use store::open::Store;
+use store::repair::Repairs;
+use store::transactions::Transactions;
+use store::watches::Watches;
 use store::writer_thread::{CheckpointError, Job, WriterHandle};
 
 /// Why a manual checkpoint or log purge failed.
@@ -48,25 +60,47 @@ pub enum MaintenanceError {
 
 /// Keeps the WAL and the log short, and tells what prevents that.
 pub(crate) struct Maintenance {
-    cluster: Arc<Cluster>,
-    pub(crate) changes: Arc<Changes>,
+    consensus: Arc<Consensus>,
+    transfers: Arc<Transfers>,
+    options: Arc<DatabaseConfig>,
+    health: Arc<Health>,
+    log: Log,
+    applied_state: Arc<AppliedStateTracker>,
+    watches: Watches,
+    disk_space: Arc<DiskSpace>,
+    repairs: Arc<Repairs>,
     writer_thread: Arc<WriterHandle>,
+    transactions: Arc<Transactions>,
+    archive: Option<Arc<Mutex<ArchiveStatus>>>,
+    pub(crate) changes: Arc<Changes>,
     pub(crate) disk_sample: Sampled<DiskSample>,
     compacts_on_close: AtomicBool,
 }
 
 impl Maintenance {
     pub(crate) fn new(
-        cluster: &Arc<Cluster>,
+        env: &Environment,
+        store: &Store,
+        group: &RaftGroup,
+        archive: Option<Arc<Mutex<ArchiveStatus>>>,
         changes: &Arc<Changes>,
-        writer_thread: &Arc<WriterHandle>,
     ) -> Arc<Self> {
         Arc::new(Self {
             disk_sample: Sampled::default(),
             compacts_on_close: AtomicBool::new(false),
-            cluster: Arc::clone(cluster),
+            consensus: Arc::clone(&group.consensus),
+            transfers: Arc::clone(&group.transfers),
+            options: Arc::clone(&env.options),
+            health: Arc::clone(&env.health),
+            log: store.log.clone(),
+            applied_state: Arc::clone(&store.applied_state),
+            watches: store.watches.clone(),
+            disk_space: Arc::clone(&store.disk_space),
+            repairs: Arc::clone(&store.repairs),
+            writer_thread: Arc::clone(&store.writer_thread),
+            transactions: Arc::clone(&store.transactions),
+            archive,
             changes: Arc::clone(changes),
-            writer_thread: Arc::clone(writer_thread),
         })
     }
 
@@ -80,17 +114,17 @@ impl Maintenance {
                 }
                 result => return result,
             };
-            if !self.cluster.transactions.abort_abandoned_readers() {
+            if !self.transactions.abort_abandoned_readers() {
                 self.sample_disk().await;
                 return Err(MaintenanceError::Blocked(self.with_readers(reason)));
             }
         }
     }
 
-    /// Enables [`purge::compact`], and measures the disk for the segment that it starts.
+    /// Enables [`Self::compact`], and measures the disk for the segment that it starts.
     pub(crate) async fn compact_on_close(&self) {
         self.compacts_on_close.store(true, Ordering::Relaxed);
-        self.cluster.disk_space.refresh().await;
+        self.disk_space.refresh().await;
     }
 
     async fn request_checkpoint(&self) -> Result<CheckpointResult, MaintenanceError> {
@@ -112,19 +146,19 @@ impl Maintenance {
         recorded: u64,
         upto: u64,
     ) -> Result<bool, MaintenanceError> {
-        self.force_purge(recorded, upto.min(purge_limit(self)))
+        self.force_purge(recorded, upto.min(self.purge_limit()))
             .await
     }
 
     /// Like [`Self::purge_to`], without regard for the readers of the log.
     async fn force_purge(&self, recorded: u64, upto: u64) -> Result<bool, MaintenanceError> {
-        let purged = self.cluster.log.purged().map_or(0, |purged| purged.index);
+        let purged = self.log.purged().map_or(0, |purged| purged.index);
         if upto <= purged {
             return Ok(false);
         }
         let stopped =
             |error: &dyn std::fmt::Display| MaintenanceError::RaftFailed(error.to_string());
-        let trigger = self.cluster.raft.trigger();
+        let trigger = self.consensus.raft().trigger();
         trigger.snapshot().await.map_err(|error| stopped(&error))?;
         // Raft purges only entries that it knows to be covered by a snapshot.
         self.wait_metrics("the snapshot", |metrics| {
@@ -149,7 +183,7 @@ impl Maintenance {
         what: &'static str,
         is_there: impl Fn(&openraft::RaftMetrics<raft_log::TypeConfig>) -> bool,
     ) -> Result<(), MaintenanceError> {
-        let mut metrics = self.cluster.raft.metrics();
+        let mut metrics = self.consensus.raft().metrics();
         let waiting = async {
             while !is_there(&metrics.borrow_and_update()) {
                 if metrics.changed().await.is_err() {
@@ -164,8 +198,8 @@ impl Maintenance {
 
     /// Reads what status reports need from the disk, unless the last sample is recent enough.
     pub(crate) async fn sample_disk(&self) {
-        let dir = self.cluster.options.data_dir.clone();
-        let is_blocked = self.cluster.watches.blocked.borrow().is_some();
+        let dir = self.options.data_dir.clone();
+        let is_blocked = self.watches.blocked.borrow().is_some();
         // The last sample may predate the reader that now blocks checkpoints.
         let age_max = if is_blocked {
             Duration::ZERO
@@ -178,7 +212,7 @@ impl Maintenance {
 
     /// Describes what blocks checkpoints, as of the last sample.
     pub(crate) fn checkpoint_blocked(&self) -> Option<String> {
-        let reason = self.cluster.watches.blocked.borrow().clone()?;
+        let reason = self.watches.blocked.borrow().clone()?;
         Some(self.with_readers(reason))
     }
 
@@ -191,7 +225,7 @@ impl Maintenance {
         if !processes.is_empty() {
             parts.push(format!("read by process {}", processes.join(", ")));
         }
-        let transactions = self.cluster.transactions.readers().into_iter();
+        let transactions = self.transactions.readers().into_iter();
         if let Some(oldest) = transactions.min_by_key(|transaction| transaction.since) {
             let id = oldest.public_id();
             parts.push(format!(

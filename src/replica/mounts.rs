@@ -2,6 +2,7 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
+//! | `registry` | what the leader knows about each connected mount |
 //! | `link` | what the exchanges with one mount share |
 //! | `follow` | sends commits and snapshots |
 //! | `write` | lends the write lock, and commits submitted pages |
@@ -12,6 +13,7 @@ mod connection;
 mod follow;
 mod lease;
 mod link;
+pub(crate) mod registry;
 mod write;
 
 use std::sync::Arc;
@@ -23,16 +25,25 @@ use futures_util::stream::{self, BoxStream};
 use tokio::sync::{Mutex, Semaphore};
 
 use crate::feed::Changes;
+use crate::mounts::registry::MountRegistry;
 use crate::restore::Restore;
 use crate::settings_leader::SettingsLeader;
-use consensus::Cluster;
+use consensus::Consensus;
 use raft_log::LeaderId;
 use runtime::auth::Permission;
+use runtime::budgets::Budgets;
 use runtime::client::Client;
+use runtime::config::DatabaseConfig;
+use runtime::environment::Environment;
 use runtime::mounts::MountsStatus;
 use runtime::requests::{LeaderError, RequestError};
+use runtime::tasks::Tasks;
+use store::applied_state::AppliedStateTracker;
+use store::open::Store;
 use store::settings::SettingsStore;
-use store::write::{Leadership as _, WriteQueue};
+use store::transactions::Transactions;
+use store::watches::Watches;
+use store::write::WriteQueue;
 use store::writer_thread::WriterHandle;
 use transport::BoxFuture;
 
@@ -50,12 +61,19 @@ pub struct MountRequest {
 
 /// Accepts the connections of mounts.
 pub(crate) struct Mounts {
-    cluster: Arc<Cluster>,
-    restore: Arc<Restore>,
+    consensus: Arc<Consensus>,
+    options: Arc<DatabaseConfig>,
+    budgets: Option<Arc<Budgets>>,
+    tasks: Tasks,
+    applied_state: Arc<AppliedStateTracker>,
+    watches: Watches,
     settings: Arc<SettingsStore>,
+    writer_thread: Arc<WriterHandle>,
+    transactions: Arc<Transactions>,
+    mount_registry: Arc<MountRegistry>,
+    restore: Arc<Restore>,
     settings_leader: Arc<SettingsLeader>,
     changes: Arc<Changes>,
-    writer_thread: Arc<WriterHandle>,
     writes: Arc<WriteQueue>,
     /// One permit for each mount that may connect.
     capacity: Arc<Semaphore>,
@@ -64,24 +82,36 @@ pub(crate) struct Mounts {
 }
 
 impl Mounts {
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "one for each part that a mount uses"
+    )]
     pub(crate) fn new(
-        cluster: &Arc<Cluster>,
+        env: &Environment,
+        store: &Store,
+        consensus: &Arc<Consensus>,
+        mount_registry: &Arc<MountRegistry>,
         restore: &Arc<Restore>,
-        settings: &Arc<SettingsStore>,
         settings_leader: &Arc<SettingsLeader>,
         changes: &Arc<Changes>,
-        writer_thread: &Arc<WriterHandle>,
         writes: &Arc<WriteQueue>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            cluster: Arc::clone(cluster),
+            consensus: Arc::clone(consensus),
+            options: Arc::clone(&env.options),
+            budgets: env.budgets.clone(),
+            tasks: env.tasks.clone(),
+            applied_state: Arc::clone(&store.applied_state),
+            watches: store.watches.clone(),
+            settings: Arc::clone(&store.settings),
+            writer_thread: Arc::clone(&store.writer_thread),
+            transactions: Arc::clone(&store.transactions),
+            mount_registry: Arc::clone(mount_registry),
             restore: Arc::clone(restore),
-            settings: Arc::clone(settings),
             settings_leader: Arc::clone(settings_leader),
             changes: Arc::clone(changes),
-            writer_thread: Arc::clone(writer_thread),
             writes: Arc::clone(writes),
-            capacity: Arc::new(Semaphore::new(cluster.options.memory.mounts())),
+            capacity: Arc::new(Semaphore::new(env.options.memory.mounts())),
             lease_renewed_at: Mutex::new(Instant::now()),
         })
     }
@@ -91,25 +121,24 @@ impl Mounts {
         self: &Arc<Self>,
         request: MountRequest,
     ) -> Result<BoxStream<'static, Bytes>, LeaderError> {
-        let cluster = &self.cluster;
         let may_write = request.client.permits(&[Permission::Mount]);
         // The lease's clock starts when the election is published.
         let is_published = |leader: &LeaderId| {
-            let view = *cluster.leader_view.borrow();
+            let view = *self.consensus.watch_leader().borrow();
             view.leader.is_some() && view.vote == (leader.term, leader.node_id)
         };
-        let Some(leader) = cluster.leading().filter(is_published) else {
+        let Some(leader) = self.consensus.leading().filter(is_published) else {
             if request.reclaims && may_write {
-                cluster.mounts.expect_reclaim();
+                self.mount_registry.expect_reclaim();
             }
             return Err(LeaderError::NotLeader);
         };
         self.restore.check_restored()?;
         // Users who may only read cannot keep out those who write.
-        let mounts_max = cluster.options.memory.mounts();
+        let mounts_max = self.options.memory.mounts();
         let has_capacity = may_write || self.capacity.available_permits() > mounts_max / 4;
         let permit = Arc::clone(&self.capacity).try_acquire_owned().ok();
-        let shared = cluster
+        let shared = self
             .budgets
             .as_ref()
             .map(|budgets| Arc::clone(&budgets.mounts));
@@ -127,7 +156,7 @@ impl Mounts {
         let (output, mut frames) = link::Output::new();
         let serving = connection::serve(Arc::clone(self), leader, request, output);
         // On the runtime of the HTTP connection, which saves two wake-ups per message.
-        tokio::spawn(cluster.tasks.adopt("serve a mount", serving));
+        tokio::spawn(self.tasks.adopt("serve a mount", serving));
         let frames = stream::poll_fn(move |context| {
             // The unsent frames take memory for as long as the response exists.
             let _permit = &permit;
@@ -139,18 +168,23 @@ impl Mounts {
     /// The connected mounts. Only the leader has any.
     pub(crate) fn status(&self) -> MountsStatus {
         let lease = self.settings.get().mount_lease;
-        self.cluster.mounts.status(lease, self.last_commit())
+        self.mount_registry.status(lease, self.last_commit())
     }
 
     /// Whether a quorum confirms that this node still leads as `leader`.
     async fn confirm(&self, leader: LeaderId) -> bool {
-        let timeout = self.cluster.options.election_timeout() * 2;
-        self.cluster.confirm(timeout).await && self.cluster.is_leader(leader)
+        let timeout = self.consensus.election_timeout() * 2;
+        self.consensus.confirm(timeout).await.is_some() && self.consensus.is_leader(leader)
     }
 
     /// The index of the last commit that this node has applied.
     fn last_commit(&self) -> u64 {
-        let applied = self.cluster.applied_state.positions();
+        let applied = self.applied_state.positions();
         applied.data.map_or(0, |commit| commit.index)
+    }
+
+    /// The name of the mount that has the write lock, if any.
+    pub(crate) fn lock_holder(&self) -> Option<String> {
+        self.mount_registry.lock_holder()
     }
 }

@@ -29,22 +29,28 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use openraft::async_runtime::WatchReceiver as _;
-use openraft::{Instant as _, ReadPolicy};
+use openraft::ReadPolicy;
 use tokio::sync::oneshot;
 
 use crate::forwarding::messages::{ReadPurpose, Run};
 use crate::restore::{PENDING, Restore};
-use consensus::Cluster;
-use consensus::monitor::LeaderView;
+use consensus::Consensus;
 use consensus::rounds::{RoundRunner, Rounds};
 use mutants::Bug;
-use raft_log::{LeaderId, Payload, ProposalResponder, log_id_of, position_of};
+use raft_log::log::Log;
+use raft_log::{Payload, ProposalResponder, log_id_of, position_of};
 use runtime::auth::Credentials;
+use runtime::environment::Environment;
+use runtime::health::Health;
 use runtime::requests::{Freshness, LeaderError, Level, RequestError, SqlRequest, SqlResponse};
 use runtime::{active_requests, client};
 use sql::{CancelToken, HeldReader, Program, Reply};
-use store::in_flight::ChunkedPhase;
+use store::applied_state::AppliedStateTracker;
+use store::disk_space::DiskSpace;
+use store::in_flight::{ChunkedPhase, InFlight};
+use store::open::Store;
+use store::repair::Repairs;
+use store::watches::Watches;
 use store::write::served;
 use transport::BoxFuture;
 use wal::Position;
@@ -70,7 +76,14 @@ pub(crate) type ReadIndexRunner = RoundRunner<ReadIndexKey, Result<Position, Lea
 
 /// Runs reads on this replica, and establishes what their consistency level requires.
 pub(crate) struct Reads {
-    cluster: Arc<Cluster>,
+    consensus: Arc<Consensus>,
+    health: Arc<Health>,
+    log: Log,
+    applied_state: Arc<AppliedStateTracker>,
+    watches: Watches,
+    disk_space: Arc<DiskSpace>,
+    repairs: Arc<Repairs>,
+    in_flight: Arc<InFlight>,
     restore: Arc<Restore>,
     pub(crate) read_index_batcher: ReadIndexBatcher,
     /// Whether the leader has said that a restore is pending.
@@ -80,7 +93,9 @@ pub(crate) struct Reads {
 
 impl Reads {
     pub(crate) fn new(
-        cluster: &Arc<Cluster>,
+        env: &Environment,
+        store: &Store,
+        consensus: &Arc<Consensus>,
         restore: &Arc<Restore>,
         read_index_batcher: ReadIndexBatcher,
     ) -> Arc<Self> {
@@ -88,7 +103,14 @@ impl Reads {
             read_index_batcher,
             was_restore_reported: AtomicBool::new(false),
             is_restore_ruled_out: AtomicBool::new(false),
-            cluster: Arc::clone(cluster),
+            consensus: Arc::clone(consensus),
+            health: Arc::clone(&env.health),
+            log: store.log.clone(),
+            applied_state: Arc::clone(&store.applied_state),
+            watches: store.watches.clone(),
+            disk_space: Arc::clone(&store.disk_space),
+            repairs: Arc::clone(&store.repairs),
+            in_flight: Arc::clone(&store.in_flight),
             restore: Arc::clone(restore),
         })
     }
@@ -106,32 +128,19 @@ impl Reads {
         } else {
             self.read(read.program, deadline).await?
         };
-        Ok(served(reply, None, &self.cluster.member().http_addr))
+        Ok(served(reply, None, &self.consensus.member().http_addr))
     }
 
     /// Whether the local database may exceed the staleness bound.
     fn is_stale(&self, limit: Freshness) -> bool {
-        if limit.max.is_zero() || self.leader_id_if_leased().is_some() {
+        if limit.max.is_zero() || self.consensus.leader_id_if_leased().is_some() {
             return false;
         }
         let within = |age: Option<Duration>| age.is_some_and(|age| age <= limit.max);
-        let applied = self.cluster.applied_state.positions().index();
-        let is_fresh_follower = within(self.cluster.contact.since_commit_notice())
-            && (!limit.strict || within(self.cluster.contact.age(applied)));
-        !is_fresh_follower && !within(self.since_leading())
-    }
-
-    /// If this node proposed its last applied entry, the time since a quorum last followed it. Its
-    /// database has every write that was acknowledged until then.
-    fn since_leading(&self) -> Option<Duration> {
-        let applied = self.cluster.applied_state.positions().applied?;
-        let leader = log_id_of(applied).leader_id;
-        let config = self.cluster.view.get().config;
-        let followed = self
-            .cluster
-            .quorum
-            .last_acknowledged(leader, config.membership())?;
-        (leader.node_id == self.cluster.membership.raft_id()).then(|| followed.elapsed())
+        let applied = self.applied_state.positions().index();
+        let is_fresh_follower = within(self.consensus.contact().since_commit_notice())
+            && (!limit.strict || within(self.consensus.contact().age(applied)));
+        !is_fresh_follower && !within(self.consensus.since_leading())
     }
 
     /// Like [`Self::read_on_pool`], for a program that leaves nothing open.
@@ -165,10 +174,10 @@ impl Reads {
     ) -> Result<(Reply, Option<HeldReader>), RequestError> {
         let _cancel_on_drop = cancel_token.drop_guard();
         active_requests::set_running_locally(&cancel_token);
-        let readers = self.cluster.watches.readers()?;
-        let disk = &self.cluster.health.disk;
+        let readers = self.watches.readers()?;
+        let disk = &self.health.disk;
         if !disk.is_stalled()
-            && let Some(_inline) = self.cluster.health.host.inline_read()
+            && let Some(_inline) = self.health.host.inline_read()
             && let Some(reply) = readers.try_fast_path(&program, &cancel_token)
         {
             return Ok((reply, None));
@@ -176,14 +185,14 @@ impl Reads {
         let program = Arc::new(program.into_owned());
         for _ in 0..REPAIRS_MAX {
             let (sender, read) = oneshot::channel();
-            let guard = self.cluster.health.panic_guard("a reader");
+            let guard = self.health.panic_guard("a reader");
             let done = Box::new(move |read| drop((guard, sender.send(read))));
             readers
                 .submit_read(Arc::clone(&program), None, cancel_token.clone(), done)
                 .map_err(|full| RequestError::Overloaded(full.to_string()))?;
             match Box::pin(disk.unless_hung(await_reader(deadline, read))).await?? {
                 Ok(read) => return Ok(read),
-                Err(page) => self.cluster.repairs.wait_repaired(page, deadline).await?,
+                Err(page) => self.repairs.wait_repaired(page, deadline).await?,
             }
         }
         let reason = "the query repeatedly hit corrupt pages on this node".to_owned();
@@ -196,7 +205,7 @@ impl Reads {
         program: &Program,
         deadline: Instant,
     ) -> Result<bool, RequestError> {
-        let readers = self.cluster.watches.readers()?;
+        let readers = self.watches.readers()?;
         if program.has_write_keyword() {
             return Ok(false);
         }
@@ -204,12 +213,12 @@ impl Reads {
         let _cancel_on_drop = cancel_token.drop_guard();
         let (sender, receiver) = oneshot::channel();
         // The request may have been cancelled.
-        let guard = self.cluster.health.panic_guard("a reader");
+        let guard = self.health.panic_guard("a reader");
         let done = Box::new(move |is_read_only| drop((guard, sender.send(is_read_only))));
         readers
             .classify(Arc::new(program.clone()), cancel_token, done)
             .map_err(|full| RequestError::Overloaded(full.to_string()))?;
-        let disk = &self.cluster.health.disk;
+        let disk = &self.health.disk;
         disk.unless_hung(await_reader(deadline, receiver)).await?
     }
 
@@ -230,7 +239,7 @@ impl Reads {
         let raft_index = match level {
             Level::None => None,
             Level::Weak => {
-                leader = self.leader_id_if_leased();
+                leader = self.consensus.leader_id_if_leased();
                 if leader.is_none() {
                     return Err(LeaderError::NotLeader);
                 }
@@ -249,7 +258,7 @@ impl Reads {
         self.applied(index_min, deadline).await?;
         let reply = self.read(program, deadline).await?;
         // Comparing leader ids also detects a node that was deposed and re-elected during the read.
-        if level == Level::Weak && self.leader_id_if_leased() != leader {
+        if level == Level::Weak && self.consensus.leader_id_if_leased() != leader {
             return Err(LeaderError::NotLeader);
         }
         Ok((reply, raft_index))
@@ -257,23 +266,21 @@ impl Reads {
 
     /// Waits until this node has applied `index`.
     pub(crate) async fn applied(&self, index: u64, deadline: Instant) -> Result<(), RequestError> {
-        if self.cluster.applied_state.positions().index() >= index {
+        if self.applied_state.positions().index() >= index {
             return Ok(());
         }
-        let waited = tokio::time::timeout_at(
-            deadline.into(),
-            self.cluster.applied_state.wait_applied(index),
-        );
+        let waited =
+            tokio::time::timeout_at(deadline.into(), self.applied_state.wait_applied(index));
         let waited = tokio::select! {
             biased;
-            waited = self.cluster.health.disk.unless_hung(waited) => waited?,
-            reason = self.cluster.disk_space.wait_blocked() => {
+            waited = self.health.disk.unless_hung(waited) => waited?,
+            reason = self.disk_space.wait_blocked() => {
                 let message = format!("{reason}, so its data is out of date; use another node");
                 return Err(RequestError::Busy(message));
             }
         };
         waited.map_err(|_| {
-            let reached = self.cluster.applied_state.positions().index();
+            let reached = self.applied_state.positions().index();
             RequestError::TimedOut(format!(
                 "this node has applied the log up to index {reached}, but not yet {index}; \
                  increase the `timeout` parameter, or query another node"
@@ -283,13 +290,13 @@ impl Reads {
 
     /// Commits an empty entry and returns its index once it is applied.
     pub(crate) async fn commit_empty_entry(&self, timeout: Duration) -> Result<u64, LeaderError> {
-        let Some(leader) = self.cluster.leading() else {
+        let Some(leader) = self.consensus.leading() else {
             return Err(LeaderError::NotLeader);
         };
         let (responder, mut outcome) = ProposalResponder::channel();
         let proposal = self
-            .cluster
-            .raft
+            .consensus
+            .raft()
             .write(Payload(Bytes::new()))
             .with_leader(leader)
             .responder(responder);
@@ -299,7 +306,7 @@ impl Reads {
         let deadline = Instant::now() + timeout;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            let lease = self.cluster.options.election_timeout();
+            let lease = self.consensus.election_timeout();
             match tokio::time::timeout(lease.min(left), &mut outcome).await {
                 Ok(Ok(Ok(response))) => return Ok(response.log_id.index),
                 // An empty entry changes nothing, so retrying is safe.
@@ -310,37 +317,12 @@ impl Reads {
                 }
                 // The lease has expired. Route again rather than wait for a quorum until the
                 // deadline.
-                Err(_) if self.leader_id_if_leased().is_none() => {
+                Err(_) if self.consensus.leader_id_if_leased().is_none() => {
                     return Err(LeaderError::NotLeader);
                 }
                 Err(_) => {}
             }
         }
-    }
-
-    /// This node's leader id, if it is the leader and its lease is valid.
-    fn leader_id_if_leased(&self) -> Option<LeaderId> {
-        self.cluster
-            .leading()
-            .filter(|leader| self.has_lease(*leader))
-    }
-
-    /// Whether a quorum has replied within the lease. This is how a partitioned leader is detected.
-    fn has_lease(&self, leader: LeaderId) -> bool {
-        let metrics = self.cluster.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let lease = if mutants::is(Bug::LeaseNeverExpires) {
-            Duration::MAX
-        } else {
-            self.cluster.options.election_timeout()
-        };
-        if mutants::is(Bug::AcknowledgedByIndex) {
-            let acked = metrics.last_quorum_acked;
-            return acked.is_some_and(|acked| acked.elapsed() < lease);
-        }
-        let config = metrics.membership_config.membership();
-        let followed = self.cluster.quorum.last_acknowledged(leader, config);
-        followed.is_some_and(|followed| followed.elapsed() < lease)
     }
 
     /// Like [`Restore::check_readable`], for a read that does not otherwise involve the leader. The
@@ -360,13 +342,13 @@ impl Reads {
                     "the database does not exist yet".to_owned(),
                 ));
             }
-            1 if !self.cluster.raft.is_leader() => {
+            1 if !self.consensus.raft().is_leader() => {
                 let index_key = ReadIndexKey {
                     purpose: ReadPurpose::Readiness,
                     caller: None,
                 };
                 let left = deadline.saturating_duration_since(Instant::now());
-                let timeout = self.cluster.options.election_timeout().min(left / 2);
+                let timeout = self.consensus.election_timeout().min(left / 2);
                 match Box::pin(self.read_index_batcher.submit(index_key, timeout)).await {
                     // The restore may be complete on the leader and not yet applied here.
                     Some(Ok(position)) => self.applied(position.index, deadline).await?,
@@ -397,12 +379,9 @@ impl Reads {
             _ => self.confirmed().await?,
         };
         // A read skips a chunked transaction that no other node can show; see `commit_notice`.
-        let phase = self
-            .cluster
-            .in_flight
-            .chunked_phase(log_id_of(position).leader_id);
+        let phase = self.in_flight.chunked_phase(log_id_of(position).leader_id);
         if phase.is_some_and(|phase| phase == ChunkedPhase::Undecided || at == ReadAt::Leader)
-            && let Some(visible) = self.cluster.applied_state.state().fence.materialized()
+            && let Some(visible) = self.applied_state.state().fence.materialized()
         {
             position.index = position.index.min(visible.index);
         }
@@ -413,6 +392,7 @@ impl Reads {
     async fn leased(&self) -> Result<Position, LeaderError> {
         let committed = self.committed().await;
         let leased = self
+            .consensus
             .leader_id_if_leased()
             .map(|leader| (leader.term, leader.node_id));
         committed
@@ -423,14 +403,17 @@ impl Reads {
     /// The leader's commit position. The applied one is not enough: a follower may be ahead of it,
     /// and a client that has seen a write there must see it everywhere.
     async fn committed(&self) -> Option<Position> {
-        let applied = self.cluster.applied_state.positions().applied;
+        let applied = self.applied_state.positions().applied;
         // Asking Raft's core takes two thread handoffs, which is more than most queries take.
-        if applied == self.cluster.log.last() {
+        if applied == self.log.last() {
             return applied;
         }
-        let asking: BoxFuture<'_, _> =
-            Box::pin(self.cluster.raft.get_read_linearizer(ReadPolicy::LeaseRead));
-        let timeout = self.cluster.options.election_timeout();
+        let asking: BoxFuture<'_, _> = Box::pin(
+            self.consensus
+                .raft()
+                .get_read_linearizer(ReadPolicy::LeaseRead),
+        );
+        let timeout = self.consensus.election_timeout();
         let linearizer = tokio::time::timeout(timeout, asking).await;
         Some(position_of(linearizer.ok()?.ok()?.read_log_id().log_id()))
     }
@@ -439,15 +422,13 @@ impl Reads {
     pub(crate) async fn confirmed(&self) -> Result<Position, LeaderError> {
         if mutants::is(Bug::ReadIndexUnconfirmed) {
             return self
-                .cluster
                 .applied_state
                 .positions()
                 .applied
                 .ok_or(LeaderError::NotLeader);
         }
-        let timeout = self.cluster.options.election_timeout() * 2;
-        self.cluster
-            .confirmations
+        let timeout = self.consensus.election_timeout() * 2;
+        self.consensus
             .confirm(timeout)
             .await
             .ok_or(LeaderError::NotLeader)
@@ -462,15 +443,15 @@ impl Reads {
         deadline: Instant,
     ) -> Result<bool, RequestError> {
         let leadership = (confirmed.term, confirmed.node);
-        let mut led = self.cluster.leader_view.subscribe();
+        let mut led = self.consensus.watch_leader();
         let awaited = !mutants::is(Bug::ReadIndexNotAwaited);
-        if awaited && self.cluster.applied_state.positions().index() < confirmed.index {
+        if awaited && self.applied_state.positions().index() < confirmed.index {
             tokio::select! {
                 applied = self.applied(confirmed.index, deadline) => applied?,
                 _ = led.wait_for(|led| led.vote > leadership) => return Ok(false),
             }
         }
-        Ok(LeaderView::now(&self.cluster.raft).vote <= leadership)
+        Ok(self.consensus.leader_view().vote <= leadership)
     }
 }
 

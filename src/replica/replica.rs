@@ -13,56 +13,69 @@ use std::sync::{Arc, OnceLock};
 
 use crate::feed::Changes;
 use crate::forwarding::router::Router;
+use crate::genesis::Genesis;
 use crate::health::HealthMonitor;
 use crate::loads::Loads;
 use crate::maintenance::Maintenance;
 use crate::mounts::Mounts;
 use crate::reads::Reads;
 use crate::restore::Restore;
+use crate::scrub::Scrubber;
 use crate::settings_leader::SettingsLeader;
-use crate::transactions::Holder;
-use consensus::Cluster;
-use consensus::peers::append_feed::AwaitedIndex;
-use consensus::peers::snapshot_receiver::SnapshotReceiver;
-use consensus::validation::MessageValidator;
+use crate::transactions::TransactionService;
+use consensus::group::RaftGroup;
 use runtime::active_requests::ActiveRequests;
-use runtime::authorizer::Authorizer;
+use runtime::environment::Environment;
 use runtime::status::SqliteInfo;
-use store::hash_chain::HashChain;
-use store::reply_cache::ReplyCache;
-use store::settings::SettingsStore;
-use store::snapshot::SnapshotRegistry;
-use store::stages::Stages;
+use store::open::Store;
+use store::repair_task;
 use store::write::WriteQueue;
-use store::writer_thread::WriterHandle;
 
-/// An open database: its storage, its Raft group, and the parts that serve requests.
+/// An open database. It only holds its parts together, and none of them refers back to it.
 pub(crate) struct Replica {
-    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) env: Environment,
+    pub(crate) store: Store,
+    pub(crate) group: RaftGroup,
     pub(crate) restore: Arc<Restore>,
     pub(crate) router: Arc<Router>,
     pub(crate) reads: Arc<Reads>,
     pub(crate) settings_leader: Arc<SettingsLeader>,
-    pub(crate) holder: Arc<Holder>,
+    pub(crate) transactions: Arc<TransactionService>,
     pub(crate) loads: Arc<Loads>,
     pub(crate) changes: Arc<Changes>,
     pub(crate) mounts: Arc<Mounts>,
     pub(crate) maintenance: Arc<Maintenance>,
     pub(crate) monitor: Arc<HealthMonitor>,
     pub(crate) writes: Arc<WriteQueue>,
-    pub(crate) writer_thread: Arc<WriterHandle>,
-    /// The cached replies to writes that have an idempotency key.
-    pub(crate) reply_cache: Arc<ReplyCache>,
-    pub(crate) settings: Arc<SettingsStore>,
-    pub(crate) stages: Arc<Stages>,
-    pub(crate) hash_chain: Arc<HashChain>,
-    pub(crate) pinned_snapshots: Arc<SnapshotRegistry>,
-    /// Receives snapshots from the leader.
-    pub(crate) snapshots: Arc<SnapshotReceiver>,
-    pub(crate) validator: Arc<MessageValidator>,
-    /// The read indexes that followers are waiting for while this node is the leader.
-    pub(crate) awaited: AwaitedIndex,
+    pub(crate) scrubber: Arc<Scrubber>,
     pub(crate) sqlite_info: OnceLock<SqliteInfo>,
-    pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) active_requests: Arc<ActiveRequests>,
+}
+
+impl Replica {
+    /// Starts the tasks that run for as long as the replica is open. `was_closed` tells whether its
+    /// last opening ended cleanly.
+    pub(crate) fn start_tasks(self: &Arc<Self>, was_closed: bool) {
+        let Self { env, store, .. } = &**self;
+        let tasks = &env.tasks;
+        let repair = repair_task::run(
+            Arc::clone(&store.repairs),
+            Arc::clone(&store.writer_thread),
+            Arc::clone(&env.health),
+        );
+        tasks.spawn("repair pages", repair);
+        tasks.spawn("scrub", Arc::clone(&self.scrubber).run(was_closed));
+        let genesis = Genesis::new(env, store, &self.group.consensus);
+        let creation = genesis.create_database(Arc::clone(&self.restore), store.origin);
+        tasks.spawn("create database", creation);
+        tasks.spawn("follow flags", flags::follow_flags(Arc::clone(self)));
+        tasks.spawn("await restore", Arc::clone(&self.restore).monitor());
+        let expiry = Arc::clone(&self.transactions).expire_transactions(Arc::clone(&self.router));
+        tasks.spawn("expire transactions", expiry);
+        tasks.spawn("purge", Arc::clone(&self.maintenance).purge_log());
+        let discard = Arc::clone(&self.maintenance).discard_corrupt_log(Arc::clone(&self.scrubber));
+        tasks.spawn("discard corrupt log", discard);
+        self.group.start_tasks(env, store);
+        tasks.spawn("check health", Arc::clone(&self.monitor).run());
+    }
 }

@@ -16,16 +16,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use consensus::Cluster;
-use consensus::leadership_transfer::step_down;
+use consensus::Consensus;
+use consensus::group::RaftGroup;
+use consensus::leadership_transfer::LeadershipTransfer;
+use consensus::progress::MembersProgress;
 use runtime::checks::Check;
 use runtime::requests::RequestError;
 use runtime::timers::Timer;
+use store::applied_state::AppliedStateTracker;
+use store::open::Store;
 use store::settings::SettingsStore;
+use store::watches::Watches;
 
 /// Whether the database must still be restored, by this node or by another.
 pub(crate) struct Restore {
-    cluster: Arc<Cluster>,
+    consensus: Arc<Consensus>,
+    progress: Arc<MembersProgress>,
+    leadership_transfer: Arc<LeadershipTransfer>,
+    applied_state: Arc<AppliedStateTracker>,
+    watches: Watches,
     settings: Arc<SettingsStore>,
     /// Whether this node is to restore it. The flag outlives a reopening.
     awaits_restore: Arc<AtomicBool>,
@@ -35,14 +44,18 @@ pub(crate) struct Restore {
 
 impl Restore {
     pub(crate) fn new(
-        cluster: &Arc<Cluster>,
-        settings: &Arc<SettingsStore>,
+        store: &Store,
+        group: &RaftGroup,
         awaits_restore: &Arc<AtomicBool>,
     ) -> Arc<Self> {
         Arc::new(Self {
             is_over: AtomicBool::new(false),
-            cluster: Arc::clone(cluster),
-            settings: Arc::clone(settings),
+            consensus: Arc::clone(&group.consensus),
+            progress: Arc::clone(&group.progress),
+            leadership_transfer: Arc::clone(&group.leadership_transfer),
+            applied_state: Arc::clone(&store.applied_state),
+            watches: store.watches.clone(),
+            settings: Arc::clone(&store.settings),
             awaits_restore: Arc::clone(awaits_restore),
         })
     }
@@ -69,7 +82,7 @@ impl Restore {
     }
 
     pub(crate) fn page_count(&self) -> u32 {
-        self.cluster.watches.db_stats.borrow().page_count
+        self.watches.db_stats.borrow().page_count
     }
 
     /// Rejects a request while this node awaits a restore.
@@ -82,6 +95,75 @@ impl Restore {
     pub(crate) fn is_own(&self) -> bool {
         self.awaits_restore.load(Ordering::Acquire)
     }
+
+    /// Whether the database that this leader is about to create must wait for a restore.
+    pub(crate) async fn is_restore_requested(&self) -> bool {
+        let deadline = Instant::now() + STARTUP_TIMEOUT;
+        loop {
+            match self.find_restorer().await {
+                Restorer::ThisNode | Restorer::Peer(_) => return true,
+                Restorer::Unknown if Instant::now() < deadline => {
+                    tokio::time::sleep(STARTUP_INTERVAL).await;
+                }
+                Restorer::Unknown | Restorer::None => return false,
+            }
+        }
+    }
+
+    /// Keeps leadership on a node that can restore, until the restore is complete or cancelled.
+    pub(crate) async fn monitor(self: Arc<Self>) {
+        while self.applied_state.positions().data.is_none() {
+            Timer::Restore.wait().await;
+        }
+        while self.cluster_awaits_restore() {
+            let restorer = self.find_restorer().await;
+            let leads = self.consensus.leading().is_some() && self.cluster_awaits_restore();
+            match restorer {
+                Restorer::Peer(name) if leads => {
+                    // The next round retries a failed transfer.
+                    drop(
+                        self.leadership_transfer
+                            .step_down(Some(name), true, PEER_TIMEOUT)
+                            .await,
+                    );
+                }
+                // Without a leader, this node's list of voters may be incomplete.
+                Restorer::None if self.consensus.leader().is_some() => {
+                    if self.consensus.raft().is_leader() && self.cluster_awaits_restore() {
+                        tracing::warn!(
+                            "no voter has -auto-restore any more; the database stays empty"
+                        );
+                    }
+                    break;
+                }
+                _ => {}
+            }
+            Timer::Restore.wait().await;
+        }
+        self.is_over.store(true, Ordering::Release);
+    }
+
+    async fn find_restorer(&self) -> Restorer {
+        if self.awaits_restore.load(Ordering::Acquire) {
+            return Restorer::ThisNode;
+        }
+        let members = self.consensus.known_members();
+        self.progress.poll_all_progress(PEER_TIMEOUT).await;
+        let mut restorer = Restorer::None;
+        for voter in members.into_iter().filter(|member| member.voter) {
+            let health = self.progress.health(voter.raft_id);
+            let problems = health.report.unwrap_or_default().problems;
+            if health.is_unreachable {
+                restorer = Restorer::Unknown;
+            } else if problems
+                .iter()
+                .any(|(check, _)| check == Check::AutoRestore.name())
+            {
+                return Restorer::Peer(voter.name);
+            }
+        }
+        restorer
+    }
 }
 
 /// Which voter is waiting to restore the database.
@@ -91,71 +173,6 @@ enum Restorer {
     /// None of the voters that responded, but some did not respond.
     Unknown,
     None,
-}
-
-/// Whether the database that this leader is about to create must wait for a restore.
-pub(crate) async fn is_restore_requested(restore: &Restore) -> bool {
-    let deadline = Instant::now() + STARTUP_TIMEOUT;
-    loop {
-        match find_restorer(restore).await {
-            Restorer::ThisNode | Restorer::Peer(_) => return true,
-            Restorer::Unknown if Instant::now() < deadline => {
-                tokio::time::sleep(STARTUP_INTERVAL).await;
-            }
-            Restorer::Unknown | Restorer::None => return false,
-        }
-    }
-}
-
-/// Keeps leadership on a node that can restore, until the restore is complete or cancelled.
-pub(crate) async fn monitor(restore: Arc<Restore>) {
-    let cluster = &restore.cluster;
-    while cluster.applied_state.positions().data.is_none() {
-        Timer::Restore.wait().await;
-    }
-    while restore.cluster_awaits_restore() {
-        let restorer = find_restorer(&restore).await;
-        let leads = cluster.leading().is_some() && restore.cluster_awaits_restore();
-        match restorer {
-            Restorer::Peer(name) if leads => {
-                // The next round retries a failed transfer.
-                drop(step_down(cluster, Some(name), true, PEER_TIMEOUT).await);
-            }
-            // Without a leader, this node's list of voters may be incomplete.
-            Restorer::None if cluster.leader().is_some() => {
-                if cluster.raft.is_leader() && restore.cluster_awaits_restore() {
-                    tracing::warn!("no voter has -auto-restore any more; the database stays empty");
-                }
-                break;
-            }
-            _ => {}
-        }
-        Timer::Restore.wait().await;
-    }
-    restore.is_over.store(true, Ordering::Release);
-}
-
-async fn find_restorer(restore: &Restore) -> Restorer {
-    if restore.awaits_restore.load(Ordering::Acquire) {
-        return Restorer::ThisNode;
-    }
-    let cluster = &restore.cluster;
-    let members = cluster.known_members();
-    cluster.poll_all_progress(PEER_TIMEOUT).await;
-    let mut restorer = Restorer::None;
-    for voter in members.into_iter().filter(|member| member.voter) {
-        let health = cluster.progress.health(voter.raft_id);
-        let problems = health.report.unwrap_or_default().problems;
-        if health.is_unreachable {
-            restorer = Restorer::Unknown;
-        } else if problems
-            .iter()
-            .any(|(check, _)| check == Check::AutoRestore.name())
-        {
-            return Restorer::Peer(voter.name);
-        }
-    }
-    restorer
 }
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);

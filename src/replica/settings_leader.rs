@@ -13,34 +13,47 @@ use futures_util::future::join_all;
 use crate::forwarding::messages::{
     ForwardedRequest, Operation, OperationResult, SettingsReply, SettingsRequest,
 };
+use crate::mounts::registry::MountRegistry;
 use crate::restore::Restore;
-use consensus::Cluster;
+use consensus::Consensus;
 use runtime::call::call;
+use runtime::config::DatabaseConfig;
+use runtime::environment::Environment;
 use runtime::requests::{LeaderError, RequestError};
 use runtime::status::MemberStatus;
 use sql::{Program, RequestKind};
+use store::open::Store;
 use store::settings::{Change, SettingsStore};
-use store::write::{Leadership, WriteQueue};
+use store::transactions::Transactions;
+use store::write::WriteQueue;
 use wal::SessionSecret;
 
 /// Commits changes of the settings while this node is the leader.
 pub(crate) struct SettingsLeader {
+    consensus: Arc<Consensus>,
+    options: Arc<DatabaseConfig>,
     settings: Arc<SettingsStore>,
-    cluster: Arc<Cluster>,
+    transactions: Arc<Transactions>,
+    mount_registry: Arc<MountRegistry>,
     restore: Arc<Restore>,
     writes: Arc<WriteQueue>,
 }
 
 impl SettingsLeader {
     pub(crate) fn new(
-        settings: &Arc<SettingsStore>,
-        cluster: &Arc<Cluster>,
+        env: &Environment,
+        store: &Store,
+        consensus: &Arc<Consensus>,
+        mount_registry: &Arc<MountRegistry>,
         restore: &Arc<Restore>,
         writes: &Arc<WriteQueue>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            settings: Arc::clone(settings),
-            cluster: Arc::clone(cluster),
+            consensus: Arc::clone(consensus),
+            options: Arc::clone(&env.options),
+            settings: Arc::clone(&store.settings),
+            transactions: Arc::clone(&store.transactions),
+            mount_registry: Arc::clone(mount_registry),
             writes: Arc::clone(writes),
             restore: Arc::clone(restore),
         })
@@ -48,11 +61,11 @@ impl SettingsLeader {
 
     /// Checks that this node is the leader, and that the database is ready for a client's write.
     pub(crate) async fn check_writable(&self) -> Result<(), LeaderError> {
-        if self.cluster.leading().is_none() {
+        if self.consensus.leading().is_none() {
             return Err(LeaderError::NotLeader);
         }
         self.restore.check_restored()?;
-        self.cluster.mounts.wait_for_reclaim().await;
+        self.mount_registry.wait_for_reclaim().await;
         self.apply_flags().await
     }
 
@@ -64,7 +77,7 @@ impl SettingsLeader {
         timeout: Duration,
     ) -> Result<SettingsReply, LeaderError> {
         if request != SettingsRequest::Report {
-            self.cluster.leading().ok_or(LeaderError::NotLeader)?;
+            self.consensus.leading().ok_or(LeaderError::NotLeader)?;
             self.restore.check_restored()?;
         }
         match request {
@@ -113,7 +126,7 @@ impl SettingsLeader {
     }
 
     pub(crate) fn awaits_webhook(&self) -> bool {
-        self.cluster.options.changes.has_webhook && !self.settings.includes(Change::StartWebhook)
+        self.options.changes.has_webhook && !self.settings.includes(Change::StartWebhook)
     }
 
     /// Whether this node was started with `-fk` after enforcement was turned off.
@@ -128,7 +141,7 @@ impl SettingsLeader {
         timeout: Duration,
     ) -> Result<(), LeaderError> {
         if self.settings.includes(change) {
-            let is_leader = Leadership::confirm(&*self.cluster, timeout).await;
+            let is_leader = self.consensus.confirm(timeout).await.is_some();
             return is_leader.then_some(()).ok_or(LeaderError::NotLeader);
         }
         let _proposal = self.settings.propose(change);
@@ -147,13 +160,13 @@ impl SettingsLeader {
     }
 
     pub(crate) async fn acknowledge(&self, index: u64) {
-        if self.cluster.leading().is_none() {
+        if self.consensus.leading().is_none() {
             return;
         }
         self.settings.propose_acknowledgement(index);
         // A waiting write would count against the idle limit of an open transaction. Its commit
         // carries the acknowledgement instead.
-        if self.cluster.transactions.lock_holder().is_none()
+        if self.transactions.lock_holder().is_none()
             && !self.settings.includes(Change::Acknowledge(index))
         {
             drop(self.write_nothing(ACKNOWLEDGE_TIMEOUT).await);
@@ -162,7 +175,7 @@ impl SettingsLeader {
 
     async fn enable_capture(&self, timeout: Duration) -> Result<(), LeaderError> {
         if !self.settings.includes(Change::EnableCapture)
-            && let Some(name) = self.cluster.mounts.find(|mount| mount.writes)
+            && let Some(name) = self.mount_registry.find(|mount| mount.writes)
         {
             return Err(LeaderError::Rejected(RequestError::InvalidInput(format!(
                 "the mount {name} writes to the database, and change data capture cannot record \
@@ -174,7 +187,7 @@ impl SettingsLeader {
 
     async fn disable_capture(&self, timeout: Duration) -> Result<(), LeaderError> {
         if !self.settings.includes(Change::DisableCapture) {
-            let members = self.cluster.known_members();
+            let members = self.consensus.known_members();
             let reports = join_all(members.iter().map(|member| self.report_of(member))).await;
             let has_webhook =
                 |report: &Option<SettingsReply>| report.is_some_and(|report| report.has_webhook);
@@ -194,7 +207,7 @@ impl SettingsLeader {
         if !self.awaits_foreign_keys() {
             return Ok(());
         }
-        let members = self.cluster.known_members();
+        let members = self.consensus.known_members();
         let voters = members.iter().filter(|member| member.voter);
         let reports = join_all(voters.map(|voter| self.report_of(voter))).await;
         let have_restarted = 2 * reports.iter().flatten().count() > reports.len()
@@ -211,7 +224,7 @@ impl SettingsLeader {
 
     fn own_report(&self) -> SettingsReply {
         SettingsReply {
-            has_webhook: self.cluster.options.changes.has_webhook,
+            has_webhook: self.options.changes.has_webhook,
             has_seen_pragma: self.settings.has_seen_pragma(),
             session_secret: None,
         }
@@ -219,10 +232,10 @@ impl SettingsLeader {
 
     /// Returns `None` if the member does not respond.
     async fn report_of(&self, member: &MemberStatus) -> Option<SettingsReply> {
-        if member.raft_id == self.cluster.membership.raft_id() {
+        if member.raft_id == self.consensus.raft_id() {
             return Some(self.own_report());
         }
-        let peer = (self.cluster.endpoint).peer(&member.raft_addr, Some(member.raft_id));
+        let peer = self.consensus.peer(member);
         let work = Operation::Settings(SettingsRequest::Report);
         let request = ForwardedRequest::new(work, PEER_TIMEOUT, None);
         match call(&peer, &request, PEER_TIMEOUT).await {

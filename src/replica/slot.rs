@@ -4,22 +4,20 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `claim`, `offline` | takes the data directory; recovers it without starting anything |
-//! | `open`, `assemble`, `tasks` | finds the cluster, builds a replica, and starts its tasks |
+//! | `open`, `assemble` | finds the cluster, builds a replica, and starts its tasks |
 //! | `state`, `supervisor` | holds the replica; reopens it |
-//! | `handler`, `install_snapshot` | serves the requests of peers |
+//! | `handler` | serves the requests of peers |
 
 mod assemble;
 pub(crate) mod claim;
 mod handler;
-mod install_snapshot;
 pub(crate) mod offline;
 mod open;
 pub(crate) mod state;
 mod supervisor;
-mod tasks;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -98,7 +96,7 @@ pub struct Slot {
     /// Whether this node must still restore the database from a backup.
     pub(crate) awaits_restore: Arc<AtomicBool>,
     /// The archiver's status, or `None` if archiving is not configured.
-    archive: Option<Arc<Mutex<ArchiveStatus>>>,
+    pub(crate) archive: Option<Arc<Mutex<ArchiveStatus>>>,
     /// The node's recent metrics, oldest first. Only the default database has any.
     pub(crate) samples: Mutex<Vec<String>>,
     /// The tasks that outlive a replica, or precede it.
@@ -156,9 +154,7 @@ impl Slot {
     #[must_use]
     pub fn applied_index(&self) -> u64 {
         let replica = self.cell.get();
-        replica.map_or(0, |replica| {
-            replica.cluster.applied_state.positions().index()
-        })
+        replica.map_or(0, |replica| replica.store.applied_state.positions().index())
     }
 
     /// Looks for calls to the disk that do not return. Call this once per
@@ -175,7 +171,7 @@ impl Slot {
             // A replica that is still opening must not enter its slot afterwards.
             self.tasks.close().await;
             match self.cell.state() {
-                SlotState::Open(replica) if replica.cluster.health.failure().is_none() => {
+                SlotState::Open(replica) if replica.env.health.failure().is_none() => {
                     replica.close(deadline).await;
                 }
                 SlotState::Open(replica)
@@ -217,7 +213,7 @@ impl Slot {
             return Err(RequestError::OutOfService(reason));
         }
         match state {
-            SlotState::Open(replica) if !replica.cluster.is_closing.load(Ordering::Acquire) => {
+            SlotState::Open(replica) if !replica.group.consensus.is_closing() => {
                 Ok(UsedReplica::new(replica))
             }
             SlotState::Open(_) | SlotState::Failed { .. } | SlotState::Closed => {

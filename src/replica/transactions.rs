@@ -15,41 +15,29 @@ use crate::forwarding::session::{Continuation, SessionOperation, SessionReply};
 use crate::reads::Reads;
 use crate::restore::Restore;
 use crate::settings_leader::SettingsLeader;
-use consensus::Cluster;
-use consensus::resignation::is_acting_leader;
+use consensus::Consensus;
 use mutants::Bug;
 use runtime::active_requests;
 use runtime::client::Client;
+use runtime::config::DatabaseConfig;
 use runtime::disk_health::DiskHealth;
+use runtime::environment::Environment;
+use runtime::health::Health;
 use runtime::requests::{LeaderError, RequestError};
 use runtime::session::{TransactionHandle, TransactionId, TransactionOwner};
 use runtime::timers::Timer;
 use sql::{ErrorCode, HeldReader, Program, ReadResult, Reply, Savepoints, StepError, Stop};
+use store::open::Store;
 use store::reply_cache::{CacheLookup, ReplyCache};
 use store::transaction::{
     Ending, Location, SegmentGuard, Transaction, TransactionJob, cancelled, lost,
 };
+use store::transactions::Transactions;
+use store::watches::Watches;
 use store::write::WriteQueue;
 use store::write::batch::{Begin, LockRequest};
 use store::writer_thread::{Job, WriterHandle};
 use wal::Position;
-
-/// Enforces the limits that must interrupt a running statement, or that apply to readers.
-pub(crate) async fn expire_transactions(cluster: Arc<Cluster>, router: Arc<Router>) {
-    loop {
-        Timer::Transactions.wait().await;
-        let wal_bytes = cluster.watches.db_stats.borrow().wal_bytes;
-        let growth_bytes_max = cluster.options.snapshot_wal_bytes_max;
-        cluster.transactions.expire(wal_bytes, growth_bytes_max);
-        cluster.transactions.limit_memory();
-        router.large_results.expire();
-        if let Some(holder) = cluster.transactions.lock_holder()
-            && !is_acting_leader(&cluster)
-        {
-            holder.abort(lost("the leader changed"));
-        }
-    }
-}
 
 /// The connection that the next segment of a transaction goes to.
 enum Target {
@@ -72,33 +60,41 @@ impl Drop for AbortOnDrop<'_> {
 }
 
 /// Runs the interactive transactions that this node holds.
-pub(crate) struct Holder {
-    cluster: Arc<Cluster>,
+pub(crate) struct TransactionService {
+    consensus: Arc<Consensus>,
+    options: Arc<DatabaseConfig>,
+    health: Arc<Health>,
+    watches: Watches,
+    writer_thread: Arc<WriterHandle>,
+    reply_cache: Arc<ReplyCache>,
+    transactions: Arc<Transactions>,
     restore: Arc<Restore>,
     reads: Arc<Reads>,
     settings_leader: Arc<SettingsLeader>,
-    reply_cache: Arc<ReplyCache>,
-    writer_thread: Arc<WriterHandle>,
     writes: Arc<WriteQueue>,
 }
 
-impl Holder {
+impl TransactionService {
     pub(crate) fn new(
-        cluster: &Arc<Cluster>,
+        env: &Environment,
+        store: &Store,
+        consensus: &Arc<Consensus>,
         restore: &Arc<Restore>,
         reads: &Arc<Reads>,
         settings_leader: &Arc<SettingsLeader>,
-        reply_cache: &Arc<ReplyCache>,
-        writer_thread: &Arc<WriterHandle>,
         writes: &Arc<WriteQueue>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            cluster: Arc::clone(cluster),
+            consensus: Arc::clone(consensus),
+            options: Arc::clone(&env.options),
+            health: Arc::clone(&env.health),
+            watches: store.watches.clone(),
+            writer_thread: Arc::clone(&store.writer_thread),
+            reply_cache: Arc::clone(&store.reply_cache),
+            transactions: Arc::clone(&store.transactions),
             restore: Arc::clone(restore),
             reads: Arc::clone(reads),
             settings_leader: Arc::clone(settings_leader),
-            reply_cache: Arc::clone(reply_cache),
-            writer_thread: Arc::clone(writer_thread),
             writes: Arc::clone(writes),
         })
     }
@@ -128,14 +124,14 @@ impl Holder {
                 Box::pin(self.resume(handle, segment, continuation, wait, is_traced)).await
             }
             SessionOperation::Abort(id) => {
-                if let Ok(transaction) = self.cluster.transactions.find(id) {
+                if let Ok(transaction) = self.transactions.find(id) {
                     transaction.abort(cancelled());
                 }
                 Ok(SessionReply::Failed(cancelled()))
             }
             SessionOperation::Preempt => {
                 let error = lost("it blocked the queued writes of a node that was shutting down");
-                let holder = self.cluster.transactions.lock_holder();
+                let holder = self.transactions.lock_holder();
                 holder.inspect(|holder| holder.abort(error.clone()));
                 Ok(SessionReply::Failed(error))
             }
@@ -156,9 +152,7 @@ impl Holder {
         self.restore.check_readable()?;
         self.settings_leader.check_writable().await?;
         self.reads.confirmed().await?;
-        self.cluster
-            .transactions
-            .insert(id, owner, Location::Queued);
+        self.transactions.insert(id, owner, Location::Queued);
         let handle = TransactionHandle::new(id, None, 0);
         match self
             .resume(handle, segment, Continuation::Run, wait, is_traced)
@@ -167,7 +161,7 @@ impl Holder {
             // Nothing has committed and the client has seen no result, so the next leader can run
             // the same request.
             Ok(SessionReply::Failed(error))
-                if error.code == ErrorCode::BUSY && self.cluster.leading().is_none() =>
+                if error.code == ErrorCode::BUSY && self.consensus.leading().is_none() =>
             {
                 Err(LeaderError::NotLeader)
             }
@@ -184,7 +178,7 @@ impl Holder {
         wait: Duration,
         is_traced: bool,
     ) -> Result<SessionReply, LeaderError> {
-        let transaction = match self.cluster.transactions.find(handle.id) {
+        let transaction = match self.transactions.find(handle.id) {
             Ok(transaction) => transaction,
             Err(ending) => return self.resolve(handle, &segment, ending, wait).await,
         };
@@ -223,7 +217,7 @@ impl Holder {
             let finished = async {
                 tokio::select! {
                     result = &mut result => result.ok(),
-                    () = aborted(&transaction, handle, &self.cluster.health.disk) => None,
+                    () = aborted(&transaction, handle, &self.health.disk) => None,
                 }
             };
             match tokio::time::timeout(wait, finished).await {
@@ -278,8 +272,8 @@ impl Holder {
                 },
                 Location::Ended(_) => Target::Ended,
             });
-        let limits = self.cluster.transactions.limits;
-        match (target, self.cluster.watches.readers()) {
+        let limits = self.transactions.limits;
+        match (target, self.watches.readers()) {
             (Target::Writer, _) => self.writer_thread.submit(Job::Steps(Box::new(job))),
             (Target::Queue(resumed), _) => {
                 let client = job.guard.transaction.client.as_ref();
@@ -297,7 +291,7 @@ impl Holder {
             (Target::Reader(held), Ok(readers)) => {
                 let segment = job.segment.clone();
                 let cancel_token = job.guard.cancel_token.clone();
-                let guard = self.cluster.health.panic_guard("a reader");
+                let guard = self.health.panic_guard("a reader");
                 let done = Box::new(move |read| {
                     let _guard = guard;
                     finish_read(job, read);
@@ -351,6 +345,23 @@ impl Holder {
                 SessionReply::Failed(lost("the leader changed"))
             },
         )
+    }
+
+    /// Enforces the limits that must interrupt a running statement, or that apply to readers.
+    pub(crate) async fn expire_transactions(self: Arc<Self>, router: Arc<Router>) {
+        loop {
+            Timer::Transactions.wait().await;
+            let wal_bytes = self.watches.db_stats.borrow().wal_bytes;
+            let growth_bytes_max = self.options.snapshot_wal_bytes_max;
+            self.transactions.expire(wal_bytes, growth_bytes_max);
+            self.transactions.limit_memory();
+            router.large_results.expire();
+            if let Some(holder) = self.transactions.lock_holder()
+                && !self.consensus.is_acting_leader()
+            {
+                holder.abort(lost("the leader changed"));
+            }
+        }
     }
 }
 

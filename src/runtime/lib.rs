@@ -19,6 +19,7 @@ pub mod config;
 pub mod consumers;
 pub mod counters;
 pub mod disk_health;
+pub mod environment;
 pub mod error;
 pub mod events;
 pub mod health;

@@ -28,6 +28,7 @@ use crate::gate::Origin;
 use crate::hash_chain::{HashChain, RESTART_ADVICE};
 use crate::in_flight::{Discard, InFlight};
 use crate::members::{describe_changes, is_fully_joined};
+use crate::open::Store;
 use crate::rebuild;
 use crate::received_snapshot::ReceivedSnapshot;
 use crate::repair::Repairs;
@@ -45,6 +46,7 @@ use raft_log::{
 };
 use runtime::authorizer::Authorizer;
 use runtime::counters::{Counters, NodeCounter};
+use runtime::environment::Environment;
 use runtime::error::Error;
 use runtime::events::EventKind;
 use runtime::health::Health;
@@ -60,31 +62,57 @@ pub enum SnapshotData {
 
 /// Applies committed entries and installs received snapshots.
 pub struct StateMachine {
-    pub writer_thread: Arc<WriterHandle>,
-    pub in_flight: Arc<InFlight>,
-    pub applied_state: Arc<AppliedStateTracker>,
-    pub log: Log,
-    pub health: Arc<Health>,
-    pub origin: Origin,
-    pub hash_chain: Arc<HashChain>,
-    pub reply_cache: Arc<ReplyCache>,
-    pub settings: Arc<SettingsStore>,
-    pub stages: Arc<Stages>,
-    pub disk_space: Arc<DiskSpace>,
-    pub recorded: watch::Receiver<Option<DurableCheckpoint>>,
-    pub dir: PathBuf,
-    pub repairs: Arc<Repairs>,
-    pub spool_bytes_max: u64,
-    pub chunks: Option<StagedChunks>,
-    pub counters: Arc<Counters<NodeCounter>>,
+    writer_thread: Arc<WriterHandle>,
+    in_flight: Arc<InFlight>,
+    applied_state: Arc<AppliedStateTracker>,
+    log: Log,
+    health: Arc<Health>,
+    origin: Origin,
+    hash_chain: Arc<HashChain>,
+    reply_cache: Arc<ReplyCache>,
+    settings: Arc<SettingsStore>,
+    stages: Arc<Stages>,
+    disk_space: Arc<DiskSpace>,
+    recorded: watch::Receiver<Option<DurableCheckpoint>>,
+    dir: PathBuf,
+    repairs: Arc<Repairs>,
+    spool_bytes_max: u64,
+    chunks: Option<StagedChunks>,
+    counters: Arc<Counters<NodeCounter>>,
     /// Set when this node has been admitted as a member since the process started.
-    pub admitted_flag: Arc<AtomicBool>,
-    pub authorizer: Arc<Authorizer>,
+    admitted_flag: Arc<AtomicBool>,
+    authorizer: Arc<Authorizer>,
     /// The last log entry at startup. Entries up to this position are replays, not new events.
-    pub last_at_startup: Option<Position>,
+    last_at_startup: Option<Position>,
 }
 
 impl StateMachine {
+    /// The state machine of `store`. It sets `admitted_flag` when this node becomes a member.
+    pub fn new(env: &Environment, store: &Store, admitted_flag: Arc<AtomicBool>) -> Self {
+        Self {
+            writer_thread: Arc::clone(&store.writer_thread),
+            in_flight: Arc::clone(&store.in_flight),
+            applied_state: Arc::clone(&store.applied_state),
+            log: store.log.clone(),
+            health: Arc::clone(&env.health),
+            origin: store.origin,
+            hash_chain: Arc::clone(&store.hash_chain),
+            reply_cache: Arc::clone(&store.reply_cache),
+            settings: Arc::clone(&store.settings),
+            stages: Arc::clone(&store.stages),
+            disk_space: Arc::clone(&store.disk_space),
+            recorded: store.watches.recorded.clone(),
+            dir: env.options.data_dir.clone(),
+            repairs: Arc::clone(&store.repairs),
+            spool_bytes_max: env.options.spool_bytes_max,
+            chunks: None,
+            counters: Arc::clone(&env.counters),
+            admitted_flag,
+            authorizer: Arc::clone(&env.authorizer),
+            last_at_startup: store.log.last(),
+        }
+    }
+
     async fn apply_entry(&mut self, entry: Entry) -> io::Result<Applied> {
         let log_id = entry.log_id;
         let position = position_of(&log_id);

@@ -24,6 +24,8 @@ use crate::purge_requests::PurgeRequests;
 use crate::reservation::{FreeSpace, Reservation, Reservations};
 use pages::{DiskTarget, StartLock, disk_call};
 use raft_log::Entry;
+use raft_log::log::Log;
+use runtime::blocking::blocking;
 use runtime::budgets::{Budgets, Share};
 use runtime::checks::Problem;
 use runtime::config::DatabaseConfig;
@@ -572,6 +574,13 @@ impl DiskSpace {
     pub async fn wait_to_start(&self) {
         self.set_blocked(BlockedOperation::Start, Some(0));
         tokio::time::sleep(START_INTERVAL).await;
+    }
+
+    /// Measures the disks on another thread, and returns whether one of them is almost full.
+    pub async fn poll_with(self: &Arc<Self>, log: &Log) -> bool {
+        let disk_space = Arc::clone(self);
+        let log = log.clone();
+        blocking(move || disk_space.poll(log.bytes())).await
     }
 }
 

@@ -210,7 +210,7 @@ impl Gate for QuorumGate {
         let ticket = self.0.state.lock().ticket.clone();
         // Without a batch, the commit is discarded.
         ticket.map_or(Ok(()), |ticket| {
-            ticket.consensus.reserve(required, database_bytes)
+            ticket.leadership.reserve(required, database_bytes)
         })
     }
 

@@ -48,7 +48,7 @@ pub mod in_flight;
 pub mod manifest;
 pub mod member_list;
 pub mod members;
-pub mod mounts;
+pub mod open;
 pub mod page_history;
 pub mod proposer;
 pub mod purge_requests;

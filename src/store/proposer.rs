@@ -17,25 +17,33 @@ use crate::stages::{Stage, Stages};
 use crate::waiters::Waiters;
 use raft_log::{LeaderId, Payload, ProposalResponder, TypeConfig};
 use runtime::tasks::Tasks;
+use transport::BoxFuture;
 
-/// What the commit gate needs from the cluster. Raft is built on top of the writer thread, so the
+/// What the write path needs from consensus. Raft is built on top of the writer thread, so the
 /// gate receives this with each batch.
-pub trait Consensus: Send + Sync {
+pub trait Leadership: Send + Sync {
+    /// The current leader ID if this node is the leader and ready to execute writes.
+    fn leading(&self) -> Option<LeaderId>;
+
+    /// Whether this node still leads as `leader`, even if it starts no new writes.
+    fn is_leader(&self, leader: LeaderId) -> bool;
+
+    /// Starts a new ReadIndex round, and returns whether a quorum confirms the leadership within
+    /// `timeout`.
+    fn confirm(&self, timeout: Duration) -> BoxFuture<'_, bool>;
+
+    /// The handle that accepts proposals.
     fn raft(&self) -> &Raft;
 
     /// Checks that the cluster has the disk space for a transaction, after which the database has
     /// `database_bytes`. May block.
-    fn reserve(
-        self: Arc<Self>,
-        required: Reservation,
-        database_bytes: u64,
-    ) -> Result<(), pages::SpaceError>;
+    fn reserve(&self, required: Reservation, database_bytes: u64) -> Result<(), pages::SpaceError>;
 }
 
 /// The leadership under which a batch is executed and proposed, and the batch's waiters.
 #[derive(Clone)]
 pub struct Ticket {
-    pub consensus: Arc<dyn Consensus>,
+    pub leadership: Arc<dyn Leadership>,
     /// Raft rejects the proposal unless this is still the current leader.
     pub leader: LeaderId,
     /// Notified if the outcome becomes unknown while the proposal is still in flight.
@@ -61,13 +69,13 @@ impl Proposer {
     /// Proposes a single-chunk transaction directly from the writer thread. An intermediate task
     /// would cost two more wake-ups: one for the proposal and one for the outcome.
     pub fn propose_whole(self: &Arc<Self>, sequence: u64, ticket: Ticket, chunk: Bytes) {
-        let consensus = Arc::clone(&ticket.consensus);
+        let leadership = Arc::clone(&ticket.leadership);
         let proposer = Arc::clone(self);
         let leader = ticket.leader;
         let outcome = ProposalResponder::with_callback(move |outcome| {
             proposer.conclude(sequence, &ticket, outcome);
         });
-        let proposal = consensus.raft().write(Payload(chunk)).with_leader(leader);
+        let proposal = leadership.raft().write(Payload(chunk)).with_leader(leader);
         // This returns immediately unless thousands of messages are queued for Raft.
         let proposed = self
             .tasks
@@ -106,7 +114,7 @@ impl Proposer {
                 .acquire_owned()
                 .await
                 .expect("the window is never closed");
-            let raft = ticket.consensus.raft();
+            let raft = ticket.leadership.raft();
             let outcome = loop {
                 let (responder, mut outcome) = ProposalResponder::channel();
                 let proposal = raft
@@ -149,7 +157,7 @@ impl Proposer {
         }
         // The followers were not told of the commit while this node applied the last chunk.
         drop(window.acquire_many(CHUNKS_IN_FLIGHT_MAX.into()).await);
-        drop(ticket.consensus.raft().trigger().heartbeat().await);
+        drop(ticket.leadership.raft().trigger().heartbeat().await);
     }
 
     /// Handles Raft's result for one chunk. Success is only counted, because `apply` releases the

@@ -33,7 +33,7 @@ pub struct TracedStage {
 pub struct TracedStages(pub BoundedQueue<TracedStage>);
 
 /// Records the spans of one database.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct TracedBatches {
     pub database: GroupId,
     pub stages: Arc<TracedStages>,

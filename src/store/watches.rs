@@ -43,6 +43,7 @@ pub struct WatchSenders {
 }
 
 /// The receiving side of [`WatchSenders`].
+#[derive(Clone)]
 pub struct Watches {
     pub readers: Arc<OnceLock<Readers>>,
     pub pragmas: Arc<OnceLock<Vec<(String, String)>>>,
@@ -56,6 +57,12 @@ impl Watches {
     pub fn readers(&self) -> Result<&Readers, RequestError> {
         let missing = || RequestError::NotReady("the database does not exist yet".to_owned());
         self.readers.get().ok_or_else(missing)
+    }
+
+    /// Returns the size of the database in bytes.
+    pub fn database_bytes(&self) -> u64 {
+        let db_stats = *self.db_stats.borrow();
+        u64::from(db_stats.page_count) * u64::from(db_stats.page_size)
     }
 }
 

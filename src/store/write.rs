@@ -21,15 +21,14 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout_at;
 
-use batch::{Batch, Executed, LockRequest, Outcome, Pending, Turn, waiters_of};
-use lanes::Lanes;
-use mount_lock::MountTurn;
-
 use crate::group_commit::GroupCommitDelay;
-use crate::proposer::{Consensus, Ticket};
+use crate::proposer::{Leadership, Ticket};
 use crate::stages::{Stage, Stages};
 use crate::waiters::{Waiter, Waiters, WriteResult};
 use crate::writer_thread::{Job, Load, LoadKind, WriterHandle};
+use batch::{Batch, Executed, LockRequest, Outcome, Pending, Turn, waiters_of};
+use lanes::Lanes;
+use mount_lock::MountTurn;
 use mutants::{self, Bug};
 use raft_log::LeaderId;
 use runtime::active_requests;
@@ -40,20 +39,6 @@ use runtime::idempotency_key::IdempotencyKey;
 use runtime::requests::{LeaderError, RequestError, SqlResponse};
 use runtime::tasks::Tasks;
 use sql::{CancelToken, Program, Reply};
-use transport::BoxFuture;
-
-/// The write path's view of this node's leadership.
-pub trait Leadership: Consensus {
-    /// The current leader ID if this node is the leader and ready to execute writes.
-    fn leading(&self) -> Option<LeaderId>;
-
-    /// Whether this node still leads as `leader`, even if it starts no new writes.
-    fn is_leader(&self, leader: LeaderId) -> bool;
-
-    /// Starts a new ReadIndex round, and returns whether a quorum confirms the leadership within
-    /// `timeout`.
-    fn confirm(&self, timeout: Duration) -> BoxFuture<'_, bool>;
-}
 
 /// The entry point of the write path.
 pub struct WriteQueue {
@@ -464,7 +449,7 @@ impl WriteQueue {
     /// The ticket with which the gate proposes the commits of one transaction.
     pub fn ticket(&self, leader: LeaderId, waiters: Waiters) -> Ticket {
         Ticket {
-            consensus: Arc::clone(&self.leadership) as _,
+            leadership: Arc::clone(&self.leadership) as _,
             leader,
             waiters,
         }

@@ -113,7 +113,7 @@ impl<'a> Admin<'a> {
     pub async fn snapshot(self, trailing: u64) -> Result<bool, MaintenanceError> {
         let replica = self.slot.replica()?;
         let checkpointed = replica.maintenance.checkpoint().await?;
-        let recorded = replica.cluster.watches.recorded.borrow().clone();
+        let recorded = replica.store.watches.recorded.borrow().clone();
         let recorded = recorded.map_or(0, |recorded| recorded.applied.index);
         let has_purged = replica
             .maintenance
@@ -135,7 +135,7 @@ impl<'a> Admin<'a> {
     /// follower that lags will then need a snapshot.
     pub async fn compact(self) {
         if let Ok(replica) = self.slot.replica() {
-            replica.reply_cache.drop_expired();
+            replica.store.reply_cache.drop_expired();
             replica.maintenance.compact_on_close().await;
         }
     }
@@ -182,10 +182,10 @@ impl<'a> Admin<'a> {
     /// See [`SingleNodeError`].
     pub fn check_single_node_leader(self) -> Result<(), SingleNodeError> {
         let replica = self.slot.replica()?;
-        if replica.cluster.leading().is_none() {
+        if replica.group.consensus.leading().is_none() {
             return Err(SingleNodeError::NotLeader);
         }
-        let metrics = replica.cluster.raft.metrics();
+        let metrics = replica.group.consensus.raft().metrics();
         let metrics = metrics.borrow_watched();
         let members = metrics.membership_config.membership().nodes().count();
         if members > 1 {

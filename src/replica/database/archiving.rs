@@ -64,7 +64,7 @@ impl Archiving<'_> {
         bytes_max: usize,
     ) -> Result<Option<Deltas>, RequestError> {
         let replica = self.slot.replica()?;
-        let upto = upto.min(replica.cluster.applied_state.positions().index());
+        let upto = upto.min(replica.store.applied_state.positions().index());
         let mut deltas = Deltas {
             entries: Vec::new(),
             last: index,
@@ -72,12 +72,9 @@ impl Archiving<'_> {
         if upto <= index {
             return Ok(Some(deltas));
         }
-        let read = replica
-            .cluster
-            .log
-            .read_blocking(index + 1, upto, bytes_max);
+        let read = replica.store.log.read_blocking(index + 1, upto, bytes_max);
         let read = read.map_err(|error| {
-            RequestError::Failed(match replica.cluster.log.corrupt_segment() {
+            RequestError::Failed(match replica.store.log.corrupt_segment() {
                 Some(segment) => format!(
                     "{}; a snapshot will replace this log segment",
                     segment.finding
@@ -109,17 +106,17 @@ impl Archiving<'_> {
     pub fn applied_state(self) -> Result<AppliedState, RequestError> {
         let replica = self.slot.replica()?;
         let missing = || RequestError::NotReady("this node has no cluster yet".to_owned());
-        let cluster = replica.cluster.membership.cluster().ok_or_else(missing)?;
-        let applied_state = &replica.cluster.applied_state;
+        let cluster = replica.group.consensus.cluster_id().ok_or_else(missing)?;
+        let applied_state = &replica.store.applied_state;
         let reached = applied_state.positions();
         Ok(AppliedState {
             cluster,
             index: reached.index(),
-            purged: replica.cluster.log.purged().map_or(0, |id| id.index),
+            purged: replica.store.log.purged().map_or(0, |id| id.index),
             data: reached.data,
             time: applied_state.clock.last(),
             is_clock_skewed: applied_state.clock.is_skewed(),
-            settings: replica.settings.get(),
+            settings: replica.store.settings.get(),
         })
     }
 
@@ -153,8 +150,8 @@ impl Archiving<'_> {
     /// Updates the archive status. Log entries after the last archived index are retained, within
     /// the size limit that also applies to lagging followers.
     pub fn update_archive_status(self, note: impl FnOnce(&mut ArchiveStatus)) {
-        if let Ok(replica) = self.slot.replica()
-            && let Some(archive) = &replica.cluster.archive
+        if self.slot.replica().is_ok()
+            && let Some(archive) = &self.slot.archive
         {
             note(&mut archive.lock());
         }
@@ -170,10 +167,10 @@ impl Archiving<'_> {
     /// no name can be generated.
     pub fn scratch(self) -> Result<Scratch, RequestError> {
         let replica = self.slot.replica()?;
-        let dir = &replica.cluster.options.data_dir;
-        let db_stats = *replica.cluster.watches.db_stats.borrow();
+        let dir = &replica.env.options.data_dir;
+        let db_stats = *replica.store.watches.db_stats.borrow();
         let bytes = u64::from(db_stats.page_count) * u64::from(db_stats.page_size);
-        let options = &replica.cluster.options;
+        let options = &replica.env.options;
         let spare = options.snapshot_wal_bytes_max + options.log_catch_up_bytes;
         check_space_with_reserve(dir, bytes, reserve(options) + spare)?;
         Scratch::name(dir).map_err(|error| RequestError::Failed(error.to_string()))
@@ -183,13 +180,14 @@ impl Archiving<'_> {
     /// has never loaded data. If so, it cannot be the continuation of another cluster's backup.
     pub fn provenance(self) -> Result<(ClusterId, u64, bool), RequestError> {
         let replica = self.slot.replica()?;
-        let reached = replica.cluster.applied_state.positions();
+        let reached = replica.store.applied_state.positions();
         let cluster = replica
-            .cluster
-            .membership
-            .cluster()
+            .group
+            .consensus
+            .cluster_id()
             .ok_or(RequestError::LeaderNotFound)?;
-        let started_empty = reached.data.is_none() || replica.settings.get().started_empty(cluster);
+        let started_empty =
+            reached.data.is_none() || replica.store.settings.get().started_empty(cluster);
         Ok((cluster, reached.index(), started_empty))
     }
 }

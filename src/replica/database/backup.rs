@@ -10,12 +10,11 @@
 
 mod source;
 
-use std::fmt;
-use std::io;
 use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -164,15 +163,16 @@ pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup
         catch_up_with_leader(slot, &index_key, request.timeout, deadline).await?;
     }
     let missing = || RequestError::NotReady("the database does not exist yet".to_owned());
-    if replica.cluster.applied_state.positions().data.is_none() {
+    if replica.store.applied_state.positions().data.is_none() {
         return Err(missing());
     }
     let pinned = replica
+        .store
         .writer_thread
         .pin_snapshot()
         .await
         .ok_or_else(missing)?;
-    let cluster = replica.cluster.membership.cluster();
+    let cluster = replica.group.consensus.cluster_id();
     let manifest = pinned.manifest();
     let (cluster, manifest) = cluster.zip(manifest).ok_or_else(missing)?;
     let index = manifest.data.map_or(0, |commit| commit.index);
@@ -198,10 +198,11 @@ pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup
 pub(super) async fn pin_snapshot(slot: &Slot) -> Result<SnapshotReader, RequestError> {
     let missing = || RequestError::NotReady("the database does not exist yet".to_owned());
     let replica = slot.replica()?;
-    if replica.cluster.applied_state.positions().data.is_none() {
+    if replica.store.applied_state.positions().data.is_none() {
         return Err(missing());
     }
     let pinned = replica
+        .store
         .writer_thread
         .pin_snapshot()
         .await

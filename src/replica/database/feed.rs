@@ -55,9 +55,9 @@ pub(super) async fn open(slot: &Arc<Slot>, request: FeedRequest) -> Result<Chang
         Consumer::Webhook => None,
     };
     let confirmed = confirm_feed(slot, &request.consumer, request.timeout).await;
-    let applied = replica.cluster.applied_state.positions();
+    let applied = replica.store.applied_state.positions();
     // The setting becomes visible shortly before its entry counts as applied.
-    let enabled_index = replica.settings.get().capture_index;
+    let enabled_index = replica.store.settings.get().capture_index;
     let enabled_index = enabled_index.filter(|index| *index <= applied.index());
     let enabled_index = match (confirmed, enabled_index) {
         (Ok(()), None) => return Err(FeedError::Disabled),
@@ -74,7 +74,7 @@ pub(super) async fn open(slot: &Arc<Slot>, request: FeedRequest) -> Result<Chang
     };
     let mut feed = ChangeFeed {
         slot: Arc::clone(slot),
-        health: Arc::clone(&replica.cluster.health),
+        health: Arc::clone(&replica.env.health),
         scanner: CommitScanner::after(position.index),
         current: None,
         position,
@@ -108,7 +108,7 @@ async fn confirm_feed(
 /// Checks the consumer's permission on this node.
 fn check_permission(replica: &Replica, consumer: &Consumer) -> Result<(), RequestError> {
     let is_denied = matches!(consumer, Consumer::Client(caller)
-        if !replica.authorizer.permits(caller.as_ref(), &[Permission::Changes]));
+        if !replica.env.authorizer.permits(caller.as_ref(), &[Permission::Changes]));
     if is_denied {
         Err(RequestError::NotPermitted("changes".to_owned()))
     } else {
@@ -233,12 +233,12 @@ impl ChangeFeed {
 
     /// Waits briefly if the feed has returned everything that this node has applied.
     async fn wait_for_commit(&self, replica: &Replica) -> Result<(), FeedError> {
-        let mut applied = replica.cluster.applied_state.watch();
+        let mut applied = replica.store.applied_state.watch();
         let index = self.position.index;
         if applied.borrow().data.is_some_and(|data| data.index > index) {
             return Ok(());
         }
-        if replica.settings.get().capture_index.is_none() {
+        if replica.store.settings.get().capture_index.is_none() {
             return Err(FeedError::Disabled);
         }
         let committed =

@@ -4,13 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use openraft::async_runtime::WatchReceiver as _;
-
 use crate::forwarding::router::Route;
 use crate::settings_leader::WRITE_TIMEOUT;
 use crate::slot::Slot;
-use consensus::leadership_transfer::{step_down, transfer_leadership_on_shutdown};
-use consensus::{election, scrub, set_members};
 use raft_log::{Member, Role};
 use runtime::requests::{LeaderError, RequestError};
 use runtime::status::MemberStatus;
@@ -38,9 +34,10 @@ impl<'a> Group<'a> {
         let Some(replica) = self.slot.cell.get() else {
             return Vec::new();
         };
-        let mut members = replica.cluster.known_members();
+        let mut members = replica.group.consensus.known_members();
         for member in &mut members {
-            member.reachable = member.leader || replica.cluster.is_responsive(member.raft_id);
+            member.reachable =
+                member.leader || replica.group.consensus.is_responsive(member.raft_id);
         }
         members
     }
@@ -49,7 +46,7 @@ impl<'a> Group<'a> {
     #[must_use]
     pub fn is_voter(self) -> bool {
         self.slot.replica().is_ok_and(|replica| {
-            let config = replica.cluster.view.get().config;
+            let config = replica.group.consensus.last_membership();
             let own = self.raft_id();
             config.membership().voter_ids().any(|id| id == own)
         })
@@ -65,7 +62,7 @@ impl<'a> Group<'a> {
     #[must_use]
     pub fn has_route(self) -> bool {
         (self.slot.replica()).is_ok_and(|replica| match replica.router.route() {
-            Some(Route::Local) => replica.cluster.leading().is_some(),
+            Some(Route::Local) => replica.group.consensus.leading().is_some(),
             route => route.is_some(),
         })
     }
@@ -74,7 +71,7 @@ impl<'a> Group<'a> {
     #[must_use]
     pub fn has_leader(self) -> bool {
         let replica = self.slot.cell.get();
-        replica.is_some_and(|replica| election::has_leader(&replica.cluster))
+        replica.is_some_and(|replica| replica.group.elections.has_leader())
     }
 
     /// Whether the member with this Raft id is known to have a slow disk.
@@ -84,20 +81,20 @@ impl<'a> Group<'a> {
             return self.slot.health.disk.is_slow();
         }
         let replica = self.slot.cell.get();
-        replica.is_some_and(|replica| replica.cluster.progress.is_disk_slow(raft_id))
+        replica.is_some_and(|replica| replica.group.progress.is_disk_slow(raft_id))
     }
 
     /// The term in which this replica is the leader and ready for writes.
     #[must_use]
     pub fn leading_term(self) -> Option<u64> {
-        Some(self.slot.cell.get()?.cluster.leading()?.term)
+        Some(self.slot.cell.get()?.group.consensus.leading()?.term)
     }
 
     /// Whether this replica holds an interactive transaction.
     #[must_use]
     pub fn has_transactions(self) -> bool {
         let replica = self.slot.cell.get();
-        replica.is_some_and(|replica| !replica.cluster.transactions.all().is_empty())
+        replica.is_some_and(|replica| !replica.store.transactions.all().is_empty())
     }
 
     /// The index of the last applied entry, or 0 while the replica is not open.
@@ -109,14 +106,16 @@ impl<'a> Group<'a> {
     /// The end of this replica's log, whether committed or not. `None` without a database.
     #[must_use]
     pub fn last_position(self) -> Option<Position> {
-        let cluster = &self.slot.cell.get()?.cluster;
-        let reached = cluster.applied_state.positions();
-        reached.data.and(cluster.log.last().or(reached.applied))
+        let replica = self.slot.cell.get()?;
+        let reached = replica.store.applied_state.positions();
+        reached
+            .data
+            .and(replica.store.log.last().or(reached.applied))
     }
 
     /// Waits until an entry after `index` is applied, but at most for `timeout`.
     pub fn wait_applied_after(self, index: u64, timeout: Duration) -> BoxFuture<'a, ()> {
-        let watch = (self.slot.cell.get()).map(|replica| replica.cluster.applied_state.watch());
+        let watch = (self.slot.cell.get()).map(|replica| replica.store.applied_state.watch());
         Box::pin(async move {
             let applied = async {
                 watch?
@@ -140,7 +139,14 @@ impl<'a> Group<'a> {
     pub fn initialize(self, members: &[MemberStatus]) -> BoxFuture<'a, Result<(), RequestError>> {
         let members = by_raft_id(members);
         Box::pin(async move {
-            let initialized = self.slot.replica()?.cluster.raft.initialize(members).await;
+            let initialized = self
+                .slot
+                .replica()?
+                .group
+                .consensus
+                .raft()
+                .initialize(members)
+                .await;
             initialized.map_err(|error| RequestError::NotCommitted(error.to_string()))
         })
     }
@@ -148,19 +154,15 @@ impl<'a> Group<'a> {
     /// Lets a replica that has just opened vote at once. Weak reads require that no leader still
     /// counts on a heartbeat that the replica acknowledged before it closed.
     pub fn end_lease(self) {
-        if let Some(replica) = self.slot.cell.get()
-            && let Some(vote) = replica.cluster.log.vote()
-            && vote.leader_id.node_id != self.raft_id()
-        {
-            let ending = election::end_lease(replica.cluster.raft.clone(), vote);
-            replica.cluster.tasks.spawn("end the lease", ending);
+        if let Some(replica) = self.slot.cell.get() {
+            replica.group.elections.end_lease();
         }
     }
 
     /// Stands for election after `delay`, unless a leader appears. Returns at once.
     pub fn campaign(self, delay: Duration) {
         if let Some(replica) = self.slot.cell.get() {
-            replica.cluster.candidacy.begin_after(delay);
+            replica.group.elections.begin_after(delay);
         }
     }
 
@@ -177,9 +179,9 @@ impl<'a> Group<'a> {
     ) -> BoxFuture<'a, Result<(), RequestError>> {
         let members = by_raft_id(members);
         Box::pin(async move {
-            let cluster = &self.slot.replica()?.cluster;
-            let changing = set_members::set_members(cluster, term, members);
-            let changed = cluster.tasks.adopt("set the members", changing).await;
+            let replica = self.slot.replica()?;
+            let changing = replica.group.member_admin.set_members(term, members);
+            let changed = replica.env.tasks.adopt("set the members", changing).await;
             let changed = changed.map_err(Into::into).and_then(|changed| changed);
             changed.map_err(|error| LeaderError::from(error).into_request_error())
         })
@@ -191,22 +193,8 @@ impl<'a> Group<'a> {
         let Some(replica) = self.slot.cell.get() else {
             return;
         };
-        let cluster = &replica.cluster;
-        let metrics = cluster.raft.server_metrics();
-        let config = metrics.borrow_watched().membership_config.clone();
-        let moved = config.nodes().filter_map(|(id, known)| {
-            let current = member_of(nodes.iter().find(|node| node.name == known.name)?);
-            (!known.has_same_name_and_addrs(&current)).then_some((*id, current))
-        });
-        let moved: BTreeMap<u64, Member> = moved.collect();
-        let addrs = moved
-            .iter()
-            .map(|(id, member)| (*id, member.raft_addr.clone()));
-        cluster.endpoint.redirect(addrs.collect());
-        if !moved.is_empty() && cluster.leading().is_some() {
-            let recording = set_members::record_addresses(cluster.clone(), moved);
-            cluster.tasks.spawn("record addresses", recording);
-        }
+        let current = |name: &str| nodes.iter().find(|node| node.name == name).map(member_of);
+        replica.group.member_admin.follow_addresses(current);
     }
 
     /// Tries to transfer leadership to the named member, or before a shutdown to any.
@@ -214,10 +202,20 @@ impl<'a> Group<'a> {
         Box::pin(async move {
             match (self.slot.cell.get(), to) {
                 (None, _) => {}
-                (Some(replica), None) => transfer_leadership_on_shutdown(&replica.cluster).await,
-                (Some(replica), to) => {
-                    drop(step_down(&replica.cluster, to, true, WRITE_TIMEOUT).await)
+                (Some(replica), None) => {
+                    replica
+                        .group
+                        .leadership_transfer
+                        .step_down_for_shutdown()
+                        .await
                 }
+                (Some(replica), to) => drop(
+                    replica
+                        .group
+                        .leadership_transfer
+                        .step_down(to, true, WRITE_TIMEOUT)
+                        .await,
+                ),
             }
         })
     }
@@ -226,8 +224,13 @@ impl<'a> Group<'a> {
     pub fn scrub(self) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             if let Some(replica) = self.slot.cell.get() {
-                let cluster = &replica.cluster;
-                drop(cluster.tasks.adopt("scrub", scrub::once(cluster)).await);
+                drop(
+                    replica
+                        .env
+                        .tasks
+                        .adopt("scrub", replica.scrubber.once())
+                        .await,
+                );
             }
         })
     }
@@ -235,13 +238,13 @@ impl<'a> Group<'a> {
     /// Where the catalog of the named databases is, according to the default database.
     #[must_use]
     pub fn catalog(self) -> Option<CatalogLocation> {
-        self.slot.cell.get()?.settings.get().catalog
+        self.slot.cell.get()?.store.settings.get().catalog
     }
 
     /// Waits until there is a [`Self::catalog`] other than `known`. Uses no timer.
     pub fn wait_catalog(self, known: Option<CatalogLocation>) -> BoxFuture<'a, CatalogLocation> {
         Box::pin(self.slot.cell.wait_for(move |replica| {
-            let mut settings = replica.settings.watch();
+            let mut settings = replica.store.settings.watch();
             async move {
                 let is_new = |settings: &wal::Settings| {
                     settings.catalog.is_some() && settings.catalog != known

@@ -62,7 +62,13 @@ impl Monitor<'_> {
     fn as_member(self) -> Result<UsedReplica, Problem> {
         let membership = &self.slot.membership;
         let cause = match self.slot.replica() {
-            Ok(replica) if replica.cluster.role_of(membership.raft_id()).is_some() => {
+            Ok(replica)
+                if replica
+                    .group
+                    .consensus
+                    .role_of(membership.raft_id())
+                    .is_some() =>
+            {
                 return Ok(replica);
             }
             Ok(_) => "it has not joined the cluster yet".to_owned(),

@@ -32,7 +32,7 @@ pub(super) async fn load(
         return Ok(served(
             Reply::default(),
             None,
-            &replica.cluster.member().http_addr,
+            &replica.group.consensus.member().http_addr,
         ));
     }
     let upload = &Arc::new(upload);

@@ -64,7 +64,7 @@ pub(super) async fn read_index(
                         .await
                 }
                 Route::Remote { .. } if mutants::is(Bug::LocalReadIndex) => replica
-                    .cluster
+                    .store
                     .applied_state
                     .positions()
                     .applied

@@ -18,7 +18,7 @@ impl<'a> Recent<'a> {
         Box::pin(async move {
             let events = &self.slot.resources.authorizer.events;
             if let Ok(replica) = self.slot.replica() {
-                fetch_events(&replica.cluster, events).await;
+                fetch_events(&replica.group.consensus, events).await;
             }
             events.list()
         })
@@ -42,7 +42,7 @@ impl<'a> Recent<'a> {
             let own = self.slot.samples.lock().clone();
             let mut all = vec![(self.slot.membership.member.name.clone(), Some(own))];
             if let Ok(replica) = self.slot.replica() {
-                all.extend(ask_others(&replica.cluster, &SamplesRequest).await);
+                all.extend(ask_others(&replica.group.consensus, &SamplesRequest).await);
             }
             all
         })

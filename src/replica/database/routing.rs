@@ -8,7 +8,6 @@ use crate::forwarding::messages::{ForwardedRequest, Operation, OperationResult};
 use crate::forwarding::router::Route;
 use crate::replica::Replica;
 use crate::slot::Slot;
-use consensus::monitor::LeaderView;
 use runtime::active_requests;
 use runtime::auth::Credentials;
 use runtime::idempotency_key::{IdempotencyKey, KeyGenerator};
@@ -97,7 +96,7 @@ where
             return Err(key.end(unknown_outcome.as_ref(), RequestError::LeaderNotFound));
         }
         let route = replica.router.route();
-        if awaited_vote.is_some_and(|vote| vote != LeaderView::now(&replica.cluster.raft).vote) {
+        if awaited_vote.is_some_and(|vote| vote != replica.group.consensus.leader_view().vote) {
             return Err(RequestError::LeaderNotFound);
         }
         let attempted = match route {
@@ -130,14 +129,16 @@ where
         }
         // A leader whose disk hangs returns the requests that it has held when it resigns.
         let took = left.saturating_sub(deadline.saturating_duration_since(Instant::now()));
-        was_accepted |= took > replica.cluster.options.election_timeout();
+        was_accepted |= took > replica.group.consensus.election_timeout();
         let since = *leaderless_since.get_or_insert_with(Instant::now);
         awaited_vote = None;
         let is_over = match policy {
             _ if unknown_outcome.is_some() => false,
             NoLeaderPolicy::Wait => false,
             // Its client must not notice that the database has slept or moved.
-            _ if slot.options.is_named => since.elapsed() > replica.cluster.contact_timeout(),
+            _ if slot.options.is_named => {
+                since.elapsed() > replica.group.consensus.contact_timeout()
+            }
             NoLeaderPolicy::WaitBriefly => since.elapsed() > ELECTION_WAIT,
             NoLeaderPolicy::Reject if was_accepted || replica.router.expects_leader() => false,
             NoLeaderPolicy::Reject => {

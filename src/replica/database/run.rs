@@ -105,7 +105,9 @@ impl Database {
                 let key = match route {
                     Route::Local if !active_requests::is_traced() => key.known(),
                     _ if program.kind == RequestKind::Query => None,
-                    _ if program.runs_alone() || replica.reply_cache.is_crowded() => key.known(),
+                    _ if program.runs_alone() || replica.store.reply_cache.is_crowded() => {
+                        key.known()
+                    }
                     _ => Some(key.get_or_generate(&replica.router.keys)),
                 };
                 let run = Run {
@@ -149,7 +151,11 @@ impl Database {
         replica.restore.check_readable()?;
         replica.reads.applied(read.index_min, deadline).await?;
         let reply = replica.reads.read(read.program, deadline).await?;
-        Ok(served(reply, None, &replica.cluster.member().http_addr))
+        Ok(served(
+            reply,
+            None,
+            &replica.group.consensus.member().http_addr,
+        ))
     }
 
     /// Runs independent writes in order. A write whose statements fail or are rejected does not
@@ -188,6 +194,7 @@ impl Database {
         match self
             .slot
             .replica()?
+            .store
             .reply_cache
             .lookup_request(key, request.runs_alone())
         {
@@ -201,7 +208,7 @@ impl Database {
     #[must_use]
     pub fn generate_key(&self, request: &Program) -> Option<IdempotencyKey> {
         let replica = self.slot.replica().ok()?;
-        let is_possible = !request.runs_alone() && !replica.reply_cache.is_crowded();
+        let is_possible = !request.runs_alone() && !replica.store.reply_cache.is_crowded();
         is_possible.then(|| replica.router.keys.generate(false))
     }
 }

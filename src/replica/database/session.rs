@@ -72,7 +72,7 @@ impl Cursor {
 impl Drop for Cursor {
     fn drop(&mut self) {
         if let (Some(handle), Ok(replica)) = (self.0.cursor, self.0.database.slot.replica())
-            && let Ok(transaction) = replica.cluster.transactions.find(handle.id)
+            && let Ok(transaction) = replica.store.transactions.find(handle.id)
         {
             transaction.abort(cancelled());
         }
@@ -196,7 +196,8 @@ impl Database {
         Box::pin(async move {
             // A node that is shutting down still authenticates, so that it can report a step error.
             let replica = self.slot.cell.get();
-            if let Some(secret) = replica.and_then(|replica| replica.settings.get().session_secret)
+            if let Some(secret) =
+                replica.and_then(|replica| replica.store.settings.get().session_secret)
             {
                 return Ok(secret.0);
             }

@@ -14,7 +14,7 @@ impl Monitor<'_> {
     pub async fn sqlite_info(self) -> SqliteInfo {
         let mut info = self.query_sqlite_info().await;
         if let Some(replica) = self.slot.cell.get() {
-            let is_on = replica.settings.enforces_foreign_keys();
+            let is_on = replica.store.settings.enforces_foreign_keys();
             let pragmas = info.readers.iter_mut().chain(&mut info.writer);
             for (_, value) in pragmas.filter(|(name, _)| name == "foreign_keys") {
                 *value = u8::from(is_on).to_string();
@@ -44,7 +44,7 @@ impl Monitor<'_> {
             .reads
             .read_internal(request, Instant::now() + TIMEOUT)
             .await;
-        let (Ok(reply), Some(writer)) = (result, replica.cluster.watches.pragmas.get()) else {
+        let (Ok(reply), Some(writer)) = (result, replica.store.watches.pragmas.get()) else {
             return info;
         };
         info.writer.clone_from(writer);

@@ -73,6 +73,7 @@ impl Monitor<'_> {
         };
         if let Some(replica) = slot.cell.get() {
             replica.fill(&mut status);
+            status.archive = slot.archive.as_ref().map(|archive| archive.lock().clone());
         }
         // A node that hears from a leader is a member, so earlier join rejections are obsolete.
         if status.leader.is_none() && status.start_blocked.is_none() {
@@ -91,8 +92,9 @@ impl Monitor<'_> {
         let is_outside = match slot.cell.get() {
             None => slot.membership.cluster().is_none(),
             Some(replica) => {
-                let config = store::members::membership(&replica.cluster.raft);
-                config.nodes().next().is_none() && replica.cluster.contact.since_contact().is_none()
+                let config = store::members::membership(replica.group.consensus.raft());
+                config.nodes().next().is_none()
+                    && replica.group.consensus.contact().since_contact().is_none()
             }
         };
         is_outside && search.started.elapsed() > search.timeout
@@ -104,12 +106,12 @@ impl Monitor<'_> {
         let Some(replica) = self.slot.cell.get() else {
             return Vec::new();
         };
-        let stages = &replica.stages;
+        let stages = &replica.store.stages;
         vec![
             (
                 "log_sync_duration_seconds",
                 "Time to write and sync a batch of Raft log entries, in seconds",
-                replica.cluster.log.sync_seconds().clone(),
+                replica.store.log.sync_seconds().clone(),
             ),
             (
                 "commit_duration_seconds",
@@ -150,9 +152,11 @@ impl Monitor<'_> {
         let Ok(replica) = self.slot.replica() else {
             return Vec::new();
         };
-        let members = replica.cluster.known_members().into_iter();
-        futures_util::future::join_all(members.map(|member| replica.cluster.probe(member, timeout)))
-            .await
+        let members = replica.group.consensus.known_members().into_iter();
+        futures_util::future::join_all(
+            members.map(|member| replica.group.progress.probe(member, timeout)),
+        )
+        .await
     }
 
     /// The status of this node after its removal, when it no longer knows the other members.
@@ -173,28 +177,26 @@ impl Monitor<'_> {
     /// The leader, if this node has heard from one recently. Uses local state only.
     #[must_use]
     pub fn leader(self) -> Option<MemberStatus> {
-        self.slot.replica().ok()?.cluster.leader()
+        self.slot.replica().ok()?.group.consensus.leader()
     }
 
     /// Gives a member that has just restarted the time to hear from its leader. Until then it would
     /// reject requests although the cluster is available.
     pub async fn await_first_leader(self) {
-        self.await_leader(|replica| replica.cluster.log.last().is_some())
+        self.await_leader(|replica| replica.store.log.last().is_some())
             .await;
     }
 
     /// Whether there is a leader, after any leadership transfer or waking that is in progress.
     pub async fn has_leader_soon(self) -> bool {
-        self.await_leader(|replica| {
-            replica.cluster.options.is_named || replica.router.expects_leader()
-        })
-        .await
+        self.await_leader(|replica| replica.env.options.is_named || replica.router.expects_leader())
+            .await
     }
 
     async fn await_leader(self, is_expected: fn(&Replica) -> bool) -> bool {
         let started = Instant::now();
         while let Ok(replica) = self.slot.replica() {
-            if replica.cluster.leader().is_some() {
+            if replica.group.consensus.leader().is_some() {
                 return true;
             }
             let left = LEADER_WAIT.saturating_sub(started.elapsed());
@@ -216,7 +218,8 @@ impl Monitor<'_> {
         let leader = self
             .slot
             .replica()?
-            .cluster
+            .group
+            .consensus
             .leader()
             .ok_or(RequestError::LeaderNotFound)?;
         let me = self.slot.membership.raft_id();
@@ -228,8 +231,9 @@ impl Monitor<'_> {
         let replica = self.slot.replica().ok()?;
         Some(
             replica
-                .cluster
-                .probe(replica.cluster.leader()?, timeout)
+                .group
+                .progress
+                .probe(replica.group.consensus.leader()?, timeout)
                 .await,
         )
     }
@@ -240,7 +244,7 @@ impl Monitor<'_> {
     pub fn is_non_voter(self) -> bool {
         let slot = self.slot;
         slot.cell.get().map_or(slot.options.replica, |replica| {
-            let role = replica.cluster.role_of(slot.membership.raft_id());
+            let role = replica.group.consensus.role_of(slot.membership.raft_id());
             role == Some(MemberRole::Replica)
         })
     }
@@ -253,8 +257,12 @@ impl Monitor<'_> {
     /// See [`LeaderProbeError`].
     pub async fn check_leader_reachable(self, timeout: Duration) -> Result<(), LeaderProbeError> {
         let replica = self.slot.replica()?;
-        let leader = replica.cluster.leader().ok_or(LeaderProbeError::NoLeader)?;
-        let leader = replica.cluster.probe(leader, timeout).await;
+        let leader = replica
+            .group
+            .consensus
+            .leader()
+            .ok_or(LeaderProbeError::NoLeader)?;
+        let leader = replica.group.progress.probe(leader, timeout).await;
         if let Some(error) = leader.error {
             return Err(LeaderProbeError::Unreachable(error));
         }
@@ -263,7 +271,7 @@ impl Monitor<'_> {
         }
         // A leader in a minority keeps sending heartbeats, so its followers never lose contact.
         // This node's polls prove nothing either way, because the leader may reach other voters.
-        let deadline = Instant::now() + timeout.min(replica.cluster.contact_timeout());
+        let deadline = Instant::now() + timeout.min(replica.group.consensus.contact_timeout());
         let confirmed = read_index(self.slot, &READINESS, deadline).await;
         confirmed.map(drop).map_err(|_| LeaderProbeError::NoQuorum)
     }
@@ -274,7 +282,7 @@ impl Monitor<'_> {
         let Ok(replica) = self.slot.replica() else {
             return TransactionStats::default();
         };
-        let transactions = &replica.cluster.transactions;
+        let transactions = &replica.store.transactions;
         let ages = transactions
             .all()
             .into_iter()

@@ -8,10 +8,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mutants::Bug;
 
 use super::Changes;
 use super::log_page::PageRequest;
+use mutants::Bug;
 use runtime::changes::{FeedError, Gone};
 use runtime::requests::RequestError;
 use wal::{Delta, DeltaError, DeltaHeader};
@@ -125,7 +125,7 @@ impl CommitScanner {
             if let Some(commit) = self.commits.pop_front() {
                 return Ok(Some(commit?));
             }
-            let applied = source.cluster.applied_state.positions();
+            let applied = source.applied_state.positions();
             let commit_index = applied.data.map_or(0, |data| data.index);
             if commit_index <= self.found_index {
                 return Ok(None);

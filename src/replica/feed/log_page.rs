@@ -44,8 +44,8 @@ pub(crate) struct LogPage {
 impl Changes {
     /// Reads a page of this node's log. Blocks.
     pub(crate) fn read_log_page(&self, request: PageRequest) -> Result<LogPage, RequestError> {
-        let log = &self.cluster.log;
-        let applied = self.cluster.applied_state.positions();
+        let log = &self.log;
+        let applied = self.applied_state.positions();
         let upto = request.upto.min(applied.index());
         let first = request.after.saturating_add(1);
         // Right after a snapshot is installed, the log may still end with uncommitted entries.
@@ -91,15 +91,11 @@ impl Changes {
             upto: best.after,
             ..request
         };
-        let own_id = self.cluster.membership.raft_id();
+        let own_id = self.consensus.raft_id();
         let mut unreachable = None;
-        let mut members = self.cluster.known_members();
+        let mut members = self.consensus.known_members();
         members.retain(|member| member.raft_id != own_id);
-        let peers = members.iter().map(|member| {
-            self.cluster
-                .endpoint
-                .peer(&member.raft_addr, Some(member.raft_id))
-        });
+        let peers = members.iter().map(|member| self.consensus.peer(member));
         let mut replies: FuturesUnordered<_> = peers
             .zip(&members)
             .map(

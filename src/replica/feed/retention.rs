@@ -6,7 +6,6 @@
 use std::time::UNIX_EPOCH;
 
 use super::Changes;
-use consensus::Cluster;
 use runtime::changes::{ChangeStatus, LogSize, Retention};
 use runtime::checks::Problem;
 use store::disk_space::reserve;
@@ -14,7 +13,7 @@ use wal::{CommitTime, Settings};
 
 /// A node's log, and the readers of its changes at one point in time.
 pub(crate) struct RetainedLog<'a> {
-    cluster: &'a Cluster,
+    source: &'a Changes,
     settings: Settings,
     /// The index that each open feed has reached.
     consumers: Vec<u64>,
@@ -23,15 +22,14 @@ pub(crate) struct RetainedLog<'a> {
 
 impl<'a> RetainedLog<'a> {
     pub(crate) fn of(source: &'a Changes) -> Self {
-        let cluster = &*source.cluster;
         let settings = source.settings.get();
-        let mut entries_max = cluster
+        let mut entries_max = source
             .options
             .memory
             .retained_entries()
             .max(TAIL_ENTRIES_MAX);
         if let Some(share) = &source.retained {
-            let ends = [cluster.log.purged(), cluster.log.last()];
+            let ends = [source.log.purged(), source.log.last()];
             let [purged, last] = ends.map(|end| end.map_or(0, |end| end.index));
             share.set(
                 settings
@@ -41,7 +39,7 @@ impl<'a> RetainedLog<'a> {
             entries_max = share.limit(entries_max, GUARANTEED_ENTRIES);
         }
         Self {
-            cluster,
+            source,
             settings,
             entries_max,
             consumers: source.consumers.indexes(),
@@ -49,9 +47,9 @@ impl<'a> RetainedLog<'a> {
     }
 
     pub(crate) fn status(&self) -> ChangeStatus {
-        let log = &self.cluster.log;
+        let log = &self.source.log;
         let settings = self.settings;
-        let commit = self.cluster.applied_state.positions().data;
+        let commit = self.source.applied_state.positions().data;
         let commit_index = commit.map_or(0, |commit| commit.index);
         let slowest = self.consumers.iter().copied().fold(commit_index, u64::min);
         let backlog = self.webhook_index().map(|index| LogSize {
@@ -64,7 +62,7 @@ impl<'a> RetainedLog<'a> {
             oldest_time: settings
                 .capture_index
                 .and_then(|index| log.next_commit_time(index)),
-            retention: self.cluster.options.changes.retention,
+            retention: self.source.options.changes.retention,
             backlog_max: self.backlog_max(),
             commit_index,
             acknowledged_index: settings.webhook_index,
@@ -83,7 +81,7 @@ impl<'a> RetainedLog<'a> {
         let lag = status.consumer_lag;
         let mut retained = status.backlog_max;
         if let Retention::Bytes(bytes) = status.retention {
-            retained.bytes = bytes.max(self.cluster.options.log_tail_bytes);
+            retained.bytes = bytes.max(self.source.options.log_tail_bytes);
         }
         lag.exceeds(retained.half()).then(|| {
             Problem::warning(
@@ -97,15 +95,16 @@ impl<'a> RetainedLog<'a> {
     /// The acknowledged index, if this node retains its log for the webhook.
     fn webhook_index(&self) -> Option<u64> {
         let index = self.settings.webhook_index;
-        index.filter(|_| self.cluster.options.changes.has_webhook)
+        index.filter(|_| self.source.options.changes.has_webhook)
     }
 
     fn backlog_max(&self) -> LogSize {
-        let options = &self.cluster.options;
+        let options = &self.source.options;
         // VACUUM logs every page, and a migration logs the rows as well. No fixed size outlasts
         // that for every database, although it takes only seconds.
         let rewritten_bytes = self
-            .cluster
+            .source
+            .watches
             .database_bytes()
             .min(options.transaction_bytes_max);
         let default_bytes = BACKLOG_BYTES.saturating_add(rewritten_bytes.saturating_mul(2));
@@ -123,16 +122,16 @@ impl<'a> RetainedLog<'a> {
     /// The highest index that can be purged without shortening the retention for consumers to less
     /// than `bytes_max`. An open feed gets as much as the webhook, whatever the retention.
     pub(crate) fn consumer_purge_limit(&self, bytes_max: u64) -> u64 {
-        let log = &self.cluster.log;
+        let log = &self.source.log;
         let enabled_index = self.settings.capture_index;
         let backlog_bytes = self.backlog_max().bytes.min(bytes_max);
-        let for_absent = match self.cluster.options.changes.retention {
+        let for_absent = match self.source.options.changes.retention {
             Retention::Bytes(bytes) => self.retain(enabled_index, bytes.min(bytes_max)),
             Retention::Time(age) => {
                 let since = UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(age);
                 let since = CommitTime(u64::try_from(since.as_micros()).unwrap_or(u64::MAX));
                 let expired = log.index_since(since).saturating_sub(1);
-                let free_bytes = self.cluster.disk_space.limits().log_free_bytes;
+                let free_bytes = self.source.disk_space.limits().log_free_bytes;
                 let share_bytes = free_bytes.saturating_add(log.bytes()) / SPACE_DIVISOR;
                 let index = enabled_index.map(|index| index.max(expired));
                 self.retain(index, backlog_bytes.min(share_bytes))
@@ -144,20 +143,20 @@ impl<'a> RetainedLog<'a> {
 
     /// The purge limit that retains the entries after `index`, up to `bytes_max` of the latest.
     fn retain(&self, index: Option<u64>, bytes_max: u64) -> u64 {
-        let (Some(index), cluster) = (index, self.cluster) else {
+        let Some(index) = index else {
             return u64::MAX;
         };
         // The log gives up as much as the disk lacks.
-        let wanted_bytes = reserve(&cluster.options).saturating_mul(2);
-        let free_bytes = cluster.disk_space.limits().log_free_bytes;
+        let wanted_bytes = reserve(&self.source.options).saturating_mul(2);
+        let free_bytes = self.source.disk_space.limits().log_free_bytes;
         let missing_bytes = wanted_bytes.saturating_sub(free_bytes);
         let bytes_max = match missing_bytes {
             0 => bytes_max,
-            _ => bytes_max.min(cluster.log.bytes().saturating_sub(missing_bytes)),
+            _ => bytes_max.min(self.source.log.bytes().saturating_sub(missing_bytes)),
         };
-        let last = cluster.log.last().map_or(0, |last| last.index);
+        let last = self.source.log.last().map_or(0, |last| last.index);
         let by_count = last.saturating_sub(self.backlog_max().entries);
-        let by_size = cluster.log.index_of_tail(bytes_max).saturating_sub(1);
+        let by_size = self.source.log.index_of_tail(bytes_max).saturating_sub(1);
         index.max(by_count).max(by_size)
     }
 }

@@ -1,7 +1,6 @@
 //! Finds the leader, and forwards requests to it.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
@@ -10,16 +9,17 @@ use tokio::sync::Semaphore;
 use crate::forwarding::large_results::LargeResults;
 use crate::forwarding::messages::{ForwardedReply, ForwardedRequest, Operation};
 use crate::forwarding::stream::WriteForwarder;
-use consensus::Cluster;
-use consensus::monitor::LeaderView;
-use consensus::resignation::known_leader;
+use consensus::Consensus;
 use runtime::active_requests;
 use runtime::call::{CallError, Rejection, call};
-use runtime::counters::NodeCounter;
+use runtime::config::DatabaseConfig;
+use runtime::counters::{Counters, NodeCounter};
+use runtime::environment::Environment;
+use runtime::health::Health;
 use runtime::idempotency_key::KeyGenerator;
 use runtime::requests::{LeaderError, RequestError};
 use sql::RequestKind;
-use transport::TransportError;
+use transport::{Endpoint, TransportError};
 
 /// Where a request must be executed.
 pub(crate) enum Route {
@@ -31,7 +31,11 @@ pub(crate) enum Route {
 
 /// Reaches the leader on behalf of this node's clients.
 pub(crate) struct Router {
-    cluster: Arc<Cluster>,
+    consensus: Arc<Consensus>,
+    options: Arc<DatabaseConfig>,
+    health: Arc<Health>,
+    counters: Arc<Counters<NodeCounter>>,
+    endpoint: Endpoint,
     /// Generates idempotency keys for forwarded writes.
     pub(crate) keys: KeyGenerator,
     pub(crate) large_results: LargeResults,
@@ -42,17 +46,25 @@ pub(crate) struct Router {
 }
 
 impl Router {
-    pub(crate) fn new(cluster: &Arc<Cluster>, keys: KeyGenerator) -> Arc<Self> {
-        let pieces = match &cluster.budgets {
+    pub(crate) fn new(
+        env: &Environment,
+        consensus: &Arc<Consensus>,
+        keys: KeyGenerator,
+    ) -> Arc<Self> {
+        let pieces = match &env.budgets {
             Some(shared) => Arc::clone(&shared.result_pieces),
-            None => Arc::new(Semaphore::new(cluster.options.memory.result_pieces())),
+            None => Arc::new(Semaphore::new(env.options.memory.result_pieces())),
         };
         Arc::new(Self {
             keys,
-            large_results: LargeResults::new(&cluster.tasks, pieces),
-            forwarder: WriteForwarder::new(&cluster.tasks),
-            transaction_forwarder: WriteForwarder::new(&cluster.tasks),
-            cluster: Arc::clone(cluster),
+            large_results: LargeResults::new(&env.tasks, pieces),
+            forwarder: WriteForwarder::new(&env.tasks),
+            transaction_forwarder: WriteForwarder::new(&env.tasks),
+            consensus: Arc::clone(consensus),
+            options: Arc::clone(&env.options),
+            health: Arc::clone(&env.health),
+            counters: Arc::clone(&env.counters),
+            endpoint: env.endpoint.clone(),
         })
     }
 
@@ -60,13 +72,13 @@ impl Router {
     /// write sent to a dead leader has an unknown outcome, whereas a short wait finds that leader
     /// again or its successor.
     pub(crate) fn route(&self) -> Option<Route> {
-        let metrics = self.cluster.raft.metrics();
+        let metrics = self.consensus.raft().metrics();
         let metrics = metrics.borrow_watched();
-        let leader = known_leader(&self.cluster, &metrics)?;
+        let leader = self.consensus.known_leader(&metrics)?;
         if leader == metrics.id {
             return Some(Route::Local);
         }
-        if !self.is_recent(self.cluster.contact.since_contact_with(leader)) {
+        if !self.is_recent(self.consensus.contact().since_contact_with(leader)) {
             return None;
         }
         let member = metrics.membership_config.membership().get_node(&leader)?;
@@ -79,28 +91,28 @@ impl Router {
     /// Whether there was a leader a moment ago that is not known to have failed. The next leader is
     /// then expected shortly.
     pub(crate) fn expects_leader(&self) -> bool {
-        let handed_over = self.cluster.transfer_term.load(Ordering::Acquire);
+        let handed_over = self.consensus.paused_term();
         // This node transferred its own leadership, and the successor starts with the next term.
-        let term = LeaderView::now(&self.cluster.raft).vote.0;
+        let term = self.consensus.leader_view().vote.0;
         let is_own = handed_over > 0 && term <= handed_over + 1;
-        let since_transfer = self.cluster.contact.since_transfer();
+        let since_transfer = self.consensus.contact().since_transfer();
         is_own
-            || self.cluster.health.disk.has_resigned(term)
-            || since_transfer.is_some_and(|since| since < self.cluster.contact_timeout())
-            || self.is_recent(self.cluster.contact.since_contact())
+            || self.health.disk.has_resigned(term)
+            || since_transfer.is_some_and(|since| since < self.consensus.contact_timeout())
+            || self.is_recent(self.consensus.contact().since_contact())
     }
 
     /// The vote for the leader, unless it has been silent long enough for an election to begin.
     pub(crate) fn stalled_leader_vote(&self) -> Option<(u64, u64)> {
-        let view = LeaderView::now(&self.cluster.raft);
-        let silence = self.cluster.contact.since_contact_with(view.leader?)?;
-        (silence < self.cluster.options.election_timeout() * 5 / 4).then_some(view.vote)
+        let view = self.consensus.leader_view();
+        let silence = self.consensus.contact().since_contact_with(view.leader?)?;
+        (silence < self.consensus.election_timeout() * 5 / 4).then_some(view.vote)
     }
 
     /// Whether a leader that has been silent for this long has not yet missed its heartbeats.
     fn is_recent(&self, since_contact: Option<Duration>) -> bool {
         since_contact.is_some_and(|since_contact| {
-            since_contact <= self.cluster.options.heartbeat() * HEARTBEATS_MISSED
+            since_contact <= self.options.heartbeat() * HEARTBEATS_MISSED
         })
     }
 
@@ -112,20 +124,20 @@ impl Router {
         leader: u64,
         work: impl Future<Output = T>,
     ) -> Option<T> {
-        let mut led = self.cluster.leader_view.subscribe();
+        let mut led = self.consensus.watch_leader();
         // While Raft waits for the disk, its view is older than the route; see `known_leader`.
         let term = self
-            .cluster
-            .contact
+            .consensus
+            .contact()
             .last_sender()
             .map_or(0, |sender| sender.term);
         let succeeded =
             led.wait_for(|led| led.vote.0 >= term && led.leader.is_some_and(|now| now != leader));
         let lost = async {
-            let lease = self.cluster.options.election_timeout();
+            let lease = self.consensus.election_timeout();
             while let Some(since_contact) = self
-                .cluster
-                .contact
+                .consensus
+                .contact()
                 .since_contact_with(leader)
                 .filter(|silence| *silence < lease)
             {
@@ -142,7 +154,7 @@ impl Router {
 
     /// Waits briefly before a retry, or until the leader changes.
     pub(crate) async fn wait_before_retry(&self, left: Duration) {
-        let mut led = self.cluster.leader_view.subscribe();
+        let mut led = self.consensus.watch_leader();
         // A timeout or a shutdown is handled by the next attempt.
         drop(tokio::time::timeout(ROUTE_INTERVAL.min(left), led.changed()).await);
     }
@@ -154,7 +166,7 @@ impl Router {
         addr: &str,
         forwarded: &ForwardedRequest,
     ) -> ForwardedReply {
-        let peer = self.cluster.endpoint.peer(addr, Some(node));
+        let peer = self.endpoint.peer(addr, Some(node));
         // The leader enforces the timeout. The margin lets its more specific error arrive first.
         let timeout = forwarded.timeout() + REPLY_MARGIN;
         let is_idempotent = forwarded.work.is_idempotent();
@@ -200,9 +212,9 @@ impl Router {
             RequestKind::Query => (Of::RemoteQueries, Of::RemoteQueriesFailed),
             RequestKind::Unified => (Of::RemoteRequests, Of::RemoteRequestsFailed),
         };
-        self.cluster.counters.count(all);
+        self.counters.count(all);
         if !succeeded {
-            self.cluster.counters.count(failed);
+            self.counters.count(failed);
         }
     }
 }

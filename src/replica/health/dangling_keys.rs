@@ -3,22 +3,23 @@
 //! DROP TABLE is not blocked by such references, and libSQL's protocol cannot carry a warning. A
 //! rebuild leaves them for a moment, so only a schema that has stopped changing is checked.
 
-use super::HealthMonitor;
 use super::schema_read::read;
+use consensus::Consensus;
 use runtime::checks::{Check, Problem};
+use runtime::health::Health;
 use runtime::timers::Timer;
 use sql::Value;
+use store::watches::Watches;
 
-pub(super) async fn monitor(monitor: &HealthMonitor) {
-    let cluster = &monitor.cluster;
+pub(super) async fn monitor(health: &Health, watches: &Watches, consensus: &Consensus) {
     let mut seen = None;
     let mut checked = None;
-    while cluster.health.failure().is_none() {
+    while health.failure().is_none() {
         Timer::DanglingKeys.wait().await;
         // The schema is the same everywhere, and `schema_read` reports failures.
-        let (Ok(readers), Some(_)) = (monitor.cluster.watches.readers(), cluster.leading()) else {
+        let (Ok(readers), Some(_)) = (watches.readers(), consensus.leading()) else {
             if checked.take().is_some() {
-                cluster.health.reported.set(Check::DanglingKeys, None);
+                health.reported.set(Check::DanglingKeys, None);
             }
             continue;
         };
@@ -29,7 +30,7 @@ pub(super) async fn monitor(monitor: &HealthMonitor) {
             && let Ok(found) = read(readers, &[FIRST_DANGLING]).await
         {
             let problem = found.as_ref().and_then(problem);
-            cluster.health.reported.set(Check::DanglingKeys, problem);
+            health.reported.set(Check::DanglingKeys, problem);
             checked = version;
         }
     }

@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use super::failure_rate::FailureRate;
 use super::memory::MemoryMonitor;
 use super::mounts::MountChecks;
-use super::write_wait::{WriteWait, is_writer_busy};
+use super::write_wait::WriteWait;
 use super::{HealthMonitor, dangling_keys, schema_read};
 use crate::feed::retention::RetainedLog;
 use consensus::slow_disk;
@@ -18,159 +18,152 @@ use runtime::outcomes::RequestClass;
 use runtime::status::{ArchiveStatus, MemberRole};
 use runtime::timers::Timer;
 
-/// Evaluates the checks that need file access or several samples. It also makes sure that changes
-/// are logged when no client or peer asks.
-pub(crate) async fn monitor(monitor: Arc<HealthMonitor>) {
-    // Separate loops, because a hung disk must not stop the one that needs only memory.
-    tokio::join!(
-        monitor_storage(Arc::clone(&monitor)),
-        schema_read::monitor(&monitor),
-        dangling_keys::monitor(&monitor),
-        monitor_requests(&monitor),
-    );
-}
-
-async fn monitor_requests(monitor: &HealthMonitor) {
-    let health = &monitor.cluster.health;
-    let mut write_wait = WriteWait::new();
-    let [mut reads, mut writes] = [RequestClass::Read, RequestClass::Write].map(FailureRate::new);
-    let mut mounts = MountChecks::default();
-    while health.failure().is_none() {
-        let (problem, waiting_since) = write_wait.sample(monitor).unzip();
-        health.reported.set(Check::WriteWait, problem);
-        if let Some(since) = waiting_since {
-            writes.note_stall(since);
-        }
-        let problems = [&mut reads, &mut writes].map(|rate| rate.sample(&health.outcomes));
-        let worst = problems
-            .into_iter()
-            .flatten()
-            .max_by_key(|problem| problem.severity);
-        health.reported.set(Check::RequestFailures, worst);
-        let lag = RetainedLog::of(&monitor.maintenance.changes).lag_problem();
-        health.reported.set(Check::ChangeLag, lag);
-        for (check, problem) in mounts.sample(&monitor.mounts_status().unwrap_or_default()) {
-            health.reported.set(check, problem);
-        }
-        Timer::Health.wait().await;
-    }
-}
-
-async fn monitor_storage(monitor: Arc<HealthMonitor>) {
-    let cluster = &monitor.cluster;
-    let reported = &cluster.health.reported;
-    let mut blocked_samples = 0_u64;
-    let mut stalled_samples = 0_u64;
-    let mut applied = 0;
-    let mut memory = MemoryMonitor::new(cluster.options.memory, !cluster.options.is_named);
-    while cluster.health.failure().is_none() {
-        let schema_bytes = monitor
-            .cluster
-            .watches
-            .readers()
-            .map_or(0, sql::Readers::schema_bytes);
-        let problem = memory.sample(monitor.reply_cache.is_crowded(), schema_bytes);
-        reported.set(Check::Memory, problem);
-        let is_blocked = cluster.watches.blocked.borrow().is_some();
-        blocked_samples = if is_blocked { blocked_samples + 1 } else { 0 };
-        let mut blocker = None;
-        if blocked_samples > BLOCKED_SAMPLES_MAX {
-            monitor.maintenance.sample_disk().await;
-            blocker = monitor.maintenance.checkpoint_blocked();
-        }
-        reported.set(Check::Checkpoint, blocker.as_deref().map(checkpoint));
-
-        if let Some(progress) = cluster.progress_of(cluster.membership.raft_id()) {
-            let is_behind = progress.lag_entries > 0 && cluster.transfers.catch_up().is_none();
-            let is_stalled = is_behind && progress.applied_index == applied;
-            stalled_samples = if is_stalled { stalled_samples + 1 } else { 0 };
-            applied = progress.applied_index;
-            let problem = (stalled_samples > STALLED_SAMPLES_MAX).then(|| stalled(applied));
-            reported.set(Check::ReplicationLag, problem);
-        }
-
-        monitor.check_backup_flags();
-        let leader = cluster.leader();
-        let leader = leader.and_then(|leader| cluster.progress.health(leader.raft_id).report);
-        let leader = leader.map(|report| report.backups);
-        for flag in &monitor.backup_flags {
-            flag.remember(&cluster.options.backups, leader.as_ref())
-                .await;
-        }
-        Timer::Health.wait().await;
-    }
-}
-
 impl HealthMonitor {
+    /// Evaluates the checks that need file access or several samples. It also makes sure that changes
+    /// are logged when no client or peer asks.
+    pub(crate) async fn run(self: Arc<Self>) {
+        // Separate loops, because a hung disk must not stop the one that needs only memory.
+        tokio::join!(
+            self.monitor_storage(),
+            schema_read::monitor(&self.health, &self.watches, &self.disk_space, &self.options),
+            dangling_keys::monitor(&self.health, &self.watches, &self.consensus),
+            self.monitor_requests(),
+        );
+    }
+
+    async fn monitor_requests(&self) {
+        let health = &self.health;
+        let mut write_wait = WriteWait::new();
+        let [mut reads, mut writes] =
+            [RequestClass::Read, RequestClass::Write].map(FailureRate::new);
+        let mut mounts = MountChecks::default();
+        while health.failure().is_none() {
+            let (problem, waiting_since) = write_wait.sample(self).unzip();
+            health.reported.set(Check::WriteWait, problem);
+            if let Some(since) = waiting_since {
+                writes.note_stall(since);
+            }
+            let problems = [&mut reads, &mut writes].map(|rate| rate.sample(&health.outcomes));
+            let worst = problems
+                .into_iter()
+                .flatten()
+                .max_by_key(|problem| problem.severity);
+            health.reported.set(Check::RequestFailures, worst);
+            let lag = RetainedLog::of(&self.maintenance.changes).lag_problem();
+            health.reported.set(Check::ChangeLag, lag);
+            for (check, problem) in mounts.sample(&self.mounts_status().unwrap_or_default()) {
+                health.reported.set(check, problem);
+            }
+            Timer::Health.wait().await;
+        }
+    }
+
+    async fn monitor_storage(&self) {
+        let reported = &self.health.reported;
+        let mut blocked_samples = 0_u64;
+        let mut stalled_samples = 0_u64;
+        let mut applied = 0;
+        let mut memory = MemoryMonitor::new(self.options.memory, !self.options.is_named);
+        while self.health.failure().is_none() {
+            let schema_bytes = self.watches.readers().map_or(0, sql::Readers::schema_bytes);
+            let problem = memory.sample(self.reply_cache.is_crowded(), schema_bytes);
+            reported.set(Check::Memory, problem);
+            let is_blocked = self.watches.blocked.borrow().is_some();
+            blocked_samples = if is_blocked { blocked_samples + 1 } else { 0 };
+            let mut blocker = None;
+            if blocked_samples > BLOCKED_SAMPLES_MAX {
+                self.maintenance.sample_disk().await;
+                blocker = self.maintenance.checkpoint_blocked();
+            }
+            reported.set(Check::Checkpoint, blocker.as_deref().map(checkpoint));
+
+            if let Some(progress) = self.progress.progress_of(self.consensus.raft_id()) {
+                let is_behind = progress.lag_entries > 0 && self.transfers.catch_up().is_none();
+                let is_stalled = is_behind && progress.applied_index == applied;
+                stalled_samples = if is_stalled { stalled_samples + 1 } else { 0 };
+                applied = progress.applied_index;
+                let problem = (stalled_samples > STALLED_SAMPLES_MAX).then(|| stalled(applied));
+                reported.set(Check::ReplicationLag, problem);
+            }
+
+            self.check_backup_flags();
+            let leader = self.consensus.leader();
+            let leader = leader.and_then(|leader| self.progress.health(leader.raft_id).report);
+            let leader = leader.map(|report| report.backups);
+            for flag in &self.backup_flags {
+                flag.remember(&self.options.backups, leader.as_ref()).await;
+            }
+            Timer::Health.wait().await;
+        }
+    }
+
     /// This node's current health. Reads memory only, so it works while the disk hangs.
     pub(crate) fn health_report(&self) -> HealthReport {
-        let cluster = &self.cluster;
         self.check_backup_flags();
-        let archive = cluster
+        let archive = self
             .archive
             .as_ref()
             .filter(|_| self.role() == MemberRole::Leader);
         let archive = archive.map(|archive| summary(&archive.lock()));
         let unarchived_ms = archive.as_ref().and_then(|archive| archive.unarchived_ms);
-        let corrupt = cluster.repairs.status(&cluster.options).corrupt_pages;
-        let snapshot = cluster
+        let corrupt = self.repairs.status(&self.options).corrupt_pages;
+        let snapshot = self
             .transfers
             .catch_up()
             .map(|catch_up| snapshot(catch_up.percent));
         // Peers take `auto_restore` to mean that this node can perform the restore.
         let restores = self.restore.is_own();
         let awaits_peer = !restores && self.restore.cluster_awaits_restore();
-        let mismatch = cluster.endpoint.version_mismatch();
-        let sync_latency = cluster.health.disk.calls.sync_latency();
+        let mismatch = self.endpoint.version_mismatch();
+        let sync_latency = self.health.disk.calls.sync_latency();
         // These conditions are logged where they arise.
         let derived = [
             (Check::ArchiveLag, unarchived_ms.and_then(archive_lag)),
             (Check::AutoRestore, restores.then(restore_pending)),
             (Check::Service, awaits_peer.then(peer_restore_pending)),
             (Check::Corruption, corruption(&corrupt)),
-            (Check::DiskSpace, cluster.disk_space.problem()),
-            (Check::Corruption, log_corruption(&cluster.log)),
-            (Check::Corruption, cluster.health.incidents.log_discard()),
+            (Check::DiskSpace, self.disk_space.problem()),
+            (Check::Corruption, log_corruption(&self.log)),
+            (Check::Corruption, self.health.incidents.log_discard()),
             (Check::DiskSlow, slow_disk::problem(sync_latency)),
             (Check::ReplicationLag, snapshot),
             (
                 Check::ProtocolVersion,
                 mismatch.as_ref().map(version_mismatch),
             ),
-            (Check::Reopened, cluster.health.incidents.reopening()),
-            (Check::Panic, cluster.health.host.panic()),
+            (Check::Reopened, self.health.incidents.reopening()),
+            (Check::Panic, self.health.host.panic()),
         ];
-        let mut problems = cluster.health.reported.evaluate();
+        let mut problems = self.health.reported.evaluate();
         for (check, problem) in derived {
             if let Some(problem) = problem {
                 problems.entry(check).or_insert(problem);
             }
         }
         // The host takes `disk_space` from the default database, which may have enough.
-        if cluster.options.is_named {
-            let problem = cluster.disk_space.snapshot_problem();
+        if self.options.is_named {
+            let problem = self.disk_space.snapshot_problem();
             problems.extend(problem.map(|problem| (Check::ReplicationLag, problem)));
         }
         let pending = |on_leader| {
-            let checks = background_checks(&cluster.options, on_leader).filter(|check| {
-                !problems.contains_key(check)
-                    && cluster.health.reported.is_pending(*check, on_leader)
+            let checks = background_checks(&self.options, on_leader).filter(|check| {
+                !problems.contains_key(check) && self.health.reported.is_pending(*check, on_leader)
             });
             checks.map(|check| check.name().to_owned()).collect()
         };
         HealthReport {
             pending: pending(false),
             pending_on_leader: pending(true),
-            is_writer_busy: is_writer_busy(self),
+            is_writer_busy: self.is_writer_busy(),
             slow_writes: self.active_requests.slow_writes(),
             problems: problems
                 .into_iter()
                 .map(|(check, problem)| (check.name().to_owned(), problem))
                 .collect(),
-            backups: cluster.options.backups.clone(),
+            backups: self.options.backups.clone(),
             archive,
             mounts: self.mounts_status(),
-            healthy_peers: cluster.progress.healthy_peers(),
+            healthy_peers: self.progress.healthy_peers(),
         }
     }
 
@@ -179,21 +172,24 @@ impl HealthMonitor {
     }
 
     fn role(&self) -> MemberRole {
-        let role = self.cluster.role_of(self.cluster.membership.raft_id());
+        let role = self.consensus.role_of(self.consensus.raft_id());
         role.unwrap_or(MemberRole::Removed)
     }
 
     fn check_backup_flags(&self) {
-        let cluster = &self.cluster;
-        let peers = cluster.known_members().into_iter().filter_map(|member| {
-            let report = cluster.progress.health(member.raft_id).report?;
-            Some((member.name, report.backups))
-        });
+        let peers = self
+            .consensus
+            .known_members()
+            .into_iter()
+            .filter_map(|member| {
+                let report = self.progress.health(member.raft_id).report?;
+                Some((member.name, report.backups))
+            });
         let peers = peers.collect::<Vec<_>>();
         let role = self.role();
         for flag in &self.backup_flags {
-            let problem = flag.problem(role, &cluster.options.backups, &peers);
-            cluster.health.reported.set(flag.check, problem);
+            let problem = flag.problem(role, &self.options.backups, &peers);
+            self.health.reported.set(flag.check, problem);
         }
     }
 }

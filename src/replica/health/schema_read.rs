@@ -8,21 +8,28 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::HealthMonitor;
 use runtime::checks::{Check, Problem};
+use runtime::config::DatabaseConfig;
+use runtime::health::Health;
 use runtime::timers::Timer;
 use sql::{CancelToken, Program, Readers, RequestKind, StatementResult, Value};
+use store::disk_space::DiskSpace;
+use store::watches::Watches;
 
-pub(super) async fn monitor(monitor: &HealthMonitor) {
-    let cluster = &monitor.cluster;
+pub(super) async fn monitor(
+    health: &Health,
+    watches: &Watches,
+    disk_space: &DiskSpace,
+    options: &DatabaseConfig,
+) {
     let mut failures = 0_u32;
     let report = |error: Option<&str>| {
         let problem = error.map(problem);
-        cluster.health.reported.set(Check::SchemaRead, problem);
+        health.reported.set(Check::SchemaRead, problem);
     };
-    while cluster.health.failure().is_none() {
+    while health.failure().is_none() {
         // The check is pending until the database exists.
-        let Ok(readers) = monitor.cluster.watches.readers() else {
+        let Ok(readers) = watches.readers() else {
             tokio::time::sleep(Timer::Health.period() / 10).await;
             continue;
         };
@@ -42,10 +49,8 @@ pub(super) async fn monitor(monitor: &HealthMonitor) {
                     Some(Value::Integer(pages)) => pages.unsigned_abs(),
                     _ => 0,
                 };
-                let page_size = cluster.watches.db_stats.borrow().page_size;
-                cluster
-                    .disk_space
-                    .set_reusable_bytes(free_pages * u64::from(page_size));
+                let page_size = watches.db_stats.borrow().page_size;
+                disk_space.set_reusable_bytes(free_pages * u64::from(page_size));
                 failures = 0;
                 report(None);
             }
@@ -56,7 +61,7 @@ pub(super) async fn monitor(monitor: &HealthMonitor) {
                 }
             }
         }
-        if cluster.options.is_named && failures == 0 {
+        if options.is_named && failures == 0 {
             Timer::NamedSchema.wait().await
         } else {
             Timer::Health.wait().await

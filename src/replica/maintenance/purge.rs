@@ -14,201 +14,189 @@ use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
 
-use super::{Maintenance, corrupt_log};
+use super::Maintenance;
 use crate::feed::retention::{RetainedLog, TAIL_ENTRIES_MAX};
 use mutants::Bug;
 use runtime::timers::Timer;
 
-/// Purges after each checkpoint record, and when disk space is needed.
-pub(crate) async fn run(maintenance: Arc<Maintenance>) {
-    let cluster = &maintenance.cluster;
-    let mut recorded = cluster.watches.recorded.clone();
-    let requests = &cluster.disk_space.purge_requests;
-    loop {
-        let request = requests.take();
-        if request.needed_bytes > 0 {
-            await_checkpoint(&maintenance).await;
-            cluster.poll_disk_space().await;
-        }
-        let mut upto = recorded
-            .borrow_and_update()
-            .as_ref()
-            .map(|record| record.applied.index);
-        if mutants::is(Bug::PurgedBeforeRecord) {
-            upto = Some(cluster.applied_state.positions().index());
-        }
-        match (
-            upto,
-            cluster.disk_space.log_excess_bytes(request.needed_bytes),
-        ) {
-            (None, _) => {}
-            (Some(upto), 0) => purge_old_entries(&maintenance, upto).await,
-            (Some(upto), excess_bytes) => purge_for_space(&maintenance, upto, excess_bytes).await,
-        }
-        drop(request);
-        corrupt_log::seal_if_idle(cluster, upto).await;
-        tokio::select! {
-            biased;
-            changed = recorded.changed() => if changed.is_err() { return },
-            () = requests.arrived() => {}
-            () = Timer::Purge.wait() => {}
-            () = tokio::time::sleep(SNAPSHOT_DELAY), if mutants::is(Bug::PurgedBeforeRecord) => {}
+impl Maintenance {
+    /// Purges after each checkpoint record, and when disk space is needed.
+    pub(crate) async fn purge_log(self: Arc<Self>) {
+        let mut recorded = self.watches.recorded.clone();
+        let requests = &self.disk_space.purge_requests;
+        loop {
+            let request = requests.take();
+            if request.needed_bytes > 0 {
+                self.await_checkpoint().await;
+                self.disk_space.poll_with(&self.log).await;
+            }
+            let mut upto = recorded
+                .borrow_and_update()
+                .as_ref()
+                .map(|record| record.applied.index);
+            if mutants::is(Bug::PurgedBeforeRecord) {
+                upto = Some(self.applied_state.positions().index());
+            }
+            match (upto, self.disk_space.log_excess_bytes(request.needed_bytes)) {
+                (None, _) => {}
+                (Some(upto), 0) => self.purge_old_entries(upto).await,
+                (Some(upto), excess_bytes) => self.purge_for_space(upto, excess_bytes).await,
+            }
+            drop(request);
+            self.seal_if_idle(upto).await;
+            tokio::select! {
+                biased;
+                changed = recorded.changed() => if changed.is_err() { return },
+                () = requests.arrived() => {}
+                () = Timer::Purge.wait() => {}
+                () = tokio::time::sleep(SNAPSHOT_DELAY), if mutants::is(Bug::PurgedBeforeRecord) => {}
+            }
         }
     }
-}
 
-/// Gives a follower time to apply and checkpoint the previous transaction, which frees its space.
-/// The leader has done that before it executed the next one.
-async fn await_checkpoint(maintenance: &Maintenance) {
-    let cluster = &maintenance.cluster;
-    let started = Instant::now();
-    let is_busy = || {
-        let last = cluster.log.last().map_or(0, |last| last.index);
-        let wal_bytes = cluster.watches.db_stats.borrow().wal_bytes;
-        let is_wal_long = wal_bytes >= cluster.disk_space.limits().wal_bytes_max;
-        let is_blocked = cluster.watches.blocked.borrow().is_some();
-        cluster.applied_state.positions().index() < last || (is_wal_long && !is_blocked)
-    };
-    while !cluster.raft.is_leader() && is_busy() && started.elapsed() < CHECKPOINT_WAIT {
-        tokio::time::sleep(CHECKPOINT_WAIT / 100).await;
+    /// Gives a follower time to apply and checkpoint the previous transaction, which frees its space.
+    /// The leader has done that before it executed the next one.
+    async fn await_checkpoint(&self) {
+        let started = Instant::now();
+        let is_busy = || {
+            let last = self.log.last().map_or(0, |last| last.index);
+            let wal_bytes = self.watches.db_stats.borrow().wal_bytes;
+            let is_wal_long = wal_bytes >= self.disk_space.limits().wal_bytes_max;
+            let is_blocked = self.watches.blocked.borrow().is_some();
+            self.applied_state.positions().index() < last || (is_wal_long && !is_blocked)
+        };
+        while !self.consensus.raft().is_leader() && is_busy() && started.elapsed() < CHECKPOINT_WAIT
+        {
+            tokio::time::sleep(CHECKPOINT_WAIT / 100).await;
+        }
     }
-}
 
-/// The highest index that can be purged if the tail and the change feed may each take `bytes_max`.
-/// A restart needs no entry below the checkpoint record at index `recorded`.
-fn purgeable(maintenance: &Maintenance, recorded: u64, bytes_max: u64) -> u64 {
-    let tail_bytes = maintenance.cluster.options.log_tail_bytes.min(bytes_max);
-    let keep = maintenance.cluster.log.index_of_tail(tail_bytes);
-    let keep = keep.max(recorded.saturating_sub(TAIL_ENTRIES_MAX));
-    let upto = recorded
-        .min(keep.saturating_sub(1))
-        .min(purge_limit(maintenance));
-    upto.min(RetainedLog::of(&maintenance.changes).consumer_purge_limit(bytes_max))
-}
-
-/// Reports the checkpoint record to Raft as a snapshot, and purges the entries before the tail.
-async fn purge_old_entries(maintenance: &Maintenance, recorded: u64) {
-    let log = &maintenance.cluster.log;
-    let options = &maintenance.cluster.options;
-    let upto = purgeable(maintenance, recorded, u64::MAX);
-    let purged = log.purged().map_or(0, |purged| purged.index);
-    // Purging only a few entries is not worthwhile unless they are large.
-    let large = log.bytes() > options.log_tail_bytes + 2 * options.log_options().segment_bytes;
-    if upto > purged + PURGE_ENTRIES_MIN || (large && upto > purged) {
-        // These calls fail only if Raft has stopped, which takes the node out of service.
-        drop(maintenance.cluster.raft.trigger().snapshot().await);
-        // Raft's core learns of the snapshot slightly later, and a purge depends on it.
-        tokio::time::sleep(SNAPSHOT_DELAY).await;
-        drop(maintenance.cluster.raft.trigger().purge_log(upto).await);
+    /// The highest index that can be purged if the tail and the change feed may each take `bytes_max`.
+    /// A restart needs no entry below the checkpoint record at index `recorded`.
+    fn purgeable(&self, recorded: u64, bytes_max: u64) -> u64 {
+        let tail_bytes = self.options.log_tail_bytes.min(bytes_max);
+        let keep = self.log.index_of_tail(tail_bytes);
+        let keep = keep.max(recorded.saturating_sub(TAIL_ENTRIES_MAX));
+        let upto = recorded.min(keep.saturating_sub(1)).min(self.purge_limit());
+        upto.min(RetainedLog::of(&self.changes).consumer_purge_limit(bytes_max))
     }
-}
 
-/// Shortens the log by `excess_bytes` if possible, and waits until its files are deleted.
-async fn purge_for_space(maintenance: &Maintenance, recorded: u64, excess_bytes: u64) {
-    let cluster = &maintenance.cluster;
-    let log = &maintenance.cluster.log;
-    // The files are larger than their entries, because they are allocated in advance.
-    let entry_bytes = log.bytes_between(0, u64::MAX);
-    let upto = purgeable(
-        maintenance,
-        recorded,
-        entry_bytes.saturating_sub(excess_bytes),
-    );
-    let has_purged = maintenance
-        .purge_to(recorded, upto)
-        .await
-        .unwrap_or_else(|error| {
+    /// Reports the checkpoint record to Raft as a snapshot, and purges the entries before the tail.
+    async fn purge_old_entries(&self, recorded: u64) {
+        let log = &self.log;
+        let options = &self.options;
+        let upto = self.purgeable(recorded, u64::MAX);
+        let purged = log.purged().map_or(0, |purged| purged.index);
+        // Purging only a few entries is not worthwhile unless they are large.
+        let large = log.bytes() > options.log_tail_bytes + 2 * options.log_options().segment_bytes;
+        if upto > purged + PURGE_ENTRIES_MIN || (large && upto > purged) {
+            // These calls fail only if Raft has stopped, which takes the node out of service.
+            drop(self.consensus.raft().trigger().snapshot().await);
+            // Raft's core learns of the snapshot slightly later, and a purge depends on it.
+            tokio::time::sleep(SNAPSHOT_DELAY).await;
+            drop(self.consensus.raft().trigger().purge_log(upto).await);
+        }
+    }
+
+    /// Shortens the log by `excess_bytes` if possible, and waits until its files are deleted.
+    async fn purge_for_space(&self, recorded: u64, excess_bytes: u64) {
+        let log = &self.log;
+        // The files are larger than their entries, because they are allocated in advance.
+        let entry_bytes = log.bytes_between(0, u64::MAX);
+        let upto = self.purgeable(recorded, entry_bytes.saturating_sub(excess_bytes));
+        let has_purged = self.purge_to(recorded, upto).await.unwrap_or_else(|error| {
             tracing::debug!(%error, "the log was not purged; retrying");
             false
         });
-    if has_purged {
-        cluster.poll_disk_space().await;
-    }
-    // A failed write latches the log, so a new segment is started only if it fits.
-    if cluster.disk_space.limits().log_free_bytes >= NEW_SEGMENT_BYTES {
-        let bytes = log.bytes();
-        // An error means that the log has failed, which takes the node out of service.
-        drop(log.release_space().await);
-        if has_purged || log.bytes() != bytes {
-            cluster.poll_disk_space().await;
+        if has_purged {
+            self.disk_space.poll_with(&self.log).await;
+        }
+        // A failed write latches the log, so a new segment is started only if it fits.
+        if self.disk_space.limits().log_free_bytes >= NEW_SEGMENT_BYTES {
+            let bytes = log.bytes();
+            // An error means that the log has failed, which takes the node out of service.
+            drop(log.release_space().await);
+            if has_purged || log.bytes() != bytes {
+                self.disk_space.poll_with(&self.log).await;
+            }
         }
     }
-}
 
-/// Purges the log without keeping a tail, if the database is going to sleep. Raft and the writer
-/// thread must have stopped: Raft would postpone the purge while it replicates to a closed peer.
-pub(crate) async fn compact(maintenance: &Maintenance) -> io::Result<()> {
-    let cluster = &maintenance.cluster;
-    let mut log = maintenance.cluster.log.clone();
-    let is_wanted = maintenance.compacts_on_close.load(Ordering::Relaxed)
-        && cluster.health.failure().is_none()
-        && log.bytes() > SLEEPING_BYTES_MAX;
-    let recorded = cluster.watches.recorded.borrow().clone();
-    let Some(recorded) = recorded.filter(|_| is_wanted).map(|record| record.applied) else {
-        return Ok(());
-    };
-    // After an interrupted snapshot installation, the entries may be from another history.
-    if log.wait_durable(recorded).await.is_err() {
-        return Ok(());
-    }
-    let for_feeds = RetainedLog::of(&maintenance.changes).consumer_purge_limit(u64::MAX);
-    let upto = recorded.index.min(purge_limit(maintenance)).min(for_feeds);
-    if let Some(entry) = log.try_get_log_entries(upto..=upto).await?.pop() {
-        log.purge(entry.log_id).await?;
-    }
-    if cluster.disk_space.data_free_bytes() >= NEW_SEGMENT_BYTES {
-        log.release_space().await.map_err(io::Error::other)?;
-    }
-    Ok(())
-}
-
-/// The highest index that can be purged without affecting the readers of the log.
-pub(super) fn purge_limit(maintenance: &Maintenance) -> u64 {
-    let log = &maintenance.cluster.log;
-    let options = &maintenance.cluster.options;
-    let space_bytes =
-        i128::from(log.bytes()) + maintenance.cluster.disk_space.limits().log_slack_bytes();
-    let space_bytes = u64::try_from(space_bytes.max(LAG_BYTES_MIN)).unwrap_or(u64::MAX);
-    let bytes_max = options
-        .log_tail_bytes
-        .saturating_add(options.log_catch_up_bytes);
-    let bytes_max = bytes_max.min(space_bytes);
-    // A reader that is too far behind loses its entries, unless they are retained for the others.
-    let is_served = |index: &u64| log.bytes_between(*index, u64::MAX) <= bytes_max;
-    let needed = needed_indexes(maintenance).into_iter().filter(is_served);
-    needed.fold(
-        RetainedLog::of(&maintenance.changes).webhook_purge_limit(),
-        u64::min,
-    )
-}
-
-/// The indexes after which snapshot receivers, reachable lagging followers and the archive need
-/// the log.
-fn needed_indexes(maintenance: &Maintenance) -> Vec<u64> {
-    let options = &maintenance.cluster.options;
-    let receivers = maintenance.cluster.transfers.needed();
-    let metrics = maintenance.cluster.raft.metrics();
-    let metrics = metrics.borrow_watched();
-    let matched = metrics.replication.as_ref();
-    let heartbeats = metrics.heartbeat.as_ref();
-    let followers = matched.zip(heartbeats).and_then(|(matched, heartbeats)| {
-        let is_there = |id: &u64| {
-            let acked = heartbeats.get(id).copied().flatten();
-            acked.is_some_and(|acked| acked.elapsed() < options.heartbeat() * 2 + ACK_GRACE_PERIOD)
+    /// Purges the log without keeping a tail, if the database is going to sleep. Raft and the writer
+    /// thread must have stopped: Raft would postpone the purge while it replicates to a closed peer.
+    pub(crate) async fn compact(&self) -> io::Result<()> {
+        let mut log = self.log.clone();
+        let is_wanted = self.compacts_on_close.load(Ordering::Relaxed)
+            && self.health.failure().is_none()
+            && log.bytes() > SLEEPING_BYTES_MAX;
+        let recorded = self.watches.recorded.borrow().clone();
+        let Some(recorded) = recorded.filter(|_| is_wanted).map(|record| record.applied) else {
+            return Ok(());
         };
-        let behind = matched.iter().filter(|(id, _)| is_there(id));
-        // A follower without a matched entry receives a snapshot instead.
-        behind
-            .filter_map(|(_, matched)| matched.map(|id| id.index))
-            .min()
-    });
-    let archive = maintenance.cluster.archive.as_ref();
-    let archived = archive.map(|archive| archive.lock().index);
-    receivers
-        .into_iter()
-        .chain(followers)
-        .chain(archived)
-        .collect()
+        // After an interrupted snapshot installation, the entries may be from another history.
+        if log.wait_durable(recorded).await.is_err() {
+            return Ok(());
+        }
+        let for_feeds = RetainedLog::of(&self.changes).consumer_purge_limit(u64::MAX);
+        let upto = recorded.index.min(self.purge_limit()).min(for_feeds);
+        if let Some(entry) = log.try_get_log_entries(upto..=upto).await?.pop() {
+            log.purge(entry.log_id).await?;
+        }
+        if self.disk_space.data_free_bytes() >= NEW_SEGMENT_BYTES {
+            log.release_space().await.map_err(io::Error::other)?;
+        }
+        Ok(())
+    }
+
+    /// The highest index that can be purged without affecting the readers of the log.
+    pub(super) fn purge_limit(&self) -> u64 {
+        let log = &self.log;
+        let options = &self.options;
+        let space_bytes = i128::from(log.bytes()) + self.disk_space.limits().log_slack_bytes();
+        let space_bytes = u64::try_from(space_bytes.max(LAG_BYTES_MIN)).unwrap_or(u64::MAX);
+        let bytes_max = options
+            .log_tail_bytes
+            .saturating_add(options.log_catch_up_bytes);
+        let bytes_max = bytes_max.min(space_bytes);
+        // A reader that is too far behind loses its entries, unless they are retained for the others.
+        let is_served = |index: &u64| log.bytes_between(*index, u64::MAX) <= bytes_max;
+        let needed = self.needed_indexes().into_iter().filter(is_served);
+        needed.fold(
+            RetainedLog::of(&self.changes).webhook_purge_limit(),
+            u64::min,
+        )
+    }
+
+    /// The indexes after which snapshot receivers, reachable lagging followers and the archive need
+    /// the log.
+    fn needed_indexes(&self) -> Vec<u64> {
+        let options = &self.options;
+        let receivers = self.transfers.needed();
+        let metrics = self.consensus.raft().metrics();
+        let metrics = metrics.borrow_watched();
+        let matched = metrics.replication.as_ref();
+        let heartbeats = metrics.heartbeat.as_ref();
+        let followers = matched.zip(heartbeats).and_then(|(matched, heartbeats)| {
+            let is_there = |id: &u64| {
+                let acked = heartbeats.get(id).copied().flatten();
+                acked.is_some_and(|acked| {
+                    acked.elapsed() < options.heartbeat() * 2 + ACK_GRACE_PERIOD
+                })
+            };
+            let behind = matched.iter().filter(|(id, _)| is_there(id));
+            // A follower without a matched entry receives a snapshot instead.
+            behind
+                .filter_map(|(_, matched)| matched.map(|id| id.index))
+                .min()
+        });
+        let archive = self.archive.as_ref();
+        let archived = archive.map(|archive| archive.lock().index);
+        receivers
+            .into_iter()
+            .chain(followers)
+            .chain(archived)
+            .collect()
+    }
 }
 
 /// Distinguishes a busy follower, which acknowledges heartbeats late, from an unreachable one.

@@ -13,12 +13,11 @@ use tokio::time::{sleep, timeout};
 use super::lease::LeaseRequest;
 use super::link::{Disconnect, Link, Output};
 use super::{MountRequest, Mounts, follow, lease, write};
+use crate::mounts::registry::ConnectedMount;
 use mount_protocol::{Activity, Decoder, HEARTBEAT_INTERVAL, LeaderMessage, MountMessage, Welcome};
 use raft_log::LeaderId;
 use runtime::mounts::MountState;
 use runtime::requests::LeaderError;
-use store::mounts::ConnectedMount;
-use store::write::Leadership as _;
 use transport::BoxFuture;
 use wal::PageSize;
 
@@ -42,7 +41,7 @@ pub(super) async fn serve(
         id,
         name: mount.name.clone(),
         client: request.client,
-        registration: mounts.cluster.mounts.register(mount),
+        registration: mounts.mount_registry.register(mount),
         output,
         own_index: 0.into(),
         busy_at: Instant::now().into(),
@@ -66,17 +65,17 @@ pub(super) async fn serve(
         tracing::info!(mount = link.name, %reason, "a mount has disconnected");
         let is_replaced = link.registration.update(|_| ()).is_none();
         if matches!(reason, Disconnect::Silent) && !is_replaced {
-            mounts.cluster.mounts.note_silent(&link.name);
+            mounts.mount_registry.note_silent(&link.name);
         }
     }
 }
 
 fn welcome(mounts: &Mounts, output: &Output) -> Result<PageSize, Disconnect> {
-    let cluster = &mounts.cluster;
-    let page_bytes = cluster.watches.db_stats.borrow().page_size;
-    let known = cluster.membership.cluster().zip(PageSize::new(page_bytes));
+    let page_bytes = mounts.watches.db_stats.borrow().page_size;
+    let known = mounts.consensus.cluster_id().zip(PageSize::new(page_bytes));
     let (id, page_size) = known.ok_or(LeaderError::NotLeader)?;
-    let voters = cluster
+    let voters = mounts
+        .consensus
         .known_members()
         .into_iter()
         .filter(|member| member.voter);
@@ -159,13 +158,12 @@ async fn send_heartbeats(link: &Link<'_>) -> Result<Infallible, Disconnect> {
 
 /// Sends the mount away from a leader that is deposed, or cut off from its quorum.
 async fn watch_leadership(link: &Link<'_>) -> Result<Infallible, Disconnect> {
-    let cluster = &link.mounts.cluster;
-    let mut view = cluster.leader_view.subscribe();
+    let mut view = link.mounts.consensus.watch_leader();
     let mut confirmed_at = Instant::now();
-    let isolation_max = HEARTBEAT_INTERVAL + cluster.options.election_timeout() * 2;
-    while cluster.is_leader(link.leader) && confirmed_at.elapsed() < isolation_max {
+    let isolation_max = HEARTBEAT_INTERVAL + link.mounts.consensus.election_timeout() * 2;
+    while link.mounts.consensus.is_leader(link.leader) && confirmed_at.elapsed() < isolation_max {
         drop(timeout(HEARTBEAT_INTERVAL, view.changed()).await);
-        if cluster.is_leader(link.leader) && link.mounts.confirm(link.leader).await {
+        if link.mounts.consensus.is_leader(link.leader) && link.mounts.confirm(link.leader).await {
             confirmed_at = Instant::now();
         }
     }
@@ -178,7 +176,7 @@ async fn stop_after_transaction(
 ) -> Result<Infallible, Disconnect> {
     stop.await;
     if link.registration.update(|mount| mount.has_write_lock) == Some(true) {
-        let registry = &link.mounts.cluster.mounts;
+        let registry = &link.mounts.mount_registry;
         registry.recall_lock(Instant::now() + STOP_TIMEOUT).await;
     }
     Err(Disconnect::Stopped)

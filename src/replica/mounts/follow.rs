@@ -77,7 +77,7 @@ async fn send_updates(
 async fn send_commits(link: &Link<'_>, mut index: u64) -> Result<Infallible, Disconnect> {
     let changes = &link.mounts.changes;
     let mut scanner = CommitScanner::after(index);
-    let mut applied = link.mounts.cluster.applied_state.watch();
+    let mut applied = link.mounts.applied_state.watch();
     loop {
         let committed =
             applied.wait_for(|applied| applied.data.is_some_and(|data| data.index > index));

@@ -67,7 +67,7 @@ async fn renew(link: &Link<'_>, sent: Duration) -> Result<Option<LeaderMessage>,
     }
     // A disconnect must not unlock the lease while a change of it may still commit.
     let acquiring = acquire(Arc::clone(mounts), link.id);
-    let acquired = mounts.cluster.tasks.run("acquire the lease", acquiring);
+    let acquired = mounts.tasks.run("acquire the lease", acquiring);
     let lease = match acquired.await.map_err(|_| Disconnect::Stopped)? {
         Err(LeaderError::Rejected(error)) => {
             return not_leased(format!(
@@ -79,8 +79,7 @@ async fn renew(link: &Link<'_>, sent: Duration) -> Result<Option<LeaderMessage>,
     };
     if lease.holder != Some(link.id.0) {
         let name = mounts
-            .cluster
-            .mounts
+            .mount_registry
             .find(|mount| lease.holder == Some(mount.id.0));
         let name = name.as_deref().unwrap_or("a mount that is not connected");
         return not_leased(format!("it is held by {name}"));
@@ -99,7 +98,7 @@ async fn acquire(mounts: Arc<Mounts>, mount: MountId) -> Result<MountLease, Lead
     let mut renewed_at = mounts.lease_renewed_at.lock().await;
     let lease = mounts.settings.get().mount_lease;
     if lease.holder != Some(mount.0) {
-        let elected_at = *mounts.cluster.mounts.leader_changed_at.lock();
+        let elected_at = mounts.consensus.leader_changed_at();
         let since = elected_at.map_or(*renewed_at, |elected_at| elected_at.max(*renewed_at));
         if lease.holder.is_some() && since.elapsed() < term(&mounts) {
             return Ok(lease);
@@ -134,8 +133,7 @@ async fn pass_on(
     let change = Change::MountLease(MountLease { epoch, holder });
     mounts.settings_leader.commit(change, WRITE_TIMEOUT).await?;
     let name = mounts
-        .cluster
-        .mounts
+        .mount_registry
         .find(|mount| holder == Some(mount.id.0));
     tracing::info!(epoch, holder = name, "the lease of the mounts has changed");
     Ok(())
@@ -143,7 +141,7 @@ async fn pass_on(
 
 /// How long a renewal lasts. The holder must be able to find the next leader within this time.
 fn term(mounts: &Mounts) -> Duration {
-    let options = &mounts.cluster.options;
+    let options = &mounts.options;
     // A named database has twice the election timeout, but its host must be replaced as quickly.
     let elections = if options.is_named { 2 } else { 4 };
     TERM_MIN.max(RECONNECT_TIME + options.election_timeout() * elections)

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::Mounts;
+use crate::mounts::registry::MountRegistration;
 use mount_protocol::{FrameError, LeaderMessage, MountId, Update, frame};
 use raft_log::LeaderId;
 use runtime::auth::Permission;
 use runtime::changes::FeedError;
 use runtime::client::Client;
 use runtime::requests::LeaderError;
-use store::mounts::MountRegistration;
 use wal::PageSize;
 
 /// One connected mount.

@@ -61,7 +61,7 @@ async fn acquire(link: &Link<'_>, reclaims: bool) -> Result<MountLock, Disconnec
     }
     let (grantee, granted) = oneshot::channel();
     if mounts.writes.lock_for_mount(link.client.key(), grantee)
-        || mounts.cluster.transactions.lock_holder().is_some()
+        || mounts.transactions.lock_holder().is_some()
     {
         notify(link, LockEvent::Queued)?;
     }
@@ -74,8 +74,7 @@ async fn hold(
     lock: &Arc<MountLock>,
     messages: &mut mpsc::Receiver<MountMessage>,
 ) -> Result<(), Disconnect> {
-    let cluster = &link.mounts.cluster;
-    let recall = cluster.mounts.recall.notified();
+    let recall = link.mounts.mount_registry.recall.notified();
     let mut wanted = pin!(async {
         tokio::select! {
             () = lock.wanted.notified() => {}
@@ -117,7 +116,7 @@ async fn hold(
 /// Waits until the holder exceeds a limit, and describes it. No limit applies before a recall.
 async fn exceeded_limit(link: &Link<'_>, recalled_at: Option<Instant>) -> Option<String> {
     let recalled_at = recalled_at?;
-    let limits = link.mounts.cluster.transactions.limits;
+    let limits = link.mounts.transactions.limits;
     let idle_timeout = limits.idle_timeout;
     let age_max = limits.age_max;
     let hold_timeout = link
@@ -176,7 +175,7 @@ async fn commit(
                 (mount.writes, mount.rejection) = (true, None);
                 mount.record_applied(index);
             });
-            link.mounts.cluster.mounts.wait_applied(index).await;
+            link.mounts.mount_registry.wait_applied(index).await;
             LeaderMessage::Committed(index)
         }
         Err(rejection) => LeaderMessage::Rejected(record(link, &rejection)),
@@ -192,7 +191,7 @@ struct PageUpload {
 
 impl PageUpload {
     fn new(link: &Link<'_>) -> Self {
-        let options = &link.mounts.cluster.options;
+        let options = &link.mounts.options;
         // The file is unlinked at once, but the last holder may still be creating its own.
         let name = format!("mount-{:x}.spool", link.id.0);
         let spool = SpooledBytes::new(options.data_dir.join(name), MEMORY_BYTES_MAX);

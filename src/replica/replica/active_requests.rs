@@ -31,16 +31,13 @@ pub(crate) async fn list_active_requests(
     caller: Option<Credentials>,
 ) -> Vec<ActiveRequestReport> {
     let query = ActiveRequestsQuery { caller, cancel };
-    let own_id = replica.cluster.membership.raft_id();
+    let own_id = replica.group.consensus.raft_id();
     let mut others = tokio::task::JoinSet::new();
-    for member in replica.cluster.known_members() {
+    for member in replica.group.consensus.known_members() {
         if member.raft_id == own_id {
             continue;
         }
-        let peer = replica
-            .cluster
-            .endpoint
-            .peer(&member.raft_addr, Some(member.raft_id));
+        let peer = replica.group.consensus.peer(&member);
         let query = query.clone();
         // A stopped node has no clients.
         others.spawn(async move { call(&peer, &query, timeout).await.ok() });
@@ -59,15 +56,15 @@ pub(crate) async fn report_active_requests(
     query: ActiveRequestsQuery,
 ) -> Vec<ActiveRequestReport> {
     let ActiveRequestsQuery { caller, cancel } = query;
-    let client = replica.authorizer.log_in(caller.clone(), None).await;
+    let client = replica.env.authorizer.log_in(caller.clone(), None).await;
     let sees_all = client.permits(&[Permission::Statements]);
     // Requests with the same username and password belong to the same user.
     let is_own = |info: &RequestInfo| info.caller.is_some() && info.caller == caller;
-    let name = &replica.cluster.membership.member.name;
+    let name = &replica.group.consensus.member().name;
     let is_shown = |info: &RequestInfo| sees_all || is_own(info);
     let cancel = cancel.as_deref();
     let mut reports = replica.active_requests.report(name, cancel, is_shown);
-    for transaction in replica.cluster.transactions.all() {
+    for transaction in replica.store.transactions.all() {
         let is_own = caller.is_some() && transaction.owner.caller == caller;
         let report = transaction.report(name);
         if !(sees_all || is_own) || cancel.is_some_and(|id| id != report.id) {

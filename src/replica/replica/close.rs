@@ -9,39 +9,36 @@
 //! are left as a crash would leave them.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout, timeout_at};
 
-use crate::maintenance::{corrupt_log, purge};
 use crate::replica::Replica;
-use consensus::leadership_transfer::transfer_leadership_on_shutdown;
 use runtime::blocking::blocking;
 use store::transaction::lost;
 use store::writer_thread::Job;
 
 impl Replica {
     pub(crate) async fn close(self: &Arc<Self>, deadline: Instant) {
-        corrupt_log::seal_before_close(&self.cluster).await;
-        self.cluster.is_closing.store(true, Ordering::Release);
+        self.maintenance.seal_before_close().await;
+        self.group.consensus.begin_close();
         // The in-flight batch completes if the quorum replies in time. Otherwise its outcome is
         // unknown.
         let respond_by = share(deadline, 2);
-        while self.cluster.in_flight.is_active() && Instant::now() < respond_by {
+        while self.store.in_flight.is_active() && Instant::now() < respond_by {
             sleep(POLL_INTERVAL).await;
         }
-        if self.cluster.options.transfers_leadership_on_close {
+        if self.env.options.transfers_leadership_on_close {
             // If the transfer times out, the other nodes hold an election.
-            let transferred = transfer_leadership_on_shutdown(&self.cluster);
+            let transferred = self.group.leadership_transfer.step_down_for_shutdown();
             let _ = timeout_at(respond_by.into(), transferred).await;
         }
         self.stop_raft(SHUTDOWN_REASON).await;
         // Let the current apply finish before the database is closed.
         let _ = timeout_at(
             share(deadline, 2).into(),
-            self.cluster.applied_state.wait_stopped(),
+            self.store.applied_state.wait_stopped(),
         )
         .await;
         self.stop_threads(SHUTDOWN_REASON).await;
@@ -49,7 +46,7 @@ impl Replica {
 
     /// Closes a replica that has failed. May be called again if the future was dropped.
     pub(crate) async fn abandon(&self) {
-        self.cluster.is_closing.store(true, Ordering::Release);
+        self.group.consensus.begin_close();
         self.writes.close();
         self.stop_raft(FAILURE_REASON).await;
         self.stop_threads(FAILURE_REASON).await;
@@ -58,8 +55,8 @@ impl Replica {
     /// Waits until nothing of an abandoned replica uses the files. There is no deadline: a call
     /// that hangs may still take effect, and recovery must not run beside it.
     pub(crate) async fn wait_released(&self) {
-        self.cluster.applied_state.wait_stopped().await;
-        let page_check = self.cluster.repairs.page_check();
+        self.store.applied_state.wait_stopped().await;
+        let page_check = self.store.repairs.page_check();
         while page_check.is_some_and(|check| check.has_connections()) {
             // A request that was already running may have begun another read transaction.
             self.abort_transactions(FAILURE_REASON);
@@ -68,39 +65,39 @@ impl Replica {
     }
 
     fn abort_transactions(&self, reason: &str) {
-        for transaction in self.cluster.transactions.all() {
+        for transaction in self.store.transactions.all() {
             transaction.abort(lost(reason));
         }
     }
 
     async fn stop_raft(&self, reason: &str) {
         self.abort_transactions(reason);
-        if let Err(error) = self.cluster.raft.shutdown().await {
+        if let Err(error) = self.group.consensus.raft().shutdown().await {
             tracing::warn!(%error, "Raft did not shut down cleanly");
         }
-        drop(self.cluster.in_flight.discard_any(reason));
+        drop(self.store.in_flight.discard_any(reason));
     }
 
     async fn stop_threads(&self, reason: &str) {
         let (done, mut closed) = oneshot::channel();
-        self.writer_thread.submit(Job::Close { done });
+        self.store.writer_thread.submit(Job::Close { done });
         // A writer thread that has already exited has nothing to close. A busy one may propose
         // another batch, which would never be decided, so keep discarding proposals.
         while timeout(POLL_INTERVAL, &mut closed).await.is_err() {
-            drop(self.cluster.in_flight.discard_any(reason));
+            drop(self.store.in_flight.discard_any(reason));
         }
-        if let Err(error) = purge::compact(&self.maintenance).await {
+        if let Err(error) = self.maintenance.compact().await {
             tracing::warn!(%error, "the log was not compacted");
         }
-        let writer_thread = Arc::clone(&self.writer_thread);
-        let log = self.cluster.log.clone();
+        let writer_thread = Arc::clone(&self.store.writer_thread);
+        let log = self.store.log.clone();
         blocking(move || {
             writer_thread.join();
             log.close();
         })
         .await;
         self.writes.close();
-        self.cluster.tasks.close().await;
+        self.env.tasks.close().await;
     }
 }
 

@@ -12,13 +12,13 @@ use runtime::requests::{LeaderError, RequestError};
 /// Asks the leader to apply this node's flags whenever the settings or the leader change, so that
 /// they take effect on a cluster without writes. Maintains the flags' health checks.
 pub(crate) async fn follow_flags(replica: Arc<Replica>) {
-    let options = &replica.cluster.options;
-    let reported = &replica.cluster.health.reported;
+    let options = &replica.env.options;
+    let reported = &replica.env.health.reported;
     if !options.foreign_keys && !options.changes.has_webhook {
         return;
     }
-    let mut settings = replica.settings.watch();
-    let mut leader = replica.cluster.leader_view.subscribe();
+    let mut settings = replica.store.settings.watch();
+    let mut leader = replica.group.consensus.watch_leader();
     loop {
         // An empty commit would make the archive treat an unused cluster as a conflicting timeline.
         // With an archive, the first write or the first consumer enables capture instead.
@@ -40,7 +40,7 @@ pub(crate) async fn follow_flags(replica: Arc<Replica>) {
             _ => None,
         };
         reported.set(Check::ChangeCapture, not_captured);
-        let not_enforced = replica.settings.contradicts_flag().then(|| {
+        let not_enforced = replica.store.settings.contradicts_flag().then(|| {
             Problem::warning(
                 "Foreign keys are not enforced despite -fk: a client ran PRAGMA foreign_keys=OFF.",
                 "Send PRAGMA foreign_keys=ON to /db/execute, or restart all voters with -fk. Then \

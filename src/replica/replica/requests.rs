@@ -16,9 +16,6 @@ use crate::forwarding::peer_error::PeerError;
 use crate::forwarding::router::Route;
 use crate::reads::{ReadAt, ReadIndexKey, ReadIndexRunner};
 use crate::replica::Replica;
-use consensus::leadership_transfer::step_down;
-use consensus::promote_member::promote;
-use consensus::remove_member::remove_member;
 use raft_log::{log_id_of, position_of};
 use runtime::auth::Permission;
 use runtime::client::Client;
@@ -45,7 +42,10 @@ impl Replica {
     ) -> Result<SqlResponse, LeaderError> {
         let mut is_read = run.program.kind == RequestKind::Query;
         if run.program.kind == RequestKind::Unified {
-            self.cluster.leading().ok_or(LeaderError::NotLeader)?;
+            self.group
+                .consensus
+                .leading()
+                .ok_or(LeaderError::NotLeader)?;
             let deadline = Instant::now() + timeout;
             // rqlite runs a strong request on its write connection, where the pragma persists.
             let persists = run.level == Level::Strong && run.program.sets_foreign_keys();
@@ -58,7 +58,11 @@ impl Replica {
             self.settings_leader.check_writable().await?;
             self.writes.write(run.program, run.key, timeout).await?
         };
-        Ok(served(reply, raft_index, &self.cluster.member().http_addr))
+        Ok(served(
+            reply,
+            raft_index,
+            &self.group.consensus.member().http_addr,
+        ))
     }
 
     /// Performs a request locally or forwards it, according to `route`.
@@ -99,7 +103,7 @@ impl Replica {
         let client = self.admit(&mut forwarded).await?;
         forwarded
             .work
-            .restrict(|| self.authorizer.access(client.caller()));
+            .restrict(|| self.env.authorizer.access(client.caller()));
         let timeout = forwarded.timeout();
         let (permissions, what) = forwarded.work.permissions();
         let is_idempotent = forwarded.work.is_idempotent();
@@ -120,7 +124,7 @@ impl Replica {
         let (permissions, what) = forwarded.work.permissions();
         let caller = forwarded.caller.take();
         let address = forwarded.address;
-        let mut client = self.authorizer.log_in(caller, address).await;
+        let mut client = self.env.authorizer.log_in(caller, address).await;
         client.limit_time(forwarded.time_limit);
         let error = match client.login_error() {
             Some(error @ LoginError::Overloaded) => RequestError::Overloaded(error.to_string()),
@@ -139,7 +143,7 @@ impl Replica {
             Operation::ReadIndex(purpose) => {
                 self.restore.check_readable()?;
                 let position = self.reads.read_index(purpose, ReadAt::Follower).await?;
-                self.awaited.record(position.index);
+                self.group.awaited.record(position.index);
                 Ok(OperationResult::Index(log_id_of(position).into()))
             }
             Operation::ExecuteAll(requests) => {
@@ -147,24 +151,26 @@ impl Replica {
                 written.map(OperationResult::Written)
             }
             Operation::Remove { name, force } => {
-                let removed = Box::pin(remove_member(&self.cluster, name, force, timeout)).await;
+                let removed =
+                    Box::pin(self.group.member_admin.remove_member(name, force, timeout)).await;
                 removed
                     .map(|()| OperationResult::Change)
                     .map_err(LeaderError::from)
             }
             Operation::StepDown { to, wait } => {
-                let left = Box::pin(step_down(&self.cluster, to, wait, timeout)).await;
+                let left =
+                    Box::pin(self.group.leadership_transfer.step_down(to, wait, timeout)).await;
                 left.map(|()| OperationResult::Change)
                     .map_err(LeaderError::from)
             }
             Operation::Promote { name } => {
-                let promoted = Box::pin(promote(&self.cluster, name)).await;
+                let promoted = Box::pin(self.group.member_admin.promote(name)).await;
                 promoted
                     .map(|()| OperationResult::Change)
                     .map_err(LeaderError::from)
             }
             Operation::Session(work) => {
-                let served = Box::pin(self.holder.serve_session(*work, timeout)).await;
+                let served = Box::pin(self.transactions.serve_session(*work, timeout)).await;
                 served.map(OperationResult::Session)
             }
             Operation::Settings(request) => {
@@ -207,7 +213,7 @@ impl Replica {
                 continue;
             }
             let left = deadline.saturating_duration_since(Instant::now());
-            let written = if self.cluster.leading().is_none() {
+            let written = if self.group.consensus.leading().is_none() {
                 Err(LeaderError::NotLeader)
             } else {
                 self.writes.write_all(run.clone(), left).await
@@ -256,7 +262,7 @@ impl Replica {
         else {
             return Err(PeerError::NotALoad);
         };
-        if self.cluster.leading().is_none() {
+        if self.group.consensus.leading().is_none() {
             return Ok(Err(LeaderError::NotLeader));
         }
         let upload = match self.loads.receive(frames, bytes).await? {
@@ -276,9 +282,9 @@ impl Replica {
         index_key: ReadIndexKey,
     ) -> Result<Position, LeaderError> {
         let route = self.router.route().ok_or(LeaderError::NotLeader)?;
-        self.cluster.counters.count(NodeCounter::ReadIndexRequests);
+        self.env.counters.count(NodeCounter::ReadIndexRequests);
         let ReadIndexKey { purpose, caller } = index_key;
-        let timeout = self.cluster.options.election_timeout() * 4;
+        let timeout = self.group.consensus.election_timeout() * 4;
         let forwarded = ForwardedRequest::new(Operation::ReadIndex(purpose), timeout, caller);
         match self.dispatch(route, forwarded).await? {
             OperationResult::Index(index) => Ok(position_of(&index.into())),

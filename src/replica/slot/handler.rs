@@ -2,16 +2,12 @@
 
 use std::future::{poll_fn, ready};
 use std::pin::pin;
-use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::{FutureExt as _, StreamExt as _, pin_mut, stream};
-use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
-use tokio::sync::mpsc;
+use futures_util::FutureExt as _;
 
 use super::Slot;
-use super::install_snapshot::install;
 use super::state::{SlotState, UsedReplica};
 use crate::feed::log_page::{LogPage, PageRequest};
 use crate::forwarding::messages::{
@@ -22,19 +18,14 @@ use crate::forwarding::stream as forward_stream;
 use crate::forwarding::stream::ForwardStream;
 use crate::replica::Replica;
 use crate::replica::active_requests::report_active_requests;
-use consensus::peers::snapshot_error::SnapshotReceiveError;
-use consensus::peers::snapshot_frame::ReceiverFrame;
-use consensus::peers::transfers::Transfer;
+use consensus::lost_quorum;
+use consensus::peers::wire;
 use consensus::peers::wire::{
     AdoptRequest, AppendReply, AppendStream, CurrentVote, Greeting, GreetingReply, Heartbeat,
-    JoinReply, JoinRequest, PreVote, SnapshotStream, TransferMessage, VoteMessage, VoteResult,
-    WireVote,
+    JoinReply, JoinRequest, PreVote, TransferMessage, VoteMessage, VoteResult, WireVote,
 };
-use consensus::peers::{append_frame, wire};
 use consensus::progress::{ProgressReport, ProgressRequest};
 use consensus::recent::{SamplesRequest, serve_events};
-use consensus::{election, lost_quorum};
-use raft_log::{TypeConfig, Vote, log_id_of};
 use runtime::auth::Permission;
 use runtime::blocking::{blocking, blocking_in_place};
 use runtime::call::{Call as _, INLINE_BYTES_MAX, Incoming, Kind, Rejection};
@@ -42,8 +33,6 @@ use runtime::counters::NodeCounter;
 use runtime::health_report::HealthReport;
 use runtime::requests::RequestError;
 use sql::RequestKind;
-use store::hash_chain::HashConflict;
-use store::manifest::Manifest;
 use store::members::leader_addr;
 use store::repair::{AppliedIndexRequest, Repairs};
 use transport::{BoxFuture, FRAME_BYTES_MAX, FrameReader, FrameWriter, Handler, PeerReplica};
@@ -83,7 +72,7 @@ impl Handler for PeerHandler {
         let tasks = replica
             .as_ref()
             .ok()
-            .map(|replica| replica.cluster.tasks.clone());
+            .map(|replica| replica.env.tasks.clone());
         let serve = async move {
             let served = async {
                 let request = admit(&peer, kind, first)?;
@@ -143,10 +132,13 @@ async fn serve_stream(
     match request.kind {
         Kind::Append => {
             let AppendStream = request.decode()?;
-            append(&replica, peer, frames, replies).await
+            Ok(replica.group.handler.append(peer, frames, replies).await?)
         }
         Kind::Snapshot => {
-            receive_snapshot(&replica, &peer, request.decode()?, frames, replies).await
+            let handler = &replica.group.handler;
+            Ok(handler
+                .receive_snapshot(&peer, request.decode()?, frames, replies)
+                .await?)
         }
         Kind::Load => receive_load(&replica, request.decode()?, frames, replies).await,
         Kind::ForwardStream => {
@@ -203,7 +195,7 @@ impl PeerHandler {
             Kind::Transfer => call.serve(|request| self.transfer(peer, request)).await,
             Kind::Heartbeat => call.serve(|request| self.heartbeat(peer, request)).await,
             Kind::CurrentVote => {
-                let vote = self.replica()?.cluster.log.vote().map(WireVote::from);
+                let vote = self.replica()?.store.log.vote().map(WireVote::from);
                 call.serve(|CurrentVote| ready(Ok(vote))).await
             }
             Kind::Forward => self.serve_forwarded(call).await,
@@ -217,8 +209,13 @@ impl PeerHandler {
             }
             Kind::MatchIndex => {
                 let node = self.replica()?;
-                call.serve(|request| ready(Ok(Repairs::match_index(&node.cluster.raft, request))))
-                    .await
+                call.serve(|request| {
+                    ready(Ok(Repairs::match_index(
+                        node.group.consensus.raft(),
+                        request,
+                    )))
+                })
+                .await
             }
             Kind::MissingPages => {
                 call.serve(|request| self.repair(Repairs::missing_pages, request))
@@ -229,7 +226,7 @@ impl PeerHandler {
                     .await
             }
             Kind::AppliedIndex => {
-                let applied = self.replica()?.cluster.applied_state.positions().index();
+                let applied = self.replica()?.store.applied_state.positions().index();
                 call.serve(|AppliedIndexRequest| ready(Ok(applied))).await
             }
             Kind::ResultRows => {
@@ -257,6 +254,35 @@ impl PeerHandler {
         }
     }
 
+    async fn vote(
+        &self,
+        peer: &PeerReplica,
+        message: VoteMessage,
+        is_pre_vote: bool,
+    ) -> Result<VoteResult, Rejection> {
+        let replica = self.replica()?;
+        replica.group.handler.vote(peer, message, is_pre_vote).await
+    }
+
+    async fn transfer(
+        &self,
+        peer: &PeerReplica,
+        message: TransferMessage,
+    ) -> Result<(), Rejection> {
+        self.replica()?.group.handler.transfer(peer, message).await
+    }
+
+    async fn heartbeat(
+        &self,
+        peer: &PeerReplica,
+        heartbeat: Heartbeat,
+    ) -> Result<AppendReply, Rejection> {
+        match self.replica() {
+            Ok(replica) => replica.group.handler.heartbeat(peer, heartbeat).await,
+            Err(_) => Ok(AppendReply::Stopped),
+        }
+    }
+
     /// Serves a request of page repair, which may block.
     async fn repair<Q: Send + 'static, A: Send + 'static>(
         &self,
@@ -264,7 +290,7 @@ impl PeerHandler {
         request: Q,
     ) -> Result<A, Rejection> {
         let replica = self.replica()?;
-        let repairs = Arc::clone(&replica.cluster.repairs);
+        let repairs = Arc::clone(&replica.store.repairs);
         Ok(blocking(move || serve(&repairs, request)).await)
     }
 
@@ -345,7 +371,7 @@ impl PeerHandler {
                 .0
                 .cell
                 .get()
-                .and_then(|replica| leader_addr(&replica.cluster.raft)),
+                .and_then(|replica| leader_addr(replica.group.consensus.raft())),
             catch_up: self.0.snapshots.transfers.catch_up(),
             ..self.0.membership.handle_greeting(&greeting, rejected)
         })
@@ -360,16 +386,21 @@ impl PeerHandler {
             return JoinReply::NotLeader(None);
         };
         if !joining.is_returning {
-            lost_quorum::note_node(&replica.cluster, joining.raft_id, &joining.member.name);
+            lost_quorum::note_node(
+                &replica.group.consensus,
+                &replica.group.progress,
+                joining.raft_id,
+                &joining.member.name,
+            );
         }
-        let member_changes = &replica.cluster.member_changes;
+        let member_changes = &replica.group.member_changes;
         if let Some(addr) = member_changes.find_original(&joining).await {
             // Only the leader's membership is current enough to stop a node.
             let elsewhere = member_changes.redirect_to_leader();
             return elsewhere.unwrap_or(JoinReply::Duplicate(addr));
         }
         replica
-            .cluster
+            .group
             .addresses
             .record(joining.raft_id, &joining.member.raft_addr);
         if let Some(elsewhere) = member_changes.redirect_to_leader() {
@@ -391,120 +422,6 @@ impl PeerHandler {
         }
         Arc::clone(member_changes).handle_join(joining).await
     }
-
-    async fn vote(
-        &self,
-        peer: &PeerReplica,
-        message: VoteMessage,
-        is_pre_vote: bool,
-    ) -> Result<VoteResult, Rejection> {
-        let vote = message.vote.into();
-        let last = message.last_log_id.map(Into::into);
-        let replica = self.replica()?;
-        let validated = replica
-            .validator
-            .candidate(&replica.cluster, peer, &vote, last);
-        validated.map_err(Rejection::declined)?;
-        let raft = &replica.cluster.raft;
-        // A pre-vote would promise a vote that this node cannot store.
-        if replica.cluster.health.disk.is_log_hung() {
-            return Err(Rejection::declined("the node's disk is hung"));
-        }
-        let mut request: VoteRequest<TypeConfig> = VoteRequest::new(vote, last);
-        // The message does not name the leader that is handing over. Its successor stands in the
-        // next term, so a delayed request cannot override the lease of a later term's leader.
-        request.leadership_transfer_from = replica.cluster.log.vote().filter(|own| {
-            message.leadership_transfer
-                && own.leader_id.term.checked_add(1) == Some(vote.leader_id.term)
-        });
-        if request.leadership_transfer_from.is_none() && election::is_leased(&replica.cluster) {
-            return Err(Rejection::declined("the node follows a leader"));
-        }
-        let result = if is_pre_vote {
-            raft.pre_vote(request).await
-        } else {
-            raft.vote(request).await
-        };
-        let result = result.map_err(|_| Rejection::NotRunning)?;
-        Ok(VoteResult {
-            vote: result.vote.into(),
-            granted: result.vote_granted,
-            last_log_id: result.last_log_id.map(Into::into),
-        })
-    }
-
-    async fn transfer(
-        &self,
-        peer: &PeerReplica,
-        message: TransferMessage,
-    ) -> Result<(), Rejection> {
-        let replica = self.replica()?;
-        let validated = replica
-            .validator
-            .leader(&replica.cluster, peer, &message.from.into());
-        validated.map_err(Rejection::declined)?;
-        replica.cluster.contact.record_transfer();
-        if let Some(reason) = replica.cluster.health.disk.describe() {
-            return Err(Rejection::Declined(reason));
-        }
-        let last = message.last_log_id.map(Into::into);
-        let request = TransferLeaderRequest::new(message.from.into(), message.to, last);
-        let transferred = replica.cluster.raft.handle_transfer_leader(request).await;
-        transferred
-            .map_err(Rejection::declined)?
-            .map_err(Rejection::declined)
-    }
-
-    /// Decodes and validates an append or heartbeat frame. Returns the reply to send instead if the
-    /// request must not reach openraft.
-    async fn validate_append(
-        replica: &Replica,
-        peer: &PeerReplica,
-        frame: &Bytes,
-    ) -> Result<AppendEntriesRequest<TypeConfig>, AppendReply> {
-        let mut request = append_frame::decode(frame).map_err(|error| {
-            tracing::warn!(peer = %peer.host.addr, %error, "rejected a malformed append frame");
-            AppendReply::Rejected
-        })?;
-        let cluster = &replica.cluster;
-        let validated = replica.validator.append(cluster, peer, &mut request);
-        validated.map_err(|_| AppendReply::Rejected)?;
-        if let Some(HashConflict { entry, base }) = replica.hash_chain.find_conflict(&request) {
-            return Err(AppendReply::BaseMismatch {
-                entry: log_id_of(entry).into(),
-                base: log_id_of(base).into(),
-            });
-        }
-        // Raft could not reply, and the leader's repeated requests would pile up in its queue.
-        if cluster.health.disk.is_log_hung() {
-            let leader = request.vote.leader_id;
-            cluster.contact.record_contact(Instant::now(), leader);
-            return Err(AppendReply::Rejected);
-        }
-        if !cluster.reserve_disk_space(&request.entries).await {
-            return Err(AppendReply::Rejected);
-        }
-        Ok(request)
-    }
-
-    async fn heartbeat(
-        &self,
-        peer: &PeerReplica,
-        Heartbeat(frame): Heartbeat,
-    ) -> Result<AppendReply, Rejection> {
-        let Ok(replica) = self.replica() else {
-            return Ok(AppendReply::Stopped);
-        };
-        let request = match Self::validate_append(&replica, peer, &frame.0.into()).await {
-            Ok(request) => request,
-            Err(reply) => return Ok(reply),
-        };
-        let message = LeaderMessage::now(&request, &replica);
-        let result = replica.cluster.raft.append_entries(request).await;
-        let reply = result.map_or(AppendReply::Stopped, AppendReply::from);
-        message.accepted(&replica, reply);
-        Ok(reply)
-    }
 }
 
 async fn progress(
@@ -513,10 +430,13 @@ async fn progress(
 ) -> Result<(ProgressReport, HealthReport), Rejection> {
     let node = node?;
     if let Some(needed_bytes) = request.purge_bytes {
-        node.cluster.disk_space.purge_for(needed_bytes).await;
+        node.store.disk_space.purge_for(needed_bytes).await;
     }
-    node.cluster.disk_space.refresh().await;
-    Ok((node.cluster.progress_report(), node.monitor.health_report()))
+    node.store.disk_space.refresh().await;
+    Ok((
+        node.group.progress.progress_report(),
+        node.monitor.health_report(),
+    ))
 }
 
 async fn log_page(
@@ -532,150 +452,12 @@ async fn log_page(
     .await
 }
 
-/// The arrival time of a leader's message and the commit index that it carries.
-#[derive(Clone, Copy)]
-struct LeaderMessage {
-    at: Instant,
-    committed: Option<u64>,
-}
-
-impl LeaderMessage {
-    fn now(request: &AppendEntriesRequest<TypeConfig>, replica: &Replica) -> Self {
-        let at = Instant::now();
-        replica
-            .cluster
-            .contact
-            .record_contact(at, request.vote.leader_id);
-        Self {
-            at,
-            committed: request.leader_commit.map(|id| id.index),
-        }
-    }
-
-    /// Records contact with the leader, unless Raft rejected the sender as leader.
-    fn accepted(self, replica: &Replica, reply: AppendReply) {
-        let from_leader = matches!(reply, AppendReply::Conflict(_) | AppendReply::Matching(_));
-        if from_leader {
-            let applied = replica.cluster.applied_state.positions().index();
-            replica
-                .cluster
-                .contact
-                .record_accepted(self.at, self.committed, applied);
-        }
-    }
-}
-
 /// The counter for a forwarded request of this kind.
 fn received(kind: RequestKind) -> NodeCounter {
     match kind {
         RequestKind::Execute => NodeCounter::ExecutesReceived,
         RequestKind::Query => NodeCounter::QueriesReceived,
         RequestKind::Unified => NodeCounter::RequestsReceived,
-    }
-}
-
-/// Serves one append stream until either side closes it.
-async fn append(
-    replica: &Arc<Replica>,
-    peer: PeerReplica,
-    frames: FrameReader,
-    mut replies: FrameWriter,
-) -> Result<(), PeerError> {
-    let arriving = Arc::clone(replica);
-    // The reply to a rejected frame. It ends the stream, after the replies to all earlier frames.
-    let rejected = Arc::<OnceLock<AppendReply>>::default();
-    let rejecting = Arc::clone(&rejected);
-    // Holds one item per outstanding request. Raft replies in request order.
-    let (note, mut messages) = mpsc::unbounded_channel();
-    let requests = stream::unfold(
-        (frames, note, arriving, rejecting),
-        move |state| async move {
-            let (mut frames, note, arriving, rejecting) = state;
-            let frame = frames.next().await.ok().flatten()?;
-            match PeerHandler::validate_append(&arriving, &peer, &frame).await {
-                Ok(request) => {
-                    // If the receiver is gone, no more replies are sent.
-                    let _ = note.send(LeaderMessage::now(&request, &arriving));
-                    Some((request, (frames, note, arriving, rejecting)))
-                }
-                Err(reply) => {
-                    rejecting.get_or_init(|| reply);
-                    None
-                }
-            }
-        },
-    );
-    let results = replica.cluster.raft.stream_append(requests);
-    pin_mut!(results);
-    while let Some(result) = results.next().await {
-        let reply = result.map_or(AppendReply::Stopped, AppendReply::from);
-        if let Ok(message) = messages.try_recv() {
-            message.accepted(replica, reply);
-        }
-        replies.send(&wire::encode(&reply), &[]).await?;
-    }
-    if let Some(reply) = rejected.get() {
-        replies.send(&wire::encode(reply), &[]).await?;
-    }
-    replies.finish();
-    Ok(())
-}
-
-/// Receives the pages of a snapshot that differ from the local database, installs the snapshot
-/// through Raft, and sends the result to the leader.
-async fn receive_snapshot(
-    replica: &Replica,
-    peer: &PeerReplica,
-    SnapshotStream(vote): SnapshotStream,
-    mut frames: FrameReader,
-    mut replies: FrameWriter,
-) -> Result<(), PeerError> {
-    let transfer = replica.snapshots.transfers.begin(peer.raft_id, false);
-    let vote = vote.into();
-    let reply =
-        receive_and_install(replica, peer, vote, &transfer, &mut frames, &mut replies).await;
-    match &reply {
-        Ok(_) => {
-            let bytes = transfer.bytes();
-            tracing::info!(bytes, "finished receiving and installing a snapshot");
-            // The spool is left over if Raft already had everything that the snapshot contains.
-            replica.snapshots.remove_stale_spool(Duration::ZERO).await;
-        }
-        // The leader keeps retrying, and the shortage has been logged.
-        Err(SnapshotReceiveError::DiskSpace(_)) => {}
-        Err(what) => tracing::warn!(%what, "failed to receive or install a snapshot"),
-    }
-    let result = ReceiverFrame::Result(to_wire(reply)).encode();
-    replies.send(&result, &[]).await?;
-    replies.finish();
-    Ok(())
-}
-
-async fn receive_and_install(
-    replica: &Replica,
-    peer: &PeerReplica,
-    vote: Vote,
-    transfer: &Transfer,
-    frames: &mut FrameReader,
-    replies: &mut FrameWriter,
-) -> Result<WireVote, SnapshotReceiveError> {
-    replica.validator.leader(&replica.cluster, peer, &vote)?;
-    let validate = |manifest: &Manifest| replica.validator.snapshot(peer, &vote, manifest);
-    let arriving = replica.snapshots.receive(
-        (&replica.writer_thread, &replica.reply_cache),
-        transfer,
-        frames,
-        replies,
-        validate,
-    );
-    let received = arriving.await?;
-    let health = &replica.cluster.health;
-    let was_serving = health.failure().is_none();
-    match install(&replica.cluster.raft, vote, received).await {
-        // This snapshot is durable, and Raft has stopped for its installation. After an error, the
-        // leader would send another one instead of the log.
-        Err(_) if was_serving && health.is_reopening_planned() => Ok(vote.into()),
-        result => result,
     }
 }
 

@@ -5,12 +5,10 @@
 
 use std::sync::Arc;
 
-use super::assemble::Assembly;
 use super::handler::PeerHandler;
 use super::state::SlotState;
 use super::{Slot, supervisor};
 use crate::replica::Replica;
-use consensus::join::maintain_membership;
 use consensus::membership::BootstrapAction;
 use consensus::relocation;
 use runtime::blocking::blocking;
@@ -103,27 +101,28 @@ pub(super) async fn open_replica(
     let last = recovered.log.last().map_or(0, |last| last.index);
     relocation::check_up_to_date(&slot.node, options, membership.raft_id(), endpoint, last).await?;
     *slot.log_files.lock() = Some(Arc::clone(&recovered.log_files));
-    let replica = Assembly::new(slot).assemble(id, recovered).await?;
+    let replica = slot.assemble(id, recovered).await?;
     slot.cell.set(SlotState::Open(Arc::clone(&replica)));
-    let tasks = &replica.cluster.tasks;
-    let cluster = Arc::clone(&replica.cluster);
+    let tasks = &replica.env.tasks;
+    let raft = replica.group.consensus.raft().clone();
     if let BootstrapAction::Initialize(members) = settled {
         tracing::info!(cluster = %id, members = members.len(), "starting a new cluster");
-        let initialised = cluster.raft.initialize(members).await;
+        let initialised = raft.initialize(members).await;
         initialised.map_err(|error| Error::Raft(error.to_string()))?;
     } else if !options.join.is_empty() {
+        let membership = Arc::clone(membership);
+        let endpoint = endpoint.clone();
+        let health = Arc::clone(&replica.env.health);
         tasks.spawn("verify -join", async move {
-            let endpoint = &cluster.endpoint;
-            let raft = &cluster.raft;
-            let health = &cluster.health;
-            cluster
-                .membership
-                .verify_join_targets(endpoint, raft, health)
+            membership
+                .verify_join_targets(&endpoint, &raft, &health)
                 .await;
         });
     }
     if !options.is_named {
-        tasks.spawn("join", maintain_membership(Arc::clone(&replica.cluster)));
+        replica
+            .group
+            .start_cluster_tasks(&replica.env, &replica.store);
     }
     Ok(replica)
 }

@@ -35,7 +35,7 @@ impl SlotState {
     /// The message for clients if the replica has failed.
     pub(crate) fn failure(&self) -> Option<String> {
         let cause = match self {
-            Self::Open(replica) => replica.cluster.health.failure()?,
+            Self::Open(replica) => replica.env.health.failure()?,
             Self::Failed { cause, .. } => cause.clone(),
             Self::Opening | Self::Closed => return None,
         };
@@ -65,9 +65,8 @@ impl ReplicaCell {
     /// meanwhile.
     pub(crate) async fn wait_elected(&self) {
         self.wait_for(|replica| {
-            let cluster = &replica.cluster;
-            let mut view = cluster.leader_view.subscribe();
-            let id = cluster.membership.raft_id();
+            let mut view = replica.group.consensus.watch_leader();
+            let id = replica.group.consensus.raft_id();
             async move {
                 view.wait_for(|view| view.leader == Some(id))
                     .await
@@ -104,7 +103,7 @@ pub(crate) struct UsedReplica {
 
 impl UsedReplica {
     pub(crate) fn new(replica: Arc<Replica>) -> Self {
-        let _guard = replica.cluster.health.panic_guard("a request");
+        let _guard = replica.env.health.panic_guard("a request");
         Self { replica, _guard }
     }
 }

@@ -19,7 +19,7 @@ use store::disk_space::BlockedOperation;
 pub(super) async fn run(slot: Arc<Slot>, mut opened: Arc<Replica>) {
     let mut backoff = Duration::ZERO;
     loop {
-        let health = Arc::clone(&opened.cluster.health);
+        let health = Arc::clone(&opened.env.health);
         let since = Instant::now();
         // `health` owns the sender, so the channel cannot close.
         drop(health.watch().wait_for(Option::is_some).await);
@@ -59,8 +59,8 @@ async fn reopen(
     publish(Some(Arc::clone(&replica)));
     replica.abandon().await;
     replica.wait_released().await;
-    let history = *replica.settings.history.lock();
-    let is_planned = replica.cluster.health.is_reopening_planned();
+    let history = *replica.store.settings.history.lock();
+    let is_planned = replica.env.health.is_reopening_planned();
     drop(replica);
     publish(None);
     for operation in [BlockedOperation::Apply, BlockedOperation::Append] {

@@ -95,7 +95,16 @@ fn all_nodes_start_with_corrupt_prefix() {
 fn idle_node_seals_its_segment_before_a_crash() {
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &["-log-segment=4MiB"]);
     fill(&mut cluster, "default");
-    assert!(raw::send(cluster.address(0), "POST /snapshot", "", "").status < 300);
+    assert!(
+        raw::send(
+            cluster.address(0),
+            "POST /snapshot?trailing_logs=100",
+            "",
+            ""
+        )
+        .status
+            < 300
+    );
     wal_tests::mount::wait("a second segment", || {
         let mut files = cluster.data_dir(0).join("log").read_dir().unwrap();
         files.any(|file| {

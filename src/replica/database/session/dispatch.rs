@@ -135,7 +135,7 @@ impl Runner {
             let Some(held) = held else {
                 return Ok((reply, None));
             };
-            let transactions = &replica.cluster.transactions;
+            let transactions = &replica.store.transactions;
             if let Some(slot) = slot.take().or_else(|| transactions.free_reader_slot()) {
                 return Ok((reply, Some(self.hold(replica, held, slot))));
             }
@@ -148,23 +148,25 @@ impl Runner {
 
     /// Registers the connection that a read-only transaction or a suspended query keeps.
     fn hold(&self, replica: &Replica, held: HeldReader, slot: ReaderSlot) -> TransactionHandle {
-        let cluster = &replica.cluster;
         let reader = Location::Reader(ReadTransaction {
             held: Some(held),
             slot: Some(slot),
             base: None,
-            wal_bytes: cluster.watches.db_stats.borrow().wal_bytes,
+            wal_bytes: replica.store.watches.db_stats.borrow().wal_bytes,
         });
         let id = TransactionId(replica.router.keys.generate(false).id);
-        let transaction = cluster.transactions.insert(id, self.owner.clone(), reader);
-        cluster.transactions.limit_memory();
+        let transaction = replica
+            .store
+            .transactions
+            .insert(id, self.owner.clone(), reader);
+        replica.store.transactions.limit_memory();
         transaction.show(
             self.segment
                 .steps
                 .last()
                 .map_or("", |step| &step.statement.sql),
         );
-        TransactionHandle::new(id, Some(cluster.membership.raft_id()), 0)
+        TransactionHandle::new(id, Some(replica.group.consensus.raft_id()), 0)
     }
 
     /// Runs steps in a batch on the leader.
@@ -301,19 +303,15 @@ impl Runner {
         let replica = Arc::clone(&replica);
         let work = SessionOperation::Abort(handle.id);
         let timeout = self.timeout;
-        replica
-            .cluster
-            .tasks
-            .clone()
-            .spawn("roll back", async move {
-                match (handle.reader, replica.router.route()) {
-                    (Some(node), _) => {
-                        drop(send_to_member(&replica, node, work, timeout, None).await);
-                    }
-                    (None, Some(route)) => drop(send(replica, route, work, timeout, None).await),
-                    (None, None) => {}
+        replica.env.tasks.clone().spawn("roll back", async move {
+            match (handle.reader, replica.router.route()) {
+                (Some(node), _) => {
+                    drop(send_to_member(&replica, node, work, timeout, None).await);
                 }
-            });
+                (None, Some(route)) => drop(send(replica, route, work, timeout, None).await),
+                (None, None) => {}
+            }
+        });
     }
 
     /// Runs the first step as a request of its own, because VACUUM cannot be in a transaction.

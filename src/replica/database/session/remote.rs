@@ -21,7 +21,7 @@ pub(super) async fn send(
 ) -> Result<SessionReply, LeaderError> {
     replica.restore.check_readable()?;
     if matches!(route, Route::Local) {
-        return replica.holder.serve_session(work, timeout).await;
+        return replica.transactions.serve_session(work, timeout).await;
     }
     let forwarded = ForwardedRequest::new(Operation::Session(Box::new(work)), timeout, caller);
     match replica.dispatch(route, forwarded).await? {
@@ -38,12 +38,12 @@ pub(super) async fn send_to_member(
     timeout: Duration,
     caller: Option<Credentials>,
 ) -> Option<SessionReply> {
-    if node == replica.cluster.membership.raft_id() {
-        return replica.holder.serve_session(work, timeout).await.ok();
+    if node == replica.group.consensus.raft_id() {
+        return replica.transactions.serve_session(work, timeout).await.ok();
     }
-    let mut members = replica.cluster.known_members().into_iter();
+    let mut members = replica.group.consensus.known_members().into_iter();
     let member = members.find(|member| member.raft_id == node)?;
-    let peer = replica.cluster.endpoint.peer(&member.raft_addr, Some(node));
+    let peer = replica.env.endpoint.peer(&member.raft_addr, Some(node));
     let forwarded = ForwardedRequest::new(Operation::Session(Box::new(work)), timeout, caller);
     let result = call(&peer, &forwarded, timeout).await.ok()?.ok()?;
     match result

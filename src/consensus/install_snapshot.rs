@@ -3,16 +3,16 @@
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{AppendEntriesRequest, AppendError};
 
-use consensus::peers::snapshot_error::SnapshotReceiveError;
-use consensus::peers::wire::WireVote;
-use consensus::validation::agree;
+use crate::peers::snapshot_error::SnapshotReceiveError;
+use crate::peers::wire::WireVote;
+use crate::validation::agree;
 use raft_log::{Snapshot, SnapshotMeta, TypeConfig, Vote, log_id_of};
 use store::Raft;
 use store::apply::SnapshotData;
 use store::received_snapshot::ReceivedSnapshot;
 
 /// Installs a verified snapshot that was sent under `vote`, and returns this node's vote.
-pub(super) async fn install(
+pub(crate) async fn install(
     raft: &Raft,
     vote: Vote,
     received: ReceivedSnapshot,

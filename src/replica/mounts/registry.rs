@@ -16,27 +16,25 @@ use wal::MountLease;
 
 /// The connected mounts, and what the rest of the replica must know about them.
 #[derive(Default)]
-pub struct MountRegistry {
+pub(crate) struct MountRegistry {
     /// By the number of their connection.
     mounts: watch::Sender<BTreeMap<u64, ConnectedMount>>,
     connections: AtomicU64,
     /// The names of the mounts that have stopped responding, and since when, oldest first.
     silent: Mutex<Vec<(String, Instant)>>,
     /// Asks the holder of the write lock to return it, although no writer waits.
-    pub recall: Notify,
+    pub(crate) recall: Notify,
     /// Until when a mount with an open transaction is expected to connect.
     reclaim_until: Mutex<Option<Instant>>,
     /// When the mounts that may only read have their whole allowance for delays again.
     allowance_full_at: Mutex<Option<Instant>>,
-    /// When this node's view of the leader last changed.
-    pub leader_changed_at: Mutex<Option<Instant>>,
 }
 
 /// What the leader knows about one mount.
 #[derive(Clone)]
-pub struct ConnectedMount {
-    pub id: MountId,
-    pub name: String,
+pub(crate) struct ConnectedMount {
+    pub(crate) id: MountId,
+    pub(crate) name: String,
     address: Option<IpAddr>,
     may_write: bool,
     state: MountState,
@@ -44,15 +42,21 @@ pub struct ConnectedMount {
     applied_index: u64,
     /// The commit that it must have by the next heartbeat.
     due_index: u64,
-    pub has_write_lock: bool,
+    pub(crate) has_write_lock: bool,
     /// Whether change data capture would break its programs.
-    pub writes: bool,
-    pub wants_lease: bool,
-    pub rejection: Option<(String, Instant)>,
+    pub(crate) writes: bool,
+    pub(crate) wants_lease: bool,
+    pub(crate) rejection: Option<(String, Instant)>,
 }
 
 impl ConnectedMount {
-    pub fn new(id: MountId, name: &str, writes: bool, client: &Client, due_index: u64) -> Self {
+    pub(crate) fn new(
+        id: MountId,
+        name: &str,
+        writes: bool,
+        client: &Client,
+        due_index: u64,
+    ) -> Self {
         let may_write = client.permits(&[Permission::Mount]);
         let printable = name.chars().filter(|character| !character.is_control());
         Self {
@@ -71,7 +75,7 @@ impl ConnectedMount {
         }
     }
 
-    pub fn set_state(&mut self, state: MountState) {
+    pub(crate) fn set_state(&mut self, state: MountState) {
         if (self.state == MountState::Current) != (state == MountState::Current) {
             self.state_since = Instant::now();
         }
@@ -79,7 +83,7 @@ impl ConnectedMount {
     }
 
     /// Notes that the mount asks for the commits after `index`, or for a snapshot.
-    pub fn record_follow(&mut self, index: Option<u64>) {
+    pub(crate) fn record_follow(&mut self, index: Option<u64>) {
         if self.state != MountState::Blocked {
             self.set_state(MountState::CatchingUp);
         }
@@ -88,7 +92,7 @@ impl ConnectedMount {
         }
     }
 
-    pub fn record_applied(&mut self, index: u64) {
+    pub(crate) fn record_applied(&mut self, index: u64) {
         // A mount whose cache fails keeps trying again, and counts as blocked until it succeeds.
         if self.state == MountState::Blocked && index > self.applied_index {
             self.set_state(MountState::CatchingUp);
@@ -101,7 +105,7 @@ impl ConnectedMount {
 
     /// Checks that the mount has the commit that was due, and makes `index` the next one. Returns
     /// whether the mount is current.
-    pub fn advance_due(&mut self, index: u64) -> bool {
+    pub(crate) fn advance_due(&mut self, index: u64) -> bool {
         if self.is_awaited(self.due_index) {
             self.set_state(MountState::Late);
         }
@@ -115,14 +119,14 @@ impl ConnectedMount {
 }
 
 /// Keeps a mount in the registry until it is dropped.
-pub struct MountRegistration<'a> {
+pub(crate) struct MountRegistration<'a> {
     registry: &'a MountRegistry,
     connection: u64,
 }
 
 impl MountRegistration<'_> {
     /// Returns `None` if a later connection of the same mount has replaced this one.
-    pub fn update<T>(&self, change: impl FnOnce(&mut ConnectedMount) -> T) -> Option<T> {
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut ConnectedMount) -> T) -> Option<T> {
         let mounts = &self.registry.mounts;
         let mut result = None;
         mounts.send_modify(|all| result = all.get_mut(&self.connection).map(change));
@@ -138,7 +142,7 @@ impl Drop for MountRegistration<'_> {
 }
 
 impl MountRegistry {
-    pub fn register(&self, mount: ConnectedMount) -> MountRegistration<'_> {
+    pub(crate) fn register(&self, mount: ConnectedMount) -> MountRegistration<'_> {
         self.silent.lock().retain(|(name, _)| *name != mount.name);
         let connection = self.connections.fetch_add(1, Ordering::Relaxed);
         self.mounts.send_modify(|all| {
@@ -152,7 +156,7 @@ impl MountRegistry {
     }
 
     /// Remembers a mount that has stopped responding, until one with its name connects.
-    pub fn note_silent(&self, name: &str) {
+    pub(crate) fn note_silent(&self, name: &str) {
         let mut silent = self.silent.lock();
         if silent.len() == SILENT_MOUNTS_MAX {
             silent.remove(0);
@@ -161,18 +165,18 @@ impl MountRegistry {
     }
 
     /// The name of a mount that matches.
-    pub fn find(&self, matches: impl Fn(&ConnectedMount) -> bool) -> Option<String> {
+    pub(crate) fn find(&self, matches: impl Fn(&ConnectedMount) -> bool) -> Option<String> {
         let mounts = self.mounts.borrow();
         Some(mounts.values().find(|mount| matches(mount))?.name.clone())
     }
 
     /// The name of the mount that holds the write lock.
-    pub fn lock_holder(&self) -> Option<String> {
+    pub(crate) fn lock_holder(&self) -> Option<String> {
         self.find(|mount| mount.has_write_lock)
     }
 
     /// Gives the holder of the write lock until `deadline` to finish its transaction.
-    pub async fn recall_lock(&self, deadline: Instant) {
+    pub(crate) async fn recall_lock(&self, deadline: Instant) {
         self.recall.notify_waiters();
         let mut mounts = self.mounts.subscribe();
         let returned = mounts.wait_for(|all| !all.values().any(|mount| mount.has_write_lock));
@@ -183,7 +187,7 @@ impl MountRegistry {
     ///
     /// A user who may only read must not be able to throttle the writers. Those mounts therefore
     /// share one allowance for delays, which reconnecting does not renew.
-    pub async fn wait_applied(&self, index: u64) {
+    pub(crate) async fn wait_applied(&self, index: u64) {
         self.wait_for_group(index, true, APPLY_TIMEOUT).await;
         let now = Instant::now();
         let full_at = self
@@ -214,20 +218,20 @@ impl MountRegistry {
     }
 
     /// Notes that a mount with an open transaction is looking for the leader.
-    pub fn expect_reclaim(&self) {
+    pub(crate) fn expect_reclaim(&self) {
         *self.reclaim_until.lock() = Some(Instant::now() + RECLAIM_TIMEOUT);
     }
 
     /// Delays the first writes after an election, if a mount is about to reclaim the write lock.
     /// Any other commit would invalidate its transaction, which a program cannot retry.
-    pub async fn wait_for_reclaim(&self) {
+    pub(crate) async fn wait_for_reclaim(&self) {
         let until = *self.reclaim_until.lock();
         if let Some(until) = until.filter(|until| *until > Instant::now()) {
             Box::pin(tokio::time::sleep_until(until.into())).await;
         }
     }
 
-    pub fn status(&self, lease: MountLease, index: u64) -> MountsStatus {
+    pub(crate) fn status(&self, lease: MountLease, index: u64) -> MountsStatus {
         let age = |(text, at): &(String, Instant)| (text.clone(), at.elapsed());
         let status = |mount: ConnectedMount| MountStatus {
             name: mount.name,

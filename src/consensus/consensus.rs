@@ -1,0 +1,459 @@
+//! One replica's Raft handle, and what it knows about the leader and the members.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::{Instant as _, RaftMetrics};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::leader_contact::LeaderContact;
+use crate::membership::Membership;
+use crate::peers::addresses::Addresses;
+use crate::peers::probe::Prober;
+use crate::peers::quorum::Quorum;
+use crate::rounds::Confirmations;
+use mutants::Bug;
+use raft_log::{LeaderId, Member, Role, StoredMembership, TypeConfig, log_id_of};
+use runtime::authorizer::Authorizer;
+use runtime::counters::{Counters, NodeCounter};
+use runtime::environment::Environment;
+use runtime::events::EventKind;
+use runtime::health::Health;
+use runtime::status::{MemberRole, MemberStatus};
+use store::Raft;
+use store::applied_state::AppliedStateTracker;
+use store::members::MembershipView;
+use store::open::Store;
+use transport::{Endpoint, Peer};
+use wal::{ClusterId, Position};
+
+/// This node's current view of the leader.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct LeaderView {
+    pub leader: Option<u64>,
+    /// The term and node id of this node's current vote.
+    pub vote: (u64, u64),
+}
+
+/// Answers who leads the group and who belongs to it, and whether this node may act as the leader.
+pub struct Consensus {
+    raft: Raft,
+    membership: Arc<Membership>,
+    election_timeout: Duration,
+    view: MembershipView,
+    leader_view: watch::Sender<LeaderView>,
+    leader_changed_at: Mutex<Option<Instant>>,
+    /// When a quorum last acknowledged this node as the leader.
+    quorum: Quorum,
+    /// When this node last heard from the leader.
+    contact: LeaderContact,
+    confirmations: Confirmations,
+    /// The term in which this node is transferring leadership and starts no new batch, or 0.
+    paused_term: AtomicU64,
+    is_closing: AtomicBool,
+    applied_state: Arc<AppliedStateTracker>,
+    health: Arc<Health>,
+    endpoint: Endpoint,
+}
+
+impl Consensus {
+    pub(crate) fn new(
+        env: &Environment,
+        store: &Store,
+        raft: Raft,
+        membership: &Arc<Membership>,
+        quorum: &Quorum,
+        addresses: &Arc<Addresses>,
+    ) -> Arc<Self> {
+        let election_timeout = env.options.election_timeout();
+        let prober = Prober {
+            endpoint: env.endpoint.clone(),
+            addresses: Arc::clone(addresses),
+            quorum: quorum.clone(),
+            heartbeat_interval: env.options.heartbeat(),
+        };
+        let counters = Arc::clone(&env.counters);
+        Arc::new(Self {
+            confirmations: Confirmations::of(
+                &env.tasks,
+                raft.clone(),
+                prober,
+                election_timeout * 2,
+                counters,
+            ),
+            raft,
+            membership: Arc::clone(membership),
+            election_timeout,
+            view: store.view.clone(),
+            leader_view: watch::Sender::default(),
+            leader_changed_at: Mutex::default(),
+            quorum: quorum.clone(),
+            contact: LeaderContact::default(),
+            paused_term: AtomicU64::new(0),
+            is_closing: AtomicBool::new(false),
+            applied_state: Arc::clone(&store.applied_state),
+            health: Arc::clone(&env.health),
+            endpoint: env.endpoint.clone(),
+        })
+    }
+
+    /// The handle of openraft.
+    pub const fn raft(&self) -> &Raft {
+        &self.raft
+    }
+
+    /// The Raft ID of this replica.
+    pub fn raft_id(&self) -> u64 {
+        self.membership.raft_id()
+    }
+
+    /// The ID that the deltas of this group carry.
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.membership.cluster()
+    }
+
+    /// How long a follower waits for a silent leader, which is also the length of a lease.
+    pub const fn election_timeout(&self) -> Duration {
+        self.election_timeout
+    }
+
+    /// The arrival times of the leader's messages.
+    pub const fn contact(&self) -> &LeaderContact {
+        &self.contact
+    }
+
+    /// The destination of requests to a member.
+    pub fn peer(&self, member: &MemberStatus) -> Peer {
+        self.endpoint.peer(&member.raft_addr, Some(member.raft_id))
+    }
+
+    /// Returns this node's leader id if it may execute writes.
+    ///
+    /// Raft must report the node as leader, an entry of the current term must be applied (and with
+    /// it all earlier entries), and the database must exist. Returns `None` during shutdown or
+    /// leadership transfer, and after a failure or a resignation.
+    pub fn leading(&self) -> Option<LeaderId> {
+        if self.is_closing() {
+            return None;
+        }
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let vote = metrics.vote;
+        let leads = metrics.state.is_leader() && vote.committed;
+        let leader = vote.leader_id;
+        let reached = self.applied_state.positions();
+        let applied = reached.applied?;
+        let caught_up = (applied.term, applied.node) == (leader.term, leader.node_id);
+        if self.paused_term() == leader.term || self.health.disk.has_resigned(leader.term) {
+            return None;
+        }
+        (leads && caught_up && reached.data.is_some() && self.health.failure().is_none())
+            .then_some(leader)
+    }
+
+    /// Returns this node's name, addresses and role as advertised to its peers.
+    pub fn member(&self) -> &Member {
+        &self.membership.member
+    }
+
+    /// Whether this node still leads as `leader`, even if it starts no new writes.
+    pub fn is_leader(&self, leader: LeaderId) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.state.is_leader()
+            && metrics.vote.leader_id == leader
+            && !self.health.disk.has_resigned(leader.term)
+            && self.health.failure().is_none()
+    }
+
+    /// This node's leader id, if it is the leader and its lease is valid.
+    pub fn leader_id_if_leased(&self) -> Option<LeaderId> {
+        self.leading().filter(|leader| self.has_lease(*leader))
+    }
+
+    /// Whether a quorum has replied within the lease. This is how a partitioned leader is detected.
+    fn has_lease(&self, leader: LeaderId) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let lease = if mutants::is(Bug::LeaseNeverExpires) {
+            Duration::MAX
+        } else {
+            self.election_timeout
+        };
+        if mutants::is(Bug::AcknowledgedByIndex) {
+            let acked = metrics.last_quorum_acked;
+            return acked.is_some_and(|acked| acked.elapsed() < lease);
+        }
+        let config = metrics.membership_config.membership();
+        let followed = self.quorum.last_acknowledged(leader, config);
+        followed.is_some_and(|followed| followed.elapsed() < lease)
+    }
+
+    /// If this node proposed its last applied entry, the time since a quorum last followed it. Its
+    /// database has every write that was acknowledged until then.
+    pub fn since_leading(&self) -> Option<Duration> {
+        let applied = self.applied_state.positions().applied?;
+        let leader = log_id_of(applied).leader_id;
+        let config = self.view.get().config;
+        let followed = self.quorum.last_acknowledged(leader, config.membership())?;
+        (leader.node_id == self.membership.raft_id()).then(|| followed.elapsed())
+    }
+
+    /// Has a quorum confirm this node's leadership, and returns the read index. Returns `None` if
+    /// that takes longer than `timeout`.
+    pub async fn confirm(&self, timeout: Duration) -> Option<Position> {
+        self.confirmations.confirm(timeout).await
+    }
+
+    /// The time since a quorum of `config` last acknowledged this node as `leader`.
+    pub(crate) fn since_quorum(
+        &self,
+        leader: LeaderId,
+        config: &StoredMembership,
+    ) -> Option<Duration> {
+        Some(
+            self.quorum
+                .last_acknowledged(leader, config.membership())?
+                .elapsed(),
+        )
+    }
+
+    /// How long `peer` has recently taken to acknowledge this leader's entries.
+    pub(crate) fn append_time(&self, peer: u64) -> Option<Duration> {
+        self.quorum.append_time(peer)
+    }
+
+    /// Starts no more batches in `term`, for a leadership transfer.
+    pub(crate) fn pause_writes(&self, term: u64) {
+        self.paused_term.store(term, Ordering::Release);
+    }
+
+    /// Undoes [`Self::pause_writes`].
+    pub(crate) fn resume_writes(&self) {
+        self.paused_term.store(0, Ordering::Release);
+    }
+
+    /// The term in which this node has paused writes to transfer its leadership, or 0.
+    pub fn paused_term(&self) -> u64 {
+        self.paused_term.load(Ordering::Acquire)
+    }
+
+    /// Starts no more batches or elections.
+    pub fn begin_close(&self) {
+        self.is_closing.store(true, Ordering::Release);
+    }
+
+    /// Whether [`Self::begin_close`] was called.
+    pub fn is_closing(&self) -> bool {
+        self.is_closing.load(Ordering::Acquire)
+    }
+
+    /// Raft's current view of the leader.
+    pub fn leader_view(&self) -> LeaderView {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let vote = metrics.vote.leader_id;
+        LeaderView {
+            leader: metrics.current_leader,
+            vote: (vote.term, vote.node_id),
+        }
+    }
+
+    /// Subscribes to [`Self::leader_view`], which is published with a short delay.
+    pub fn watch_leader(&self) -> watch::Receiver<LeaderView> {
+        self.leader_view.subscribe()
+    }
+
+    /// When the published view of the leader last changed.
+    pub fn leader_changed_at(&self) -> Option<Instant> {
+        *self.leader_changed_at.lock()
+    }
+
+    /// The membership that was published along with the view of the leader.
+    pub fn last_membership(&self) -> Arc<StoredMembership> {
+        self.view.get().config
+    }
+
+    /// Logs each leader change and publishes it to the requests that are waiting for a leader.
+    pub(crate) async fn publish_leader(
+        self: Arc<Self>,
+        authorizer: Arc<Authorizer>,
+        counters: Arc<Counters<NodeCounter>>,
+    ) {
+        // Unlike the full metrics, the server metrics do not change with every entry.
+        let mut metrics = self.raft.server_metrics();
+        let mut known = None;
+        loop {
+            let (leader, term, vote) = {
+                let metrics = metrics.borrow_and_update();
+                let vote = metrics.vote.leader_id;
+                (metrics.current_leader, vote.term, (vote.term, vote.node_id))
+            };
+            self.view.update(&self.raft);
+            let view = LeaderView { leader, vote };
+            self.leader_view.send_if_modified(|known| {
+                let is_new = *known != view;
+                if is_new {
+                    *self.leader_changed_at.lock() = Some(Instant::now());
+                }
+                *known = view;
+                is_new
+            });
+            // The leader can be known shortly before the vote for it, and thus its term, is durable.
+            let is_durable = leader.is_none_or(|leader| leader == vote.1);
+            let seen = leader.map(|leader| (leader, term));
+            if is_durable && seen != known {
+                counters.count(NodeCounter::LeaderChanges);
+                match leader {
+                    Some(leader) if leader == self.membership.raft_id() => {
+                        tracing::info!(term, "this node is now the leader");
+                        let name = &self.membership.member.name;
+                        let text = format!("node {name} became the leader in term {term}");
+                        authorizer.record_event(EventKind::Election, &text);
+                    }
+                    Some(leader) => {
+                        tracing::info!(leader = self.name_of(leader), term, "leader changed");
+                    }
+                    None => tracing::info!(term, "no known leader"),
+                }
+                known = seen;
+            }
+            if metrics.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// The leader that has replaced this node's leadership in `term`, if there is one.
+    pub fn next_leader(&self, term: u64) -> Option<u64> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let is_next = |leader: &u64| *leader != metrics.id || metrics.vote.leader_id.term > term;
+        self.known_leader(&metrics).filter(is_next)
+    }
+
+    /// The node to which requests are sent. Raft cannot follow a new leader before it has saved the
+    /// vote, so meanwhile the node goes by the messages that arrive.
+    pub fn known_leader(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
+        let disk = &self.health.disk;
+        let voted = metrics.vote.leader_id;
+        let has_resigned =
+            metrics.current_leader == Some(metrics.id) && disk.has_resigned(voted.term);
+        if let Some(sender) = self.contact.last_sender()
+            && (sender, true) > (voted, metrics.vote.committed)
+            && (has_resigned || disk.is_stalled() || disk.is_slow())
+        {
+            return Some(sender.node_id);
+        }
+        metrics.current_leader.filter(|_| !has_resigned)
+    }
+
+    /// Whether this node is the leader and has not resigned.
+    pub fn is_acting_leader(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let term = metrics.vote.leader_id.term;
+        metrics.state.is_leader() && !self.health.disk.has_resigned(term)
+    }
+
+    /// Returns the leader if this node has heard from it recently. Sends no requests.
+    pub fn leader(&self) -> Option<MemberStatus> {
+        self.known_members()
+            .into_iter()
+            .find(|member| member.leader)
+    }
+
+    /// Returns how long a leader may go without contact (with this follower, or with a quorum)
+    /// before it is no longer reported as the leader. Raft itself keeps it until the next election.
+    pub fn contact_timeout(&self) -> Duration {
+        self.election_timeout * CONTACT_TIMEOUT_ELECTIONS
+    }
+
+    /// Returns the leader's Raft id, unless the contact timeout has expired.
+    fn live_leader(&self) -> Option<u64> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let leader = self.known_leader(&metrics)?;
+        let since_contact = if leader == metrics.id {
+            let config = metrics.membership_config.membership();
+            let followed = self
+                .quorum
+                .last_acknowledged(metrics.vote.leader_id, config);
+            // No acknowledgement yet means that this node has only just been elected.
+            Some(followed.map_or(Duration::ZERO, |followed| followed.elapsed()))
+        } else if self.health.disk.is_stalled() {
+            self.contact.since_contact_with(leader)
+        } else {
+            self.contact.since_contact()
+        };
+        let limit = self.contact_timeout();
+        since_contact
+            .is_some_and(|elapsed| elapsed < limit)
+            .then_some(leader)
+    }
+
+    /// Returns the members of the effective membership. Sends no requests.
+    pub fn known_members(&self) -> Vec<MemberStatus> {
+        let leader = self.live_leader();
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let config = metrics.membership_config.membership();
+        let voters: std::collections::BTreeSet<u64> = config.voter_ids().collect();
+        let role = |id: &u64, member: &Member| match member.role {
+            Role::Leaving => MemberRole::Removed,
+            Role::Replica => MemberRole::Replica,
+            Role::Voter if leader == Some(*id) => MemberRole::Leader,
+            Role::Voter if voters.contains(id) => MemberRole::Voter,
+            Role::Voter => MemberRole::Joining,
+        };
+        let describe = |(id, member): (&u64, &Member)| MemberStatus {
+            role: role(id, member),
+            raft_id: *id,
+            name: member.name.clone(),
+            raft_addr: member.raft_addr.clone(),
+            http_addr: member.http_addr.clone(),
+            voter: voters.contains(id),
+            leader: leader == Some(*id),
+            round_trip: self
+                .endpoint
+                .peer(&member.raft_addr, Some(*id))
+                .round_trip(),
+            ..MemberStatus::default()
+        };
+        config.nodes().map(describe).collect()
+    }
+
+    /// Returns the role of a member, or `None` for a non-member. Sends no requests.
+    pub fn role_of(&self, id: u64) -> Option<MemberRole> {
+        let members = self.known_members().into_iter();
+        let mut found = members.filter(|member| member.raft_id == id);
+        found.next().map(|member| member.role)
+    }
+
+    /// Returns the name of a member, or the Raft id as text if the node is not a member.
+    pub fn name_of(&self, id: u64) -> String {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let member = metrics.membership_config.membership().get_node(&id);
+        member.map_or_else(|| id.to_string(), |member| member.name.clone())
+    }
+
+    /// Returns whether `peer` has recently acknowledged a heartbeat from this node.
+    pub fn is_responsive(&self, peer: u64) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let last_ack = metrics
+            .heartbeat
+            .as_ref()
+            .and_then(|peers| peers.get(&peer));
+        let limit = self.contact_timeout();
+        last_ack.is_some_and(|last| last.is_some_and(|last| last.elapsed() < limit))
+    }
+}
+
+/// The contact timeout, in election timeouts. A busy machine can pause a node for several
+/// heartbeats, and an election takes one or two timeouts.
+const CONTACT_TIMEOUT_ELECTIONS: u32 = 4;

@@ -1,0 +1,337 @@
+//! Serves the Raft messages of peers: votes, heartbeats, entries and snapshots.
+
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, pin_mut, stream};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use tokio::sync::mpsc;
+
+use crate::Consensus;
+use crate::election::Elections;
+use crate::install_snapshot::install;
+use crate::peers::snapshot_error::SnapshotReceiveError;
+use crate::peers::snapshot_frame::ReceiverFrame;
+use crate::peers::snapshot_receiver::SnapshotReceiver;
+use crate::peers::transfers::Transfer;
+use crate::peers::wire::{
+    AppendReply, Heartbeat, SnapshotStream, TransferMessage, VoteMessage, VoteResult, WireVote,
+};
+use crate::peers::{append_frame, wire};
+use crate::validation::MessageValidator;
+use raft_log::log::Log;
+use raft_log::{Entry, TypeConfig, Vote, log_id_of};
+use runtime::call::Rejection;
+use runtime::environment::Environment;
+use runtime::health::Health;
+use store::applied_state::AppliedStateTracker;
+use store::disk_space::DiskSpace;
+use store::hash_chain::{HashChain, HashConflict};
+use store::manifest::Manifest;
+use store::open::Store;
+use store::reply_cache::ReplyCache;
+use store::watches::Watches;
+use store::writer_thread::WriterHandle;
+use transport::{FrameReader, FrameWriter, PeerReplica, TransportError};
+
+/// Validates each message, and passes it to Raft.
+pub struct RaftHandler {
+    consensus: Arc<Consensus>,
+    elections: Arc<Elections>,
+    health: Arc<Health>,
+    log: Log,
+    applied_state: Arc<AppliedStateTracker>,
+    watches: Watches,
+    disk_space: Arc<DiskSpace>,
+    writer_thread: Arc<WriterHandle>,
+    reply_cache: Arc<ReplyCache>,
+    hash_chain: Arc<HashChain>,
+    validator: Arc<MessageValidator>,
+    snapshots: Arc<SnapshotReceiver>,
+}
+
+impl RaftHandler {
+    pub(crate) fn new(
+        env: &Environment,
+        store: &Store,
+        consensus: &Arc<Consensus>,
+        elections: &Arc<Elections>,
+        validator: &Arc<MessageValidator>,
+        snapshots: &Arc<SnapshotReceiver>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            consensus: Arc::clone(consensus),
+            elections: Arc::clone(elections),
+            health: Arc::clone(&env.health),
+            log: store.log.clone(),
+            applied_state: Arc::clone(&store.applied_state),
+            watches: store.watches.clone(),
+            disk_space: Arc::clone(&store.disk_space),
+            writer_thread: Arc::clone(&store.writer_thread),
+            reply_cache: Arc::clone(&store.reply_cache),
+            hash_chain: Arc::clone(&store.hash_chain),
+            validator: Arc::clone(validator),
+            snapshots: Arc::clone(snapshots),
+        })
+    }
+
+    /// Serves a request for a vote or a pre-vote.
+    pub async fn vote(
+        &self,
+        peer: &PeerReplica,
+        message: VoteMessage,
+        is_pre_vote: bool,
+    ) -> Result<VoteResult, Rejection> {
+        let vote = message.vote.into();
+        let last = message.last_log_id.map(Into::into);
+        let validated = self.validator.candidate(&self.consensus, peer, &vote, last);
+        validated.map_err(Rejection::declined)?;
+        let raft = self.consensus.raft();
+        // A pre-vote would promise a vote that this node cannot store.
+        if self.health.disk.is_log_hung() {
+            return Err(Rejection::declined("the node's disk is hung"));
+        }
+        let mut request: VoteRequest<TypeConfig> = VoteRequest::new(vote, last);
+        // The message does not name the leader that is handing over. Its successor stands in the
+        // next term, so a delayed request cannot override the lease of a later term's leader.
+        request.leadership_transfer_from = self.log.vote().filter(|own| {
+            message.leadership_transfer
+                && own.leader_id.term.checked_add(1) == Some(vote.leader_id.term)
+        });
+        if request.leadership_transfer_from.is_none() && self.elections.is_leased() {
+            return Err(Rejection::declined("the node follows a leader"));
+        }
+        let result = if is_pre_vote {
+            raft.pre_vote(request).await
+        } else {
+            raft.vote(request).await
+        };
+        let result = result.map_err(|_| Rejection::NotRunning)?;
+        Ok(VoteResult {
+            vote: result.vote.into(),
+            granted: result.vote_granted,
+            last_log_id: result.last_log_id.map(Into::into),
+        })
+    }
+
+    /// Serves the leader's announcement of a leadership transfer.
+    pub async fn transfer(
+        &self,
+        peer: &PeerReplica,
+        message: TransferMessage,
+    ) -> Result<(), Rejection> {
+        let validated = self
+            .validator
+            .leader(&self.consensus, peer, &message.from.into());
+        validated.map_err(Rejection::declined)?;
+        self.consensus.contact().record_transfer();
+        if let Some(reason) = self.health.disk.describe() {
+            return Err(Rejection::Declined(reason));
+        }
+        let last = message.last_log_id.map(Into::into);
+        let request = TransferLeaderRequest::new(message.from.into(), message.to, last);
+        let transferred = self.consensus.raft().handle_transfer_leader(request).await;
+        transferred
+            .map_err(Rejection::declined)?
+            .map_err(Rejection::declined)
+    }
+
+    /// Serves a heartbeat.
+    pub async fn heartbeat(
+        &self,
+        peer: &PeerReplica,
+        Heartbeat(frame): Heartbeat,
+    ) -> Result<AppendReply, Rejection> {
+        let request = match self.validate_append(peer, &frame.0.into()).await {
+            Ok(request) => request,
+            Err(reply) => return Ok(reply),
+        };
+        let message = self.record_arrival(&request);
+        let result = self.consensus.raft().append_entries(request).await;
+        let reply = result.map_or(AppendReply::Stopped, AppendReply::from);
+        self.record_reply(message, reply);
+        Ok(reply)
+    }
+
+    /// Serves one append stream until either side closes it.
+    pub async fn append(
+        self: &Arc<Self>,
+        peer: PeerReplica,
+        frames: FrameReader,
+        mut replies: FrameWriter,
+    ) -> Result<(), TransportError> {
+        let arriving = Arc::clone(self);
+        // The reply to a rejected frame. It ends the stream, after the replies to all earlier frames.
+        let rejected = Arc::<OnceLock<AppendReply>>::default();
+        let rejecting = Arc::clone(&rejected);
+        // Holds one item per outstanding request. Raft replies in request order.
+        let (note, mut messages) = mpsc::unbounded_channel();
+        let requests = stream::unfold(
+            (frames, note, arriving, rejecting),
+            move |state| async move {
+                let (mut frames, note, arriving, rejecting) = state;
+                let frame = frames.next().await.ok().flatten()?;
+                match arriving.validate_append(&peer, &frame).await {
+                    Ok(request) => {
+                        // If the receiver is gone, no more replies are sent.
+                        let _ = note.send(arriving.record_arrival(&request));
+                        Some((request, (frames, note, arriving, rejecting)))
+                    }
+                    Err(reply) => {
+                        rejecting.get_or_init(|| reply);
+                        None
+                    }
+                }
+            },
+        );
+        let results = self.consensus.raft().stream_append(requests);
+        pin_mut!(results);
+        while let Some(result) = results.next().await {
+            let reply = result.map_or(AppendReply::Stopped, AppendReply::from);
+            if let Ok(message) = messages.try_recv() {
+                self.record_reply(message, reply);
+            }
+            replies.send(&wire::encode(&reply), &[]).await?;
+        }
+        if let Some(reply) = rejected.get() {
+            replies.send(&wire::encode(reply), &[]).await?;
+        }
+        replies.finish();
+        Ok(())
+    }
+
+    /// Decodes and validates an append or heartbeat frame. Returns the reply to send instead if the
+    /// request must not reach openraft.
+    async fn validate_append(
+        &self,
+        peer: &PeerReplica,
+        frame: &Bytes,
+    ) -> Result<AppendEntriesRequest<TypeConfig>, AppendReply> {
+        let mut request = append_frame::decode(frame).map_err(|error| {
+            tracing::warn!(peer = %peer.host.addr, %error, "rejected a malformed append frame");
+            AppendReply::Rejected
+        })?;
+        let page_bytes = self.watches.db_stats.borrow().page_size;
+        let validated = self
+            .validator
+            .append(&self.consensus, peer, &mut request, page_bytes);
+        validated.map_err(|_| AppendReply::Rejected)?;
+        if let Some(HashConflict { entry, base }) = self.hash_chain.find_conflict(&request) {
+            return Err(AppendReply::BaseMismatch {
+                entry: log_id_of(entry).into(),
+                base: log_id_of(base).into(),
+            });
+        }
+        // Raft could not reply, and the leader's repeated requests would pile up in its queue.
+        if self.health.disk.is_log_hung() {
+            let leader = request.vote.leader_id;
+            self.consensus
+                .contact()
+                .record_contact(Instant::now(), leader);
+            return Err(AppendReply::Rejected);
+        }
+        if !self.reserve_disk_space(&request.entries).await {
+            return Err(AppendReply::Rejected);
+        }
+        Ok(request)
+    }
+
+    /// Receives the pages of a snapshot that differ from the local database, installs the snapshot
+    /// through Raft, and sends the result to the leader.
+    pub async fn receive_snapshot(
+        &self,
+        peer: &PeerReplica,
+        SnapshotStream(vote): SnapshotStream,
+        mut frames: FrameReader,
+        mut replies: FrameWriter,
+    ) -> Result<(), TransportError> {
+        let transfer = self.snapshots.transfers.begin(peer.raft_id, false);
+        let vote = vote.into();
+        let reply = self
+            .receive_and_install(peer, vote, &transfer, &mut frames, &mut replies)
+            .await;
+        match &reply {
+            Ok(_) => {
+                let bytes = transfer.bytes();
+                tracing::info!(bytes, "finished receiving and installing a snapshot");
+                // The spool is left over if Raft already had everything that the snapshot contains.
+                self.snapshots.remove_stale_spool(Duration::ZERO).await;
+            }
+            // The leader keeps retrying, and the shortage has been logged.
+            Err(SnapshotReceiveError::DiskSpace(_)) => {}
+            Err(what) => tracing::warn!(%what, "failed to receive or install a snapshot"),
+        }
+        let result = ReceiverFrame::Result(reply.map_err(|error| error.to_string())).encode();
+        replies.send(&result, &[]).await?;
+        replies.finish();
+        Ok(())
+    }
+
+    async fn receive_and_install(
+        &self,
+        peer: &PeerReplica,
+        vote: Vote,
+        transfer: &Transfer,
+        frames: &mut FrameReader,
+        replies: &mut FrameWriter,
+    ) -> Result<WireVote, SnapshotReceiveError> {
+        self.validator.leader(&self.consensus, peer, &vote)?;
+        let validate = |manifest: &Manifest| self.validator.snapshot(peer, &vote, manifest);
+        let arriving = self.snapshots.receive(
+            (&self.writer_thread, &self.reply_cache),
+            transfer,
+            frames,
+            replies,
+            validate,
+        );
+        let received = arriving.await?;
+        let health = &self.health;
+        let was_serving = health.failure().is_none();
+        match install(self.consensus.raft(), vote, received).await {
+            // This snapshot is durable, and Raft has stopped for its installation. After an error, the
+            // leader would send another one instead of the log.
+            Err(_) if was_serving && health.is_reopening_planned() => Ok(vote.into()),
+            result => result,
+        }
+    }
+
+    /// Reserves the disk space to store and apply `entries`. Returns `false` if there is not
+    /// enough.
+    async fn reserve_disk_space(&self, entries: &[Entry]) -> bool {
+        if !entries.is_empty() {
+            self.disk_space.refresh().await;
+        }
+        let applied = self.applied_state.positions().index();
+        self.disk_space
+            .try_reserve(entries, applied, self.watches.database_bytes())
+    }
+
+    fn record_arrival(&self, request: &AppendEntriesRequest<TypeConfig>) -> LeaderMessage {
+        let at = Instant::now();
+        self.consensus
+            .contact()
+            .record_contact(at, request.vote.leader_id);
+        LeaderMessage {
+            at,
+            committed: request.leader_commit.map(|id| id.index),
+        }
+    }
+
+    /// Records contact with the leader, unless Raft rejected the sender as leader.
+    fn record_reply(&self, message: LeaderMessage, reply: AppendReply) {
+        if matches!(reply, AppendReply::Conflict(_) | AppendReply::Matching(_)) {
+            let applied = self.applied_state.positions().index();
+            self.consensus
+                .contact()
+                .record_accepted(message.at, message.committed, applied);
+        }
+    }
+}
+
+/// The arrival time of a leader's message and the commit index that it carries.
+#[derive(Clone, Copy)]
+struct LeaderMessage {
+    at: Instant,
+    committed: Option<u64>,
+}

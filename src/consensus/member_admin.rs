@@ -1,0 +1,49 @@
+//! The changes of the membership that an operator or a host requests. A node that joins by itself
+//! is admitted by `add_member`.
+
+mod promote;
+mod remove;
+mod set;
+
+use std::sync::Arc;
+
+use crate::Consensus;
+use crate::add_member::MemberChanges;
+use crate::leadership_transfer::LeadershipTransfer;
+use crate::peers::transfers::Transfers;
+use crate::progress::MembersProgress;
+use runtime::environment::Environment;
+use runtime::tasks::Tasks;
+use transport::Endpoint;
+
+/// Promotes, removes and replaces members while this node leads.
+pub struct MemberAdmin {
+    consensus: Arc<Consensus>,
+    progress: Arc<MembersProgress>,
+    leadership_transfer: Arc<LeadershipTransfer>,
+    member_changes: Arc<MemberChanges>,
+    transfers: Arc<Transfers>,
+    tasks: Tasks,
+    endpoint: Endpoint,
+}
+
+impl MemberAdmin {
+    pub(crate) fn new(
+        env: &Environment,
+        consensus: &Arc<Consensus>,
+        progress: &Arc<MembersProgress>,
+        leadership_transfer: &Arc<LeadershipTransfer>,
+        member_changes: &Arc<MemberChanges>,
+        transfers: &Arc<Transfers>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            consensus: Arc::clone(consensus),
+            progress: Arc::clone(progress),
+            leadership_transfer: Arc::clone(leadership_transfer),
+            member_changes: Arc::clone(member_changes),
+            transfers: Arc::clone(transfers),
+            tasks: env.tasks.clone(),
+            endpoint: env.endpoint.clone(),
+        })
+    }
+}

@@ -1,0 +1,128 @@
+//! The leader's side of membership changes in a group that its hosts manage.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::ChangeMembers;
+use openraft::async_runtime::WatchReceiver as _;
+
+use crate::add_member::{change, wait_until_caught_up};
+use crate::error::MemberChangeError;
+use crate::member_admin::MemberAdmin;
+use raft_log::{Member, Role};
+use store::members::membership;
+
+impl MemberAdmin {
+    /// Adds the missing members, lets the new voters catch up, replaces the voters, and removes the
+    /// other members. A leader that is to lose its vote leaves the last two steps to its successor.
+    pub async fn set_members(
+        &self,
+        term: u64,
+        wanted: BTreeMap<u64, Member>,
+    ) -> Result<(), MemberChangeError> {
+        let apply = async |step: ChangeMembers<u64, Member>| {
+            let _guard = self.member_changes.change_lock.lock().await;
+            // The caller's plan may be older than what another leader has done.
+            match self.consensus.leading() {
+                Some(leader) if leader.term == term => {
+                    Ok(change(self.consensus.raft(), step, true).await?)
+                }
+                _ => Err(MemberChangeError::NotLeader),
+            }
+        };
+        let config = membership(self.consensus.raft());
+        let old_voters: BTreeSet<u64> = config.voter_ids().collect();
+        let voters = wanted
+            .iter()
+            .filter(|(_, member)| member.role == Role::Voter);
+        let voters: BTreeSet<u64> = voters.map(|(id, _)| *id).collect();
+        apply(ChangeMembers::AddNodes(wanted.clone())).await?;
+        for id in voters.difference(&old_voters) {
+            while !wait_until_caught_up(self.consensus.raft(), *id).await {
+                if self.transfers.needed().is_none() || !self.consensus.is_responsive(*id) {
+                    return Err(MemberChangeError::NotCaughtUp(self.consensus.name_of(*id)));
+                }
+            }
+        }
+        // Any of the new voters may be the next leader.
+        self.leadership_transfer
+            .wait_for_log_readers(READER_TIMEOUT)
+            .await;
+        let own = self.consensus.raft_id();
+        let is_up = |id: &&u64| {
+            **id == own || !old_voters.contains(id) || self.consensus.is_responsive(**id)
+        };
+        let reachable: Vec<&u64> = voters.iter().filter(is_up).collect();
+        if reachable.len() * 2 <= voters.len() {
+            let reachable = reachable.len();
+            let voters = voters.len();
+            return Err(MemberChangeError::WouldLoseQuorum { reachable, voters });
+        }
+        if !voters.contains(&own) {
+            let successor = self.consensus.name_of(*reachable[0]);
+            let interim = voters.iter().copied().chain([own]).collect();
+            apply(ChangeMembers::ReplaceAllVoters(interim)).await?;
+            let old = config.nodes().map(|(id, _)| *id);
+            // A replaced member has the name of its replacement.
+            let replaced = old.filter(|id| *id != own && !wanted.contains_key(id));
+            apply(ChangeMembers::RemoveNodes(replaced.collect())).await?;
+            self.leadership_transfer
+                .step_down(Some(successor), true, TRANSFER_TIMEOUT)
+                .await?;
+            return Err(MemberChangeError::NotLeader);
+        }
+        apply(ChangeMembers::ReplaceAllVoters(voters)).await?;
+        let old = config.nodes().map(|(id, _)| *id);
+        let removal =
+            ChangeMembers::RemoveNodes(old.filter(|id| !wanted.contains_key(id)).collect());
+        apply(ChangeMembers::Batch(vec![
+            removal,
+            ChangeMembers::SetNodes(wanted),
+        ]))
+        .await
+    }
+
+    /// Records new addresses, unless another change is in progress. The caller repeats the call.
+    async fn record_addresses(self: Arc<Self>, moved: BTreeMap<u64, Member>) {
+        let Ok(_guard) = self.member_changes.change_lock.try_lock() else {
+            return;
+        };
+        let config = membership(self.consensus.raft());
+        let nodes = moved.into_iter().filter_map(|(id, member)| {
+            let role = config.get_node(&id)?.role;
+            Some((id, Member { role, ..member }))
+        });
+        drop(
+            change(
+                self.consensus.raft(),
+                ChangeMembers::SetNodes(nodes.collect()),
+                true,
+            )
+            .await,
+        );
+    }
+
+    /// Reaches each member at the addresses that `current` returns for its name. A leader also
+    /// records them in the membership.
+    pub fn follow_addresses(self: &Arc<Self>, current: impl Fn(&str) -> Option<Member>) {
+        let metrics = self.consensus.raft().server_metrics();
+        let config = metrics.borrow_watched().membership_config.clone();
+        let moved = config.nodes().filter_map(|(id, known)| {
+            let current = current(&known.name)?;
+            (!known.has_same_name_and_addrs(&current)).then_some((*id, current))
+        });
+        let moved: BTreeMap<u64, Member> = moved.collect();
+        let addrs = moved
+            .iter()
+            .map(|(id, member)| (*id, member.raft_addr.clone()));
+        self.endpoint.redirect(addrs.collect());
+        if !moved.is_empty() && self.consensus.leading().is_some() {
+            self.tasks
+                .spawn("record addresses", Arc::clone(self).record_addresses(moved));
+        }
+    }
+}
+
+const READER_TIMEOUT: Duration = Duration::from_secs(10);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,0 +1,30 @@
+//! What the parts of a replica are built with.
+
+use std::sync::Arc;
+
+use crate::authorizer::Authorizer;
+use crate::budgets::Budgets;
+use crate::config::DatabaseConfig;
+use crate::counters::{Counters, NodeCounter};
+use crate::health::Health;
+use crate::tasks::Tasks;
+use transport::Endpoint;
+
+/// The configuration and the services for one opening of a database. Only constructors take it.
+/// Each keeps the handles that its type uses, so that the type's fields show its dependencies.
+pub struct Environment {
+    /// The configuration of the database.
+    pub options: Arc<DatabaseConfig>,
+    /// What the database shares with others.
+    pub budgets: Option<Arc<Budgets>>,
+    /// The state of this opening. Failing it makes the slot reopen the replica.
+    pub health: Arc<Health>,
+    /// The tasks that end when the replica closes.
+    pub tasks: Tasks,
+    /// The host's counters.
+    pub counters: Arc<Counters<NodeCounter>>,
+    /// The users, the audit log and the recent events.
+    pub authorizer: Arc<Authorizer>,
+    /// The host's endpoint, as this replica uses it.
+    pub endpoint: Endpoint,
+}

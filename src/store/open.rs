@@ -1,0 +1,225 @@
+//! Starts the writer thread on recovered files, and connects it to the state machine.
+
+use std::sync::Arc;
+
+use crate::applied_state::AppliedStateTracker;
+use crate::disk_space::DiskSpace;
+use crate::gate::{GateState, Origin};
+use crate::hash_chain::HashChain;
+use crate::in_flight::InFlight;
+use crate::members::MembershipView;
+use crate::proposer::Proposer;
+use crate::recovery::{Recovered, reconcile};
+use crate::repair::Repairs;
+use crate::reply_cache::ReplyCache;
+use crate::settings::SettingsStore;
+use crate::snapshot::SnapshotRegistry;
+use crate::stages::Stages;
+use crate::traced::TracedBatches;
+use crate::transactions::Transactions;
+use crate::watches::{DurableCheckpoint, WatchSenders, Watches};
+use crate::writer_thread::{WriterContext, WriterHandle};
+use pages::{DatabaseOptions, StartLock, heap_bytes_max};
+use raft_log::log::Log;
+use runtime::blocking::blocking;
+use runtime::config::DatabaseConfig;
+use runtime::environment::Environment;
+use runtime::error::Error;
+use sql::{Limits, ReaderThreads, ReadersOptions, Statistics, WriterOptions};
+
+/// What a store borrows from its slot and its host, which keep it across a reopening.
+pub struct StoreResources {
+    /// The accounting of disk space.
+    pub disk_space: Arc<DiskSpace>,
+    /// The threads that run queries.
+    pub readers: ReaderThreads,
+    /// The statement statistics.
+    pub statistics: Arc<Statistics>,
+    /// Receives the spans of traced batches, if tracing is on.
+    pub traced: Option<TracedBatches>,
+}
+
+/// The handles to the parts of an open store. It has no state of its own, and other parts take it
+/// only in their constructors.
+pub struct Store {
+    /// Identifies the deltas of this opening.
+    pub origin: Origin,
+    /// The Raft log.
+    pub log: Log,
+    /// Accepts the jobs that change the database.
+    pub writer_thread: Arc<WriterHandle>,
+    /// What the writer thread publishes.
+    pub watches: Watches,
+    /// The proposal that waits at the gate.
+    pub in_flight: Arc<InFlight>,
+    /// How far the log is applied.
+    pub applied_state: Arc<AppliedStateTracker>,
+    /// The database hashes of recent entries.
+    pub hash_chain: Arc<HashChain>,
+    /// The replies to writes that have an idempotency key.
+    pub reply_cache: Arc<ReplyCache>,
+    /// The replicated settings.
+    pub settings: Arc<SettingsStore>,
+    /// The interactive transactions that hold a connection of this store, or wait for one.
+    pub transactions: Arc<Transactions>,
+    /// The snapshots that are being read.
+    pub pinned_snapshots: Arc<SnapshotRegistry>,
+    /// The accounting of disk space.
+    pub disk_space: Arc<DiskSpace>,
+    /// Replaces corrupt pages.
+    pub repairs: Arc<Repairs>,
+    /// The counters of the write path.
+    pub stages: Arc<Stages>,
+    /// The copy of the membership that the owner of Raft must keep current.
+    pub view: MembershipView,
+}
+
+impl Store {
+    /// Starts the writer thread, which opens the database if there is one.
+    ///
+    /// # Errors
+    ///
+    /// The log cannot be read, or the database cannot be opened.
+    pub async fn open(
+        env: &Environment,
+        resources: StoreResources,
+        origin: Origin,
+        from: Recovered,
+    ) -> Result<Self, Error> {
+        let view = MembershipView::default();
+        let hash_chain = HashChain::new(&env.options.data_dir, &env.health, &view);
+        if let (Some(data), Some(hashes)) = (from.fence.last_data, &from.hashes) {
+            hash_chain.record(data, hashes.sum());
+        }
+        let stages = Arc::new(Stages::new(resources.traced.clone()));
+        let clock = Arc::clone(&from.settings.clock);
+        let applied_state = AppliedStateTracker::new(from.fence, from.membership.clone(), clock);
+        let applied_state = Arc::new(applied_state);
+        let in_flight = Arc::<InFlight>::default();
+        let gate = GateState::new(
+            origin,
+            Arc::clone(&applied_state),
+            Proposer::new(
+                env.tasks.clone(),
+                Arc::clone(&in_flight),
+                Arc::clone(&stages),
+            ),
+            Arc::clone(&hash_chain),
+            env.options.entry_bytes_max,
+            Arc::clone(&from.settings),
+        );
+        if let Some(budgets) = &env.budgets {
+            from.reply_cache.share(budgets);
+        }
+        let repairs = Repairs::new(
+            env.endpoint.clone(),
+            origin.node,
+            view.clone(),
+            Arc::clone(&applied_state),
+            from.log.clone(),
+        );
+        reconcile(from.log.clone(), from.fence.last_applied).await?;
+        let recorded = from.recorded.map(|applied| DurableCheckpoint {
+            applied,
+            membership: from.membership.clone(),
+        });
+        let (senders, watches) = WatchSenders::new(recorded);
+        let context = writer_context(env, &resources, &from, &gate, &repairs, senders);
+        let start = move || WriterHandle::start(context, from.lock, from.hashes, from.corrupted);
+        let idle_readers = env
+            .budgets
+            .as_ref()
+            .map(|budgets| budgets.idle_readers.share());
+        Ok(Self {
+            origin,
+            writer_thread: blocking(start).await?,
+            log: from.log,
+            watches,
+            in_flight,
+            applied_state,
+            hash_chain,
+            reply_cache: from.reply_cache,
+            settings: from.settings,
+            transactions: Transactions::new(env.options.transactions, &env.counters, idle_readers),
+            pinned_snapshots: Arc::clone(&gate.pinned_snapshots),
+            disk_space: resources.disk_space,
+            repairs,
+            stages,
+            view,
+        })
+    }
+}
+
+fn writer_context(
+    env: &Environment,
+    resources: &StoreResources,
+    from: &Recovered,
+    gate_state: &Arc<GateState>,
+    repairs: &Arc<Repairs>,
+    watch_senders: WatchSenders,
+) -> WriterContext {
+    let options = &env.options;
+    let limits = sql_limits(options);
+    let foreign_keys = &from.settings.foreign_keys;
+    WriterContext {
+        database: DatabaseOptions {
+            spool_bytes_max: usize::try_from(options.spool_bytes_max).unwrap_or(usize::MAX),
+            transaction_bytes_max: options.transaction_bytes_max,
+        },
+        writer: WriterOptions {
+            foreign_keys: Arc::clone(foreign_keys),
+            limits,
+            extensions: options.extensions.clone(),
+            capture: Arc::clone(&from.settings.capture),
+            statistics: Arc::clone(&resources.statistics),
+            ..WriterOptions::default()
+        },
+        readers: ReadersOptions {
+            foreign_keys: Arc::clone(foreign_keys),
+            threads: resources.readers.clone(),
+            path: options.data_dir.join(StartLock::FILE_NAME),
+            queue_max: READS_WAITING_MAX,
+            statistics: Arc::clone(&resources.statistics),
+            limits,
+            extensions: options.extensions.clone(),
+        },
+        gate_state: Arc::clone(gate_state),
+        log: from.log.clone(),
+        reply_cache: Arc::clone(&from.reply_cache),
+        health: Arc::clone(&env.health),
+        disk_space: Arc::clone(&resources.disk_space),
+        counters: Arc::clone(&env.counters),
+        checkpoint_wal_bytes: options.checkpoint_wal_bytes,
+        checkpoint_entries: options.checkpoint_entries,
+        dir: options.data_dir.clone(),
+        is_named: options.is_named,
+        snapshot_wal_bytes_max: options.snapshot_wal_bytes_max,
+        checkpoint_interval: options.checkpoint_interval,
+        watch_senders,
+        repairs: Arc::clone(repairs),
+        open_timeout: options.open_timeout,
+    }
+}
+
+fn sql_limits(options: &DatabaseConfig) -> Limits {
+    let heap_bytes = heap_bytes_max().unwrap_or(u64::MAX);
+    let cache_bytes = if options.is_named {
+        // The four caches of each open database take up to half of the heap.
+        (heap_bytes / 8 / options.memory.open_databases() as u64).min(2 << 20)
+    } else {
+        heap_bytes / CACHES_PER_HEAP
+    };
+    Limits {
+        result_bytes_max: options.result_bytes_max,
+        row_bytes_max: options.memory.row_bytes(),
+        cache_bytes_max: usize::try_from(cache_bytes).unwrap_or(usize::MAX),
+        is_heap_shared: options.is_named,
+        ..Limits::default()
+    }
+}
+
+/// The maximum length of the read queue. Further reads are rejected as overloaded.
+const READS_WAITING_MAX: usize = 16 << 10;
+
+/// The two caches of about 24 idle connections take a quarter of a small heap.
+const CACHES_PER_HEAP: u64 = 2 * 24 * 4;
