@@ -179,7 +179,7 @@ fn report(ended: &[TestResult], seconds: f64) -> ExitCode {
     }
     let cpu_seconds: f64 = ended.iter().map(|end| end.cpu_seconds).sum();
     println!("== slowest tests (CPU time in parentheses, {cpu_seconds:.0} s in total):");
-    for end in slowest.iter().take(10) {
+    for end in slowest.iter().take(20) {
         let (seconds, cpu_seconds) = (end.seconds, end.cpu_seconds);
         println!("{seconds:6.1} s ({cpu_seconds:5.1})  {}", end.name);
     }
