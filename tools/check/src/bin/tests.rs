@@ -5,13 +5,13 @@
 //! nightly tests are skipped, and `--sample` adds short versions of them. Every run checks that
 //! each nightly test belongs to a [shard](check::shards) of `cargo nightly`.
 //!
-//! Most tests leave the CPU idle while they wait for elections, timeouts and killed nodes, so the
-//! default concurrency is twice the CPU count; `WAL_TESTS_AT_ONCE` overrides it. Tests that do not
-//! depend on wall-clock time run in the background at low priority.
+//! Most tests leave the CPU idle while they wait for elections, timeouts and killed nodes, so two
+//! run per CPU, and up to four while the CPUs have time to spare; `WAL_TESTS_AT_ONCE` sets a fixed
+//! number. Tests that do not depend on wall-clock time run in the background at low priority.
 //!
 //! The elapsed time and CPU time of each test are written to `target/tests.tsv`.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use check::BoxError;
+use check::concurrency;
 use check::programs;
 use check::progress;
 use check::scratch::Scratch;
@@ -114,32 +115,25 @@ fn all(tests: Vec<Test>, run: impl Fn(&Test, usize) -> TestResult + Sync) -> Vec
         let is_among = |names: &[&str]| names.iter().any(|it| test.title().starts_with(it));
         is_among(&TIMED) || !is_among(&CLOCKLESS) || is_among(&[SMOKE])
     });
-    let queues = [waiting, computing].map(|tests| Mutex::new(VecDeque::from(tests)));
-    let (ended, number) = (Mutex::new(Vec::new()), AtomicUsize::new(0));
-    let work = |queue: &Mutex<VecDeque<Test>>, is_background: bool| {
-        loop {
-            // A separate statement, so that the lock is released before the test runs.
-            let next = locked(queue).pop_front();
-            let Some(mut test) = next else { return };
-            test.program.is_background = is_background;
-            let end = run(&test, number.fetch_add(1, Ordering::Relaxed));
-            let mut ended = locked(&ended);
-            show(&end, ended.len() + 1, count);
-            ended.push(end);
-        }
+    let ended = Mutex::new(Vec::new());
+    let number = AtomicUsize::new(0);
+    let work = |mut test: Test, is_background: bool| {
+        test.program.is_background = is_background;
+        let end = run(&test, number.fetch_add(1, Ordering::Relaxed));
+        let mut ended = locked(&ended);
+        show(&end, ended.len() + 1, count);
+        ended.push(end);
     };
     let cpus = thread::available_parallelism().map_or(1, usize::from);
-    let concurrency = env::var("WAL_TESTS_AT_ONCE").ok();
-    let concurrency = concurrency.and_then(|number| number.parse().ok());
+    let fixed = env::var("WAL_TESTS_AT_ONCE").ok();
+    let fixed: Option<usize> = fixed.and_then(|number| number.parse().ok());
+    let foreground = fixed.map_or(2 * cpus..=4 * cpus, |fixed| fixed..=fixed);
+    // Oversubscribe: a simulation stays on its initial CPU even when another CPU is idle.
+    let background = 2 * cpus..=2 * cpus;
     let run_queues = || {
         thread::scope(|scope| {
-            for _ in 0..concurrency.unwrap_or(2 * cpus).max(1) {
-                scope.spawn(|| work(&queues[0], false));
-            }
-            // Oversubscribe: a simulation stays on its initial CPU even when another CPU is idle.
-            for _ in 0..2 * cpus {
-                scope.spawn(|| work(&queues[1], true));
-            }
+            scope.spawn(|| concurrency::run(computing, background, |test| work(test, true)));
+            concurrency::run(waiting, foreground, |test| work(test, false));
         });
     };
     let state = || {
