@@ -12,6 +12,7 @@
 //! The elapsed time and CPU time of each test are written to `target/tests.tsv`.
 
 use std::collections::BTreeSet;
+use std::hash::{DefaultHasher, Hasher as _};
 use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -87,11 +88,7 @@ fn run_all(
     if tests.is_empty() {
         return Err(format!("no test matches {words:?}").into());
     }
-    tests.sort_by_key(|test| {
-        SLOW.iter()
-            .position(|slow| test.title().contains(slow))
-            .unwrap_or(SLOW.len())
-    });
+    tests.sort_by_cached_key(start_order);
     let server = server.display().to_string();
     let root = Scratch::open();
     let root = root.map_err(|error| format!("cannot create the scratch directory: {error}"))?;
@@ -106,6 +103,16 @@ fn run_all(
     };
     let ended = all(tests, run);
     Ok((ended, started.elapsed().as_secs_f64()))
+}
+
+/// Sorts the slow tests first, and mixes the others in the same way in every run. The tests of one
+/// module tend to all compute or all wait, which would overload the CPUs or leave them idle.
+fn start_order(test: &Test) -> (usize, u64) {
+    let title = test.title();
+    let rank = SLOW.iter().position(|slow| title.contains(slow));
+    let mut hasher = DefaultHasher::new();
+    hasher.write(title.as_bytes());
+    (rank.unwrap_or(SLOW.len()), hasher.finish())
 }
 
 /// Runs the tests in parallel.
@@ -242,21 +249,35 @@ const LINUX_ONLY: &[&str] = &[
     "process systemd::",
     "process test_cleanup::",
 ];
-/// Slow tests, which start first so that they do not prolong the end of the run.
-const SLOW: [&str; 13] = [
+/// Slow tests, which start first so that they do not prolong the end of the run. Those that mostly
+/// wait are placed between those that compute.
+const SLOW: &[&str] = &[
     "recovery::runbook",
-    "recovery::random",
     "hanging_store_is_reported",
-    "hung_disk::leader_is_replaced",
-    "cut_off_mount_reports",
-    "rust_client_works",
-    "receiver_killed_at_any_step",
-    "hostile::hostile_inputs",
-    "torture::",
+    "pending_restore_is_reported",
     "simulation::clusters",
-    "differential::",
-    "crash_at_any_call",
-    "leader_low_on_disk_transfers_leadership",
+    "store_failure_is_reported_before",
+    "alerts_fire_on_faults",
+    "conformance::i_",
+    "go_client_works",
+    "truncated_backup_fails",
+    "rust_client_works",
+    "cut_off_mount_reports",
+    "receiver_killed_at_any_step",
+    "reused_name_is_ambiguous",
+    "hostile::hostile_inputs",
+    "recovered_databases_continue",
+    "python_clients_work",
+    "simulation::databases",
+    "crash_points::",
+    "torture::",
+    "power_cuts::",
+    "kysely_migrates",
+    "regression_seeds_pass",
+    "archive_cost::",
+    "cluster chunks::",
+    "cluster chaos::",
+    "cluster slow_disks::",
 ];
 
 fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
