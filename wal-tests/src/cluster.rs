@@ -561,7 +561,7 @@ impl ProcessCluster {
         what: &str,
         mut attempt: impl FnMut(&Self) -> Result<T, String>,
     ) -> T {
-        let deadline = Instant::now() + TIMEOUT;
+        let started = Instant::now();
         loop {
             let error = match attempt(self) {
                 Ok(found) => return found,
@@ -576,10 +576,12 @@ impl ProcessCluster {
                 }
             }
             assert!(
-                Instant::now() < deadline,
+                started.elapsed() < TIMEOUT,
                 "timed out waiting for {what}: {error}"
             );
-            std::thread::sleep(Duration::from_millis(25));
+            // Answering the polls costs a waiting node more CPU time than all its other work.
+            let interval = started.elapsed() / 10;
+            std::thread::sleep(interval.clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
         }
     }
 }
@@ -607,6 +609,9 @@ fn number(value: &serde_json::Value) -> Option<u64> {
 
 /// The timeout of every wait. It is generous enough for a heavily loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(25);
+/// Short enough to observe a state that lasts for one election.
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 /// Text that must not appear in any node's log.
 const FATAL_LOG_PATTERNS: [&str; 3] = [
     "panicked",
