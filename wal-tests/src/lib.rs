@@ -58,3 +58,5 @@ pub mod webhook;
 pub mod workload;
 
 pub use check::test::count;
+#[cfg(target_os = "linux")]
+pub use scheduler::intercept_libc;

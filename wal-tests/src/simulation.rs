@@ -35,8 +35,8 @@ pub mod disk;
 pub mod events;
 pub mod faults;
 pub mod network;
-pub mod system;
 pub mod tenants;
-pub mod threads;
 pub mod transactions;
 pub mod trial;
+
+pub use scheduler::{system, threads};

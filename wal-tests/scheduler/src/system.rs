@@ -496,7 +496,7 @@ macro_rules! intercept_libc {
         #[allow(unsafe_code, clippy::missing_safety_doc)]
         mod intercepted_libc {
             use std::ffi::{c_char, c_int, c_long, c_uint, c_void};
-            use $crate::simulation::system::{self as to, *};
+            use $crate::system::{self as to, *};
 
             $crate::intercept_libc! { @each
                 fn abort() -> !;

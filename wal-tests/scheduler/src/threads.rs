@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use super::system;
-use crate::seed::Random;
+use crate::random::Random;
 
 /// A simulated thread. It is never freed, because a frozen thread keeps referring to it.
 pub(super) struct Thread {
@@ -398,7 +398,7 @@ pub(super) fn fill(bytes: &mut [u8]) {
 
 /// Waits for the duration of a file sync. Most syncs take less than a millisecond, a few take much
 /// longer, and on a slow disk all do.
-pub(super) fn sync() {
+pub fn sync() {
     let me = current().expect("only simulated threads sync here");
     wait_while(|speed| matches!(speed, DiskSpeed::SyncsHang | DiskSpeed::Hangs));
     let until = world(|world| {
