@@ -15,7 +15,7 @@ use runtime::config::DatabaseConfig;
 use runtime::environment::Environment;
 use runtime::health::Health;
 use runtime::timers::Timer;
-use store::disk_space::{DiskSpace, reserve};
+use store::disk_space::{BlockedOperation, DiskSpace, reserve};
 use store::members::membership;
 use store::open::Store;
 
@@ -52,6 +52,10 @@ impl DiskMonitor {
     /// Checks the free disk space periodically until the node fails.
     pub async fn run(self: Arc<Self>) {
         while self.health.failure().is_none() {
+            if self.consensus.raft().is_leader() {
+                // No former leader will resend the entries that did not fit.
+                self.disk_space.set_blocked(BlockedOperation::Append, None);
+            }
             if self.disk_space.poll_with(&self.log).await {
                 self.disk_space.purge_for(0).await;
                 if self.consensus.raft().is_leader() && self.disk_space.poll_with(&self.log).await {

@@ -118,7 +118,8 @@ impl Reservations {
     ///
     /// # Errors
     ///
-    /// Returns the space needed by the first entry that does not fit. Nothing is reserved then.
+    /// Returns the space that the first entry that does not fit needs, together with the earlier
+    /// reservations. Nothing is reserved then.
     pub fn reserve(
         &mut self,
         entries: &[Entry],
@@ -135,11 +136,12 @@ impl Reservations {
         {
             self.release(applied);
         }
-        // The leader may resend entries that this node already has.
+        // The leader may resend entries that this node already has. A new leader that searches for
+        // the end of the common log even sends those from before this node started.
         let fresh = entries.iter().skip_while(|entry| {
             let index = entry.log_id.index;
             let known = self.entries.get(&index).map(|(id, _)| *id);
-            index <= self.released || known == Some(entry.log_id)
+            index <= self.released.max(applied) || known == Some(entry.log_id)
         });
         let fresh: Vec<&Entry> = fresh.collect();
         let Some(first) = fresh.first() else {
@@ -157,7 +159,7 @@ impl Reservations {
                 now.data = now.data.saturating_add(self.others_bytes);
             }
             if !free.holds(now) {
-                return Err(reservation.now);
+                return Err(now);
             }
             sum += reservation.kept;
             taken.push((entry.log_id.index, (entry.log_id, reservation.kept)));
@@ -295,6 +297,28 @@ mod tests {
         );
         reservations.release(3);
         assert_eq!(reservations.sum, Reservation::default());
+    }
+
+    #[test]
+    fn entries_from_before_a_restart_need_no_space() {
+        let mut reservations = Reservations::default();
+        let entries = [1, 2, 3].map(|index| entry(1, index, Chunk::WHOLE));
+        assert_eq!(reservations.reserve(&entries, free(0), 3), Ok(()));
+        assert_eq!(reservations.sum, Reservation::default());
+    }
+
+    #[test]
+    fn reported_space_suffices() {
+        let mut reservations = Reservations::default();
+        let entries = [1, 2].map(|index| entry(1, index, Chunk::WHOLE));
+        let data = reservations
+            .reserve(&entries, free(4), 0)
+            .unwrap_err()
+            .all();
+        assert_eq!(
+            reservations.reserve(&entries, FreeSpace { data, log: None }, 0),
+            Ok(())
+        );
     }
 
     #[test]
