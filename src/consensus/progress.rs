@@ -76,6 +76,8 @@ struct PolledProgress {
     /// The commit index at the time of the poll. Measuring lag against the current commit index
     /// would count everything written since the poll as lag.
     committed: u64,
+    /// The last purged index at that time.
+    purged: u64,
     unreachable_since: Option<SystemTime>,
 }
 
@@ -113,7 +115,14 @@ impl MembersProgress {
     }
 
     /// Records a member's report.
-    fn record(&self, id: u64, progress: ProgressReport, report: HealthReport, committed: u64) {
+    fn record(
+        &self,
+        id: u64,
+        progress: ProgressReport,
+        report: HealthReport,
+        committed: u64,
+        purged: u64,
+    ) {
         let health = PeerHealth {
             report: Some(report),
             ..PeerHealth::default()
@@ -124,6 +133,7 @@ impl MembersProgress {
             progress,
             at,
             committed,
+            purged,
             unreachable_since: None,
         };
         self.polled.lock().insert(id, polled);
@@ -294,9 +304,10 @@ impl MembersProgress {
     async fn poll_with(&self, member: &MemberStatus, purge_bytes: Option<u64>, timeout: Duration) {
         let peer = self.consensus.peer(member);
         let committed = self.committed();
+        let purged = self.purged();
         let id = member.raft_id;
         match call(&peer, &ProgressRequest { purge_bytes }, timeout).await {
-            Ok((progress, health)) => self.record(id, progress, health, committed),
+            Ok((progress, health)) => self.record(id, progress, health, committed, purged),
             // This includes a node that responds but has not started Raft, and so cannot vote.
             Err(error) => self.record_failure(id, error),
         }
@@ -305,17 +316,18 @@ impl MembersProgress {
     /// Returns the last known progress of a member.
     pub fn progress_of(&self, id: u64) -> Option<Progress> {
         if id == self.consensus.raft_id() {
-            return Some(self.progress(self.progress_report(), self.committed(), None, None));
+            return Some(self.progress(self.progress_report(), self.committed(), 0, None, None));
         }
         let polled = self.of(id)?;
         let contact = self.last_raft_contact(id).max(Some(polled.at));
-        let committed = match polled.unreachable_since {
-            None => polled.committed,
-            Some(_) => self.committed(),
+        let (committed, purged) = match polled.unreachable_since {
+            None => (polled.committed, polled.purged),
+            Some(_) => (self.committed(), self.purged()),
         };
         Some(self.progress(
             polled.progress,
             committed,
+            purged,
             contact,
             polled.unreachable_since,
         ))
@@ -325,6 +337,7 @@ impl MembersProgress {
         &self,
         progress: ProgressReport,
         committed: u64,
+        purged: u64,
         last_contact: Option<SystemTime>,
         unreachable_since: Option<SystemTime>,
     ) -> Progress {
@@ -332,6 +345,7 @@ impl MembersProgress {
             applied_index: progress.applied,
             lag_entries: committed.saturating_sub(progress.applied),
             lag_bytes: self.log.bytes_between(progress.applied, committed),
+            is_behind_log: progress.applied < purged.min(committed),
             data_index: progress.data,
             database_hash: format!("{:032x}", progress.hash),
             is_low_on_disk: progress.is_low_on_disk,
@@ -344,6 +358,10 @@ impl MembersProgress {
     /// Returns the highest commit index known to this node or reported by another member.
     fn committed(&self) -> u64 {
         self.reported_committed().max(self.known_committed())
+    }
+
+    fn purged(&self) -> u64 {
+        self.log.purged().map_or(0, |purged| purged.index)
     }
 
     fn known_committed(&self) -> u64 {

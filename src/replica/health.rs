@@ -164,6 +164,11 @@ impl HealthMonitor {
                     observed::unreachable(member, progress.as_ref(), has_quorum)
                 });
                 add(&mut health, Check::Unreachable, &member.name, problem);
+                // The lag outlasts the outage, and a host reports only that for a named database.
+                let lag = progress.map(|progress| observed::replication(&progress, None));
+                for (check, problem) in lag.unwrap_or_default() {
+                    add(&mut health, check, &member.name, problem);
+                }
                 continue;
             }
             if member.leader {

@@ -232,7 +232,7 @@ pub struct NodeStatus {
     pub http_addr: String,
 }
 
-/// A member's replication progress, as polled by `cluster::progress`.
+/// A member's replication progress, as polled by `consensus::progress`.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Progress {
     /// The last index that the member has applied.
@@ -241,6 +241,8 @@ pub struct Progress {
     pub lag_entries: u64,
     /// The size of those entries, excluding any that were purged from this node's log.
     pub lag_bytes: u64,
+    /// Whether any of those entries were purged, so that the member may need a snapshot.
+    pub is_behind_log: bool,
     /// The index of the last entry that changed the member's database.
     pub data_index: u64,
     /// The hash of the member's database after that entry, 32 hex digits.

@@ -95,7 +95,14 @@ pub(super) fn replication(member: &Progress, leader: Option<&Progress>) -> Vec<(
         );
         problems.push((Check::Divergence, problem));
     }
-    if member.lag_bytes > LAG_BYTES_MAX {
+    if member.is_behind_log {
+        let entries = member.lag_entries;
+        let problem = Problem::warning(
+            format!("The node is {entries} entries behind, more than the log retains."),
+            "Stop no other node until it has caught up, for which it receives a snapshot.",
+        );
+        problems.push((Check::ReplicationLag, problem));
+    } else if member.lag_bytes > LAG_BYTES_MAX {
         let entries = member.lag_entries;
         let mib = member.lag_bytes >> 20;
         let problem = Problem::warning(
@@ -135,6 +142,7 @@ mod tests {
             applied_index: 9,
             lag_entries: 1,
             lag_bytes,
+            is_behind_log: false,
             data_index,
             database_hash: hash.to_owned(),
             is_low_on_disk: false,

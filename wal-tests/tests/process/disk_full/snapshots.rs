@@ -56,6 +56,7 @@ fn catch_up(name: Option<&str>, old_rows: u64) {
     insert_megabytes(&mut cluster, &addresses[0], ROWS - old_rows);
     purge(&mut cluster, 0);
     purge(&mut cluster, 1);
+    wait_status(&mut cluster, 0, "more than the log retains");
 
     cluster.start_node(2);
     let status = wait_status(&mut cluster, 0, "cannot catch up");
