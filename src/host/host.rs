@@ -109,6 +109,12 @@ impl Host {
         self.resources.endpoint.certificates()
     }
 
+    /// Whether the files of those certificates have changed, and could not be loaded.
+    #[must_use]
+    pub fn has_invalid_certificate_files(&self) -> bool {
+        self.resources.endpoint.has_invalid_certificate_files()
+    }
+
     /// The default database. Every node has it, and its Raft group defines the cluster.
     #[must_use]
     pub const fn database(&self) -> &Database {

@@ -270,6 +270,12 @@ impl Endpoint {
             .map_or_else(Vec::new, |trust| trust.validity.clone())
     }
 
+    /// Whether the certificate files have changed, and could not be loaded.
+    #[must_use]
+    pub fn has_invalid_certificate_files(&self) -> bool {
+        self.inner.has_reload_failed.load(Ordering::Relaxed)
+    }
+
     /// The bound address, including the selected port.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
@@ -314,6 +320,7 @@ pub(super) struct EndpointState {
     client_config: RwLock<quinn::ClientConfig>,
     /// The current certificate verifiers, if they can be reloaded.
     trust: RwLock<Option<Arc<Trust>>>,
+    pub(super) has_reload_failed: AtomicBool,
     transport: Arc<TransportConfig>,
     names: Names,
     /// Connections dialed so far.
@@ -393,6 +400,7 @@ impl EndpointState {
             misdirected: Mutex::default(),
             has_strays,
             client_config: RwLock::new(client_config),
+            has_reload_failed: AtomicBool::new(false),
             trust: RwLock::new(trust.map(Arc::new)),
             transport,
             names: Names::of(&options.security),

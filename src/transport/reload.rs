@@ -3,6 +3,7 @@
 //! The files are polled every second. New settings apply to new connections, and existing
 //! connections whose peer is no longer trusted are closed immediately.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -41,7 +42,11 @@ impl CertificateReloader {
     /// files are being replaced.
     fn reload_if_changed(&mut self, endpoint: &Arc<EndpointState>) {
         if self.file_watcher.have_changed() {
-            match Tls::from_files(&self.options, endpoint.node) {
+            let loaded = Tls::from_files(&self.options, endpoint.node);
+            endpoint
+                .has_reload_failed
+                .store(loaded.is_err(), Ordering::Relaxed);
+            match loaded {
                 Ok(tls) => {
                     endpoint.set_tls(tls);
                     tracing::info!("reloaded the node certificate");

@@ -258,6 +258,9 @@ async fn refresh(server: Arc<Server>) {
             (true, false) => {
                 Some("The HTTP certificate is invalid, so the previous one is in use.")
             }
+            (true, true) if server.host.has_invalid_certificate_files() => {
+                Some("The node certificate is invalid, so the previous one is in use.")
+            }
             (true, true) => None,
         };
         let remedy = "Correct the file, or the node cannot restart. Its log has the error.";

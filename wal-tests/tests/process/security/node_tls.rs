@@ -353,6 +353,7 @@ fn expired_certificate_is_logged_and_reloadable() {
         0,
         "cannot reload the node certificate; keeping the previous one",
     );
+    cluster.wait_problem(0, "credentials", &["node certificate is invalid"]);
     cluster.wait_ready(0);
     let status = cluster.client().json(cluster.address(0), "/status");
     assert_eq!(status.unwrap()["store"]["ready"], Value::Bool(true));
