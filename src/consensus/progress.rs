@@ -18,7 +18,7 @@ use crate::peers::transfers::Transfers;
 use crate::peers::wire::Greeting;
 use pages::SyncLatency;
 use raft_log::log::Log;
-use runtime::call::{CallError, call};
+use runtime::call::{CallError, Rejection, call};
 use runtime::checks::Check;
 use runtime::environment::Environment;
 use runtime::health::Health;
@@ -55,6 +55,8 @@ pub struct PeerHealth {
     pub is_unreachable: bool,
     /// The error of the last poll, if it came from the transport.
     pub error: Option<TransportError>,
+    /// Whether the node responded to the last poll that its replica is not open.
+    pub is_closed: bool,
     /// Whether a node without the member's data has used its name since its last report.
     pub is_wiped: bool,
     /// The last report; `None` before the first one.
@@ -144,6 +146,7 @@ impl MembersProgress {
         let mut health = self.reports.lock();
         let peer = health.entry(id).or_default();
         peer.is_unreachable = true;
+        peer.is_closed = matches!(error, CallError::Rejected(Rejection::NotRunning));
         peer.error = match error {
             CallError::Transport(error) => Some(error),
             _ => None,

@@ -240,7 +240,8 @@ impl DiskSpace {
         Some(Problem::critical(
             format!("The disk is almost full: {}.", self.shortage()?),
             "Free disk space or enlarge the disk. If the database has filled it, delete rows or \
-             drop a table. Writes resume without a restart.",
+             drop a table. Writes resume without a restart. A lower -log-segment shrinks the \
+             reserve on a small volume.",
         ))
     }
 

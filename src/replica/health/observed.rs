@@ -44,6 +44,13 @@ pub(super) fn rejected(member: &MemberStatus, peer: &PeerHealth) -> Option<Probl
              see: wallaby help cluster",
         ));
     }
+    if peer.is_closed {
+        let http_addr = &member.http_addr;
+        return Some(Problem::warning(
+            format!("Node {name} is running, but has not opened its database."),
+            format!("If this lasts, the log of node {name} and its status at {http_addr} say why."),
+        ));
+    }
     let Some(TransportError::Security { reason, .. }) = &peer.error else {
         return None;
     };
@@ -134,6 +141,16 @@ mod tests {
             let problem = format!("{:?}", unreachable(&members[2], None, has_quorum));
             assert_eq!(problem.contains("members remove"), is_available);
         }
+    }
+
+    #[test]
+    fn running_node_is_not_blamed_on_the_network() {
+        let peer = PeerHealth {
+            is_closed: true,
+            ..PeerHealth::default()
+        };
+        let problem = rejected(&MemberStatus::default(), &peer).unwrap();
+        assert!(problem.cause.contains("is running"), "{problem:?}");
     }
 
     #[test]
