@@ -476,7 +476,8 @@ impl DiskSpace {
             return Ok(());
         }
         Err(SnapshotShortage {
-            retry_bytes: spooled_bytes + growth + more_bytes.start(),
+            // Without a margin, any fluctuation of the free space would start another attempt.
+            retry_bytes: spooled_bytes + growth + more_bytes.start() + HEADROOM_BYTES,
             missing_bytes: growth + more_bytes.end() + UNOFFERED_BYTES - unclaimed,
             since: Instant::now(),
         })

@@ -215,9 +215,10 @@ impl IncomingPages {
         .map_err(Error::io(format!("sync {}", self.path.display())))
     }
 
-    /// The approximate size of the file.
+    /// The size of the file in bytes.
     pub fn file_bytes(&self) -> u64 {
-        self.slots.len() as u64 * u64::from(self.page_size.bytes())
+        let records = u32::try_from(self.slots.len()).unwrap_or(u32::MAX);
+        record_offset(records, self.page_size)
     }
 
     /// Appends the manifest, syncs the file and renames it to `installing`. Blocks.

@@ -54,6 +54,10 @@ fn resumes_and_keeps_latest_page_version() {
         Some(PageHash::of(page(5), &image(5)))
     );
     incoming.put(page(7), &image(7)).unwrap();
+    assert_eq!(
+        incoming.file_bytes(),
+        incoming.file.metadata().unwrap().len()
+    );
     let spool = incoming.finalize(dir.path(), manifest()).unwrap();
     assert_eq!(
         found(&spool),
