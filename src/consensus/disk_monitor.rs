@@ -63,8 +63,8 @@ impl DiskMonitor {
                 }
             }
             let is_ample = self.disk_space.limits().free_bytes > AMPLE_BYTES;
-            if self.options.is_named && is_ample {
-                Timer::NamedDiskSpace.wait().await
+            if is_ample {
+                Timer::AmpleDiskSpace.wait().await
             } else {
                 Timer::DiskSpace.wait().await
             }

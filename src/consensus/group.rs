@@ -16,7 +16,7 @@ use crate::leadership_transfer::{LeadershipTransfer, TransferHooks};
 use crate::member_admin::MemberAdmin;
 use crate::membership::Membership;
 use crate::peers::addresses::Addresses;
-use crate::peers::append_feed::{AwaitedIndex, NAMED_WINDOW_BYTES, WINDOW_BYTES};
+use crate::peers::append_feed::AwaitedIndex;
 use crate::peers::commit_notice::CommitNotices;
 use crate::peers::network::{Network, ReplyValidator};
 use crate::peers::quorum::Quorum;
@@ -265,21 +265,14 @@ fn network(
         hash_chain: Arc::clone(&store.hash_chain),
         validator: Arc::clone(validator) as Arc<dyn ReplyValidator>,
         snapshots: SnapshotSender {
-            turns: env
-                .budgets
-                .as_ref()
-                .map(|budgets| Arc::clone(&budgets.sent_snapshots)),
+            turns: Arc::clone(&env.budgets.sent_snapshots),
             writer_thread: Arc::clone(&store.writer_thread),
             reply_cache: Arc::clone(&store.reply_cache),
             transfers: Arc::clone(transfers),
             counters: Arc::clone(&env.counters),
         },
         heartbeat_interval: env.options.heartbeat(),
-        window_bytes: if env.options.is_named {
-            NAMED_WINDOW_BYTES
-        } else {
-            WINDOW_BYTES
-        },
+        window_bytes: env.options.replication_window_bytes,
         lease,
         commit_notices: CommitNotices::new(
             &store.in_flight,

@@ -113,10 +113,7 @@ pub fn duplicate_message(options: &DatabaseConfig, addr: &str) -> String {
 /// Returns this node's recorded address, and the other members. Returns `None` if the node cannot
 /// affect another: it has no peers, or `peers.json` has made it part of a new cluster.
 fn recorded_members(options: &DatabaseConfig, raft_id: u64) -> Option<(String, MemberList)> {
-    // The default database has made these checks for the whole data directory.
-    if options.is_named {
-        return None;
-    }
+    // Only a replica that manages its own membership has saved a list.
     let mut list = MemberList::load(&options.data_dir);
     let recorded = list.addrs.remove(&raft_id)?;
     let has_peers = !list.addrs.is_empty() || !options.join.is_empty();

@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, Runtime};
-use tokio::sync::Semaphore;
 
 use crate::config::HostConfig;
 use crate::databases::Databases;
 use crate::disk_watch::DiskWatch;
 use crate::listen::listen;
+use crate::sizing::HostBudgets;
 use crate::slots::{Slots, open_or_rebuild};
 use pages::SpillOptions;
-use replica::{BACKUPS_MAX, ClaimedDirectory, Database, Resources};
+use replica::{ClaimedDirectory, Database, Resources};
 use runtime::authorizer::Authorizer;
 use runtime::blocking::blocking;
 use runtime::config::DatabaseConfig;
@@ -305,18 +305,19 @@ async fn open_default(
     );
     let attaching = Arc::clone(&health);
     let readers = ReaderThreads::start(config.readers, move || attaching.attach_thread());
-    let resources = Resources {
+    let budgets = HostBudgets::new(&config);
+    let mut resources = Resources {
         endpoint: listen(&config, &claimed)?,
         authorizer: Arc::new(users),
         readers: readers.map_err(Error::io("start the reader threads"))?,
-        backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
-        budgets: Arc::new(runtime::budgets::Budgets::new(config.memory)),
+        budgets: budgets.default,
         counters: Arc::default(),
         statistics: Arc::default(),
         traced: Arc::default(),
         health,
     };
     let default = slots.fill(id, claimed, &resources).await?;
+    resources.budgets = budgets.named;
     let databases = Databases::start(&config, &resources, &slots, &default).await;
     Ok((resources, default, databases))
 }

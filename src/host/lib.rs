@@ -72,3 +72,4 @@ pub use error::DatabaseError;
 pub use host::Host;
 pub use operations::{Download, Downloaded, Jobs, Operations};
 pub use record::{DatabaseId, DatabaseName, DatabaseRecord, DatabaseState};
+pub use sizing::size_for_named;

@@ -18,7 +18,6 @@ pub(crate) mod router;
 pub mod routes;
 pub(crate) mod selection;
 pub(crate) mod serve;
-pub(crate) mod shares;
 pub(crate) mod state;
 pub(crate) mod tls;
 pub(crate) mod tunnel;

@@ -17,15 +17,13 @@ pub(crate) mod retention;
 
 use std::sync::Arc;
 
-use tokio::sync::Semaphore;
-
 use consensus::Consensus;
 use raft_log::log::Log;
-use runtime::budgets::Share;
 use runtime::changes::FeedPosition;
 use runtime::config::DatabaseConfig;
 use runtime::consumers::Consumers;
 use runtime::environment::Environment;
+use runtime::pool::Share;
 use store::applied_state::AppliedStateTracker;
 use store::disk_space::DiskSpace;
 use store::hash_chain::HashChain;
@@ -45,21 +43,15 @@ pub(crate) struct Changes {
     settings: Arc<SettingsStore>,
     hash_chain: Arc<HashChain>,
     pub(crate) consumers: Consumers,
-    /// The log entries of a named database, while it captures changes.
-    retained: Option<Share>,
+    /// The log entries of the database, while it captures changes.
+    retained: Share,
 }
 
 impl Changes {
     pub(crate) fn new(env: &Environment, store: &Store, consensus: &Arc<Consensus>) -> Arc<Self> {
         Arc::new(Self {
-            consumers: Consumers::new(match &env.budgets {
-                Some(shared) => Arc::clone(&shared.reading_feeds),
-                None => Arc::new(Semaphore::new(env.options.memory.reading_feeds())),
-            }),
-            retained: env
-                .budgets
-                .as_ref()
-                .map(|budgets| budgets.retained_entries.share()),
+            consumers: Consumers::new(Arc::clone(&env.budgets.reading_feeds)),
+            retained: env.budgets.retained_entries.share(),
             consensus: Arc::clone(consensus),
             options: Arc::clone(&env.options),
             log: store.log.clone(),

@@ -8,7 +8,7 @@ use crate::restore::Restore;
 use consensus::Consensus;
 use pages::{AutoVacuum, genesis_page};
 use raft_log::{LeaderId, Payload, ProposalResponder};
-use runtime::config::DatabaseConfig;
+use runtime::config::{DatabaseConfig, MembershipPolicy};
 use runtime::environment::Environment;
 use store::applied_state::AppliedStateTracker;
 use store::gate::Origin;
@@ -69,7 +69,8 @@ impl Genesis {
     }
 
     async fn propose_genesis(&self, restore: &Restore, origin: Origin, leader: LeaderId) {
-        let awaits_restore = !self.options.is_named && restore.is_restore_requested().await;
+        let awaits_restore = self.options.membership == MembershipPolicy::SelfManaged
+            && restore.is_restore_requested().await;
         let page_size = self.options.page_size;
         let image = genesis_page(page_size, AutoVacuum::None);
         let hash = DatabaseHash::default().with(PageHash::of(PageNumber::FIRST, &image));

@@ -51,7 +51,7 @@ pub use database::session::{Cursor, SessionResponse};
 pub use database::status::{LeaderProbeError, Monitor};
 pub use slot::claim::ClaimedDirectory;
 pub use slot::offline::{Offline, recover_offline, salvage};
-pub use slot::{BACKUPS_MAX, DirectoryLock, Resources, Slot};
+pub use slot::{DirectoryLock, Resources, Slot};
 pub use store::data_dir::take_data_dir;
 pub use store::disk_space::reserve as disk_reserve_bytes;
 pub use store::disk_watch::DISK_WATCH_INTERVAL;

@@ -36,7 +36,7 @@ use runtime::environment::Environment;
 use runtime::idempotency_key::IdempotencyKey;
 use runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
 use sql::{Program, RequestKind, StatementResult, Value};
-use store::disk_space::reserve;
+use store::disk_space::{DiskSpace, reserve};
 use store::open::Store;
 use store::reply_cache::{CacheLookup, ReplyCache};
 use store::settings::SettingsStore;
@@ -51,6 +51,7 @@ use wal::Settings;
 pub(crate) struct Loads {
     consensus: Arc<Consensus>,
     options: Arc<DatabaseConfig>,
+    disk_space: Arc<DiskSpace>,
     endpoint: Endpoint,
     watches: Watches,
     settings: Arc<SettingsStore>,
@@ -77,6 +78,7 @@ impl Loads {
             permits: Arc::new(Semaphore::new(1)),
             consensus: Arc::clone(consensus),
             options: Arc::clone(&env.options),
+            disk_space: Arc::clone(&store.disk_space),
             endpoint: env.endpoint.clone(),
             watches: store.watches.clone(),
             settings: Arc::clone(&store.settings),
@@ -166,9 +168,11 @@ impl Loads {
         if reply.error.is_none() {
             reply.add_notices(notices);
         }
-        let is_named = self.options.is_named;
+        let has_size_limit = self.disk_space.size_limit.lock().is_some();
         match reply.error {
-            Some(reason) if is_database && is_named && reason.code == sql::ErrorCode::FULL => {
+            Some(reason)
+                if is_database && has_size_limit && reason.code == sql::ErrorCode::FULL =>
+            {
                 Err(RequestError::TooLarge(reason.message).into())
             }
             Some(reason) if is_database => {

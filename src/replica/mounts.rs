@@ -22,7 +22,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::Mutex;
 
 use crate::feed::Changes;
 use crate::mounts::registry::MountRegistry;
@@ -31,11 +31,11 @@ use crate::settings_leader::SettingsLeader;
 use consensus::Consensus;
 use raft_log::LeaderId;
 use runtime::auth::Permission;
-use runtime::budgets::Budgets;
 use runtime::client::Client;
 use runtime::config::DatabaseConfig;
 use runtime::environment::Environment;
 use runtime::mounts::MountsStatus;
+use runtime::pool::Share;
 use runtime::requests::{LeaderError, RequestError};
 use runtime::tasks::Tasks;
 use store::applied_state::AppliedStateTracker;
@@ -63,7 +63,6 @@ pub struct MountRequest {
 pub(crate) struct Mounts {
     consensus: Arc<Consensus>,
     options: Arc<DatabaseConfig>,
-    budgets: Option<Arc<Budgets>>,
     tasks: Tasks,
     applied_state: Arc<AppliedStateTracker>,
     watches: Watches,
@@ -75,8 +74,8 @@ pub(crate) struct Mounts {
     settings_leader: Arc<SettingsLeader>,
     changes: Arc<Changes>,
     writes: Arc<WriteQueue>,
-    /// One permit for each mount that may connect.
-    capacity: Arc<Semaphore>,
+    /// One unit for each connected mount.
+    capacity: Share,
     /// When the holder last renewed the lease on this node. Locked while the lease changes.
     lease_renewed_at: Mutex<Instant>,
 }
@@ -99,7 +98,6 @@ impl Mounts {
         Arc::new(Self {
             consensus: Arc::clone(consensus),
             options: Arc::clone(&env.options),
-            budgets: env.budgets.clone(),
             tasks: env.tasks.clone(),
             applied_state: Arc::clone(&store.applied_state),
             watches: store.watches.clone(),
@@ -111,7 +109,7 @@ impl Mounts {
             settings_leader: Arc::clone(settings_leader),
             changes: Arc::clone(changes),
             writes: Arc::clone(writes),
-            capacity: Arc::new(Semaphore::new(env.options.memory.mounts())),
+            capacity: env.budgets.mounts.share(),
             lease_renewed_at: Mutex::new(Instant::now()),
         })
     }
@@ -135,14 +133,9 @@ impl Mounts {
         };
         self.restore.check_restored()?;
         // Users who may only read cannot keep out those who write.
-        let mounts_max = self.options.memory.mounts();
-        let has_capacity = may_write || self.capacity.available_permits() > mounts_max / 4;
-        let permit = Arc::clone(&self.capacity).try_acquire_owned().ok();
-        let shared = self
-            .budgets
-            .as_ref()
-            .map(|budgets| Arc::clone(&budgets.mounts));
-        let permit = permit.zip(shared.map(Semaphore::try_acquire_owned).transpose().ok());
+        let mounts_max = self.capacity.limit();
+        let has_capacity = may_write || self.capacity.used() + (mounts_max / 4).max(1) < mounts_max;
+        let permit = self.capacity.try_take(1);
         let permit = permit.filter(|_| has_capacity).ok_or_else(|| {
             RequestError::Busy(format!(
                 "too many mounts are connected (the limit is {mounts_max}); stop one, or raise \

@@ -21,7 +21,6 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 
 use claim::ClaimedDirectory;
 use consensus::join_auth::JoinAuthorizer;
@@ -36,6 +35,7 @@ use runtime::config::{DatabaseConfig, NodeConfig};
 use runtime::counters::{Counters, NodeCounter};
 use runtime::health::Health;
 use runtime::host_health::HostHealth;
+use runtime::pool::Share;
 use runtime::requests::RequestError;
 use runtime::status::ArchiveStatus;
 use runtime::tasks::Tasks;
@@ -46,9 +46,6 @@ use store::disk_watch::CallAges;
 use store::traced::TracedStages;
 use transport::{Endpoint, GroupId};
 
-/// The maximum number of concurrent backups of the default database. Each keeps a copy on disk.
-pub const BACKUPS_MAX: usize = 4;
-
 /// What a host lends to each of its databases, besides its runtime.
 #[derive(Clone)]
 pub struct Resources {
@@ -58,11 +55,9 @@ pub struct Resources {
     pub authorizer: Arc<Authorizer>,
     /// The threads that run queries.
     pub readers: ReaderThreads,
-    /// One permit for each of the [`BACKUPS_MAX`] backups. A download outlives its replica.
-    pub backups: Arc<Semaphore>,
     /// The statement statistics of this database, which the host keeps while it sleeps.
     pub statistics: Arc<sql::Statistics>,
-    /// What the named databases share.
+    /// What the database may use.
     pub budgets: Arc<Budgets>,
     /// The counters, which add up the events of all databases.
     pub counters: Arc<Counters<NodeCounter>>,
@@ -89,8 +84,8 @@ pub struct Slot {
     pub(crate) active_requests: Arc<ActiveRequests>,
     snapshots: Arc<SnapshotReceiver>,
     pub(crate) cell: ReplicaCell,
-    /// Limits what a named database takes of the backups that all share.
-    pub(crate) own_backups: Arc<Semaphore>,
+    /// The backups in progress. A download outlives its replica.
+    pub(crate) backups: Share,
     /// Kept between two openings, so that no other process can take the directory.
     log_files: Mutex<Option<Arc<dyn Files>>>,
     /// Whether this node must still restore the database from a backup.
@@ -121,7 +116,7 @@ impl Slot {
         let search = ClusterSearch::of(&options);
         let health = Arc::new(Health::of_slot(&resources.health));
         let dir = &options.data_dir;
-        let disk_space = Arc::new(DiskSpace::new(&options, &resources.budgets));
+        let disk_space = Arc::new(DiskSpace::new(&options, &resources.budgets.disk));
         let snapshots = SnapshotReceiver::new(
             dir.clone(),
             Arc::clone(&disk_space),
@@ -135,7 +130,7 @@ impl Slot {
             active_requests: Arc::default(),
             snapshots: Arc::new(snapshots),
             cell: ReplicaCell::default(),
-            own_backups: Arc::new(Semaphore::new(BACKUPS_MAX / 2)),
+            backups: resources.budgets.backups.share(),
             log_files: Mutex::default(),
             awaits_restore: Arc::new(options.awaits_restore.into()),
             archive: options.is_archived.then(Arc::default),
@@ -190,18 +185,6 @@ impl Slot {
         })
     }
 
-    /// The budgets that this database shares with others, if it is a named one.
-    pub(crate) fn budgets(&self) -> Option<&Arc<Budgets>> {
-        self.options.is_named.then_some(&self.resources.budgets)
-    }
-
-    fn closed_reason(&self) -> &'static str {
-        match self.id {
-            GroupId::DEFAULT => "this node is shutting down",
-            _ => "the database is closed on this node",
-        }
-    }
-
     /// The replica, or why it cannot serve a client.
     pub(crate) fn replica(&self) -> Result<UsedReplica, RequestError> {
         let health = &self.health;
@@ -217,7 +200,7 @@ impl Slot {
                 Ok(UsedReplica::new(replica))
             }
             SlotState::Open(_) | SlotState::Failed { .. } | SlotState::Closed => {
-                let reason = self.closed_reason().to_owned();
+                let reason = CLOSED_REASON.to_owned();
                 Err(RequestError::OutOfService(reason))
             }
             SlotState::Opening => {
@@ -244,3 +227,5 @@ impl DirectoryLock {
 }
 
 const RELEASE_INTERVAL: Duration = Duration::from_millis(2);
+
+const CLOSED_REASON: &str = "this node is shutting down, or has closed the database";

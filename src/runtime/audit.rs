@@ -56,7 +56,7 @@ pub struct AuditLog {
 
 struct State {
     window_start: Instant,
-    /// By kind, and by whether the database is a named one.
+    /// By kind, and by whether the line has the field `database`.
     budgets: BTreeMap<(AuditKind, bool), BTreeMap<Source, Budget>>,
 }
 
@@ -165,8 +165,10 @@ impl fmt::Debug for AuditLog {
 impl State {
     /// Returns the line if it is within its budget, and otherwise counts it.
     fn admit(&mut self, kind: AuditKind, source: Source, line: Line) -> Option<Line> {
-        let is_named = line.database.is_some();
-        let budgets = self.budgets.entry((kind, is_named)).or_default();
+        let budgets = self
+            .budgets
+            .entry((kind, line.database.is_some()))
+            .or_default();
         let has_place = budgets.len() < SOURCES_MAX || budgets.contains_key(&source);
         let source = if has_place { source } else { Source::Others };
         let budget = budgets.entry(source).or_default();

@@ -48,14 +48,61 @@ impl NodeConfig {
     }
 }
 
+/// Who makes a replica a member of its Raft group.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum MembershipPolicy {
+    /// The replica bootstraps or joins its group, and rebuilds itself if it is corrupt.
+    SelfManaged,
+    /// The host founds and fills the group, chooses its members, and replaces a corrupt replica.
+    Assigned,
+}
+
+/// What a clean close prepares the files for.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum CloseMode {
+    /// A rare restart. The next opening saves a new checkpoint record, and cached replies start
+    /// their time to live again, so that no clock matters.
+    Stop,
+    /// A routine pause. The WAL is deleted, the next opening reuses the checkpoint record, and
+    /// cached replies age meanwhile.
+    Sleep,
+}
+
+/// What the health report of a replica stands for.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum HealthScope {
+    /// The database, and also the memory and the disk of its node.
+    Node,
+    /// Only the database.
+    Database,
+}
+
 /// The configuration of one database on one node.
 #[derive(Clone, Debug)]
 pub struct DatabaseConfig {
     /// The directory for all durable state.
     pub data_dir: PathBuf,
-    /// Whether this is one of many databases. It shares its budgets with the others, and its host
-    /// chooses the members through `Group`, so it never joins or rebuilds itself.
-    pub is_named: bool,
+    /// Who makes the replica a member of its group.
+    pub membership: MembershipPolicy,
+    /// What a clean close prepares the files for.
+    pub close_mode: CloseMode,
+    /// What the replica's health report stands for.
+    pub health_scope: HealthScope,
+    /// How long a peer's request waits while the replica opens. A rejected peer backs off.
+    pub opening_wait: Duration,
+    /// How long any request waits for a leader. With `None`, that depends on the request.
+    pub leader_wait: Option<Duration>,
+    /// The number of election timeouts that the lease of the mounts outlasts.
+    pub mount_lease_elections: u32,
+    /// The time between two checks that the schema is readable, while they succeed.
+    pub schema_read_interval: Duration,
+    /// The bytes of entries that may be in flight to one follower.
+    pub replication_window_bytes: usize,
+    /// The size of each cache of every SQLite connection. With `None`, the caches are sized for a
+    /// database that has the heap to itself.
+    pub connection_cache_bytes: Option<u64>,
+    /// The sizes of the log, unless `log_segment_bytes` or `memory` allow only less.
+    pub log_limits: LogOptions,
     /// Set by `salvage`.
     pub is_salvaged: bool,
     /// Raft addresses of nodes to join or, with `bootstrap_expect`, to bootstrap a cluster with.
@@ -161,8 +208,19 @@ impl DatabaseConfig {
         let memory = MemoryLimit::new(8 << 30);
         Self {
             data_dir,
-
-            is_named: false,
+            membership: MembershipPolicy::SelfManaged,
+            close_mode: CloseMode::Stop,
+            health_scope: HealthScope::Node,
+            opening_wait: Duration::ZERO,
+            leader_wait: None,
+            mount_lease_elections: 4,
+            schema_read_interval: Duration::from_secs(1),
+            replication_window_bytes: REPLICATION_WINDOW_BYTES,
+            connection_cache_bytes: None,
+            log_limits: LogOptions {
+                segment_bytes: u64::MAX,
+                ..LogOptions::default()
+            },
             is_salvaged: false,
             join: Vec::new(),
             discovery: None,
@@ -213,20 +271,11 @@ impl DatabaseConfig {
 
     /// The sizes of the Raft log.
     pub fn log_options(&self) -> LogOptions {
-        if self.is_named {
-            // Opening the log reads a whole segment into memory.
-            LogOptions {
-                segment_bytes: self.log_segment_bytes.min(8 << 20),
-                batch_bytes_max: 256 << 10,
-                cache_bytes_max: 256 << 10,
-                preallocate_bytes: 32 << 10,
-            }
-        } else {
-            LogOptions {
-                segment_bytes: self.log_segment_bytes,
-                cache_bytes_max: self.memory.log_cache_bytes(),
-                ..LogOptions::default()
-            }
+        let limits = self.log_limits;
+        LogOptions {
+            segment_bytes: limits.segment_bytes.min(self.log_segment_bytes),
+            cache_bytes_max: limits.cache_bytes_max.min(self.memory.log_cache_bytes()),
+            ..limits
         }
     }
 
@@ -265,6 +314,9 @@ const JOIN_INTERVAL: Duration = Duration::from_secs(3);
 
 /// 2 MiB bounds the log flush that a heartbeat acknowledgement may have to wait for.
 pub const ENTRY_BYTES_MAX: usize = 2 << 20;
+
+/// Covers the bandwidth-delay product of 1 Gbit/s at 100 ms, which is 12.5 MB.
+const REPLICATION_WINDOW_BYTES: usize = 16 << 20;
 
 /// 4 GiB for one transaction.
 pub const TRANSACTION_BYTES_MAX: u64 = 4 << 30;

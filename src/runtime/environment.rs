@@ -15,8 +15,8 @@ use transport::Endpoint;
 pub struct Environment {
     /// The configuration of the database.
     pub options: Arc<DatabaseConfig>,
-    /// What the database shares with others.
-    pub budgets: Option<Arc<Budgets>>,
+    /// What the database may use.
+    pub budgets: Arc<Budgets>,
     /// The state of this opening. Failing it makes the slot reopen the replica.
     pub health: Arc<Health>,
     /// The tasks that end when the replica closes.

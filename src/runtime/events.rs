@@ -111,7 +111,7 @@ fn newest(events: &BTreeSet<Event>) -> impl Iterator<Item = Event> {
         let database = event.database;
         let own = by_database.entry((kind, database)).or_insert(0);
         let shared = by_class.entry((kind, database.is_some())).or_insert(0);
-        let fits = *own < PER_DATABASE_MAX && *shared < NAMED_MAX;
+        let fits = *own < PER_DATABASE_MAX && *shared < PER_CLASS_MAX;
         *own += usize::from(fits);
         *shared += usize::from(fits);
         fits
@@ -120,7 +120,7 @@ fn newest(events: &BTreeSet<Event>) -> impl Iterator<Item = Event> {
 }
 
 const PER_DATABASE_MAX: usize = 25;
-const NAMED_MAX: usize = 100;
+const PER_CLASS_MAX: usize = 100;
 /// Well above the sum of the limits, so that the writer thread rarely has to trim.
 const TRIM_AT: usize = 1000;
 const TEXT_CHARS_MAX: usize = 200;

@@ -32,6 +32,7 @@ pub mod memory;
 pub mod message;
 pub mod mounts;
 pub mod outcomes;
+pub mod pool;
 pub mod reported;
 pub mod requests;
 pub mod sampled;

@@ -1,28 +1,13 @@
-//! The memory limit of a node, and its division among everything that clients can make grow.
+//! The memory limit of a node, and the ledger that divides it among all consumers.
 //!
-//! [`FIXED_BYTES`] are set aside for the program, its threads, replication and password checks. The
-//! rest is divided as follows, and `manual/limits.md` lists the resulting sizes:
-//!
-//! | Part | Use |
-//! |---|---|
-//! | 1/3 | SQLite's heap |
-//! | 1/16 | spill files: large results, sorts and journals |
-//! | 1/8 | responses and change feeds that are being sent |
-//! | 1/6 | requests, each of which takes about four times the size of its body |
-//! | 1/12 | requests that other nodes have forwarded |
-//! | 1/12 | connections |
-//! | 1/12 | cached replies |
-//! | 3/48 | queued writes, recent log entries, and a large transaction |
-//!
-//! The index of the log that is retained for change data capture takes up to 1/8 in addition, and
-//! the statement statistics of named databases up to 1/48.
-//!
-//! Named databases use the same heap, requests and responses; see `budgets.rs` for the rest.
-//!
-//! The archive, automatic backups and the webhook have no part of their own. They run on the leader
-//! alone, one step at a time, and the size of a step follows from the limit.
+//! Each size here is for the whole process. Where databases compete for one, `pool.rs` gives each
+//! its part. A new consumer needs an entry in [`MemoryLimit::ledger`], and a row in
+//! `manual/limits.md`.
 
 use pages::SpillUsage;
+use raft_log::log::INDEX_ENTRY_BYTES;
+
+use crate::config::ENTRY_BYTES_MAX;
 
 /// The memory that a node's process may use.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -44,6 +29,60 @@ impl MemoryLimit {
         self.0
     }
 
+    /// Every consumer, with the bytes that it takes when its budget is full. For those that are
+    /// limited by number, such as connections, the size of one is an estimate.
+    pub fn ledger(self) -> impl Iterator<Item = (&'static str, usize)> {
+        let index = (
+            "index of the log",
+            self.retained_entries() * INDEX_ENTRY_BYTES,
+        );
+        self.entries_before_index().chain([index])
+    }
+
+    fn entries_before_index(self) -> impl Iterator<Item = (&'static str, usize)> {
+        let size = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
+        let passwords = size(self.password_checks_bytes()).max(PASSWORD_HASH_BYTES);
+        let feed_bytes = ENTRY_BYTES_MAX + SMALL_ENTRY_BYTES;
+        [
+            ("program and replication", PROGRAM_BYTES),
+            ("password checks", passwords),
+            ("SQLite's heap", size(self.heap_bytes())),
+            ("spill files", size(self.spill_bytes())),
+            ("responses and feeds", self.responses_bytes()),
+            // A request takes about four times the size of its body, also while it waits.
+            ("requests", 4 * self.bodies_bytes()),
+            ("forwarded requests", self.forwarded_bytes()),
+            (
+                "forwarded results",
+                2 * self.result_pieces() * RESULT_PIECE_BYTES,
+            ),
+            ("connections", self.connections() * CONNECTION_BYTES),
+            ("queued writes", self.queued_writes_bytes()),
+            ("cached replies", 2 * self.reply_cache_bytes()),
+            ("recent log entries", self.log_cache_bytes()),
+            ("large transaction", size(self.spool_bytes())),
+            ("feeds that read the log", self.reading_feeds() * feed_bytes),
+            ("mounts", self.mounts() * MOUNT_BYTES),
+            ("statement statistics", self.statistics_bytes()),
+            (
+                "open databases",
+                self.open_databases() * OPEN_DATABASE_BYTES,
+            ),
+            ("catalog", self.databases() * RECORD_BYTES),
+            // Beside one full upload of each kind, the small databases together run two more.
+            (
+                "archive: log objects",
+                3 * LOG_OBJECT_COPIES * self.log_object_bytes(),
+            ),
+            (
+                "archive: pages",
+                self.upload_bytes() + 2 * UPLOAD_PART_BYTES,
+            ),
+            ("automatic backup", self.upload_bytes()),
+        ]
+        .into_iter()
+    }
+
     /// One of `parts` equal parts of the memory that is not fixed, up to `max`.
     fn part(self, parts: u64, max: usize) -> usize {
         usize::try_from((self.0 - FIXED_BYTES) / parts).map_or(max, |part| part.min(max))
@@ -58,7 +97,7 @@ impl MemoryLimit {
     /// The content of spill files that is kept in memory.
     #[must_use]
     pub fn spill_bytes(self) -> u64 {
-        self.part(16, usize::MAX) as u64
+        self.part(32, usize::MAX) as u64
     }
 
     /// All responses and change feeds that are being sent.
@@ -79,29 +118,29 @@ impl MemoryLimit {
         2 * self.row_bytes()
     }
 
-    /// The number of change feeds that may read the log at a time. A feed learns only afterwards
-    /// how much memory it needs, which is a few times the size of a log entry.
+    /// The number of change feeds that may read the log at a time, in each of a host's two queues.
+    /// A feed learns only afterwards how much memory it needs.
     #[must_use]
     pub fn reading_feeds(self) -> usize {
-        self.part(96 << 20, 64).max(1)
+        self.part(320 << 20, 64).max(1)
     }
 
-    /// The number of mounts. One that catches up takes a few times the size of a log entry.
+    /// The number of mounts of all databases.
     #[must_use]
     pub fn mounts(self) -> usize {
-        self.part(24 << 20, 256).max(4)
+        self.part(20 << 20, 1024).max(6)
     }
 
-    /// The number of pieces of forwarded results that may be in transit to this node.
+    /// The number of pieces of forwarded results in transit, in each of a host's two queues.
     #[must_use]
     pub fn result_pieces(self) -> usize {
-        self.part(24 << 20, 256)
+        self.part(96 << 20, 256).max(1)
     }
 
     /// All request bodies.
     #[must_use]
     pub fn bodies_bytes(self) -> usize {
-        self.part(24, 256 << 20)
+        self.part(32, 256 << 20)
     }
 
     /// One request body.
@@ -110,13 +149,13 @@ impl MemoryLimit {
         self.part(48, 32 << 20)
     }
 
-    /// All requests that other nodes have forwarded: the bodies of two followers.
+    /// All requests that other nodes have forwarded.
     #[must_use]
     pub fn forwarded_bytes(self) -> usize {
-        self.part(12, 512 << 20)
+        self.part(32, 512 << 20)
     }
 
-    /// The leader's queue, which holds the parsed bodies of all nodes.
+    /// A leader's queue. The ledger counts its writes as requests, or as forwarded requests.
     #[must_use]
     pub fn waiting_writes_bytes(self) -> usize {
         self.part(6, 256 << 20)
@@ -128,22 +167,28 @@ impl MemoryLimit {
         self.part(48, 128 << 20)
     }
 
-    /// The statement statistics of all named databases.
+    /// The statement statistics that the host keeps.
     #[must_use]
     pub fn statistics_bytes(self) -> usize {
-        self.part(48, 128 << 20)
+        self.part(96, 128 << 20)
     }
 
-    /// The number of HTTP connections, at 64 KiB each.
+    /// The number of HTTP connections.
     #[must_use]
     pub fn connections(self) -> usize {
-        self.part(12 * (64 << 10), 4096)
+        self.part(16 * CONNECTION_BYTES as u64, 4096)
     }
 
-    /// The number of open named databases. Their timers alone take much of a core at the maximum.
+    /// The number of databases that are awake. Their timers take much of a core at the maximum.
     #[must_use]
     pub fn open_databases(self) -> usize {
-        self.part(5 << 20, 200)
+        self.part(16 * OPEN_DATABASE_BYTES as u64, 200)
+    }
+
+    /// The number of databases in the catalog, which every node has in memory.
+    #[must_use]
+    pub fn databases(self) -> usize {
+        self.part(44 * RECORD_BYTES as u64, usize::MAX)
     }
 
     /// The number of reader threads, such that each has the heap for an ordinary sort.
@@ -152,46 +197,54 @@ impl MemoryLimit {
         self.part(16 << 20, 64)
     }
 
-    /// The password hashes that are being computed. One check always runs, in the fixed part.
+    /// The password hashes that are being computed. One check always runs.
     #[must_use]
     pub fn password_checks_bytes(self) -> u64 {
-        self.part(16, 40 << 20) as u64
+        self.part(48, 40 << 20) as u64
     }
 
-    /// Each of the two caches of replies.
+    /// The cached replies of all databases, for each of the two kinds of key.
     #[must_use]
     pub fn reply_cache_bytes(self) -> usize {
-        self.part(24, 256 << 20)
+        self.part(48, 512 << 20)
     }
 
     /// The most recent log entries.
     #[must_use]
     pub fn log_cache_bytes(self) -> usize {
-        self.part(48, 16 << 20)
+        self.part(96, 16 << 20)
     }
 
-    /// The number of log entries that may be retained for change data capture.
+    /// The number of log entries that all databases may retain for change data capture. Their
+    /// index gets what the other consumers leave, most of which stop growing at some size.
     #[must_use]
-    pub fn retained_entries(self) -> u64 {
-        (self.part(8, usize::MAX) / raft_log::log::INDEX_ENTRY_BYTES) as u64
+    pub fn retained_entries(self) -> usize {
+        let taken: u64 = self
+            .entries_before_index()
+            .map(|(_, bytes)| bytes as u64)
+            .sum();
+        let left = usize::try_from(self.0.saturating_sub(taken)).unwrap_or(usize::MAX);
+        let entries = self.part(6, left) / INDEX_ENTRY_BYTES;
+        // Users see quarters of this number, which should be round.
+        entries - entries % 4000
     }
 
     /// The part of a large transaction that is not in a spool file.
     #[must_use]
     pub fn spool_bytes(self) -> u64 {
-        self.part(48, 64 << 20) as u64
+        self.part(96, 64 << 20) as u64
     }
 
-    /// A log object of the archive, unless its only entry is larger. An upload holds three copies.
+    /// A log object of the archive, unless its only entry is larger.
     #[must_use]
     pub fn log_object_bytes(self) -> usize {
-        self.part(96, 16 << 20).max(2 << 20)
+        self.part(320, 16 << 20).max(1 << 20)
     }
 
     /// The upload of a page file to the archive, or of an automatic backup.
     #[must_use]
     pub fn upload_bytes(self) -> usize {
-        self.part(48, usize::MAX)
+        self.part(192, 4 * UPLOAD_PART_BYTES).max(UPLOAD_PART_BYTES)
     }
 }
 
@@ -218,4 +271,47 @@ impl MemoryUsage {
     }
 }
 
+/// The size of a piece of a forwarded result.
+pub const RESULT_PIECE_BYTES: usize = 256 << 10;
+/// The largest log entry of each of the [`MemoryLimit::open_databases`].
+pub const SMALL_ENTRY_BYTES: usize = 512 << 10;
+/// The recent log entries of each of the [`MemoryLimit::open_databases`].
+pub const SMALL_LOG_CACHE_BYTES: usize = 128 << 10;
+/// A database can cache about a thousand replies of each kind, however many the others have.
+pub const GUARANTEED_REPLY_BYTES: usize = 128 << 10;
+/// The log entries that a database can retain, however many the others do.
+pub const GUARANTEED_ENTRIES: usize = 1024;
+
+/// What does not shrink with the limit: the program, one password check, and the smallest uploads.
 const FIXED_BYTES: u64 = 64 << 20;
+const PROGRAM_BYTES: usize = 16 << 20;
+/// Argon2 with its default parameters.
+const PASSWORD_HASH_BYTES: usize = 19 << 20;
+/// The smallest part that S3 accepts.
+const UPLOAD_PART_BYTES: usize = 5 << 20;
+/// The copies of a log object that its upload holds.
+const LOG_OBJECT_COPIES: usize = 3;
+const CONNECTION_BYTES: usize = 64 << 10;
+/// What a mount that catches up reads of the log at a time, unless one entry is larger.
+const MOUNT_BYTES: usize = 512 << 10;
+const RECORD_BYTES: usize = 1 << 10;
+/// What an open database can keep outside SQLite's heap and the pools.
+const OPEN_DATABASE_BYTES: usize =
+    SMALL_LOG_CACHE_BYTES + 2 * GUARANTEED_REPLY_BYTES + GUARANTEED_ENTRIES * INDEX_ENTRY_BYTES;
+
+#[cfg(test)]
+mod tests {
+    use super::MemoryLimit;
+
+    #[test]
+    fn ledger_fits_into_every_limit() {
+        let small = (MemoryLimit::MIN_BYTES..32 << 30).step_by(1 << 20);
+        for bytes in small.chain((35..=50).map(|exponent| 1 << exponent)) {
+            let limit = MemoryLimit::new(bytes);
+            let ledger: Vec<_> = limit.ledger().collect();
+            let sum: u64 = ledger.iter().map(|(_, bytes)| *bytes as u64).sum();
+            assert!(sum <= bytes, "{sum} of {bytes} bytes: {ledger:?}");
+            assert!(ledger.iter().all(|(_, bytes)| *bytes > 0), "{ledger:?}");
+        }
+    }
+}

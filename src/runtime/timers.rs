@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 /// A kind of periodic work.
 #[derive(Clone, Copy, Debug)]
 pub enum Timer {
+    /// Replaces `DiskSpace` while the disk is far from full.
+    AmpleDiskSpace,
     /// Reconnects to the members. Each attempt to reach a stopped node costs a few packets.
     Connections,
     /// Looks for foreign keys without a parent table.
@@ -21,10 +23,6 @@ pub enum Timer {
     LogTail,
     /// Checks that this node is still a member.
     Membership,
-    /// Replaces `DiskSpace` for a named database that has ample space.
-    NamedDiskSpace,
-    /// Reads the schema of a named database, unless the last read has failed.
-    NamedSchema,
     /// Polls the other members for their progress and health.
     Progress,
     /// Purges the log, since a node that needed it may have left or caught up.
@@ -44,20 +42,25 @@ impl Timer {
             Self::Transactions => 100,
             Self::DiskSpace | Self::LogTail | Self::Restore => 200,
             Self::Connections | Self::Membership => 500,
-            Self::Health | Self::NamedDiskSpace => 1000,
+            Self::AmpleDiskSpace | Self::Health => 1000,
             Self::DanglingKeys | Self::Progress => 2000,
-            Self::NamedSchema | Self::Purge => 5000,
+            Self::Purge => 5000,
             Self::Spools => 60_000,
         })
     }
 
     /// Waits until the timer fires next. That is at most one period from now, and may be at once.
     pub async fn wait(self) {
-        static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
-        let origin = *ORIGIN;
-        let period_ms = self.period().as_millis();
-        let due_ms = (origin.elapsed().as_millis() / period_ms + 1) * period_ms;
-        let due = origin + Duration::from_millis(u64::try_from(due_ms).unwrap_or(u64::MAX));
-        tokio::time::sleep_until(due.into()).await;
+        wait_for_multiple(self.period()).await;
     }
+}
+
+/// Like [`Timer::wait`], for a period that is configured.
+pub async fn wait_for_multiple(period: Duration) {
+    static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+    let origin = *ORIGIN;
+    let period_ms = period.as_millis().max(1);
+    let due_ms = (origin.elapsed().as_millis() / period_ms + 1) * period_ms;
+    let due = origin + Duration::from_millis(u64::try_from(due_ms).unwrap_or(u64::MAX));
+    tokio::time::sleep_until(due.into()).await;
 }

@@ -26,10 +26,11 @@ use pages::{DiskTarget, StartLock, disk_call};
 use raft_log::Entry;
 use raft_log::log::Log;
 use runtime::blocking::blocking;
-use runtime::budgets::{Budgets, Share};
+use runtime::budgets::DiskClaims;
 use runtime::checks::Problem;
 use runtime::config::DatabaseConfig;
 use runtime::error::Error;
+use runtime::pool::Share;
 use runtime::sampled::Sampled;
 use runtime::timers::Timer;
 use wal::{PageCount, PageSize};
@@ -138,7 +139,7 @@ pub enum BlockedOperation {
 }
 
 impl DiskSpace {
-    pub fn new(options: &DatabaseConfig, budgets: &Budgets) -> Self {
+    pub fn new(options: &DatabaseConfig, claims: &DiskClaims) -> Self {
         let disk = |dir: &Path| dir.metadata().map(|found| found.dev()).ok();
         let data_dir = options.data_dir.clone();
         let log_dir = options.data_dir.join("log");
@@ -156,8 +157,8 @@ impl DiskSpace {
             blocked: Mutex::default(),
             snapshot_shortage: Mutex::default(),
             reservations: Mutex::default(),
-            accepted: budgets.accepted_space.share(),
-            claimed: budgets.writer_space.share(),
+            accepted: claims.accepted.share(),
+            claimed: claims.writers.share(),
             size_limit: Mutex::default(),
             measured: Sampled::default(),
         };
@@ -551,7 +552,7 @@ impl DiskSpace {
 
     /// The free space that the host's other databases count on.
     fn others_bytes(&self) -> u64 {
-        self.accepted.others().saturating_add(self.claimed.others())
+        self.accepted.others().saturating_add(self.claimed.others()) as u64
     }
 
     /// Checks that there is enough space for the files that a node writes at startup.
@@ -654,7 +655,7 @@ mod tests {
     fn low_space_warning_clears_with_hysteresis() {
         let dir = Path::new("data");
         let options = DatabaseConfig::new(dir.to_owned());
-        let space = DiskSpace::new(&options, &Budgets::new(options.memory));
+        let space = DiskSpace::new(&options, &DiskClaims::default());
         space.update_low_space_warning(dir, 100, 100);
         assert_eq!(space.low_space_warning(), None);
         space.update_low_space_warning(dir, 99, 100);

@@ -108,9 +108,7 @@ impl Store {
             env.options.entry_bytes_max,
             Arc::clone(&from.settings),
         );
-        if let Some(budgets) = &env.budgets {
-            from.reply_cache.share(budgets);
-        }
+        from.reply_cache.share(&env.budgets.replies);
         let repairs = Repairs::new(
             env.endpoint.clone(),
             origin.node,
@@ -126,10 +124,7 @@ impl Store {
         let (senders, watches) = WatchSenders::new(recorded);
         let context = writer_context(env, &resources, &from, &gate, &repairs, senders);
         let start = move || WriterHandle::start(context, from.lock, from.hashes, from.corrupted);
-        let idle_readers = env
-            .budgets
-            .as_ref()
-            .map(|budgets| budgets.idle_readers.share());
+        let idle_readers = env.budgets.idle_readers.share();
         Ok(Self {
             origin,
             writer_thread: blocking(start).await?,
@@ -192,7 +187,7 @@ fn writer_context(
         checkpoint_wal_bytes: options.checkpoint_wal_bytes,
         checkpoint_entries: options.checkpoint_entries,
         dir: options.data_dir.clone(),
-        is_named: options.is_named,
+        close_mode: options.close_mode,
         snapshot_wal_bytes_max: options.snapshot_wal_bytes_max,
         checkpoint_interval: options.checkpoint_interval,
         watch_senders,
@@ -203,17 +198,14 @@ fn writer_context(
 
 fn sql_limits(options: &DatabaseConfig) -> Limits {
     let heap_bytes = heap_bytes_max().unwrap_or(u64::MAX);
-    let cache_bytes = if options.is_named {
-        // The four caches of each open database take up to half of the heap.
-        (heap_bytes / 8 / options.memory.open_databases() as u64).min(2 << 20)
-    } else {
-        heap_bytes / CACHES_PER_HEAP
-    };
+    let cache_bytes = options
+        .connection_cache_bytes
+        .unwrap_or(heap_bytes / CACHES_PER_HEAP);
     Limits {
         result_bytes_max: options.result_bytes_max,
         row_bytes_max: options.memory.row_bytes(),
         cache_bytes_max: usize::try_from(cache_bytes).unwrap_or(usize::MAX),
-        is_heap_shared: options.is_named,
+        is_heap_shared: options.connection_cache_bytes.is_some(),
         ..Limits::default()
     }
 }

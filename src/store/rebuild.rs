@@ -33,7 +33,7 @@ use crate::member_list::MemberList;
 use pages::{self, StartLock};
 use raft_log::log::LogError;
 use runtime::blocking::blocking_in_place;
-use runtime::config::{DatabaseConfig, NodeConfig};
+use runtime::config::{DatabaseConfig, MembershipPolicy, NodeConfig};
 use runtime::error::Error;
 
 /// Whether a startup error means that the durable state is corrupt, rather than inaccessible.
@@ -130,7 +130,7 @@ pub fn resume(node: &NodeConfig, options: &mut DatabaseConfig) -> Result<(), Err
             file: options.data_dir.clone(),
             advice: "",
         };
-        if options.is_named {
+        if options.membership == MembershipPolicy::Assigned {
             return Err(corruption);
         }
         return begin(node, options, &corruption);

@@ -28,7 +28,7 @@ use raft_log::codec::{decode_membership, encode_membership};
 use raft_log::log::{Files, Log, LogIdentity, RealFiles};
 use raft_log::{StoredMembership, log_id_of, position_of};
 use runtime::blocking::blocking;
-use runtime::config::DatabaseConfig;
+use runtime::config::{CloseMode, DatabaseConfig};
 use runtime::error::{Error, REBUILD};
 use wal::{ClusterId, DatabaseHash, DeltaHeader, Fence, PageNumber, Position};
 
@@ -168,7 +168,8 @@ fn recover_database(
     }
     reply_cache.sync()?;
     settings.sync()?;
-    let is_wake = options.is_named && !force_verify && applied == record.applied;
+    let is_wake =
+        options.close_mode == CloseMode::Sleep && !force_verify && applied == record.applied;
     let (lock, hashes) = if is_wake && redo.is_recorded_by(&record)? {
         redo.finish_unchanged()
     } else {

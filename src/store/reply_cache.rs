@@ -34,10 +34,10 @@ use bytes::Bytes;
 
 use ttl_cache::{Found, TtlCache};
 
-use runtime::budgets::Budgets;
-use runtime::config::DatabaseConfig;
+use runtime::config::{CloseMode, DatabaseConfig};
 use runtime::error::Error;
 use runtime::idempotency_key::IdempotencyKey;
+use runtime::pool::Pool;
 use runtime::requests::RequestError;
 use sql::Reply;
 use wal::Settings;
@@ -55,8 +55,6 @@ pub enum CacheLookup {
 
 /// A node's cached replies.
 pub struct ReplyCache {
-    /// The memory limit for the replies to each kind of key. There is none by default.
-    bytes_max: usize,
     named: TtlCache,
     generated: TtlCache,
 }
@@ -71,7 +69,6 @@ impl ReplyCache {
         let dir = data_dir.join(DIRECTORY);
         fs::create_dir_all(&dir).map_err(Error::io(format!("create {}", dir.display())))?;
         Ok(Self {
-            bytes_max: usize::MAX,
             named: TtlCache::open(&dir, "named", CLIENT_KEY_TTL)?,
             generated: TtlCache::open(&dir, "drawn", GENERATED_KEY_TTL)?,
         })
@@ -80,18 +77,17 @@ impl ReplyCache {
     /// Like [`Self::open`], for a database with this configuration.
     pub fn of(options: &DatabaseConfig) -> Result<Self, Error> {
         let mut cache = Self::open(&options.data_dir)?;
-        cache.bytes_max = options.memory.reply_cache_bytes();
-        if options.is_named {
+        if options.close_mode == CloseMode::Sleep {
             cache.named.resume_after_sleep();
             cache.generated.resume_after_sleep();
         }
         Ok(cache)
     }
 
-    /// Shares the memory limit with other databases. They can never evict a reply.
-    pub fn share(&self, budgets: &Budgets) {
-        self.named.share(&budgets.replies[0]);
-        self.generated.share(&budgets.replies[1]);
+    /// Limits the cache, which is unlimited during recovery. Other databases never evict a reply.
+    pub fn share(&self, [named, generated]: &[Pool; 2]) {
+        self.named.share(named);
+        self.generated.share(generated);
     }
 
     /// Drops the replies for generated keys if all have expired. No write may be in progress.
@@ -101,20 +97,20 @@ impl ReplyCache {
 
     /// Whether optional replies should be omitted, to leave capacity for those of forwarded writes.
     pub fn is_half_full(&self) -> bool {
-        self.generated.bytes() > self.generated.limit(self.bytes_max) / 2
+        self.generated.bytes() > self.generated.limit() / 2
     }
 
     /// Whether forwarded writes should go without a generated key, to leave capacity for the
     /// commits of transactions. If the leader fails, such a write has an unknown outcome.
     pub fn is_crowded(&self) -> bool {
-        self.generated.unexpired_bytes() > self.generated.limit(self.bytes_max) / 4 * 3
+        self.generated.unexpired_bytes() > self.generated.limit() / 4 * 3
     }
 
     /// Looks up a key. The result is authoritative only on the leader, which has applied all
     /// commits.
     pub fn lookup(&self, key: IdempotencyKey) -> CacheLookup {
         let cache = self.cache(key);
-        let bytes_max = cache.limit(self.bytes_max);
+        let bytes_max = cache.limit();
         match cache.find(key) {
             Found::Miss if cache.is_full(bytes_max) => {
                 CacheLookup::Rejected(RequestError::Overloaded(format!(

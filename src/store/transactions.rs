@@ -10,9 +10,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::fairness::largest_holder;
 use crate::transaction::{Ending, Location, Transaction, lost, revoked, timed_out};
-use runtime::budgets::Share;
 use runtime::client::ClientKey;
 use runtime::counters::{Counters, NodeCounter};
+use runtime::pool::Share;
 use runtime::requests::RequestError;
 use runtime::session::{TransactionId, TransactionLimits, TransactionOwner};
 use sql::{ErrorCode, HeldReader};
@@ -26,8 +26,8 @@ pub struct Transactions {
     reader_slots: Arc<Semaphore>,
     /// One permit for each request that may wait for such a slot.
     reader_waiters: Semaphore,
-    /// What the idle readers of a named database hold.
-    idle_heap: Option<Share>,
+    /// What the idle readers hold of SQLite's heap.
+    idle_heap: Share,
 }
 
 /// The right to hold a read connection between requests.
@@ -44,7 +44,7 @@ impl Transactions {
     pub fn new(
         limits: TransactionLimits,
         counters: &Arc<Counters<NodeCounter>>,
-        idle_heap: Option<Share>,
+        idle_heap: Share,
     ) -> Arc<Self> {
         Arc::new(Self {
             limits,
@@ -190,9 +190,6 @@ impl Transactions {
     /// Rolls back the largest idle readers while together they hold too much of SQLite's heap. A
     /// cursor with a sort holds a few MiB. Running statements are limited by the heap itself.
     pub fn limit_memory(&self) {
-        let Some(heap_bytes_max) = pages::heap_bytes_max() else {
-            return;
-        };
         let bytes = |location: &mut Location| match location {
             Location::Reader(reader) => reader.held.as_ref().map(HeldReader::heap_bytes),
             _ => None,
@@ -202,9 +199,7 @@ impl Transactions {
             .filter_map(|transaction| Some((transaction.with_location(bytes)?, transaction)))
             .collect();
         idle.sort_by_key(|(bytes, _)| *bytes);
-        let share = self.idle_heap.as_ref();
-        let budget = heap_bytes_max / IDLE_HEAP_DIVISOR;
-        let bytes_max = share.map_or(budget, |share| share.limit(budget, GUARANTEED_IDLE_BYTES));
+        let bytes_max = self.idle_heap.limit() as u64;
         let mut total = 0;
         for (bytes, reader) in idle {
             total += bytes;
@@ -214,9 +209,7 @@ impl Transactions {
                 ));
             }
         }
-        if let Some(share) = share {
-            share.set(total.min(bytes_max));
-        }
+        self.idle_heap.set(total.min(bytes_max));
     }
 
     /// Rolls back the readers that have been idle for [`ABANDONED_AFTER`], because a requested
@@ -261,10 +254,6 @@ impl Transactions {
 
 /// Most transactions are shorter, so a burst of readers queues without rolling any back.
 const EVICT_AFTER: Duration = Duration::from_secs(1);
-/// Idle readers may hold a quarter of SQLite's heap.
-const IDLE_HEAP_DIVISOR: u64 = 4;
-/// An ordinary reader of a named database, however much the others hold.
-const GUARANTEED_IDLE_BYTES: u64 = 512 << 10;
 const ABANDONED_AFTER: Duration = Duration::from_secs(30);
 /// 16 MiB by default, which is four times the size that triggers a checkpoint.
 const ABANDONED_GROWTH_DIVISOR: u64 = 64;
@@ -280,7 +269,9 @@ mod tests {
 
     #[test]
     fn reader_is_rolled_back_when_the_wal_outgrows_its_limit() {
-        let transactions = Transactions::new(TransactionLimits::default(), &Arc::default(), None);
+        let idle_heap = runtime::pool::Pool::default().share();
+        let transactions =
+            Transactions::new(TransactionLimits::default(), &Arc::default(), idle_heap);
         let insert = |id, location| {
             let client = Ipv4Addr::LOCALHOST.into();
             let caller = None;

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
 use crate::group_commit::GroupCommitDelay;
@@ -33,9 +33,9 @@ use mutants::{self, Bug};
 use raft_log::LeaderId;
 use runtime::active_requests;
 use runtime::client::{self, ClientKey};
-use runtime::config::DatabaseConfig;
 use runtime::health::Health;
 use runtime::idempotency_key::IdempotencyKey;
+use runtime::pool::{Permit, Share};
 use runtime::requests::{LeaderError, RequestError, SqlResponse};
 use runtime::tasks::Tasks;
 use sql::{CancelToken, Program, Reply};
@@ -45,9 +45,8 @@ pub struct WriteQueue {
     state: Mutex<State>,
     /// The writer thread waits on this during the group-commit delay.
     batch_ready: Condvar,
-    /// One permit for each byte that may be queued. Beyond that, writes are rejected.
-    capacity: Arc<Semaphore>,
-    bytes_max: usize,
+    /// The bytes that are queued. Beyond its limit, writes are rejected.
+    capacity: Share,
     writer_thread: Arc<WriterHandle>,
     pub leadership: Arc<dyn Leadership>,
     election_timeout: Duration,
@@ -95,22 +94,19 @@ impl WriteQueue {
     pub fn new(
         writer_thread: &Arc<WriterHandle>,
         leadership: Arc<dyn Leadership>,
-        options: &DatabaseConfig,
+        capacity: Share,
+        election_timeout: Duration,
         stages: &Arc<Stages>,
         health: &Arc<Health>,
         tasks: &Tasks,
     ) -> Arc<Self> {
-        // Waiting writes hold the budgets for requests, which one of many databases must not fill.
-        let parts = if options.is_named { 8 } else { 1 };
-        let bytes_max = options.memory.waiting_writes_bytes() / parts;
         Arc::new(Self {
             state: Mutex::default(),
             batch_ready: Condvar::new(),
-            capacity: Arc::new(Semaphore::new(bytes_max)),
-            bytes_max,
+            capacity,
             writer_thread: Arc::clone(writer_thread),
             leadership,
-            election_timeout: options.election_timeout(),
+            election_timeout,
             stages: Arc::clone(stages),
             health: Arc::clone(health),
             tasks: tasks.clone(),
@@ -300,8 +296,7 @@ impl WriteQueue {
         let mut reserved = self.reserve(&mut state, client, bytes)?;
         let pending = |((program, key), runs_alone): ((Program, _), _)| {
             let (waiter, receiver) = Waiter::new(key, cancel_token);
-            let permit = reserved.split(program.weight().min(reserved.num_permits()));
-            let permit = permit.expect("no more is taken than is left");
+            let permit = reserved.split(program.weight());
             let pending = Pending {
                 program,
                 runs_alone,
@@ -324,24 +319,23 @@ impl WriteQueue {
         state: &mut State,
         client: ClientKey,
         bytes: usize,
-    ) -> Result<OwnedSemaphorePermit, LeaderError> {
+    ) -> Result<Permit, LeaderError> {
         if state.is_closed {
             return Err(LeaderError::NotLeader);
         }
-        let bytes = bytes.min(self.bytes_max);
-        let permits = u32::try_from(bytes).expect("capped by the queue");
-        let acquire = || Arc::clone(&self.capacity).try_acquire_many_owned(permits);
-        acquire().or_else(|_| {
-            let full = overloaded(format!("more than {} MiB are queued", self.bytes_max >> 20));
-            state.lanes.remove_cancelled();
-            loop {
-                match acquire() {
-                    Ok(permit) => return Ok(permit),
-                    Err(_) if state.lanes.evict_bytes(client, bytes, &full) => {}
-                    Err(_) => return Err(full),
-                }
+        if let Some(permit) = self.capacity.try_take(bytes) {
+            return Ok(permit);
+        }
+        let bytes_max = self.capacity.limit();
+        let full = overloaded(format!("more than {} MiB are queued", bytes_max >> 20));
+        state.lanes.remove_cancelled();
+        loop {
+            match self.capacity.try_take(bytes) {
+                Some(permit) => return Ok(permit),
+                None if state.lanes.evict_bytes(client, bytes.min(bytes_max), &full) => {}
+                None => return Err(full),
             }
-        })
+        }
     }
 
     /// Has the writer thread take a turn, behind its other jobs, if anything is queued.

@@ -52,6 +52,7 @@ use crate::write::WriteQueue;
 use crate::write::batch::Turn;
 use pages::{DatabaseOptions, PageHashes, StartLock};
 use raft_log::log::Log;
+use runtime::config::CloseMode;
 use runtime::counters::{Counters, NodeCounter};
 use runtime::error::Error;
 use runtime::health::Health;
@@ -124,7 +125,7 @@ pub struct WriterContext {
     pub counters: Arc<Counters<NodeCounter>>,
     /// The data directory.
     pub dir: PathBuf,
-    pub is_named: bool,
+    pub close_mode: CloseMode,
     pub checkpoint_wal_bytes: u64,
     /// Number of entries since the last checkpoint record that triggers a checkpoint; 0 disables
     /// it.

@@ -161,10 +161,6 @@ where
 
 /// Matches the buffer size of openraft's receiver.
 const WINDOW_REQUESTS: usize = 64;
-/// Covers the bandwidth-delay product of 1 Gbit/s at 100 ms, which is 12.5 MB.
-pub const WINDOW_BYTES: usize = 16 << 20;
-/// Many named databases replicate over the same link at once.
-pub const NAMED_WINDOW_BYTES: usize = 2 << 20;
 /// Long enough for clients to send their next writes, and short relative to the heartbeat interval.
 const COMMIT_DELAY: Duration = Duration::from_millis(5);
 

@@ -28,8 +28,8 @@ use wal::{PageHash, PageNumber};
 /// Sends snapshots to peers.
 #[derive(Clone)]
 pub struct SnapshotSender {
-    /// Limits the concurrent transfers of all named databases.
-    pub turns: Option<Arc<Semaphore>>,
+    /// Limits the concurrent transfers, together with those of other databases.
+    pub turns: Arc<Semaphore>,
     pub writer_thread: Arc<WriterHandle>,
     pub reply_cache: Arc<ReplyCache>,
     pub transfers: Arc<Transfers>,
@@ -48,13 +48,8 @@ impl SnapshotSender {
         needed: u64,
     ) -> Result<WireVote, SnapshotSendError> {
         // Connect before anything else, because Raft retries continuously while the peer is down.
-        let _turn = match &self.turns {
-            Some(turns) => {
-                peer.connect().await?;
-                turns.acquire().await.ok()
-            }
-            None => None,
-        };
+        peer.connect().await?;
+        let _turn = self.turns.acquire().await.ok();
         let mut streams = open(peer, vote).await?;
         let transfer = self.transfers.begin(target, true);
         loop {

@@ -64,8 +64,8 @@ impl Databases {
             if self.0.default.group().catalog().is_none() {
                 self.found_catalog(false).await?;
             }
-            let records_max = self.0.default.config().memory.bytes() / MEMORY_BYTES_PER_DATABASE;
-            if self.0.catalog.0.borrow().by_uuid.len() as u64 >= records_max {
+            let records_max = self.0.default.config().memory.databases();
+            if self.0.catalog.0.borrow().by_uuid.len() >= records_max {
                 return Err(DatabaseError::Invalid(format!(
                     "-memory-limit allows {records_max} databases; raise it, or purge deleted ones"
                 )));
@@ -456,5 +456,3 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 const DRAIN_INTERVAL: Duration = Duration::from_millis(250);
 const DRAIN_LAPSE: Duration = Duration::from_secs(60);
-/// Every node has each record in memory, where it takes under 1 KiB.
-const MEMORY_BYTES_PER_DATABASE: u64 = 16 << 10;

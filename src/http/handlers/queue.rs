@@ -18,7 +18,7 @@
 use std::collections::VecDeque;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
@@ -32,6 +32,7 @@ use runtime::active_requests::RequestInfo;
 use runtime::auth::Permission;
 use runtime::client::Client;
 use runtime::idempotency_key::IdempotencyKey;
+use runtime::pool::{Permit, Share};
 use runtime::requests::{RequestError, WriteSummary};
 use sql::{Program, RequestKind};
 
@@ -90,11 +91,10 @@ pub(crate) struct Queue {
     options: QueueOptions,
     producer: Mutex<Producer>,
     requests: Arc<Semaphore>,
-    bytes: Arc<Semaphore>,
-    /// The total size of the requests in this queue.
-    bytes_max: usize,
-    /// The memory of all queues, which is closed at shutdown.
-    shared_bytes: Arc<Semaphore>,
+    /// The total size of the requests in this queue. The lock keeps those that wait in order.
+    bytes: tokio::sync::Mutex<Share>,
+    /// Set for all queues at shutdown.
+    is_closed: Arc<AtomicBool>,
     counts: Counts,
 }
 
@@ -123,7 +123,7 @@ struct Queued {
     sequence_number: u64,
     done: Option<oneshot::Sender<QueueOutcome>>,
     guard: Option<DatabaseGuard>,
-    _permits: [OwnedSemaphorePermit; 3],
+    _permits: (OwnedSemaphorePermit, Permit),
 }
 
 impl Queued {
@@ -141,11 +141,9 @@ impl Queue {
         host: &Host,
         uuid: Option<DatabaseId>,
         options: QueueOptions,
-        shared_bytes: Arc<Semaphore>,
+        bytes: Share,
+        is_closed: Arc<AtomicBool>,
     ) -> Self {
-        let total = host.database().config().memory.queued_writes_bytes();
-        // A tenant whose writes are stuck leaves room for the others.
-        let bytes_max = if uuid.is_some() { total / 4 } else { total };
         let started = SystemTime::now().duration_since(UNIX_EPOCH);
         let started = started.map_or(0, |since| since.as_nanos());
         Self {
@@ -158,9 +156,8 @@ impl Queue {
                 worker: None,
             }),
             requests: Arc::new(Semaphore::new(options.capacity)),
-            bytes: Arc::new(Semaphore::new(bytes_max)),
-            bytes_max,
-            shared_bytes,
+            bytes: bytes.into(),
+            is_closed,
             counts: Counts::default(),
         }
     }
@@ -174,13 +171,10 @@ impl Queue {
         done: Option<oneshot::Sender<QueueOutcome>>,
         enqueue_timeout: Duration,
     ) -> Result<u64, QueueFull> {
-        let bytes = request.weight().min(self.bytes_max);
-        let permits = u32::try_from(bytes).expect("capped by the queue");
+        let bytes = request.weight();
         let capacity = async {
             let slot = Arc::clone(&self.requests).acquire_owned().await.ok()?;
-            let bytes = Arc::clone(&self.bytes).acquire_many_owned(permits).await;
-            let shared = Arc::clone(&self.shared_bytes).acquire_many_owned(permits);
-            Some([slot, bytes.ok()?, shared.await.ok()?])
+            Some((slot, self.bytes.lock().await.take(bytes).await))
         };
         let Ok(Some(capacity)) = timeout(enqueue_timeout, capacity).await else {
             return Err(QueueFull);
@@ -198,7 +192,7 @@ impl Queue {
             guard,
             _permits: capacity,
         };
-        if self.shared_bytes.is_closed() {
+        if self.is_closed.load(Ordering::Acquire) {
             return Err(QueueFull);
         }
         let (sender, _) = producer.worker.get_or_insert_with(|| {

@@ -2,20 +2,24 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use host::{DatabaseId, Host};
+use runtime::pool::Pool;
 
 use crate::handlers::queue::{Queue, QueueOptions};
 
 pub(crate) struct Queues {
     host: Host,
     options: QueueOptions,
-    bytes: Arc<Semaphore>,
+    bytes: Pool,
+    /// The half of the memory that only the default database can use.
+    reserved_bytes: usize,
+    is_closed: Arc<AtomicBool>,
     /// `None` is the default database. An idle queue has only counters, which the next flush needs.
     queues: Mutex<BTreeMap<Option<DatabaseId>, Arc<Queue>>>,
 }
@@ -26,7 +30,9 @@ impl Queues {
         Self {
             host,
             options,
-            bytes: Arc::new(Semaphore::new(bytes_max)),
+            bytes: Pool::new(bytes_max / 2),
+            reserved_bytes: bytes_max / 2,
+            is_closed: Arc::default(),
             queues: Mutex::default(),
         }
     }
@@ -41,7 +47,12 @@ impl Queues {
         queues.retain(|uuid, queue| {
             Arc::strong_count(queue) > 1 || uuid.is_none_or(|uuid| catalog.by_uuid(uuid).is_some())
         });
-        let queue = Queue::new(&self.host, database, self.options, Arc::clone(&self.bytes));
+        let bytes = match database {
+            Some(_) => self.bytes.share(),
+            None => self.bytes.reserving(self.reserved_bytes).share(),
+        };
+        let is_closed = Arc::clone(&self.is_closed);
+        let queue = Queue::new(&self.host, database, self.options, bytes, is_closed);
         Arc::clone(queues.entry(database).or_insert(Arc::new(queue)))
     }
 
@@ -51,7 +62,7 @@ impl Queues {
 
     /// Stops accepting requests and waits until all queues are drained or the deadline passes.
     pub(crate) async fn close(&self, deadline: Instant) {
-        self.bytes.close();
+        self.is_closed.store(true, Ordering::Release);
         join_all(self.all().iter().map(|queue| queue.close(deadline))).await;
     }
 }

@@ -19,7 +19,6 @@ use crate::server::body::UNIT_BYTES;
 use crate::server::budget::{Budget, EvictionDelay, Resource};
 use crate::server::connection::Connections;
 use crate::server::options::HttpOptions;
-use crate::server::shares::Shares;
 use crate::server::state::{Server, ServerResources};
 use crate::server::tunnel::{self, TUNNELS_MAX};
 use crate::telemetry::certificates;
@@ -30,6 +29,7 @@ use host::Host;
 use runtime::blocking::blocking;
 use runtime::checks::{Check, Problem};
 use runtime::counters::Counters;
+use runtime::pool::Shares;
 
 /// The delay after a failed accept, which usually means that file descriptors are exhausted.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -14,15 +14,15 @@ use crate::server::activity::RequestContext;
 use crate::server::body::Body;
 use crate::server::budget::{Budget, ClientId};
 use crate::server::options::HttpOptions;
-use crate::server::shares::Shares;
 use crate::telemetry::counters::HttpCounter;
 use crate::telemetry::history::History;
 use crate::telemetry::latency::RequestLatency;
 use crate::telemetry::otlp::RequestTracer;
-use host::{DatabaseGuard, DatabaseRecord, Host};
+use host::{DatabaseGuard, DatabaseId, DatabaseRecord, Host};
 use replica::Database;
 use runtime::client::Client;
 use runtime::counters::{Count, Counters};
+use runtime::pool::Shares;
 use runtime::status::NodeStatus;
 
 /// The server as the handlers of one database see it. Each request for a named database has its
@@ -63,10 +63,10 @@ pub(crate) struct ServerResources {
     /// Accepted writes that have not been sent to the leader yet.
     pub(crate) queues: Queues,
     /// The requests that this node is forwarding to the replicas of named databases.
-    pub(crate) tunnels: Shares,
+    pub(crate) tunnels: Shares<DatabaseId>,
     /// The requests for named databases that await their response. A write cannot be evicted, so
     /// those of one database could otherwise hold all connections.
-    pub(crate) requests: Shares,
+    pub(crate) requests: Shares<DatabaseId>,
 }
 
 impl Deref for Server {

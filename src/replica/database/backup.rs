@@ -12,21 +12,20 @@ mod source;
 
 use std::io::Write;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::read_index::catch_up_with_leader;
 use crate::forwarding::messages::ReadPurpose;
 use crate::reads::ReadIndexKey;
-use crate::slot::{BACKUPS_MAX, Slot};
+use crate::slot::Slot;
 use runtime::auth::Credentials;
 use runtime::blocking::blocking;
 use runtime::changes::FeedPosition;
+use runtime::pool::Permit;
 use runtime::requests::RequestError;
 use source::Source;
 use store::snapshot::SnapshotReader;
@@ -65,7 +64,7 @@ pub struct Backup {
     format: BackupFormat,
     is_compressed: bool,
     position: FeedPosition,
-    _permits: Vec<OwnedSemaphorePermit>,
+    _permit: Permit,
 }
 
 impl Backup {
@@ -137,20 +136,8 @@ impl Write for ByteCounter {
 pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup, RequestError> {
     let replica = slot.replica()?;
     replica.restore.check_restored()?;
-    let (limits, count) = match slot.budgets() {
-        Some(shared) => (
-            vec![&slot.own_backups, &shared.backups],
-            "too many".to_owned(),
-        ),
-        None => (vec![&slot.resources.backups], BACKUPS_MAX.to_string()),
-    };
-    let permits = limits
-        .into_iter()
-        .map(|limit| Arc::clone(limit).try_acquire_owned());
-    let permits = permits.collect::<Result<_, _>>().map_err(|_| {
-        RequestError::Busy(format!(
-            "{count} backups are already in progress; retry later"
-        ))
+    let permit = slot.backups.try_take(1).ok_or_else(|| {
+        RequestError::Busy("too many backups are already in progress; retry later".to_owned())
     })?;
     let deadline = Instant::now() + request.timeout;
     if request.is_local {
@@ -189,7 +176,7 @@ pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup
             format,
             is_compressed,
             position,
-            _permits: permits,
+            _permit: permit,
         })
     })
     .await

@@ -132,16 +132,15 @@ where
         was_accepted |= took > replica.group.consensus.election_timeout();
         let since = *leaderless_since.get_or_insert_with(Instant::now);
         awaited_vote = None;
-        let is_over = match policy {
+        let is_over = match (policy, slot.options.leader_wait) {
             _ if unknown_outcome.is_some() => false,
-            NoLeaderPolicy::Wait => false,
-            // Its client must not notice that the database has slept or moved.
-            _ if slot.options.is_named => {
-                since.elapsed() > replica.group.consensus.contact_timeout()
+            (NoLeaderPolicy::Wait, _) => false,
+            (_, Some(wait)) => since.elapsed() > wait,
+            (NoLeaderPolicy::WaitBriefly, None) => since.elapsed() > ELECTION_WAIT,
+            (NoLeaderPolicy::Reject, None) if was_accepted || replica.router.expects_leader() => {
+                false
             }
-            NoLeaderPolicy::WaitBriefly => since.elapsed() > ELECTION_WAIT,
-            NoLeaderPolicy::Reject if was_accepted || replica.router.expects_leader() => false,
-            NoLeaderPolicy::Reject => {
+            (NoLeaderPolicy::Reject, None) => {
                 awaited_vote = replica.router.stalled_leader_vote();
                 awaited_vote.is_none()
             }

@@ -189,8 +189,10 @@ impl Monitor<'_> {
 
     /// Whether there is a leader, after any leadership transfer or waking that is in progress.
     pub async fn has_leader_soon(self) -> bool {
-        self.await_leader(|replica| replica.env.options.is_named || replica.router.expects_leader())
-            .await
+        self.await_leader(|replica| {
+            replica.env.options.leader_wait.is_some() || replica.router.expects_leader()
+        })
+        .await
     }
 
     async fn await_leader(self, is_expected: fn(&Replica) -> bool) -> bool {

@@ -23,27 +23,26 @@ pub(crate) struct RetainedLog<'a> {
 impl<'a> RetainedLog<'a> {
     pub(crate) fn of(source: &'a Changes) -> Self {
         let settings = source.settings.get();
-        let mut entries_max = source
-            .options
-            .memory
-            .retained_entries()
-            .max(TAIL_ENTRIES_MAX);
-        if let Some(share) = &source.retained {
-            let ends = [source.log.purged(), source.log.last()];
-            let [purged, last] = ends.map(|end| end.map_or(0, |end| end.index));
-            share.set(
-                settings
-                    .capture_index
-                    .map_or(0, |_| last.saturating_sub(purged)),
-            );
-            entries_max = share.limit(entries_max, GUARANTEED_ENTRIES);
-        }
+        let ends = [source.log.purged(), source.log.last()];
+        let [purged, last] = ends.map(|end| end.map_or(0, |end| end.index));
+        let entries = settings
+            .capture_index
+            .map_or(0, |_| last.saturating_sub(purged));
+        let entries_max = source.retained.limit() as u64;
+        // A log that cannot be purged, as during an outage of its archive, must not cost the
+        // consumers of other databases their positions.
+        source.retained.set(entries.min(entries_max));
         Self {
             source,
             settings,
             entries_max,
             consumers: source.consumers.indexes(),
         }
+    }
+
+    /// The number of checkpointed entries that may be kept for lagging followers.
+    pub(crate) fn tail_entries_max(&self) -> u64 {
+        self.entries_max.min(TAIL_ENTRIES_MAX)
     }
 
     pub(crate) fn status(&self) -> ChangeStatus {
@@ -161,8 +160,6 @@ impl<'a> RetainedLog<'a> {
     }
 }
 
-/// What a named database retains, however much the others do.
-const GUARANTEED_ENTRIES: u64 = 10_000;
 /// The default backlog of an empty database.
 const BACKLOG_BYTES: u64 = 1 << 30;
 /// Retention by time takes at most this fraction of the space that the log could use. Spill files
@@ -170,4 +167,4 @@ const BACKLOG_BYTES: u64 = 1 << 30;
 const SPACE_DIVISOR: u64 = 3;
 /// The log's index takes 64 bytes of memory per entry, and the default tail would hold millions of
 /// small entries.
-pub(crate) const TAIL_ENTRIES_MAX: u64 = 100_000;
+const TAIL_ENTRIES_MAX: u64 = 100_000;

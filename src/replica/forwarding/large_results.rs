@@ -155,7 +155,7 @@ impl Drop for ReleaseOnDrop<'_> {
     }
 }
 
-const PIECE_BYTES: usize = 256 << 10;
+const PIECE_BYTES: usize = runtime::memory::RESULT_PIECE_BYTES;
 /// The pieces of one result that are in transit at a time.
 const WINDOW: usize = 16;
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);

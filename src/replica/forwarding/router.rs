@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
-use tokio::sync::Semaphore;
 
 use crate::forwarding::large_results::LargeResults;
 use crate::forwarding::messages::{ForwardedReply, ForwardedRequest, Operation};
@@ -51,10 +50,7 @@ impl Router {
         consensus: &Arc<Consensus>,
         keys: KeyGenerator,
     ) -> Arc<Self> {
-        let pieces = match &env.budgets {
-            Some(shared) => Arc::clone(&shared.result_pieces),
-            None => Arc::new(Semaphore::new(env.options.memory.result_pieces())),
-        };
+        let pieces = Arc::clone(&env.budgets.result_pieces);
         Arc::new(Self {
             keys,
             large_results: LargeResults::new(&env.tasks, pieces),

@@ -11,7 +11,7 @@ use super::{HealthMonitor, dangling_keys, schema_read};
 use crate::feed::retention::RetainedLog;
 use consensus::slow_disk;
 use runtime::checks::{Check, Problem};
-use runtime::config::DatabaseConfig;
+use runtime::config::{DatabaseConfig, HealthScope};
 use runtime::health_report::{ArchiveSummary, HealthReport};
 use runtime::mounts::MountsStatus;
 use runtime::outcomes::RequestClass;
@@ -63,7 +63,7 @@ impl HealthMonitor {
         let mut blocked_samples = 0_u64;
         let mut stalled_samples = 0_u64;
         let mut applied = 0;
-        let mut memory = MemoryMonitor::new(self.options.memory, !self.options.is_named);
+        let mut memory = MemoryMonitor::new(self.options.memory, self.options.health_scope);
         while self.health.failure().is_none() {
             let schema_bytes = self.watches.readers().map_or(0, sql::Readers::schema_bytes);
             let problem = memory.sample(self.reply_cache.is_crowded(), schema_bytes);
@@ -140,8 +140,8 @@ impl HealthMonitor {
                 problems.entry(check).or_insert(problem);
             }
         }
-        // The host takes `disk_space` from the default database, which may have enough.
-        if self.options.is_named {
+        // The host takes `disk_space` from a report for the node, whose database may have enough.
+        if self.options.health_scope == HealthScope::Database {
             let problem = self.disk_space.snapshot_problem();
             problems.extend(problem.map(|problem| (Check::ReplicationLag, problem)));
         }

@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use pages::SpillUsage;
+use runtime::config::HealthScope;
 
 use runtime::checks::Problem;
 use runtime::memory::MemoryLimit;
@@ -11,7 +12,7 @@ use runtime::memory::MemoryLimit;
 /// Samples the memory of the process.
 pub(super) struct MemoryMonitor {
     limit: MemoryLimit,
-    /// Only the default database reports the problems of the process.
+    /// Whether to report the problems of the process, besides those of the database.
     covers_process: bool,
     heap_failures: RecentCount,
     spill_failures: RecentCount,
@@ -31,10 +32,10 @@ impl RecentCount {
 }
 
 impl MemoryMonitor {
-    pub(super) fn new(limit: MemoryLimit, covers_process: bool) -> Self {
+    pub(super) fn new(limit: MemoryLimit, scope: HealthScope) -> Self {
         Self {
             limit,
-            covers_process,
+            covers_process: scope == HealthScope::Node,
             heap_failures: RecentCount(pages::heap_failures(), None),
             spill_failures: RecentCount(SpillUsage::now().failures, None),
         }

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use runtime::checks::{Check, Problem};
 use runtime::config::DatabaseConfig;
 use runtime::health::Health;
-use runtime::timers::Timer;
+use runtime::timers::{Timer, wait_for_multiple};
 use sql::{CancelToken, Program, Readers, RequestKind, StatementResult, Value};
 use store::disk_space::DiskSpace;
 use store::watches::Watches;
@@ -61,8 +61,8 @@ pub(super) async fn monitor(
                 }
             }
         }
-        if options.is_named && failures == 0 {
-            Timer::NamedSchema.wait().await
+        if failures == 0 {
+            wait_for_multiple(options.schema_read_interval).await
         } else {
             Timer::Health.wait().await
         }

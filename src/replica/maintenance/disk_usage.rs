@@ -57,7 +57,7 @@ fn bytes_in(dir: &Path, depth: u32) -> u64 {
         return 0;
     };
     let sizes = entries.flatten().map(|entry| match entry.metadata() {
-        _ if entry.file_name() == NAMED_DIRECTORY => 0,
+        _ if entry.file_name() == OTHER_DATABASES => 0,
         Ok(metadata) if metadata.is_dir() && depth > 0 => bytes_in(&entry.path(), depth - 1),
         Ok(metadata) if metadata.is_file() => metadata.len(),
         _ => 0,
@@ -66,6 +66,6 @@ fn bytes_in(dir: &Path, depth: u32) -> u64 {
 }
 
 /// Holds thousands of directories, each of which counts for its own database.
-const NAMED_DIRECTORY: &str = "databases";
+const OTHER_DATABASES: &str = "databases";
 /// The log and the spools are one level down. The limit avoids walking unrelated directory trees.
 const DEPTH_MAX: u32 = 2;

@@ -15,7 +15,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
 
 use super::Maintenance;
-use crate::feed::retention::{RetainedLog, TAIL_ENTRIES_MAX};
+use crate::feed::retention::RetainedLog;
 use mutants::Bug;
 use runtime::timers::Timer;
 
@@ -76,9 +76,10 @@ impl Maintenance {
     fn purgeable(&self, recorded: u64, bytes_max: u64) -> u64 {
         let tail_bytes = self.options.log_tail_bytes.min(bytes_max);
         let keep = self.log.index_of_tail(tail_bytes);
-        let keep = keep.max(recorded.saturating_sub(TAIL_ENTRIES_MAX));
+        let retained = RetainedLog::of(&self.changes);
+        let keep = keep.max(recorded.saturating_sub(retained.tail_entries_max()));
         let upto = recorded.min(keep.saturating_sub(1)).min(self.purge_limit());
-        upto.min(RetainedLog::of(&self.changes).consumer_purge_limit(bytes_max))
+        upto.min(retained.consumer_purge_limit(bytes_max))
     }
 
     /// Reports the checkpoint record to Raft as a snapshot, and purges the entries before the tail.

@@ -142,9 +142,7 @@ async fn pass_on(
 /// How long a renewal lasts. The holder must be able to find the next leader within this time.
 fn term(mounts: &Mounts) -> Duration {
     let options = &mounts.options;
-    // A named database has twice the election timeout, but its host must be replaced as quickly.
-    let elections = if options.is_named { 2 } else { 4 };
-    TERM_MIN.max(RECONNECT_TIME + options.election_timeout() * elections)
+    TERM_MIN.max(RECONNECT_TIME + options.election_timeout() * options.mount_lease_elections)
 }
 
 /// A dead host is replaced within ten seconds, even if it also ran the leader.

@@ -72,7 +72,7 @@ impl Slot {
         let health = Arc::new(Health::of_replica(&self.health));
         Environment {
             options: Arc::new(self.options.clone()),
-            budgets: self.budgets().cloned(),
+            budgets: Arc::clone(&self.resources.budgets),
             tasks: Tasks::new(&health),
             health,
             counters: Arc::clone(&self.resources.counters),
@@ -107,7 +107,8 @@ impl Slot {
         let writes = WriteQueue::new(
             &store.writer_thread,
             group.leadership(&env, &store),
-            &env.options,
+            env.budgets.waiting_writes.share(),
+            env.options.election_timeout(),
             &store.stages,
             &env.health,
             &env.tasks,

@@ -2,7 +2,7 @@
 
 use consensus::recover_cluster::{recover_from_peers_file, recovered_from};
 use runtime::blocking::blocking;
-use runtime::config::{DatabaseConfig, NodeConfig};
+use runtime::config::{DatabaseConfig, MembershipPolicy, NodeConfig};
 use runtime::error::Error;
 use store::data_dir::take_data_dir;
 use store::identity::{Identity, own_cluster};
@@ -119,7 +119,8 @@ fn identity_of(
         Some(_) => Ok(identity),
         None => {
             identity.cluster = Some(own);
-            identity.is_bootstrapper = options.join.is_empty() && !options.is_named;
+            identity.is_bootstrapper =
+                options.join.is_empty() && options.membership == MembershipPolicy::SelfManaged;
             identity.save(dir).map(|()| identity)
         }
     }

@@ -165,12 +165,12 @@ impl PeerHandler {
     async fn wait_for_waking(&self) {
         if self.is_waking() {
             let opened = self.0.cell.wait_for(|_| ready(Some(())));
-            let _ = tokio::time::timeout(self.0.options.election_timeout(), opened).await;
+            let _ = tokio::time::timeout(self.0.options.opening_wait, opened).await;
         }
     }
 
     fn is_waking(&self) -> bool {
-        self.0.options.is_named && matches!(self.0.cell.state(), SlotState::Opening)
+        !self.0.options.opening_wait.is_zero() && matches!(self.0.cell.state(), SlotState::Opening)
     }
 
     fn replica(&self) -> Result<UsedReplica, Rejection> {

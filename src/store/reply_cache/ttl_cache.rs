@@ -24,9 +24,9 @@ use parking_lot::{Mutex, MutexGuard};
 use super::journal::{self, Journal};
 use super::{CachedReply, MetadataReader};
 use pages::{DiskTarget, disk_call};
-use runtime::budgets::{Pool, Share};
 use runtime::error::Error;
 use runtime::idempotency_key::IdempotencyKey;
+use runtime::pool::{Pool, Share};
 
 pub(super) struct TtlCache {
     dir: PathBuf,
@@ -133,15 +133,13 @@ impl TtlCache {
 
     fn publish(&self, state: &Generations) {
         if let Some(share) = self.share.get() {
-            share.set((state.young.bytes + state.old.bytes) as u64);
+            share.set(state.young.bytes + state.old.bytes);
         }
     }
 
-    /// The part of `budget` that this cache may fill.
-    pub(super) fn limit(&self, budget: usize) -> usize {
-        let limit =
-            |share: &Share| usize::try_from(share.limit(budget as u64, GUARANTEED_BYTES)).ok();
-        self.share.get().and_then(limit).unwrap_or(budget)
+    /// The bytes that this cache may fill.
+    pub(super) fn limit(&self) -> usize {
+        self.share.get().map_or(usize::MAX, Share::limit)
     }
 
     /// Empties the cache if every reply has expired. The last one is from the young generation's
@@ -368,8 +366,6 @@ fn unix_seconds() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs())
 }
 
-/// About a thousand replies, however much the other databases use.
-const GUARANTEED_BYTES: u64 = 128 << 10;
 /// Comparable to the size of a frame of snapshot pages.
 const CHUNK_BYTES: usize = 512 << 10;
 /// Estimated hash table overhead per entry, excluding the reply.

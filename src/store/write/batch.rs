@@ -4,14 +4,13 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::OwnedSemaphorePermit;
-
 use super::mount_lock::Grantee;
 use crate::reply_cache::{CacheLookup, ReplyCache};
 use crate::transaction::TransactionJob;
 use crate::waiters::{Waiter, Waiters};
 use raft_log::LeaderId;
 use runtime::client::ClientKey;
+use runtime::pool::Permit;
 use runtime::requests::LeaderError;
 use sql::{Program, Reply, Savepoints};
 use wal::Position;
@@ -31,7 +30,7 @@ pub struct Pending {
     pub(super) client: ClientKey,
     pub(super) since: Instant,
     /// Its share of the queue's capacity, in bytes.
-    pub(super) permit: OwnedSemaphorePermit,
+    pub(super) permit: Permit,
 }
 
 /// A request to have the writer for longer than one batch.

@@ -9,11 +9,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
-use tokio::sync::OwnedSemaphorePermit;
-
 use super::batch::{LockRequest, Pending, waiters_of};
 use crate::fairness::{Usage, largest_holder};
 use runtime::client::ClientKey;
+use runtime::pool::Permit;
 use runtime::requests::LeaderError;
 
 /// Requests that were submitted together, and that commit in order. Usually there is only one, and
@@ -34,7 +33,7 @@ pub(super) struct Lanes {
 struct Lane {
     writes: VecDeque<Pipeline>,
     /// Each with its share of the queue's capacity and the time of its arrival.
-    begins: VecDeque<(LockRequest, OwnedSemaphorePermit, Instant)>,
+    begins: VecDeque<(LockRequest, Permit, Instant)>,
     /// When the client's last transaction ended.
     released_at: Option<Instant>,
 }
@@ -47,10 +46,7 @@ impl Lane {
     }
 
     fn bytes(&self) -> usize {
-        let begins = self
-            .begins
-            .iter()
-            .map(|(_, permit, _)| permit.num_permits());
+        let begins = self.begins.iter().map(|(_, permit, _)| permit.amount());
         self.writes
             .iter()
             .map(|write| bytes(write))
@@ -94,7 +90,7 @@ impl Lanes {
         self.writes += 1;
     }
 
-    pub(super) fn push_begin(&mut self, begin: LockRequest, permit: OwnedSemaphorePermit) {
+    pub(super) fn push_begin(&mut self, begin: LockRequest, permit: Permit) {
         let client = begin.client();
         let begins = &mut self.lanes.entry(client).or_default().begins;
         begins.push_back((begin, permit, Instant::now()));
@@ -200,7 +196,7 @@ impl Lanes {
                 freed += bytes(&write);
                 waiters_of(&write).fail(error);
             } else if let Some((begin, permit, _)) = lane.begins.pop_back() {
-                freed += permit.num_permits();
+                freed += permit.amount();
                 begin.fail(error.clone());
             } else {
                 break;
@@ -250,10 +246,7 @@ impl Lanes {
 }
 
 fn bytes(write: &[Pending]) -> usize {
-    write
-        .iter()
-        .map(|request| request.permit.num_permits())
-        .sum()
+    write.iter().map(|request| request.permit.amount()).sum()
 }
 
 fn is_cancelled(write: &[Pending]) -> bool {

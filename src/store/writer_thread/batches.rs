@@ -125,8 +125,10 @@ fn attempt(
     // A write that changed nothing could change something when retried, so its idempotency key
     // must be committed anyway.
     let mut keys = requests.iter().filter_map(|request| request.waiter.key);
-    let is_named = keys.any(|key| !key.is_generated());
-    if (is_named || is_set.get()) && end.sql_commit == SqlCommit::Done && gate_state.has_metadata()
+    let has_client_key = keys.any(|key| !key.is_generated());
+    if (has_client_key || is_set.get())
+        && end.sql_commit == SqlCommit::Done
+        && gate_state.has_metadata()
     {
         end.sql_commit = writer.touch(connection);
     }

@@ -97,10 +97,10 @@ fn attempt(gate_state: &GateState, open: &mut Open, load: &Load, ticket: &Ticket
                 .writer
                 .import(connection, import, cancel_token, &annotate);
             // A load that changed nothing must still record its idempotency key.
-            let is_named = key.is_some_and(|key| !key.is_generated());
+            let has_client_key = key.is_some_and(|key| !key.is_generated());
             let is_done = end.sql_commit == SqlCommit::Done
                 && end.replies.iter().all(|reply| reply.error.is_none());
-            if is_named && is_done && gate_state.has_metadata() {
+            if has_client_key && is_done && gate_state.has_metadata() {
                 end.sql_commit = open.writer.touch(connection);
             }
             (end, open.database.take_corruption())

@@ -10,6 +10,7 @@ use super::WriterContext;
 use crate::gate::QuorumGate;
 use crate::watches::DatabaseStats;
 use pages::{Database, PageCheck, PageHashes, StartLock};
+use runtime::config::CloseMode;
 use runtime::error::Error;
 use sql::{Readers, Writer};
 use wal::PageNumber;
@@ -111,10 +112,9 @@ impl<'a> Storage<'a> {
                 let cause = "a callback has panicked while a connection was closed";
                 self.context.health.fail(cause.to_owned());
             }
-            let close = if self.context.is_named {
-                Database::close_and_remove_wal
-            } else {
-                Database::close
+            let close = match self.context.close_mode {
+                CloseMode::Stop => Database::close,
+                CloseMode::Sleep => Database::close_and_remove_wal,
             };
             if self.context.health.failure().is_none()
                 && let Err(error) = close(database)

@@ -110,7 +110,7 @@ fn guess(node: &Host, count: u32, guess_timeout: Duration, name: fn(u32) -> Stri
 #[test]
 fn abandoned_hashes_keep_their_memory() {
     simulated(|| {
-        for (memory_bytes, running_max) in [(1 << 30, 2), (400 << 20, 1), (128 << 20, 1)] {
+        for (memory_bytes, running_max) in [(2 << 30, 2), (400 << 20, 1), (128 << 20, 1)] {
             with_node(memory_bytes, |node, store| async move {
                 let _guessers = guess(&node, 4, Duration::from_millis(4), |n| format!("user{n}"));
                 sleep(SECOND).await;
@@ -144,7 +144,7 @@ fn guessers_do_not_delay_a_first_login() {
 #[test]
 fn guessing_is_slow_even_without_waiting() {
     simulated(|| {
-        with_node(1 << 30, |node, store| async move {
+        with_node(2 << 30, |node, store| async move {
             let guess_timeout = Duration::from_millis(4);
             let guessers = guess(&node, 8, guess_timeout, |_| "user".to_owned());
             sleep(3 * SECOND).await;
@@ -166,7 +166,7 @@ fn guessing_is_slow_even_without_waiting() {
 #[test]
 fn waiting_logins_are_bounded_and_rejections_are_paced() {
     simulated(|| {
-        with_node(1 << 30, |node, _| async move {
+        with_node(2 << 30, |node, _| async move {
             let attempt = |n: u32| log_in(node.clone(), 1, "user".into(), n.to_string());
             let started = Instant::now();
             for n in 0..25 {

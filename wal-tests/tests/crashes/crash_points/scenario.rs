@@ -71,7 +71,9 @@ impl NodeTrace {
         let nowhere = "127.0.0.1:1".to_owned();
         let mut options = HostConfig::new(data_dir, nowhere.clone(), nowhere);
         options.node.name = Some(self.node.clone());
-        options.database.is_named = !self.prefix.is_empty();
+        if !self.prefix.is_empty() {
+            host::size_for_named(&mut options.database);
+        }
         options.database.log_segment_bytes = SEGMENT_BYTES;
         options.database.spool_bytes_max = 65_536;
         options.database.open_timeout = Duration::ZERO;

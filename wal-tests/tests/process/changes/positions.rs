@@ -209,14 +209,11 @@ fn purged_position_is_gone() {
 #[test]
 fn retention_is_a_time_or_a_size_within_bounds() {
     for (flags, shown) in [
-        (&[][..], "24h, up to 1024 MiB or 196608 entries"),
-        (
-            &["-cdc-retention=64MiB"][..],
-            "64 MiB, up to 196608 entries",
-        ),
+        (&[][..], "24h, up to 1024 MiB or 81000 entries"),
+        (&["-cdc-retention=64MiB"][..], "64 MiB, up to 81000 entries"),
         (
             &["-cdc-retention=90m", "-cdc-max-backlog=2GiB"][..],
-            "90m, up to 2048 MiB or 196608 entries",
+            "90m, up to 2048 MiB or 81000 entries",
         ),
     ] {
         let cluster = capturing(1, &[flags, &["-memory-limit=256MiB"]].concat());
