@@ -3,7 +3,7 @@
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ureq::http::Uri;
 
-use crate::UsageError;
+use crate::error::UsageError;
 
 /// Returns the base URL of a node, without a trailing slash, and any `user:password` in `host`.
 ///

@@ -11,8 +11,8 @@ use archive::{ArchiveKey, Catalog, Depth, Folder, Store, Tag, TagKind, Timeline,
 use serde_json::json;
 
 use crate::archive_flags::{TimelineFlags, with_spinner};
+use crate::error::{ClientError, UsageError};
 use crate::output::{print_json, print_line, report};
-use crate::{ClientError, UsageError};
 
 /// The flags of `wallaby archive`.
 #[derive(clap::Args)]

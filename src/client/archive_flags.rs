@@ -10,8 +10,8 @@ use indicatif::ProgressBar;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::error::{ClientError, UsageError};
 use crate::output::print_line;
-use crate::{ClientError, UsageError};
 
 /// Flags that identify a timeline of an archive.
 #[derive(clap::Args)]

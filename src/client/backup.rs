@@ -13,9 +13,12 @@ use ureq::Body;
 use ureq::http::Response;
 
 use crate::address::percent_encode;
+use crate::cluster::Cluster;
+use crate::cluster_flags::ClusterFlags;
+use crate::error::{ClientError, UsageError};
 use crate::output::report;
 use crate::switch::switch;
-use crate::{ClientError, Cluster, ClusterFlags, UsageError, transfer};
+use crate::transfer;
 
 /// The flags of `wallaby backup`.
 #[derive(clap::Args)]

@@ -5,10 +5,12 @@ mod feed;
 
 use serde_json::{Value, json};
 
+use crate::cluster::Cluster;
+use crate::cluster_flags::ClusterFlags;
+use crate::error::ClientError;
 use crate::output::{print_line, report};
 use crate::status::text;
 use crate::switch::switch;
-use crate::{ClientError, Cluster, ClusterFlags};
 
 /// The flags of `wallaby changes`.
 #[derive(clap::Args)]

@@ -16,9 +16,11 @@ use serde_json::Value;
 use ureq::http::{Method, Response, StatusCode};
 use ureq::{Agent, Body};
 
+use crate::cluster_flags::ClusterFlags;
 use crate::connection::{Attempt, CONNECT_TIMEOUT, Connection};
+use crate::error::ClientError;
 use crate::request::{self, Content, Request};
-use crate::{ClientError, ClusterFlags, address, tls};
+use crate::{address, tls};
 
 /// A blocking client for one cluster.
 pub struct Cluster {

@@ -6,7 +6,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::builder::NonEmptyStringValueParser;
 
-use crate::{ClientError, UsageError, address, prompt};
+use crate::error::{ClientError, UsageError};
+use crate::{address, prompt};
 
 /// The connection flags that all client commands share.
 #[derive(Clone, Debug, Default, clap::Args)]

@@ -15,8 +15,9 @@ use ureq::config::Config;
 use ureq::http::{Method, Response, StatusCode};
 use ureq::{Agent, Body, Timeout};
 
+use crate::address;
+use crate::error::{ClientError, ConnectionError};
 use crate::request::{self, Content, Request};
-use crate::{ClientError, ConnectionError, address};
 
 /// A pool of HTTP connections to the nodes.
 pub(crate) struct Connection {

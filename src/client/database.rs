@@ -6,12 +6,15 @@ use bytesize::ByteSize;
 use serde_json::{Value, json};
 use ureq::http::{Method, StatusCode};
 
+use crate::address;
+use crate::cluster::Cluster;
+use crate::cluster_flags::ClusterFlags;
+use crate::error::{ClientError, UsageError};
 use crate::output::report;
 use crate::prompt::confirm;
 use crate::status::text;
 use crate::switch::switch;
 use crate::table::table;
-use crate::{ClientError, Cluster, ClusterFlags, UsageError, address};
 
 const DATABASES: &str = "/v1/organizations/default/databases";
 

@@ -8,9 +8,12 @@ use flate2::read::GzDecoder;
 use serde_json::{Value, json};
 
 use crate::address::{percent_encode, split_database};
+use crate::cluster::Cluster;
+use crate::cluster_flags::ClusterFlags;
+use crate::error::{ClientError, UsageError};
 use crate::output::{print_json, print_line};
 use crate::switch::switch;
-use crate::{ClientError, Cluster, ClusterFlags, UsageError, transfer};
+use crate::transfer;
 
 /// The flags of `wallaby import`.
 #[derive(clap::Args)]

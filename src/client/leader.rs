@@ -3,9 +3,11 @@
 use serde_json::json;
 use ureq::http::Method;
 
+use crate::cluster::Cluster;
+use crate::cluster_flags::ClusterFlags;
+use crate::error::ClientError;
 use crate::output::report;
 use crate::status::text;
-use crate::{ClientError, Cluster, ClusterFlags};
 
 /// The flags of `wallaby leader`.
 #[derive(clap::Args)]

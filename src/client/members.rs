@@ -3,11 +3,13 @@
 use serde_json::{Value, json};
 use ureq::http::Method;
 
+use crate::cluster::Cluster;
+use crate::cluster_flags::ClusterFlags;
+use crate::error::{ClientError, UsageError};
 use crate::output::{note, report};
 use crate::prompt::confirm;
 use crate::status::{self, members, text};
 use crate::switch::switch;
-use crate::{ClientError, Cluster, ClusterFlags, UsageError};
 
 /// The flags of `wallaby members`.
 #[derive(clap::Args)]

@@ -3,7 +3,7 @@
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 use std::sync::OnceLock;
 
-use crate::{ClientError, UsageError};
+use crate::error::{ClientError, UsageError};
 
 /// Reads a password without echo from the controlling terminal, so stdin can still be a pipe.
 ///

@@ -10,7 +10,7 @@ use ureq::http::header::CONTENT_TYPE;
 use ureq::http::{self, Method, Response};
 use ureq::{Agent, Body};
 
-use crate::ClientError;
+use crate::error::ClientError;
 
 /// A request, independent of the node that it is sent to.
 #[derive(Clone)]

@@ -10,10 +10,13 @@ use archive::{
 use serde_json::{Value, json};
 
 use crate::archive_flags::{RestorePointFlags, print_windows, restored_json, with_spinner};
+use crate::cluster::Cluster;
+use crate::cluster_flags::ClusterFlags;
+use crate::error::{ClientError, UsageError};
+use crate::import;
 use crate::output::{print_json, print_line, warn};
 use crate::prompt::confirm;
 use crate::switch::switch;
-use crate::{ClientError, Cluster, ClusterFlags, UsageError, import};
 
 /// The flags of `wallaby restore`.
 #[derive(clap::Args)]

@@ -44,8 +44,10 @@ use format::Format;
 pub use mode::{Mode, ModeFlags};
 use session::Session;
 
+use crate::cluster::Cluster;
+use crate::cluster_flags::ClusterFlags;
+use crate::error::ClientError;
 use crate::switch::switch;
-use crate::{ClientError, Cluster, ClusterFlags};
 
 /// The flags of `wallaby shell`.
 #[derive(clap::Args)]

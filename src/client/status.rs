@@ -6,10 +6,13 @@ use std::time::{Duration, Instant};
 use bytesize::ByteSize;
 use serde_json::{Value, json};
 
+use crate::changes;
+use crate::cluster::Cluster;
+use crate::cluster_flags::ClusterFlags;
+use crate::error::ClientError;
 use crate::output::report;
 use crate::switch::switch;
 use crate::table::table;
-use crate::{ClientError, Cluster, ClusterFlags, changes};
 
 /// The flags of `wallaby status`.
 #[derive(clap::Args)]

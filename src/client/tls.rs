@@ -5,7 +5,7 @@ use std::path::Path;
 
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 
-use crate::{ClientError, UsageError};
+use crate::error::{ClientError, UsageError};
 
 /// Returns a configuration that trusts the CAs in `ca_file` or, without one, the public web CAs.
 ///

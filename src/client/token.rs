@@ -3,11 +3,13 @@
 use serde_json::json;
 
 use crate::address::percent_encode;
+use crate::cluster::Cluster;
+use crate::cluster_flags::ClusterFlags;
 use crate::database::path;
+use crate::error::ClientError;
 use crate::output::{report, warn};
 use crate::status::text;
 use crate::switch::switch;
-use crate::{ClientError, Cluster, ClusterFlags};
 
 /// The flags of `wallaby token`.
 #[derive(clap::Args)]

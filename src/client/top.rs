@@ -6,11 +6,13 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use ureq::http::Method;
 
+use crate::cluster::Cluster;
+use crate::cluster_flags::ClusterFlags;
+use crate::error::ClientError;
 use crate::escape::escape;
 use crate::output::{is_json, print_line, report, warn};
 use crate::switch::switch;
 use crate::table::table;
-use crate::{ClientError, Cluster, ClusterFlags};
 
 /// The flags of `wallaby top`.
 #[derive(clap::Args)]

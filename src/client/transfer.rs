@@ -8,7 +8,9 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use ureq::Body;
 use ureq::http::Response;
 
-use crate::{ClientError, Cluster, completeness};
+use crate::cluster::Cluster;
+use crate::completeness;
+use crate::error::ClientError;
 
 /// Creates a progress bar for a transfer of `bytes`, or a spinner if the size is unknown.
 pub(crate) fn bar(bytes: Option<u64>) -> ProgressBar {

@@ -3,8 +3,8 @@
 use archive::{Depth, Verified, Window, timestamp, windows_json};
 use serde_json::json;
 
-use crate::ClientError;
 use crate::archive_flags::{RestorePointFlags, print_windows, restored_json, with_spinner};
+use crate::error::ClientError;
 use crate::output::{print_json, print_line, warn};
 use crate::switch::switch;
 

@@ -15,9 +15,10 @@ use ureq::http::StatusCode;
 
 use super::{ChangesFlags, event};
 use crate::address::percent_encode;
+use crate::cluster::Cluster;
+use crate::error::{ClientError, ConnectionError};
 use crate::output::{is_json, note, warn};
 use crate::status::text;
-use crate::{ClientError, Cluster, ConnectionError};
 
 /// Prints the feed until it ends, stdout is closed, or an error occurs that retrying cannot fix.
 pub(super) fn print(cluster: &Cluster, flags: &ChangesFlags) -> Result<(), ClientError> {

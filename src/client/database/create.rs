@@ -11,9 +11,11 @@ use ureq::http::Method;
 
 use super::{DATABASES, fetch, path};
 use crate::archive_flags::past_time;
+use crate::cluster::Cluster;
+use crate::error::ClientError;
+use crate::import;
 use crate::output::warn;
 use crate::status::text;
-use crate::{ClientError, Cluster, import};
 
 #[derive(clap::Args)]
 pub(super) struct CreateFlags {

@@ -8,7 +8,8 @@ use super::session::Session;
 use super::transaction::State;
 use super::{input, schema};
 use crate::address::percent_encode;
-use crate::{ClientError, ShellError, backup, restore, status};
+use crate::error::{ClientError, ShellError};
+use crate::{backup, restore, status};
 
 /// A dot command.
 pub(super) struct Command {

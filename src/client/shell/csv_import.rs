@@ -14,8 +14,9 @@ use serde_json::{Value, json};
 use super::session::Session;
 use super::syntax::{identifier, literal};
 use super::transaction::State;
+use crate::error::{ClientError, ShellError};
 use crate::output::note;
-use crate::{ClientError, ShellError, transfer};
+use crate::transfer;
 
 /// The arguments of `.import`.
 pub(super) struct Import<'a> {

@@ -8,7 +8,8 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 use serde_json::{Value, json};
 
 use crate::address::percent_encode;
-use crate::{ClientError, Cluster};
+use crate::cluster::Cluster;
+use crate::error::ClientError;
 
 /// A connection to the database, which any node can continue. The default is a new one.
 #[derive(Default)]

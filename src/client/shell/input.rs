@@ -7,7 +7,7 @@ use std::path::Path;
 use super::commands;
 use super::script::{Item, Script};
 use super::session::Session;
-use crate::{ClientError, ShellError};
+use crate::error::{ClientError, ShellError};
 
 /// Runs the script in a file, for `.read`.
 ///

@@ -2,7 +2,7 @@
 
 use clap::{Arg, ArgMatches, Command};
 
-use crate::ShellError;
+use crate::error::ShellError;
 use crate::switch::switch;
 
 /// An output mode.

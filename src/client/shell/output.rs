@@ -11,9 +11,11 @@ use unicode_width::UnicodeWidthStr as _;
 
 use super::output_file::OutputFile;
 use super::pager::Pager;
+use crate::cluster::Cluster;
+use crate::error::{ClientError, ShellError};
 use crate::escape::{EscapedStdout, escape};
 use crate::output::warn;
-use crate::{ClientError, Cluster, ShellError, transfer};
+use crate::transfer;
 
 /// The current destination of results.
 pub(super) struct Output {

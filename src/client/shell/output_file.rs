@@ -5,7 +5,9 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek as _};
 use std::path::{Path, PathBuf};
 
-use crate::{ClientError, Cluster, transfer};
+use crate::cluster::Cluster;
+use crate::error::ClientError;
+use crate::transfer;
 
 /// An open output file.
 pub(super) struct OutputFile {

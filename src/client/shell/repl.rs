@@ -13,7 +13,7 @@ use super::script::Script;
 use super::session::Session;
 use super::transaction::State;
 use super::{input, schema};
-use crate::{ClientError, ShellError};
+use crate::error::{ClientError, ShellError};
 
 /// Reads and runs input until the user exits.
 ///

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::session::Session;
 use super::syntax::literal;
 use super::transaction::State;
-use crate::ClientError;
+use crate::error::ClientError;
 use crate::escape::escape;
 
 /// Column names by table or view.

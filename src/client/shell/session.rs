@@ -16,8 +16,9 @@ use super::screen::Screen;
 use super::statement::{self, Kind};
 use super::transaction::{Context, State, Transaction};
 use crate::address::percent_encode;
+use crate::cluster::Cluster;
+use crate::error::{ClientError, ShellError};
 use crate::output::{diagnose, note};
-use crate::{ClientError, Cluster, ShellError};
 
 const SHARED_ROWID: &str = "Warning: outside a transaction, last_insert_rowid() may be 0 or belong \
     to another client. Use RETURNING, or put both statements between BEGIN and COMMIT.";

@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 
 use super::hrana::Stream;
 use super::statement::Kind;
-use crate::{ClientError, Cluster, ShellError};
+use crate::cluster::Cluster;
+use crate::error::{ClientError, ShellError};
 
 /// Whether a transaction is open.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
