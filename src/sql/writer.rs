@@ -164,13 +164,13 @@ impl<'a> Member<'a> {
 }
 
 #[derive(Clone, Copy)]
-struct Batch<'a> {
+struct SqlBatch<'a> {
     requests: &'a [Member<'a>],
     /// Called with the replies just before the COMMIT.
     before_commit: BeforeCommit<'a>,
 }
 
-impl Batch<'_> {
+impl SqlBatch<'_> {
     fn head(self, requests: usize) -> Self {
         Self {
             requests: &self.requests[..requests],
@@ -316,7 +316,7 @@ impl Writer {
         requests: &[Member<'_>],
         before_commit: BeforeCommit<'_>,
     ) -> BatchResult {
-        let batch = Batch {
+        let batch = SqlBatch {
             requests,
             before_commit,
         };
@@ -351,7 +351,7 @@ impl Writer {
         Ok(())
     }
 
-    fn run_batch(&mut self, connection: &Connection, batch: Batch<'_>) -> BatchResult {
+    fn run_batch(&mut self, connection: &Connection, batch: SqlBatch<'_>) -> BatchResult {
         let end = self.run_attempts(connection, batch);
         if !self.ran_out_of_space || self.expects_space || !self.executor.tracker.is_large_delete()
         {
@@ -368,7 +368,7 @@ impl Writer {
         end
     }
 
-    fn run_attempts(&mut self, connection: &Connection, mut batch: Batch<'_>) -> BatchResult {
+    fn run_attempts(&mut self, connection: &Connection, mut batch: SqlBatch<'_>) -> BatchResult {
         let before = self.executor.counters.current();
         let mut skips = Skips::default();
         let mut aborts = 0;
@@ -419,7 +419,12 @@ impl Writer {
     }
 
     /// Runs a batch once, from BEGIN to COMMIT.
-    fn attempt(&mut self, connection: &Connection, batch: Batch<'_>, skips: &mut Skips) -> Attempt {
+    fn attempt(
+        &mut self,
+        connection: &Connection,
+        batch: SqlBatch<'_>,
+        skips: &mut Skips,
+    ) -> Attempt {
         self.ran_out_of_space = false;
         if batch.requests.is_empty() {
             return Attempt::Committed(Vec::new());
@@ -453,7 +458,7 @@ impl Writer {
     fn run_requests<'a>(
         &mut self,
         connection: &Connection,
-        batch: Batch<'a>,
+        batch: SqlBatch<'a>,
         skips: &mut Skips,
         uncancellable: &mut Vec<&'a CancelToken>,
     ) -> Result<Vec<Reply>, Attempt> {

@@ -26,7 +26,7 @@ use crate::proposer::{Leadership, Ticket};
 use crate::stages::{Stage, Stages};
 use crate::waiters::{Waiter, Waiters, WriteResult};
 use crate::writer_thread::{Job, Load, LoadKind, WriterHandle};
-use batch::{Batch, Executed, LockRequest, Outcome, Pending, Turn, waiters_of};
+use batch::{Executed, LockRequest, Outcome, Pending, Turn, WriteBatch, waiters_of};
 use lanes::Lanes;
 use mount_lock::MountTurn;
 use mutants::{self, Bug};
@@ -415,7 +415,7 @@ impl WriteQueue {
             self.end_turn(self.state.lock());
             return None;
         };
-        Some(Turn::Batch(Batch {
+        Some(Turn::Batch(WriteBatch {
             leader,
             requests,
             since,
@@ -451,7 +451,7 @@ impl WriteQueue {
 
     /// Responds to the requests of `batch` that were executed, and charges their clients. Only the
     /// requests that have started and were preempted stay in the batch, or they would never finish.
-    pub fn conclude(&self, batch: &mut Batch, executed: Executed) {
+    pub fn conclude(&self, batch: &mut WriteBatch, executed: Executed) {
         let count = executed.replies.len();
         let now = Instant::now();
         let (ran, rest) = batch.requests.split_at(count);
@@ -492,7 +492,7 @@ impl WriteQueue {
     }
 
     /// Ends the turn of a batch whose requests all have an outcome, or have returned to the queue.
-    pub fn end_batch(self: &Arc<Self>, batch: &Batch) {
+    pub fn end_batch(self: &Arc<Self>, batch: &WriteBatch) {
         let completed = batch.completed;
         let elapsed = batch.since.elapsed();
         self.stages.record_batch(completed, elapsed);

@@ -84,7 +84,7 @@ pub(crate) struct QueueFull;
 pub(crate) type QueueOutcome = Result<Option<String>, RequestError>;
 
 /// The handle through which requests are queued.
-pub(crate) struct Queue {
+pub(crate) struct QueuedWrites {
     host: Host,
     /// `None` for the default database.
     uuid: Option<DatabaseId>,
@@ -136,7 +136,7 @@ impl Queued {
     }
 }
 
-impl Queue {
+impl QueuedWrites {
     pub(crate) fn new(
         host: &Host,
         uuid: Option<DatabaseId>,
@@ -270,7 +270,7 @@ impl Queue {
 struct Worker {
     /// The replica that accepted the current batch.
     database: Database,
-    queue: Arc<Queue>,
+    queue: Arc<QueuedWrites>,
 }
 
 impl Worker {

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use host::{DatabaseId, Host};
 use runtime::pool::Pool;
 
-use crate::handlers::queue::{Queue, QueueOptions};
+use crate::handlers::queue::{QueueOptions, QueuedWrites};
 
 pub(crate) struct Queues {
     host: Host,
@@ -21,7 +21,7 @@ pub(crate) struct Queues {
     reserved_bytes: usize,
     is_closed: Arc<AtomicBool>,
     /// `None` is the default database. An idle queue has only counters, which the next flush needs.
-    queues: Mutex<BTreeMap<Option<DatabaseId>, Arc<Queue>>>,
+    queues: Mutex<BTreeMap<Option<DatabaseId>, Arc<QueuedWrites>>>,
 }
 
 impl Queues {
@@ -38,7 +38,7 @@ impl Queues {
     }
 
     /// Returns the queue of a database.
-    pub(crate) fn of(&self, database: Option<DatabaseId>) -> Arc<Queue> {
+    pub(crate) fn of(&self, database: Option<DatabaseId>) -> Arc<QueuedWrites> {
         let mut queues = self.queues.lock();
         if let Some(queue) = queues.get(&database) {
             return Arc::clone(queue);
@@ -52,11 +52,11 @@ impl Queues {
             None => self.bytes.reserving(self.reserved_bytes).share(),
         };
         let is_closed = Arc::clone(&self.is_closed);
-        let queue = Queue::new(&self.host, database, self.options, bytes, is_closed);
+        let queue = QueuedWrites::new(&self.host, database, self.options, bytes, is_closed);
         Arc::clone(queues.entry(database).or_insert(Arc::new(queue)))
     }
 
-    pub(crate) fn all(&self) -> Vec<Arc<Queue>> {
+    pub(crate) fn all(&self) -> Vec<Arc<QueuedWrites>> {
         self.queues.lock().values().cloned().collect()
     }
 

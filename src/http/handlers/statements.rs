@@ -99,7 +99,7 @@ pub(crate) async fn handle(
     // An empty statement has no result.
     let texts = request.statements().map(|statement| statement.sql.as_str());
     let info = (info, Excerpts::new(texts.filter(|sql| !sql.is_empty())));
-    let serving = serve(server, &context, level, &parameters, (request, key), caller);
+    let serving = run_program(server, &context, level, &parameters, (request, key), caller);
     // Each layer that receives the future by value would otherwise store and copy it.
     let served = run_cancellable(server, info, (kind, started), Box::pin(serving)).await;
     envelope.elapsed = started.elapsed();
@@ -291,7 +291,7 @@ pub(crate) async fn offload<T: Send + 'static>(
     }
 }
 
-async fn serve(
+async fn run_program(
     server: &Server,
     context: &RequestContext,
     level: Level,

@@ -49,7 +49,7 @@ pub(crate) async fn handle(
     request: Request<Body>,
 ) -> Response<Body> {
     let (Ok(mut response) | Err(mut response)) =
-        serve(server, api, parameters, client, request).await;
+        run_request(server, api, parameters, client, request).await;
     if api == Api::Cursor && response.status() == StatusCode::OK {
         // The body is a sequence of JSON objects, which a JSON parser rejects.
         let lines = HeaderValue::from_static("application/x-ndjson");
@@ -59,7 +59,7 @@ pub(crate) async fn handle(
 }
 
 /// Runs a request. The error is a response too, which ends the request early.
-async fn serve(
+async fn run_request(
     server: &Server,
     api: Api,
     parameters: &Parameters,

@@ -34,7 +34,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use runtime::client::Client;
 
 use crate::server::body::{Body, BoxError};
-use crate::server::budget::{Budget, ClientId, Exhausted, Holder, Lease, leased};
+use crate::server::budget::{Budget, ClientId, Exhausted, Lease, LeaseHolder, leased};
 use crate::server::options::HttpOptions;
 use crate::server::routes::{Endpoint, Route};
 use crate::telemetry::otlp::TracedRequest;
@@ -66,7 +66,7 @@ pub(crate) enum ConnectionTimeout {
 #[derive(Debug)]
 pub(crate) struct Activity {
     address: IpAddr,
-    holder: Arc<Holder>,
+    holder: Arc<LeaseHolder>,
     /// Charged to the user of the latest request, because a proxy gives all users one address.
     slot: Mutex<Lease>,
     shutdown: ShutdownSignal,
@@ -107,7 +107,7 @@ impl Activity {
     /// Starts tracking a newly accepted connection from `address`.
     pub(crate) fn new(
         address: IpAddr,
-        holder: Arc<Holder>,
+        holder: Arc<LeaseHolder>,
         slot: Lease,
         shutdown: ShutdownSignal,
     ) -> Arc<Self> {
@@ -305,7 +305,7 @@ impl RequestContext {
     }
 
     /// The connection's eviction state, which all leases of this request share.
-    pub(crate) fn holder(&self) -> &Arc<Holder> {
+    pub(crate) fn holder(&self) -> &Arc<LeaseHolder> {
         &self.activity.holder
     }
 

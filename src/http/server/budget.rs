@@ -66,7 +66,7 @@ pub(crate) struct Exhausted;
 
 /// The eviction state of a lease holder, which is a connection. All its leases share this state.
 #[derive(Debug)]
-pub(crate) struct Holder {
+pub(crate) struct LeaseHolder {
     evictable_since: Mutex<Option<Instant>>,
     /// Has no permits. Closed on eviction, which wakes all waiters.
     eviction: Semaphore,
@@ -76,7 +76,7 @@ pub(crate) struct Holder {
     is_displaced: AtomicBool,
 }
 
-impl Holder {
+impl LeaseHolder {
     /// Creates a holder that is not evictable.
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
@@ -162,7 +162,7 @@ struct ClientUsage {
 
 struct Allocation {
     held: usize,
-    holder: Arc<Holder>,
+    holder: Arc<LeaseHolder>,
 }
 
 /// A portion of a budget, released on drop.
@@ -170,7 +170,7 @@ pub(crate) struct Lease {
     pool: Arc<Pool>,
     id: u64,
     client: ClientId,
-    holder: Arc<Holder>,
+    holder: Arc<LeaseHolder>,
     held: usize,
 }
 
@@ -193,7 +193,7 @@ impl Budget {
     }
 
     /// Creates an empty lease.
-    pub(crate) fn lease(&self, client: ClientId, holder: &Arc<Holder>) -> Lease {
+    pub(crate) fn lease(&self, client: ClientId, holder: &Arc<LeaseHolder>) -> Lease {
         Lease {
             pool: Arc::clone(&self.0),
             id: self.0.next_id.fetch_add(1, Ordering::Relaxed),
@@ -450,7 +450,7 @@ mod tests {
 
     /// Creates a lease of `amount` that has been evictable for `idle`.
     fn lease_of(budget: &Budget, name: &str, amount: usize, idle: Option<Duration>) -> Lease {
-        let holder = Holder::new();
+        let holder = LeaseHolder::new();
         let mut lease = budget.lease(ClientId::User(name.to_owned()), &holder);
         lease
             .acquire(amount)
@@ -460,7 +460,7 @@ mod tests {
     }
 
     fn empty_lease(budget: &Budget, name: &str) -> Lease {
-        budget.lease(ClientId::User(name.to_owned()), &Holder::new())
+        budget.lease(ClientId::User(name.to_owned()), &LeaseHolder::new())
     }
 
     #[test]

@@ -22,7 +22,7 @@ use tokio_rustls::TlsAcceptor;
 use host::{DatabaseError, Location};
 
 use crate::server::activity::{Activity, ConnectionTimeout, ShutdownSignal, TrackedStream};
-use crate::server::budget::{Budget, ClientId, EvictionDelay, Holder, Lease, Resource};
+use crate::server::budget::{Budget, ClientId, EvictionDelay, Lease, LeaseHolder, Resource};
 use crate::server::repoll::Repolled;
 use crate::server::state::{Named, Server};
 use crate::server::tls::H2;
@@ -87,7 +87,7 @@ impl Connections {
         address: IpAddr,
         mut shutdown: ShutdownSignal,
     ) {
-        let holder = Holder::new();
+        let holder = LeaseHolder::new();
         let admitted = tokio::select! {
             biased;
             admitted = self.admit(ClientId::at(address), &holder) => admitted,
@@ -130,7 +130,7 @@ impl Connections {
         tunnel: Tunnel,
         shutdown: ShutdownSignal,
     ) {
-        let holder = Holder::new();
+        let holder = LeaseHolder::new();
         let databases = self.server.host.databases();
         let refusal = |reason: &str| DatabaseError::Unavailable(reason.to_owned());
         let admission = async {
@@ -163,7 +163,7 @@ impl Connections {
 
     /// Waits for a connection slot. Returns `None` if this connection is evicted from the backlog,
     /// or if the backlog is full and no connection can be displaced.
-    async fn admit(&self, client: ClientId, holder: &Arc<Holder>) -> Option<Lease> {
+    async fn admit(&self, client: ClientId, holder: &Arc<LeaseHolder>) -> Option<Lease> {
         let mut slot = self.slots.lease(client.clone(), holder);
         if slot.acquire(1).is_ok() {
             return Some(slot);

@@ -312,7 +312,7 @@ async fn serve_while_permitted(
     } else {
         route.permissions
     };
-    let serving = pin!(serve(server, routed, request));
+    let serving = pin!(serve_authorized(server, routed, request));
     let response = match client.serve(permissions, serving).await {
         Ok(response) => {
             if client.can_be_revoked() && response.size_hint().exact().is_none() {
@@ -332,7 +332,11 @@ async fn serve_while_permitted(
 }
 
 /// Serves a request that is authorized.
-async fn serve(server: &Arc<Server>, routed: Routed, request: Request<Body>) -> Response<Body> {
+async fn serve_authorized(
+    server: &Arc<Server>,
+    routed: Routed,
+    request: Request<Body>,
+) -> Response<Body> {
     let route = routed.route;
     if !route.methods.is_empty() && !route.methods.contains(&request.method().as_str()) {
         body::ignore(request).await;

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use http::Request;
 
 use crate::auth::origin::OriginPolicy;
-use crate::handlers::queue::Queue;
+use crate::handlers::queue::QueuedWrites;
 use crate::handlers::queues::Queues;
 use crate::server::activity::RequestContext;
 use crate::server::body::Body;
@@ -155,7 +155,7 @@ impl Server {
     }
 
     /// Returns the write queue of this database.
-    pub(crate) fn queue(&self) -> Arc<Queue> {
+    pub(crate) fn queue(&self) -> Arc<QueuedWrites> {
         self.queues
             .of(self.named.as_ref().map(|named| named.record.uuid))
     }

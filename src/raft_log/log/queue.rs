@@ -188,13 +188,13 @@ impl LogQueue {
     }
 
     /// Blocks until there is a batch to write. Returns `None` once the log is closing and drained.
-    pub(super) fn take(&self, options: &LogOptions) -> Option<Batch> {
+    pub(super) fn take(&self, options: &LogOptions) -> Option<LogBatch> {
         let mut state = self.lock();
         loop {
             let committed_wanted =
                 state.pending_committed.is_some() && (state.flush_requested || state.closing);
             if !state.queue.is_empty() || committed_wanted {
-                return Some(Batch::take(&mut state, options));
+                return Some(LogBatch::take(&mut state, options));
             }
             if state.closing {
                 return None;
@@ -236,7 +236,7 @@ impl LogQueue {
 }
 
 /// Submissions that are written and synced together.
-pub(super) struct Batch {
+pub(super) struct LogBatch {
     pub(super) submissions: Vec<Submission>,
     pub(super) committed: Option<LogId>,
     /// Encoded size of the batch.
@@ -245,7 +245,7 @@ pub(super) struct Batch {
     pub(super) sequence: u64,
 }
 
-impl Batch {
+impl LogBatch {
     fn take(state: &mut QueueState, options: &LogOptions) -> Self {
         let segment_capacity = options.segment_bytes.saturating_sub(HEADER_BYTES as u64);
         let segment_capacity = usize::try_from(segment_capacity).unwrap_or(usize::MAX);

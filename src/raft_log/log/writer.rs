@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::files::Files;
 use super::format::{BatchWriter, HEADER_BYTES, LogMetadata, Record, SegmentHeader};
-use super::queue::{Batch, Completion, LogQueue};
+use super::queue::{Completion, LogBatch, LogQueue};
 use super::recover::Recovered;
 use super::segment::{Segment, remove_purged};
 use super::table::Location;
@@ -116,8 +116,8 @@ impl Writer {
 
     /// Writes and acknowledges a batch. On error, the caller must fail the completions in
     /// `waiting`.
-    fn write(&mut self, batch: Batch, waiting: &mut Vec<Completion>) -> Result<(), LogError> {
-        let Batch {
+    fn write(&mut self, batch: LogBatch, waiting: &mut Vec<Completion>) -> Result<(), LogError> {
+        let LogBatch {
             submissions,
             committed,
             bytes,

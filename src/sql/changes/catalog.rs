@@ -100,7 +100,7 @@ impl Object {
 
 /// The schema at one version, without SQLite's internal objects.
 #[derive(Debug, Default)]
-pub(super) struct Catalog {
+pub(super) struct SchemaCatalog {
     /// SQLite's schema cookie, or `None` if nothing has been read yet.
     pub(super) version: Option<i64>,
     /// Tables, views and indexes by name.
@@ -117,7 +117,7 @@ pub(super) struct Difference {
     pub(super) created: Option<(String, Option<Arc<Table>>)>,
 }
 
-impl Catalog {
+impl SchemaCatalog {
     /// Reads the current schema. Objects that are unchanged since `self` are reused.
     pub(super) fn reload(&self, connection: &Connection, version: i64) -> Result<Self, Failure> {
         let mut catalog = Self {

@@ -9,7 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rusqlite::ffi;
 use rusqlite::types::ValueRef;
 
-use super::catalog::{Catalog, Table};
+use super::catalog::{SchemaCatalog, Table};
 use super::record::{RecordWriter, ResetReason};
 use super::spool::{CaptureLimits, RowSpool};
 use crate::failure::Failure;
@@ -107,7 +107,7 @@ pub(crate) type Image<'a, 'v> = (
 
 impl Recorder {
     /// Starts the recording of a transaction.
-    pub(super) fn begin(&mut self, catalog: Arc<Catalog>) -> &mut Recording {
+    pub(super) fn begin(&mut self, catalog: Arc<SchemaCatalog>) -> &mut Recording {
         let spool = RowSpool::new(&self.dir, self.limits);
         let recording = Recording::new(catalog, spool, self.limits.change_bytes_max);
         self.deleted_bytes_surplus = 0;
@@ -215,7 +215,7 @@ pub(super) struct Recording {
 /// The part of a recording that a rollback restores.
 #[derive(Clone, Debug)]
 pub(super) struct State {
-    pub(super) catalog: Arc<Catalog>,
+    pub(super) catalog: Arc<SchemaCatalog>,
     /// Whether the next change is the first of a client's transaction.
     pub(super) starts_transaction: bool,
     /// Why some changes are missing. The transaction must not commit.
@@ -230,7 +230,11 @@ struct Savepoint {
 }
 
 impl Recording {
-    pub(super) fn new(catalog: Arc<Catalog>, spool: RowSpool, change_bytes_max: usize) -> Self {
+    pub(super) fn new(
+        catalog: Arc<SchemaCatalog>,
+        spool: RowSpool,
+        change_bytes_max: usize,
+    ) -> Self {
         Self {
             spool,
             tables: Vec::new(),

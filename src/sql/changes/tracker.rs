@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, ffi};
 
-use super::catalog::{Catalog, Table, borrow};
+use super::catalog::{SchemaCatalog, Table, borrow};
 use super::record::{RecordWriter, ResetReason};
 use super::recorder::{Capture, Recording};
 use crate::failure::Failure;
@@ -23,7 +23,7 @@ pub(crate) struct Tracker {
     /// Set while the hooks are installed.
     statements: Option<Statements>,
     /// A schema that has been committed, but perhaps not the latest one.
-    catalog: Arc<Catalog>,
+    catalog: Arc<SchemaCatalog>,
     /// While this is set, nothing is recorded, so each commit is a reset.
     pub(crate) is_suspended: bool,
 }
@@ -164,7 +164,7 @@ impl Tracker {
         &mut self,
         connection: &Connection,
         statement: &Prepared,
-        before: &Catalog,
+        before: &SchemaCatalog,
     ) -> Result<(), Failure> {
         let version = self.statements.as_mut().map(Statements::schema_version);
         let Some(version) = version

@@ -19,7 +19,7 @@ use crate::cancellation::CancelToken;
 use crate::program::Program;
 
 #[derive(Default)]
-pub(super) struct Queue {
+pub(super) struct ReadQueue {
     threads_max: usize,
     lanes: BTreeMap<LaneId, Lane>,
     last_lane: LaneId,
@@ -82,7 +82,7 @@ pub(super) enum Work {
     Classify(Box<dyn FnOnce(bool) + Send>),
 }
 
-impl Queue {
+impl ReadQueue {
     pub(super) fn new(threads_max: usize) -> Self {
         Self {
             threads_max: threads_max.max(1),

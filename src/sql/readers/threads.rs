@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use super::queue::{Job, LaneId, Queue, TimeLimit};
+use super::queue::{Job, LaneId, ReadQueue, TimeLimit};
 use super::{QueueFull, ReadersLoad};
 use crate::authorizer::is_thread_deprioritized;
 
@@ -30,7 +30,7 @@ struct Owner(Arc<Pool>);
 
 struct Pool {
     on_thread_start: Box<dyn Fn() + Send + Sync>,
-    queue: Mutex<Queue>,
+    queue: Mutex<ReadQueue>,
     /// Signaled when a job is queued or the pool closes.
     arrived: Condvar,
     /// Signaled when queued jobs outnumber idle threads or the pool closes.
@@ -54,7 +54,7 @@ impl ReaderThreads {
     ) -> io::Result<Self> {
         let pool = Arc::new(Pool {
             on_thread_start: Box::new(on_thread_start),
-            queue: Mutex::new(Queue::new(threads_max)),
+            queue: Mutex::new(ReadQueue::new(threads_max)),
             arrived: Condvar::new(),
             crowded: Condvar::new(),
             finished: Condvar::new(),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, ffi};
 
 use super::{
-    Attempt, Batch, BatchResult, Import, Member, SqlCommit, Writer, cancelled_reply, import,
+    Attempt, BatchResult, Import, Member, SqlBatch, SqlCommit, Writer, cancelled_reply, import,
     reject_request, scope_of, temporary_loss,
 };
 use crate::authorizer::Mode;
@@ -124,7 +124,7 @@ impl Writer {
     pub(super) fn run_standalone(
         &mut self,
         connection: &Connection,
-        batch: Batch<'_>,
+        batch: SqlBatch<'_>,
     ) -> BatchResult {
         if let Err(failure) = self.reset_connection(connection) {
             return BatchResult::failed(failure);
@@ -147,7 +147,7 @@ impl Writer {
     /// Runs each text that contains a VACUUM in autocommit mode, and the texts between them as
     /// batches. The request commits in steps, so it is uncancellable from the start. A cancellation
     /// still skips the texts that have not started.
-    fn run_in_parts(&mut self, connection: &Connection, batch: Batch<'_>) -> BatchResult {
+    fn run_in_parts(&mut self, connection: &Connection, batch: SqlBatch<'_>) -> BatchResult {
         let member = batch.requests[0];
         let request = member.program;
         let cancel_token = member.cancel_token;
@@ -182,7 +182,7 @@ impl Writer {
                     steps: steps.to_vec(),
                     ..request.clone()
                 };
-                let single = Batch {
+                let single = SqlBatch {
                     requests: &[Member::new(&single, cancel_token)],
                     before_commit: &|_, _| {},
                 };

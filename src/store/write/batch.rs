@@ -17,7 +17,7 @@ use wal::Position;
 
 /// The next use of the writer.
 pub enum Turn {
-    Batch(Batch),
+    Batch(WriteBatch),
     Begin(LeaderId, Box<Begin>),
 }
 
@@ -82,7 +82,7 @@ pub struct Begin {
 }
 
 /// Requests that share one SQLite transaction, as far as its time budget allows.
-pub struct Batch {
+pub struct WriteBatch {
     /// The only leadership under which they can commit.
     pub leader: LeaderId,
     /// The requests that have no outcome yet.
@@ -124,7 +124,7 @@ impl Executed {
     }
 }
 
-impl Batch {
+impl WriteBatch {
     /// Responds to the requests whose idempotency key is in the reply cache, and removes them.
     /// Returns how many of the others can run now: the second request with some key, and all after
     /// it, must wait until the first one is decided.

@@ -10,7 +10,7 @@ use crate::in_flight::Discard;
 use crate::proposer::Ticket;
 use crate::repair::wait_for_repair;
 use crate::reply_cache::batch_metadata;
-use crate::write::batch::{Batch, Executed, Outcome, Pending, waiters_of};
+use crate::write::batch::{Executed, Outcome, Pending, WriteBatch, waiters_of};
 use crate::write::{WriteQueue, not_committed};
 use pages::CorruptPage;
 use runtime::requests::{LeaderError, RequestError};
@@ -24,7 +24,7 @@ pub(super) type Attempt = Result<Executed, CorruptPage>;
 pub(super) fn run(
     storage: &mut Storage<'_>,
     queue: &Arc<WriteQueue>,
-    mut batch: Batch,
+    mut batch: WriteBatch,
     is_flooded: bool,
 ) -> Vec<Pending> {
     let gate_state = &storage.context.gate_state;

@@ -34,11 +34,11 @@ use sql::{
 /// The lock that reserves the write connection for one interactive transaction.
 #[derive(Default)]
 pub(super) struct WriteLock {
-    holder: Option<Holder>,
+    holder: Option<WriteLockHolder>,
 }
 
 /// The transaction that holds the write lock.
-struct Holder {
+struct WriteLockHolder {
     transaction: Arc<Transaction>,
     /// The only leadership under which the transaction can commit.
     leader: LeaderId,
@@ -54,7 +54,7 @@ struct Holder {
     idle_current: Duration,
 }
 
-impl Holder {
+impl WriteLockHolder {
     /// Describes the limit that the transaction has exceeded, if any.
     fn exceeded_limit(&self) -> Option<String> {
         let idle_timeout = self.idle_timeout;
@@ -155,7 +155,7 @@ impl WriteLock {
         let begun = open
             .writer
             .begin_interactive(open.database.connection(), resumed);
-        self.holder = Some(Holder {
+        self.holder = Some(WriteLockHolder {
             transaction,
             leader,
             queue,

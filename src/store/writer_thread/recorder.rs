@@ -48,7 +48,7 @@ pub(super) struct Recorder {
 
 /// The work, and what the thread needs to do it.
 struct Worker {
-    queue: Mutex<Queue>,
+    queue: Mutex<RecorderQueue>,
     /// The number of queued or running syncs.
     flushes: AtomicUsize,
     /// The number of queued or running saves.
@@ -61,7 +61,7 @@ struct Worker {
 }
 
 #[derive(Default)]
-struct Queue {
+struct RecorderQueue {
     work: VecDeque<Work>,
     /// Whether a thread will look at the queue again before it exits.
     is_served: bool,
