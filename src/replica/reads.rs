@@ -23,7 +23,6 @@
 //! serving node waits, up to the client's timeout, until it has applied that index. This gives
 //! read-your-writes consistency on every node and at every level, without involving the leader.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -149,7 +148,7 @@ impl Reads {
         program: Program,
         deadline: Instant,
     ) -> Result<Reply, RequestError> {
-        let read = self.read_on_pool(Cow::Owned(program), client::cancel_token(), deadline);
+        let read = self.read_on_pool(program, client::cancel_token(), deadline);
         Ok(read.await?.0)
     }
 
@@ -159,7 +158,7 @@ impl Reads {
         program: Program,
         deadline: Instant,
     ) -> Result<Reply, RequestError> {
-        let read = self.read_on_pool(Cow::Owned(program), CancelToken::default(), deadline);
+        let read = self.read_on_pool(program, CancelToken::default(), deadline);
         Ok(read.await?.0)
     }
 
@@ -168,7 +167,7 @@ impl Reads {
     /// disconnect. If it hits a corrupt page, it is retried after the page is repaired.
     pub(crate) async fn read_on_pool(
         &self,
-        program: Cow<'_, Program>,
+        program: Program,
         cancel_token: CancelToken,
         deadline: Instant,
     ) -> Result<(Reply, Option<HeldReader>), RequestError> {
@@ -182,7 +181,7 @@ impl Reads {
         {
             return Ok((reply, None));
         }
-        let program = Arc::new(program.into_owned());
+        let program = Arc::new(program);
         for _ in 0..REPAIRS_MAX {
             let (sender, read) = oneshot::channel();
             let guard = self.health.panic_guard("a reader");

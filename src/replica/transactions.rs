@@ -26,7 +26,7 @@ use runtime::health::Health;
 use runtime::requests::{LeaderError, RequestError};
 use runtime::session::{TransactionHandle, TransactionId, TransactionOwner};
 use runtime::timers::Timer;
-use sql::{ErrorCode, HeldReader, Program, ReadResult, Reply, Savepoints, StepError, Stop};
+use sql::{ErrorCode, HeldReader, ReadResult, Reply, Savepoints, Segment, StepError, Stop};
 use store::open::Store;
 use store::reply_cache::{CacheLookup, ReplyCache};
 use store::transaction::{
@@ -142,7 +142,7 @@ impl TransactionService {
         &self,
         id: TransactionId,
         owner: TransactionOwner,
-        segment: Program,
+        segment: Segment,
         wait: Duration,
         is_traced: bool,
     ) -> Result<SessionReply, LeaderError> {
@@ -173,7 +173,7 @@ impl TransactionService {
     async fn resume(
         &self,
         handle: TransactionHandle,
-        segment: Program,
+        segment: Segment,
         continuation: Continuation,
         wait: Duration,
         is_traced: bool,
@@ -289,7 +289,7 @@ impl TransactionService {
                 self.writes.request_lock(request, limits.waiters_max);
             }
             (Target::Reader(held), Ok(readers)) => {
-                let segment = job.segment.clone();
+                let program = Arc::new(job.segment.clone().into());
                 let cancel_token = job.guard.cancel_token.clone();
                 let guard = self.health.panic_guard("a reader");
                 let done = Box::new(move |read| {
@@ -297,7 +297,7 @@ impl TransactionService {
                     finish_read(job, read);
                 });
                 // If the queue is full, the job is dropped, which ends the transaction.
-                let _ = readers.submit_read(Arc::new(segment), Some(held), cancel_token, done);
+                let _ = readers.submit_read(program, Some(held), cancel_token, done);
             }
             (Target::Reader(_) | Target::Ended, _) => {}
         }
@@ -308,7 +308,7 @@ impl TransactionService {
     async fn resolve(
         &self,
         handle: TransactionHandle,
-        segment: &Program,
+        segment: &Segment,
         ending: Option<Ending>,
         wait: Duration,
     ) -> Result<SessionReply, LeaderError> {

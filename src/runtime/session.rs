@@ -9,7 +9,7 @@ use crate::active_requests::RequestInfo;
 use crate::auth::Credentials;
 use crate::idempotency_key::IdempotencyKey;
 use crate::message;
-use sql::{ErrorCode, Program, SessionState, Step};
+use sql::{ErrorCode, Segment, SessionState, Step};
 
 /// The state of one client connection between two requests.
 ///
@@ -56,7 +56,7 @@ impl TransactionId {
     }
 
     /// The key under which the reply cache has the results of the segment that committed.
-    pub fn results_key(self, sequence: u64, segment: &Program) -> IdempotencyKey {
+    pub fn results_key(self, sequence: u64, segment: &Segment) -> IdempotencyKey {
         let request = message::encode(&(self, sequence, &segment.steps));
         IdempotencyKey {
             id: xxhash_rust::xxh3::xxh3_128(&request),

@@ -104,7 +104,7 @@ pub use limits::Limits;
 pub use normalize::{normalize, normalize_invalid};
 pub use packed_rows::{PackedRows, ValueRef, decode_row};
 pub use private::{JournalMode, compact};
-pub use program::{Access, Paging, Plan, Program};
+pub use program::{Access, Paging, Plan, Program, RqliteProgram, Segment};
 pub use readers::{
     HeldReader, QueueFull, ReadResult, ReaderThreads, Readers, ReadersLoad, ReadersOptions,
     STACK_BYTES,

@@ -12,13 +12,16 @@
 //! | a read-only transaction that stays open | a reader, which the session holds |
 //! | any other transaction that stays open | the writer, which the session holds |
 
+mod wire;
+
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::session::control::{BeginMode, Boundary};
 use crate::session::progress::{SessionState, Stop};
-use crate::session::step::{Condition, Step, StepAction, StepResult, StepStatus};
+use crate::session::step::{Step, StepResult, StepStatus};
 use crate::tokens::{self, Keyword, Tokens};
 use crate::values::{RequestKind, Statement};
 
@@ -45,23 +48,37 @@ pub enum Paging {
     Resume,
 }
 
-/// The steps of a request that have not run yet, with all that is needed to run them.
-#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
-pub struct Program {
-    /// The steps, in order.
-    pub steps: Vec<Step>,
-    /// Whether the steps may write, and the form of their results in rqlite's API.
+/// The SQL of a request, with all that is needed to run it.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Program {
+    /// A request of rqlite's API.
+    Rqlite(RqliteProgram),
+    /// A request of a libSQL session. The segment is shared with the session, which advances it
+    /// after the connection has replied.
+    Session(Arc<Segment>),
+}
+
+/// A request under rqlite's rules: no text has a condition, a text may have several statements, and
+/// the change counters and `PRAGMA foreign_keys` belong to the write connection.
+#[derive(Clone, Debug, PartialEq)]
+pub struct RqliteProgram {
+    /// The texts with their parameters, in order.
+    pub statements: Vec<Statement>,
+    /// Whether the statements may write, and the form of their results.
     pub kind: RequestKind,
-    /// Whether the steps run as one atomic transaction, which ends at the first failure.
+    /// Whether the statements run as one atomic transaction, which ends at the first failure.
     pub transaction: bool,
-    /// The timeout for each step, if any.
+    /// The timeout for each text, if any.
     pub statement_timeout: Option<Duration>,
     /// Whether a result column that refers directly to a table column is named `table.column`.
     pub qualify_columns: bool,
-    /// Whether the steps follow the rules of a libSQL session, to which the following fields apply
-    /// instead of the preceding three. Under rqlite's rules, every step runs, its text may have
-    /// several statements, and counters and foreign keys belong to the write connection.
-    pub is_session: bool,
+}
+
+/// The steps of a session's request that have not run yet, and the state that they start from.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Segment {
+    /// The steps, in order.
+    pub steps: Vec<Step>,
     /// The statuses of the earlier steps of the request.
     pub statuses: Vec<StepStatus>,
     /// The session's state before the first remaining step.
@@ -90,26 +107,89 @@ pub enum Plan {
 impl Program {
     /// Creates a program of rqlite's API with default options.
     pub fn new(kind: RequestKind, statements: impl IntoIterator<Item = Statement>) -> Self {
-        let step = |statement| Step {
-            condition: Condition::default(),
-            action: StepAction::Query,
-            statement,
+        RqliteProgram::new(kind, statements).into()
+    }
+
+    /// Like [`Self::new`], for texts without parameters.
+    pub fn of_sql(kind: RequestKind, texts: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        RqliteProgram::of_sql(kind, texts).into()
+    }
+
+    /// The kind by which the program is routed and authorized. A session reads on the receiving
+    /// node, so its program is routed only if it may write.
+    #[must_use]
+    pub const fn kind(&self) -> RequestKind {
+        match self {
+            Self::Rqlite(program) => program.kind,
+            Self::Session(_) => RequestKind::Execute,
+        }
+    }
+
+    /// The statements, in order.
+    pub fn statements(&self) -> impl Iterator<Item = &Statement> {
+        let (statements, steps): (&[Statement], &[Step]) = match self {
+            Self::Rqlite(program) => (&program.statements, &[]),
+            Self::Session(segment) => (&[], &segment.steps),
         };
+        statements
+            .iter()
+            .chain(steps.iter().map(|step| &step.statement))
+    }
+
+    /// Whether the first keyword of a statement shows that it writes. Other statements may too.
+    #[must_use]
+    pub fn has_write_keyword(&self) -> bool {
+        let is_write = |statement: &Statement| tokens::keyword(&statement.sql).is_write();
+        match self {
+            Self::Rqlite(program) => program.statements.iter().any(is_write),
+            Self::Session(segment) => segment.has_write_keyword(),
+        }
+    }
+
+    /// Whether the program contains an assignment to `PRAGMA foreign_keys`.
+    #[must_use]
+    pub fn sets_foreign_keys(&self) -> bool {
+        self.statements()
+            .any(|statement| tokens::sets_foreign_keys(&statement.sql))
+    }
+
+    /// See [`RqliteProgram::runs_alone`]. A session submits its VACUUM as such a program.
+    #[must_use]
+    pub fn runs_alone(&self) -> bool {
+        matches!(self, Self::Rqlite(program) if program.runs_alone())
+    }
+
+    /// Returns the approximate memory use of the program in bytes.
+    #[must_use]
+    pub fn weight(&self) -> usize {
+        match self {
+            Self::Rqlite(program) => program.weight(),
+            Self::Session(segment) => segment.weight(),
+        }
+    }
+}
+
+impl From<RqliteProgram> for Program {
+    fn from(program: RqliteProgram) -> Self {
+        Self::Rqlite(program)
+    }
+}
+
+impl From<Segment> for Program {
+    fn from(segment: Segment) -> Self {
+        Self::Session(Arc::new(segment))
+    }
+}
+
+impl RqliteProgram {
+    /// Creates a program with default options.
+    pub fn new(kind: RequestKind, statements: impl IntoIterator<Item = Statement>) -> Self {
         Self {
-            steps: statements.into_iter().map(step).collect(),
+            statements: statements.into_iter().collect(),
             kind,
             transaction: false,
             statement_timeout: None,
             qualify_columns: false,
-            is_session: false,
-            statuses: Vec::new(),
-            state: SessionState::default(),
-            access: Access {
-                may_read: true,
-                may_write: true,
-            },
-            result_bytes_max: usize::MAX,
-            paging: Paging::Off,
         }
     }
 
@@ -122,27 +202,12 @@ impl Program {
         Self::new(kind, statements)
     }
 
-    /// Creates a program that continues a session from `state`, with all permissions.
-    #[must_use]
-    pub fn of_session(steps: Vec<Step>, state: SessionState) -> Self {
-        Self {
-            steps,
-            is_session: true,
-            state,
-            ..Self::new(RequestKind::Execute, [])
-        }
-    }
-
-    /// The statement of each step.
-    pub fn statements(&self) -> impl Iterator<Item = &Statement> {
-        self.steps.iter().map(|step| &step.statement)
-    }
-
     /// Whether the program may create, alter or drop an object.
     #[must_use]
     pub fn may_change_schema(&self) -> bool {
         let mut tokens = self
-            .statements()
+            .statements
+            .iter()
             .flat_map(|statement| Tokens::new(&statement.sql));
         tokens.any(|token| {
             ["ALTER", "CREATE", "DROP"]
@@ -151,27 +216,43 @@ impl Program {
         })
     }
 
-    /// Whether the first keyword of a statement shows that it writes. Other statements may too.
-    #[must_use]
-    pub fn has_write_keyword(&self) -> bool {
-        self.steps.iter().any(|step| step.keyword().is_write())
-    }
-
-    /// Whether the program contains an assignment to `PRAGMA foreign_keys`.
-    #[must_use]
-    pub fn sets_foreign_keys(&self) -> bool {
-        self.statements()
-            .any(|statement| tokens::sets_foreign_keys(&statement.sql))
-    }
-
     /// Whether the program needs a batch of its own, because it contains a VACUUM, which cannot run
     /// inside a transaction. Such a program is committed in several transactions.
     #[must_use]
     pub fn runs_alone(&self) -> bool {
-        !(self.transaction || self.is_session || self.kind == RequestKind::Query)
+        !(self.transaction || self.kind == RequestKind::Query)
             && self
-                .statements()
+                .statements
+                .iter()
                 .any(|statement| tokens::has_vacuum(&statement.sql))
+    }
+
+    /// Returns the approximate memory use of the program in bytes.
+    #[must_use]
+    pub fn weight(&self) -> usize {
+        OVERHEAD_BYTES + self.statements.iter().map(Statement::weight).sum::<usize>()
+    }
+}
+
+impl Segment {
+    /// Creates a segment that continues a session from `state`, with all permissions.
+    #[must_use]
+    pub const fn new(steps: Vec<Step>, state: SessionState) -> Self {
+        Self {
+            steps,
+            statuses: Vec::new(),
+            state,
+            access: Access {
+                may_read: true,
+                may_write: true,
+            },
+            result_bytes_max: usize::MAX,
+            paging: Paging::Off,
+        }
+    }
+
+    fn has_write_keyword(&self) -> bool {
+        self.steps.iter().any(|step| step.keyword().is_write())
     }
 
     /// Chooses the connection for the first step, whose condition must hold. `stop` is the reason
@@ -223,10 +304,13 @@ impl Program {
         }
     }
 
-    /// Returns the approximate memory use of the program in bytes.
+    /// Returns the approximate memory use of the segment in bytes.
     #[must_use]
     pub fn weight(&self) -> usize {
         let weight = |step: &Step| step.statement.weight() + size_of_val(&step.condition.0[..]);
-        256 + self.steps.iter().map(weight).sum::<usize>()
+        OVERHEAD_BYTES + self.steps.iter().map(weight).sum::<usize>()
     }
 }
+
+/// The memory that a request takes besides its statements.
+const OVERHEAD_BYTES: usize = 256;

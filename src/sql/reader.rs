@@ -9,7 +9,7 @@ use rusqlite::Connection;
 use super::authorizer::Guard;
 use super::cancellation::CancelToken;
 use super::client_transaction::Savepoints;
-use super::program::Program;
+use super::program::{Program, RqliteProgram};
 use super::raw;
 use super::read_only;
 use super::readers::ReadersOptions;
@@ -83,12 +83,13 @@ impl Reader {
         executor.set_cancel_token(Some(cancel_token));
         let _ = pages::take_corruption(connection);
         executor.preempt_at(time_slice.map(|time| Instant::now() + time));
-        let reply = if program.is_session {
-            let mut run = Run::new(executor, connection, program, ConnectionKind::Reader);
-            let ran = run.steps(usize::MAX);
-            ran.map_or_else(Reply::failed, |()| run.into_progress().into())
-        } else {
-            self.run(program)
+        let reply = match program {
+            Program::Session(segment) => {
+                let mut run = Run::new(executor, connection, segment, ConnectionKind::Reader);
+                let ran = run.steps(usize::MAX);
+                ran.map_or_else(Reply::failed, |()| run.into_progress().into())
+            }
+            Program::Rqlite(request) => self.run(request),
         };
         pages::resume_callback_panic();
         let was_preempted = self.executor.preempt_at(None);
@@ -105,7 +106,7 @@ impl Reader {
                     && progress.results.is_empty()
                     && !cancel_token.is_cancelled()
             }
-            None => was_preempted && !program.is_session,
+            None => was_preempted && matches!(program, Program::Rqlite(_)),
         };
         Ok((!must_rerun).then_some(reply))
     }
@@ -188,7 +189,7 @@ impl Reader {
 
     /// Runs the statements of a request. With `transaction`, they share one snapshot and stop at
     /// the first failure. Otherwise each runs independently.
-    fn run(&mut self, request: &Program) -> Reply {
+    fn run(&mut self, request: &RqliteProgram) -> Reply {
         if let Some(reply) = reject_request(&self.executor, request) {
             return reply;
         }

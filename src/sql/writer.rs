@@ -37,7 +37,7 @@ use super::extensions::Extensions;
 use super::failure::{Failure, NO_SPACE, explain_full};
 use super::functions;
 use super::limits::Limits;
-use super::program::Program;
+use super::program::{Program, RqliteProgram};
 use super::result_rows::RowFormat;
 use super::schema_log::SchemaChanges;
 use super::session::step::Step;
@@ -321,12 +321,15 @@ impl Writer {
             before_commit,
         };
         self.foreign_keys_requested = None;
-        let end = match requests
+        let alone = requests
             .iter()
-            .position(|request| request.program.runs_alone())
+            .position(|request| request.program.runs_alone());
+        let end = if alone == Some(0)
+            && let Program::Rqlite(request) = requests[0].program
         {
-            Some(0) => self.run_standalone(connection, batch.head(1)),
-            end => self.run_batch(connection, batch.head(end.unwrap_or(requests.len()))),
+            self.run_standalone(connection, requests[0], request)
+        } else {
+            self.run_batch(connection, batch.head(alone.unwrap_or(requests.len())))
         };
         self.executor.settings.foreign_keys_pending = None;
         // This only frees memory early. The next transaction tries again, and reports a failure.
@@ -479,22 +482,21 @@ impl Writer {
                 replies.push(cancelled_reply());
                 continue;
             }
-            let request = member.program;
             let cancel_token = member.cancel_token;
             self.executor.set_cancel_token(cancel_token);
             self.executor.control.schema_log.request = number;
             let overrun = started + self.batch_time_max * OVERRUN_FACTOR;
             self.executor.preempt_at(has_run.then_some(overrun));
             let mark = self.executor.meter.mark();
-            let result = match skips.requests.get(&number) {
-                Some(reply) => Ok(Ok(reply.clone())),
-                None if request.is_session => steps::run(
+            let result = match (skips.requests.get(&number), member.program) {
+                (Some(reply), _) => Ok(Ok(reply.clone())),
+                (None, Program::Session(segment)) => steps::run(
                     &mut self.executor,
                     connection,
-                    request,
+                    segment,
                     skips.steps.get(&number),
                 ),
-                None => RequestRun {
+                (None, Program::Rqlite(request)) => RequestRun {
                     executor: &mut self.executor,
                     connection,
                     request,
@@ -606,14 +608,15 @@ pub(crate) fn set_up(
 }
 
 /// Returns the error reply if the request must be rejected before any statement runs.
-pub(crate) fn reject_request(executor: &Executor, request: &Program) -> Option<Reply> {
+pub(crate) fn reject_request(executor: &Executor, request: &RqliteProgram) -> Option<Reply> {
     // Detect a timeout that no statement could meet. Check it before scanning the SQL, which can be
     // slow.
     let started = Instant::now();
     let timeout = request.statement_timeout;
     let has_timed_out = timeout.is_some_and(|timeout| started.elapsed() >= timeout);
     let is_disallowed = request
-        .statements()
+        .statements
+        .iter()
         .any(|statement| executor.has_disallowed_pragma(&statement.sql));
     let error = if is_disallowed {
         Failure::new(ffi::SQLITE_AUTH, "disallowed pragma")
@@ -631,7 +634,7 @@ pub(crate) fn reject_request(executor: &Executor, request: &Program) -> Option<R
 pub(crate) fn run_texts(
     executor: &mut Executor,
     connection: &Connection,
-    request: &Program,
+    request: &RqliteProgram,
     kind: RequestKind,
 ) -> (Reply, Option<Failure>) {
     let mut scope = scope_of(request);
@@ -639,7 +642,8 @@ pub(crate) fn run_texts(
     scope.kind = kind;
     let mut reply = Reply::default();
     for statement in request
-        .statements()
+        .statements
+        .iter()
         .filter(|statement| !statement.sql.is_empty())
     {
         let (outcome, failure) = executor.run(connection, statement, scope, &mut space);
@@ -653,7 +657,7 @@ pub(crate) fn run_texts(
 }
 
 /// Returns the options under which a request's statements run.
-fn scope_of(request: &Program) -> Scope {
+fn scope_of(request: &RqliteProgram) -> Scope {
     Scope {
         kind: request.kind,
         timeout: request.statement_timeout,

@@ -22,7 +22,7 @@ use runtime::auth::Permission;
 use runtime::client::{self, Client, ClientKey};
 use runtime::requests::LeaderError;
 use runtime::session::{TransactionId, TransactionOwner};
-use sql::{CancelToken, ErrorCode, HeldReader, Program, Progress, StepError};
+use sql::{CancelToken, ErrorCode, HeldReader, Progress, Segment, StepError};
 use wal::Position;
 
 /// An interactive transaction, or the implicit read transaction of a streamed cursor.
@@ -285,7 +285,7 @@ impl Drop for SegmentGuard {
 /// A segment of a transaction on its way to a connection.
 pub struct TransactionJob {
     pub guard: SegmentGuard,
-    pub segment: Program,
+    pub segment: Segment,
     /// The sequence number of the request's handle.
     pub sequence: u64,
     /// Whether a commit among the steps is traced.

@@ -16,7 +16,7 @@ use mount_protocol::{
 use pages::{AutoVacuum, Checkpoint, CommitDecision, DatabaseOptions, SubmitError};
 use sql::{
     CancelToken, Extensions, Limits, Program, ReaderThreads, Readers, ReadersOptions, Reply,
-    RequestKind, SqlCommit, StatementResult, Writer, WriterOptions,
+    RequestKind, RqliteProgram, SqlCommit, StatementResult, Writer, WriterOptions,
 };
 use wal::{DatabaseHash, Delta, PageCount, PageNumber, PageSize};
 use wal_tests::test_database::{TestDatabase, changed_pages, redo, run};
@@ -198,9 +198,9 @@ fn read(node: &TestDatabase) -> Reply {
 }
 
 fn program(kind: RequestKind, sql: &str) -> Program {
-    let mut program = Program::of_sql(kind, [sql]);
+    let mut program = RqliteProgram::of_sql(kind, [sql]);
     program.statement_timeout = Some(Duration::from_secs(10));
-    program
+    program.into()
 }
 
 #[track_caller]

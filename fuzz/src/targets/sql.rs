@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 use sql::{
-    Limits, Program, RequestKind, Statement, StatementResult, Value, Writer, WriterOptions,
+    Limits, RequestKind, RqliteProgram, Statement, StatementResult, Value, Writer, WriterOptions,
     set_temp_directory,
 };
 use wal_tests::scratch;
@@ -60,8 +60,13 @@ pub fn sql(data: &[u8]) -> Verdict {
     let (mut texts, mut worked) = (Vec::new(), 0);
     for _ in 0..REQUESTS_MAX {
         let request = request(&mut script, &mut grammar);
-        texts.extend(request.statements().map(|statement| statement.sql.clone()));
-        let end = writer.run(&connection, &[request]);
+        texts.extend(
+            request
+                .statements
+                .iter()
+                .map(|statement| statement.sql.clone()),
+        );
+        let end = writer.run(&connection, &[request.into()]);
         for reply in &end.replies {
             let shown = format!("{:?}", reply.error);
             assert!(!shown.contains(CANARY), "{texts:?} returned {shown}");
@@ -97,17 +102,17 @@ fn options() -> WriterOptions {
     }
 }
 
-fn request(script: &mut Script<'_>, grammar: &mut Grammar<'_>) -> Program {
+fn request(script: &mut Script<'_>, grammar: &mut Grammar<'_>) -> RqliteProgram {
     let choice = script.byte();
     let statements = (0..=choice / 64).map(|_| Statement {
         sql: grammar.text(script),
         parameters: Vec::new(),
     });
-    Program {
+    RqliteProgram {
         transaction: choice % 2 == 1,
         statement_timeout: Some(TIME_MAX),
         qualify_columns: choice.is_multiple_of(5),
-        ..Program::new(
+        ..RqliteProgram::new(
             match choice % 7 {
                 0 | 1 => RequestKind::Query,
                 2 | 3 => RequestKind::Execute,

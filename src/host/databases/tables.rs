@@ -10,7 +10,7 @@ use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, DatabaseRecord};
 use replica::Database;
 use runtime::requests::{Level, RequestError, SqlRequest};
-use sql::{Parameter, Program, RequestKind};
+use sql::{Parameter, RequestKind, RqliteProgram};
 use sql::{Statement, StatementResult, Value};
 
 const SCHEMA: &str = "
@@ -159,15 +159,15 @@ impl Tables<'_> {
         kind: RequestKind,
         statements: [Statement; N],
     ) -> Result<[Vec<Vec<Value>>; N]> {
-        let program = Program {
+        let program = RqliteProgram {
             transaction: true,
-            ..Program::new(kind, statements)
+            ..RqliteProgram::new(kind, statements)
         };
         let is_write = kind == RequestKind::Execute;
         let key = self.0.generate_key(&program).filter(|_| is_write);
         let request = SqlRequest {
             key,
-            ..SqlRequest::read(program, Level::None, TIMEOUT)
+            ..SqlRequest::read(program.into(), Level::None, TIMEOUT)
         };
         let response = self.0.run(request).await.map_err(|error| match error {
             RequestError::TimedOut(_) | RequestError::Unknown(_) if is_write => {

@@ -34,7 +34,7 @@ use runtime::client::Client;
 use runtime::idempotency_key::IdempotencyKey;
 use runtime::pool::{Permit, Share};
 use runtime::requests::{RequestError, WriteSummary};
-use sql::{Program, RequestKind};
+use sql::{Program, RequestKind, RqliteProgram};
 
 /// The configuration of the write queue.
 #[derive(Clone, Copy, Debug)]
@@ -116,7 +116,7 @@ struct Counts {
 /// A request in the queue.
 struct Queued {
     /// A request without statements is a flush: it only waits for the requests before it.
-    request: Program,
+    request: RqliteProgram,
     key: Option<IdempotencyKey>,
     bytes: usize,
     client: Client,
@@ -166,7 +166,7 @@ impl QueuedWrites {
     /// outcome.
     pub(crate) async fn push(
         self: Arc<Self>,
-        (request, key): (Program, Option<IdempotencyKey>),
+        (request, key): (RqliteProgram, Option<IdempotencyKey>),
         (client, guard): (Client, Option<DatabaseGuard>),
         done: Option<oneshot::Sender<QueueOutcome>>,
         enqueue_timeout: Duration,
@@ -337,18 +337,18 @@ impl Worker {
 
     /// Runs a batch as one transaction. If that fails, returns the requests to be run one by one.
     async fn send_as_transaction(&self, batch: Vec<Queued>) -> Vec<Queued> {
-        let statements = batch.iter().flat_map(|queued| queued.request.statements());
-        let combined = Program {
+        let statements = batch.iter().flat_map(|queued| &queued.request.statements);
+        let combined = RqliteProgram {
             transaction: true,
             statement_timeout: batch[0].request.statement_timeout,
-            ..Program::new(RequestKind::Execute, statements.cloned())
+            ..RqliteProgram::new(RequestKind::Execute, statements.cloned())
         };
         let key = self.database.generate_key(&combined);
         // The unknown outcome of an earlier attempt, and the rejections since then.
         let mut unknown = None;
         let mut rejections = 0;
         let outcome = loop {
-            let sent = vec![(combined.clone(), key)];
+            let sent = vec![(combined.clone().into(), key)];
             let sent = self.execute(sent, &batch[0].client).await;
             let missing = || Ok(WriteSummary::default());
             match sent.and_then(|mut outcomes| outcomes.pop().unwrap_or_else(missing)) {
@@ -396,7 +396,7 @@ impl Worker {
         // The weighted number of rejections of the request at the front.
         let mut rejections = 0;
         while let Some(first) = waiting.front() {
-            if first.request.steps.is_empty() {
+            if first.request.statements.is_empty() {
                 if let Some(flush) = waiting.pop_front() {
                     self.complete(flush, Ok(WriteSummary::default()));
                 }
@@ -406,8 +406,8 @@ impl Worker {
             let number = first.sequence_number;
             // A flush completes only after the writes before it, including their retries.
             let writes = waiting.iter().take(run_length);
-            let writes =
-                writes.take_while(|write| !write.request.steps.is_empty() && write.can_join(first));
+            let writes = writes
+                .take_while(|write| !write.request.statements.is_empty() && write.can_join(first));
             let sent: Vec<_> = waiting.drain(..writes.count()).collect();
             let start = Instant::now();
             let outcomes = self.attempt(&sent, &client).await;
@@ -461,7 +461,7 @@ impl Worker {
     ) -> Vec<Result<WriteSummary, RequestError>> {
         let requests = sent
             .iter()
-            .map(|write| (write.request.clone(), write.key))
+            .map(|write| (write.request.clone().into(), write.key))
             .collect();
         let result = self.execute(requests, client).await;
         // An error means that the whole batch was rejected, or that its outcome is unknown.
@@ -483,13 +483,17 @@ impl Worker {
             return Err(RequestError::NotPermitted("Execute".to_owned()));
         }
         let caller = client.caller().cloned();
-        let mut steps = requests.iter().flat_map(|(program, _)| &program.steps);
+        let statements = || {
+            requests
+                .iter()
+                .flat_map(|(program, _)| program.statements())
+        };
         let info = RequestInfo {
             client: client.address().unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
             caller: caller.clone(),
             request: None,
-            statements: steps.clone().count(),
-            sql: RequestInfo::excerpt(steps.next().map_or("", |step| &step.statement.sql)),
+            statements: statements().count(),
+            sql: RequestInfo::excerpt(statements().next().map_or("", |first| &first.sql)),
             is_traced: false,
         };
         let (guard, gone, timeout) = match self.queue.locate().await {
@@ -515,7 +519,7 @@ impl Worker {
     /// errors, which quote SQL, are logged only at debug level.
     fn complete(&self, queued: Queued, outcome: Result<WriteSummary, RequestError>) {
         let sequence_number = queued.sequence_number;
-        let statements = queued.request.steps.len() as u64;
+        let statements = queued.request.statements.len() as u64;
         match &outcome {
             Ok(summary) if summary.failed > 0 || summary.rejected => {
                 let failed = if summary.rejected {
@@ -553,7 +557,7 @@ impl Worker {
 
     /// Reports the outcome to the waiting client. Without one, the next flush reports a drop.
     fn respond(&self, queued: Queued, outcome: Result<WriteSummary, RequestError>) {
-        let statements = queued.request.steps.len();
+        let statements = queued.request.statements.len();
         let unreported = &self.queue.counts.unreported;
         let (dropped, outcome) = match outcome {
             Err(error) => (1, Err(error)),

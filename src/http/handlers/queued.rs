@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use runtime::client::Client;
 use runtime::idempotency_key::IdempotencyKey;
 use runtime::requests::RequestError;
-use sql::Program;
+use sql::RqliteProgram;
 
 use crate::encoding::response::Envelope;
 use crate::encoding::{duration, json};
@@ -52,7 +52,7 @@ pub(crate) fn report(status: &QueueStatus) -> Value {
 pub(crate) async fn handle(
     server: &Server,
     parameters: &Parameters,
-    (mut request, key): (Program, Option<IdempotencyKey>),
+    (mut request, key): (RqliteProgram, Option<IdempotencyKey>),
     client: Client,
     mut envelope: Envelope,
 ) -> Response<Body> {

@@ -18,7 +18,7 @@ use runtime::blocking::blocking;
 use runtime::client::Client;
 use runtime::idempotency_key::IdempotencyKey;
 use runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
-use sql::{ErrorCode, Program, RequestKind, Statement};
+use sql::{ErrorCode, RequestKind, RqliteProgram, Statement};
 
 use crate::encoding::request::{self, ParseError};
 use crate::encoding::response::{self, Envelope, Format};
@@ -69,11 +69,11 @@ pub(crate) async fn handle(
     };
     count(server, kind, statements.len());
     let mut envelope = envelope(kind, &parameters);
-    let request = Program {
+    let request = RqliteProgram {
         transaction: parameters.flag("transaction"),
         statement_timeout: parameters.statement_timeout,
         qualify_columns: kind != RequestKind::Execute && parameters.flag("qualify_columns"),
-        ..Program::new(kind, statements)
+        ..RqliteProgram::new(kind, statements)
     };
     if is_queued(kind, &parameters) {
         envelope.elapsed = started.elapsed();
@@ -84,8 +84,8 @@ pub(crate) async fn handle(
         }
         return response;
     }
-    let first = request.statements().next().map_or("", |first| &first.sql);
-    let summary = (first, request.steps.len());
+    let first = request.statements.first().map_or("", |first| &first.sql);
+    let summary = (first, request.statements.len());
     let info = active_requests::describe(summary, caller.as_ref(), &context, name);
     let level = level(server, &parameters);
     // A request that can be served from the local database is never redirected.
@@ -97,7 +97,10 @@ pub(crate) async fn handle(
         return redirect;
     }
     // An empty statement has no result.
-    let texts = request.statements().map(|statement| statement.sql.as_str());
+    let texts = request
+        .statements
+        .iter()
+        .map(|statement| statement.sql.as_str());
     let info = (info, Excerpts::new(texts.filter(|sql| !sql.is_empty())));
     let serving = run_program(server, &context, level, &parameters, (request, key), caller);
     // Each layer that receives the future by value would otherwise store and copy it.
@@ -296,7 +299,7 @@ async fn run_program(
     context: &RequestContext,
     level: Level,
     parameters: &Parameters,
-    (request, key): (Program, Option<IdempotencyKey>),
+    (request, key): (RqliteProgram, Option<IdempotencyKey>),
     caller: Option<Credentials>,
 ) -> Result<SqlResponse, RequestError> {
     let kind = request.kind;
@@ -307,7 +310,7 @@ async fn run_program(
         freshness: parameters.freshness,
         index_min: parameters.index_min,
         confirm_timeout: (level == Level::Linearizable).then_some(parameters.linearizable_timeout),
-        ..SqlRequest::read(request, level, timeout)
+        ..SqlRequest::read(request.into(), level, timeout)
     };
     let serving = server.database.run(request);
     if kind == RequestKind::Query {

@@ -13,7 +13,7 @@ use runtime::auth::Credentials;
 use runtime::idempotency_key::IdempotencyKey;
 use runtime::outcomes::RequestClass;
 use runtime::requests::{Level, RequestError, SqlRequest, SqlResponse, WriteSummary};
-use sql::{Program, RequestKind};
+use sql::{Program, RequestKind, RqliteProgram};
 use store::reply_cache::CacheLookup;
 use store::write::served;
 use transport::BoxFuture;
@@ -27,7 +27,7 @@ impl Database {
     /// See [`RequestError`], which also says when a write may have committed.
     pub fn run(&self, request: SqlRequest) -> BoxFuture<'_, Result<SqlResponse, RequestError>> {
         Box::pin(async move {
-            let is_write = match request.program.kind {
+            let is_write = match request.program.kind() {
                 RequestKind::Execute => true,
                 RequestKind::Query => false,
                 RequestKind::Unified => request.program.has_write_keyword(),
@@ -57,7 +57,7 @@ impl Database {
     /// Serves a read on this node, unless it turns out to write.
     async fn run_here(&self, mut request: SqlRequest) -> Result<SqlResponse, RequestError> {
         let deadline = Instant::now() + request.timeout;
-        if request.program.kind == RequestKind::Unified {
+        if request.program.kind() == RequestKind::Unified {
             let is_read_only = self
                 .slot
                 .replica()?
@@ -88,10 +88,12 @@ impl Database {
     async fn run_routed(&self, request: &SqlRequest) -> Result<SqlResponse, RequestError> {
         let program = &request.program;
         let deadline = Instant::now() + request.timeout;
-        let policy = match program.kind {
+        let policy = match program.kind() {
             RequestKind::Query => NoLeaderPolicy::WaitBriefly,
             // libSQL's clients do not try another node.
-            _ if request.key.is_some() || program.is_session => NoLeaderPolicy::Wait,
+            _ if request.key.is_some() || matches!(program, Program::Session(_)) => {
+                NoLeaderPolicy::Wait
+            }
             _ => NoLeaderPolicy::Reject,
         };
         let key = &RequestKey::new(request.key);
@@ -104,7 +106,7 @@ impl Database {
                 replica.restore.check_readable()?;
                 let key = match route {
                     Route::Local if !active_requests::is_traced() => key.known(),
-                    _ if program.kind == RequestKind::Query => None,
+                    _ if program.kind() == RequestKind::Query => None,
                     _ if program.runs_alone() || replica.store.reply_cache.is_crowded() => {
                         key.known()
                     }
@@ -137,7 +139,7 @@ impl Database {
         read: SqlRequest,
         deadline: Instant,
     ) -> Result<SqlResponse, RequestError> {
-        let purpose = match read.program.kind {
+        let purpose = match read.program.kind() {
             RequestKind::Unified => ReadPurpose::Request,
             _ => ReadPurpose::Query,
         };
@@ -190,7 +192,11 @@ impl Database {
     ///
     /// `KeyReused` if another write used the key, `InvalidInput` if the write cannot have a key,
     /// and `NotReady` or `OutOfService` if the node is not serving.
-    pub fn check_key(&self, request: &Program, key: IdempotencyKey) -> Result<(), RequestError> {
+    pub fn check_key(
+        &self,
+        request: &RqliteProgram,
+        key: IdempotencyKey,
+    ) -> Result<(), RequestError> {
         match self
             .slot
             .replica()?
@@ -206,7 +212,7 @@ impl Database {
     /// Generates an idempotency key, so that a queued write can be retried. Returns `None` if the
     /// write cannot have a key, the cache of replies is nearly full, or the node is not serving.
     #[must_use]
-    pub fn generate_key(&self, request: &Program) -> Option<IdempotencyKey> {
+    pub fn generate_key(&self, request: &RqliteProgram) -> Option<IdempotencyKey> {
         let replica = self.slot.replica().ok()?;
         let is_possible = !request.runs_alone() && !replica.store.reply_cache.is_crowded();
         is_possible.then(|| replica.router.keys.generate(false))

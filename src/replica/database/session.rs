@@ -1,7 +1,7 @@
 //! Runs the steps of a session on behalf of the node that received the request.
 //!
 //! The node divides the steps into segments, and has each run where it belongs (see
-//! [`sql::Program`]). Every failure becomes the result of a step, so the session survives it: many
+//! [`sql::Segment`]). Every failure becomes the result of a step, so the session survives it: many
 //! connection pools cannot replace a connection that the server has closed.
 
 mod dispatch;
@@ -23,7 +23,7 @@ use runtime::session::{
     Session, SessionRequest, StaleSession, TransactionHandle, TransactionOwner, TransactionState,
 };
 use sql::{
-    Boundary, Description, ErrorCode, Execution, Paging, Program, Progress, Step, StepAction,
+    Boundary, Description, ErrorCode, Execution, Paging, Progress, Segment, Step, StepAction,
     StepError, StepOutcome, StepResult, Stop,
 };
 use store::transaction::cancelled;
@@ -85,8 +85,8 @@ struct Runner {
     owner: TransactionOwner,
     client: Client,
     timeout: Duration,
-    /// The remaining steps.
-    segment: Program,
+    /// The remaining steps, which a connection shares while it runs them.
+    segment: Arc<Segment>,
     transaction: TransactionState,
     /// The reader that a suspended query holds outside a transaction.
     cursor: Option<TransactionHandle>,
@@ -145,12 +145,12 @@ impl Database {
                 },
                 client,
                 timeout,
-                segment: Program {
+                segment: Arc::new(Segment {
                     access,
                     result_bytes_max: self.config().result_bytes_max,
                     paging: if is_streamed { Paging::On } else { Paging::Off },
-                    ..Program::of_session(steps, session.state)
-                },
+                    ..Segment::new(steps, session.state)
+                }),
                 transaction: session.transaction,
                 cursor: None,
                 is_fetching: false,
@@ -281,11 +281,12 @@ impl Runner {
     fn record_progress(&mut self, progress: Progress, handle: Option<TransactionHandle>) {
         let last = progress.results.last();
         let is_open = last.map_or(!self.is_autocommit(), |result| !result.is_autocommit);
-        self.segment.advance(&progress.results);
-        self.segment.state = progress.state;
-        let is_suspended = self.segment.paging == Paging::Resume;
+        let segment = Arc::make_mut(&mut self.segment);
+        segment.advance(&progress.results);
+        segment.state = progress.state;
+        let is_suspended = segment.paging == Paging::Resume;
         if !is_suspended && !self.is_fetching {
-            let bytes_max = &mut self.segment.result_bytes_max;
+            let bytes_max = &mut segment.result_bytes_max;
             *bytes_max = bytes_max.saturating_sub(progress.result_bytes);
         }
         self.transaction = match handle {
@@ -318,7 +319,7 @@ impl Runner {
                 outcome: StepOutcome::Executed(Execution::default()),
                 is_autocommit: true,
             }];
-            self.segment.advance(&results);
+            Arc::make_mut(&mut self.segment).advance(&results);
             self.results.extend(results);
             self.fail_unrepeatable_steps();
         } else {
@@ -330,7 +331,7 @@ impl Runner {
 
     fn end_transaction(&mut self) {
         self.transaction = TransactionState::Autocommit;
-        self.segment.state.end_transaction();
+        Arc::make_mut(&mut self.segment).state.end_transaction();
     }
 
     /// Fails the remaining steps, and gives up the transaction.
@@ -406,19 +407,21 @@ impl Runner {
     /// Completes the leading steps that need no connection: those that are skipped, that follow a
     /// failure, or that belong to an aborted transaction.
     fn complete_locally(&mut self) {
-        let steps = std::mem::take(&mut self.segment.steps);
+        let steps = std::mem::take(&mut Arc::make_mut(&mut self.segment).steps);
         let mut steps = steps.into_iter().peekable();
         while let Some(outcome) = steps.peek().and_then(|step| self.local_outcome(step)) {
             steps.next();
             self.stop = Stop::Finished;
-            self.segment.statuses.extend(outcome.status());
+            Arc::make_mut(&mut self.segment)
+                .statuses
+                .extend(outcome.status());
             let is_autocommit = self.is_autocommit();
             self.results.push(StepResult {
                 outcome,
                 is_autocommit,
             });
         }
-        self.segment.steps = steps.collect();
+        Arc::make_mut(&mut self.segment).steps = steps.collect();
     }
 
     fn local_outcome(&mut self, step: &Step) -> Option<StepOutcome> {

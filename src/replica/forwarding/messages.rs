@@ -3,6 +3,7 @@
 //! Every client operation that only the leader can perform is forwarded with these types.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -183,8 +184,11 @@ impl Operation {
 
     /// Limits the steps of a session to the permissions that the serving node grants.
     pub(crate) fn restrict(&mut self, granted: impl FnOnce() -> Access) {
-        let program = match self {
-            Self::Run(run) if run.program.is_session => &mut run.program,
+        let segment = match self {
+            Self::Run(run) => match &mut run.program {
+                Program::Session(segment) => Arc::make_mut(segment),
+                Program::Rqlite(_) => return,
+            },
             Self::Session(work) => match &mut **work {
                 SessionOperation::Begin { segment, .. }
                 | SessionOperation::Continue { segment, .. } => segment,
@@ -193,15 +197,15 @@ impl Operation {
             _ => return,
         };
         let granted = granted();
-        program.access.may_read &= granted.may_read;
-        program.access.may_write &= granted.may_write;
+        segment.access.may_read &= granted.may_read;
+        segment.access.may_write &= granted.may_write;
     }
 
     /// Returns the required permissions, and the operation's name in rqlite's authorization errors.
     pub(crate) fn permissions(&self) -> (&'static [Permission], &'static str) {
         use Permission::{Backup, Execute, Join, LeaderOps, Load, Query, Remove};
         match self {
-            Self::Run(run) => match run.program.kind {
+            Self::Run(run) => match run.program.kind() {
                 RequestKind::Execute => (&[Execute], "Execute"),
                 RequestKind::Query => (&[Query], "query"),
                 RequestKind::Unified => (&[Query, Execute], "Request"),
@@ -228,7 +232,7 @@ impl Operation {
     /// Returns whether the operation is safe to perform twice.
     pub(crate) fn is_idempotent(&self) -> bool {
         match self {
-            Self::Run(run) => run.program.kind == RequestKind::Query,
+            Self::Run(run) => run.program.kind() == RequestKind::Query,
             Self::ReadIndex(_) | Self::Remove { .. } | Self::Promote { .. } | Self::Settings(_) => {
                 true
             }

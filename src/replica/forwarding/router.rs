@@ -170,7 +170,7 @@ impl Router {
         let (forwarder, has_key) = match &forwarded.work {
             Operation::Run(run) if !is_idempotent => (
                 Some(&self.forwarder),
-                run.key.is_some() || run.program.is_session,
+                run.key.is_some() || matches!(run.program, sql::Program::Session(_)),
             ),
             Operation::Session(work) if work.waits_for_writer() => (Some(&self.forwarder), true),
             Operation::Session(_) => (Some(&self.transaction_forwarder), true),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use runtime::session::{TransactionHandle, TransactionId, TransactionOwner};
-use sql::{Program, Progress, Reply, StepError};
+use sql::{Progress, Reply, Segment, StepError};
 
 /// What a session asks of another node.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -15,7 +15,7 @@ pub(crate) enum SessionOperation {
     Begin {
         id: TransactionId,
         owner: TransactionOwner,
-        segment: Program,
+        segment: Segment,
         /// Limits each wait, but not the running time.
         wait: Duration,
         /// Whether a commit among the steps is traced.
@@ -24,7 +24,7 @@ pub(crate) enum SessionOperation {
     /// Run steps in an open transaction.
     Continue {
         handle: TransactionHandle,
-        segment: Program,
+        segment: Segment,
         continuation: Continuation,
         /// Limits each wait, but not the running time.
         wait: Duration,

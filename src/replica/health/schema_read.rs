@@ -12,7 +12,7 @@ use runtime::checks::{Check, Problem};
 use runtime::config::DatabaseConfig;
 use runtime::health::Health;
 use runtime::timers::{Timer, wait_for_multiple};
-use sql::{CancelToken, Program, Readers, RequestKind, StatementResult, Value};
+use sql::{CancelToken, Readers, RequestKind, RqliteProgram, StatementResult, Value};
 use store::disk_space::DiskSpace;
 use store::watches::Watches;
 
@@ -71,11 +71,11 @@ pub(super) async fn monitor(
 
 /// Runs queries, and returns the first value of the last one or the message of the failure.
 pub(super) async fn read(readers: &Readers, queries: &[&str]) -> Result<Option<Value>, String> {
-    let mut request = Program::of_sql(RequestKind::Query, queries.iter().copied());
+    let mut request = RqliteProgram::of_sql(RequestKind::Query, queries.iter().copied());
     request.statement_timeout = Some(STATEMENT_TIMEOUT);
     let (sender, reply) = oneshot::channel();
     let done = Box::new(move |reply| drop(sender.send(reply)));
-    let submitted = readers.submit(request, CancelToken::default(), done);
+    let submitted = readers.submit(request.into(), CancelToken::default(), done);
     submitted.map_err(|full| full.to_string())?;
     let reply = reply.await.map_err(|_| "the readers have stopped")?;
     let mut last_value = None;

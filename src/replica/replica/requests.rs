@@ -40,8 +40,8 @@ impl Replica {
         run: Run,
         mut timeout: Duration,
     ) -> Result<SqlResponse, LeaderError> {
-        let mut is_read = run.program.kind == RequestKind::Query;
-        if run.program.kind == RequestKind::Unified {
+        let mut is_read = run.program.kind() == RequestKind::Query;
+        if run.program.kind() == RequestKind::Unified {
             self.group
                 .consensus
                 .leading()
@@ -81,10 +81,10 @@ impl Replica {
         // Boxed so that the future of a local request is not as large as that of a forwarded one.
         let result = Box::pin(self.router.forward(node, &addr, &forwarded)).await;
         if let Operation::Run(run) = &forwarded.work
-            && !run.program.is_session
+            && matches!(run.program, Program::Rqlite(_))
         {
             self.router
-                .count_forwarded(run.program.kind, result.is_ok());
+                .count_forwarded(run.program.kind(), result.is_ok());
         }
         match result? {
             OperationResult::Sql(served) => Ok(OperationResult::Sql(SqlResponse {

@@ -32,7 +32,7 @@ use runtime::call::{Call as _, INLINE_BYTES_MAX, Incoming, Kind, Rejection};
 use runtime::counters::NodeCounter;
 use runtime::health_report::HealthReport;
 use runtime::requests::RequestError;
-use sql::RequestKind;
+use sql::{Program, RequestKind};
 use store::members::leader_addr;
 use store::repair::{AppliedIndexRequest, Repairs};
 use transport::{BoxFuture, FRAME_BYTES_MAX, FrameReader, FrameWriter, Handler, PeerReplica};
@@ -310,9 +310,12 @@ impl PeerHandler {
         let forwarded: ForwardedRequest = call.decode()?;
         let is_idempotent = forwarded.work.is_idempotent();
         if let Operation::Run(run) = &forwarded.work
-            && !run.program.is_session
+            && matches!(run.program, Program::Rqlite(_))
         {
-            self.0.resources.counters.count(received(run.program.kind));
+            self.0
+                .resources
+                .counters
+                .count(received(run.program.kind()));
         }
         let result: ForwardedReply = self.replica()?.serve_forwarded(forwarded).await;
         let reply = encode_reply(result, version).await;

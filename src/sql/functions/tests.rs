@@ -7,7 +7,7 @@ use std::time::Duration;
 use rusqlite::Connection;
 
 use crate::{
-    ErrorCode, Parameter, Program, RequestKind, Statement, StatementResult, StepError, Value,
+    ErrorCode, Parameter, RequestKind, RqliteProgram, Statement, StatementResult, StepError, Value,
     Writer, WriterOptions,
 };
 
@@ -70,19 +70,19 @@ fn polygon() -> Value {
 
 /// Runs SQL on its own thread and connection, so that a test can detect a hang.
 struct Client {
-    requests: Sender<Program>,
+    requests: Sender<RqliteProgram>,
     results: Receiver<StatementResult>,
 }
 
 impl Client {
     fn new() -> Self {
-        let (requests, received) = mpsc::channel::<Program>();
+        let (requests, received) = mpsc::channel::<RqliteProgram>();
         let (result, results) = mpsc::channel();
         thread::spawn(move || {
             let connection = Connection::open_in_memory().unwrap();
             let mut writer = Writer::new(&connection, &WriterOptions::default()).unwrap();
             for request in received {
-                let reply = writer.run(&connection, &[request]).replies.remove(0);
+                let reply = writer.run(&connection, &[request.into()]).replies.remove(0);
                 if result.send(reply.outcomes[0].result.clone()).is_err() {
                     return;
                 }
@@ -99,9 +99,9 @@ impl Client {
             sql: sql.to_owned(),
             parameters: parameters.collect(),
         };
-        let request = Program {
+        let request = RqliteProgram {
             statement_timeout: Some(TIMEOUT),
-            ..Program::new(RequestKind::Unified, [statement])
+            ..RqliteProgram::new(RequestKind::Unified, [statement])
         };
         self.requests.send(request).unwrap();
         self.results.recv_timeout(HANG_TIMEOUT).ok()

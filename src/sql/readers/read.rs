@@ -171,9 +171,8 @@ pub(super) fn run(mut job: Job, limit: TimeLimit) -> Option<Job> {
         }
     };
     // A suspended query would lose its position if it were preempted.
-    let time_slice = limit
-        .time_slice()
-        .filter(|_| program.paging != Paging::Resume);
+    let resumes = matches!(program, Program::Session(segment) if segment.paging == Paging::Resume);
+    let time_slice = limit.time_slice().filter(|_| !resumes);
     let started = Instant::now();
     let read = reader.read(program, cancel_token, time_slice);
     let reply = read.as_ref().ok().and_then(Option::as_ref);
@@ -186,7 +185,7 @@ pub(super) fn run(mut job: Job, limit: TimeLimit) -> Option<Job> {
     }
     let has_failed = read.is_err() || reply.is_some_and(|reply| reply.error.is_some());
     let mut held = None;
-    if !program.is_session || (!has_failed && reader.is_autocommit()) {
+    if matches!(program, Program::Rqlite(_)) || (!has_failed && reader.is_autocommit()) {
         source.connections.put_back(reader);
     } else if has_failed {
         drop(reader);
@@ -204,7 +203,7 @@ pub(super) fn run(mut job: Job, limit: TimeLimit) -> Option<Job> {
 
 /// Whether a connection has run all the steps that it can run.
 fn is_complete(program: &Program, reply: &Reply) -> bool {
-    !program.is_session
+    matches!(program, Program::Rqlite(_))
         || reply
             .progress()
             .is_some_and(|progress| progress.stop == Stop::Finished)

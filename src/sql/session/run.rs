@@ -14,7 +14,7 @@ use crate::counters::{ChangeCounters, Changes, SessionChanges};
 use crate::dropped_tables::Unenforced;
 use crate::failure::{Failure, check_space};
 use crate::pragmas::Flags;
-use crate::program::{Paging, Program};
+use crate::program::{Paging, Segment};
 use crate::result_rows::RowFormat;
 use crate::result_space::ResultSpace;
 use crate::statement::{Executor, Scope, inspection, no_statement, suspension};
@@ -51,7 +51,7 @@ const WRITER_PAGE_BYTES: usize = 32 << 20;
 pub(crate) struct Run<'a> {
     executor: &'a mut Executor,
     connection: &'a Connection,
-    segment: &'a Program,
+    segment: &'a Segment,
     connection_kind: ConnectionKind,
     statuses: Vec<StepStatus>,
     results: Vec<StepResult>,
@@ -71,7 +71,7 @@ impl<'a> Run<'a> {
     pub(crate) fn new(
         executor: &'a mut Executor,
         connection: &'a Connection,
-        segment: &'a Program,
+        segment: &'a Segment,
         connection_kind: ConnectionKind,
     ) -> Self {
         let is_not_query = |step: &Step| step.keyword() != Keyword::Other;

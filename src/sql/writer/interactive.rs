@@ -10,7 +10,7 @@ use super::{Attempt, SqlCommit, Writer, temporary_loss};
 use crate::cancellation::CancelToken;
 use crate::client_transaction::Savepoints;
 use crate::failure::Failure;
-use crate::program::Program;
+use crate::program::Segment;
 use crate::run_time::RunTime;
 use crate::session::control::BeginMode;
 use crate::session::progress::{Progress, SessionState, Stop};
@@ -53,7 +53,7 @@ impl Writer {
     pub fn run_interactive(
         &mut self,
         connection: &Connection,
-        segment: &Program,
+        segment: &Segment,
         cancel_token: &CancelToken,
     ) -> Result<Progress, StepError> {
         self.executor.meter.end_idle(false);

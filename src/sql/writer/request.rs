@@ -5,7 +5,7 @@ use rusqlite::Connection;
 use super::skips::{Skip, SkippedStatement, Skips};
 use super::{reject_request, run_texts, scope_of, temporary_loss};
 use crate::failure::{Failure, check_space};
-use crate::program::Program;
+use crate::program::RqliteProgram;
 use crate::statement::Executor;
 use crate::values::{Reply, StatementResult};
 
@@ -13,7 +13,7 @@ use crate::values::{Reply, StatementResult};
 pub(super) struct RequestRun<'a> {
     pub(super) executor: &'a mut Executor,
     pub(super) connection: &'a Connection,
-    pub(super) request: &'a Program,
+    pub(super) request: &'a RqliteProgram,
     pub(super) keeps_temporary_objects: bool,
 }
 
@@ -35,7 +35,7 @@ impl RequestRun<'_> {
         }
         let mut space = self.executor.result_space();
         let mut reply = Reply::default();
-        for (index, statement) in request.statements().enumerate() {
+        for (index, statement) in request.statements.iter().enumerate() {
             if self.executor.is_cancelled() {
                 break;
             }

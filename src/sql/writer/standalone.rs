@@ -14,9 +14,8 @@ use crate::authorizer::Mode;
 use crate::cancellation::{CancelToken, Transition};
 use crate::counters::CounterTracker;
 use crate::failure::{Failure, NO_SPACE, explain_full};
-use crate::program::Program;
+use crate::program::{Program, RqliteProgram};
 use crate::run_time::time_limit_exceeded;
-use crate::session::step::Step;
 use crate::values::{Outcome, Reply, Statement, StatementResult};
 use crate::{load, temporary, tokens};
 
@@ -124,13 +123,14 @@ impl Writer {
     pub(super) fn run_standalone(
         &mut self,
         connection: &Connection,
-        batch: SqlBatch<'_>,
+        member: Member<'_>,
+        request: &RqliteProgram,
     ) -> BatchResult {
         if let Err(failure) = self.reset_connection(connection) {
             return BatchResult::failed(failure);
         }
         self.keeps_temporary_objects = true;
-        let mut end = self.run_in_parts(connection, batch);
+        let mut end = self.run_in_parts(connection, member, request);
         self.keeps_temporary_objects = false;
         let error = match temporary_loss(&self.executor.guard, connection, &[]) {
             Ok(loss) => {
@@ -147,9 +147,12 @@ impl Writer {
     /// Runs each text that contains a VACUUM in autocommit mode, and the texts between them as
     /// batches. The request commits in steps, so it is uncancellable from the start. A cancellation
     /// still skips the texts that have not started.
-    fn run_in_parts(&mut self, connection: &Connection, batch: SqlBatch<'_>) -> BatchResult {
-        let member = batch.requests[0];
-        let request = member.program;
+    fn run_in_parts(
+        &mut self,
+        connection: &Connection,
+        member: Member<'_>,
+        request: &RqliteProgram,
+    ) -> BatchResult {
         let cancel_token = member.cancel_token;
         let mut reply = Reply::default();
         let rejected = reject_request(&self.executor, request);
@@ -161,27 +164,27 @@ impl Writer {
         let mut is_first = true;
         let started = Instant::now();
         let limit = cancel_token.and_then(CancelToken::time_limit);
-        let has_vacuum = |step: &Step| tokens::has_vacuum(&step.statement.sql);
-        let both_lack_it = |a: &Step, b: &Step| !has_vacuum(a) && !has_vacuum(b);
+        let has_vacuum = |statement: &Statement| tokens::has_vacuum(&statement.sql);
+        let both_lack_it = |a: &Statement, b: &Statement| !has_vacuum(a) && !has_vacuum(b);
         let exceeded = || limit.filter(|limit| started.elapsed() >= *limit);
-        for steps in request.steps.chunk_by(both_lack_it) {
-            let first = &steps[0].statement;
+        for statements in request.statements.chunk_by(both_lack_it) {
+            let first = &statements[0];
             if member.is_cancelled() || exceeded().is_some() {
                 reply.error = exceeded().map(|limit| time_limit_exceeded(limit).into());
                 break;
             }
             let before = self.executor.counters.current();
-            let (step_reply, is_rejected) = if has_vacuum(&steps[0]) {
+            let (step_reply, is_rejected) = if has_vacuum(first) {
                 self.executor.set_cancel_token(cancel_token);
                 let (step_reply, is_rejected) = self.run_vacuum(connection, request, first);
                 self.executor.set_cancel_token(None);
                 is_first &= tokens::keyword(&first.sql) == tokens::Keyword::Vacuum;
                 (step_reply, is_rejected)
             } else {
-                let single = Program {
-                    steps: steps.to_vec(),
-                    ..request.clone()
-                };
+                let single = Program::Rqlite(RqliteProgram {
+                    statements: statements.to_vec(),
+                    ..*request
+                });
                 let single = SqlBatch {
                     requests: &[Member::new(&single, cancel_token)],
                     before_commit: &|_, _| {},
@@ -210,7 +213,7 @@ impl Writer {
     fn run_vacuum(
         &mut self,
         connection: &Connection,
-        request: &Program,
+        request: &RqliteProgram,
         statement: &Statement,
     ) -> (Reply, bool) {
         let mut space = self.executor.result_space();

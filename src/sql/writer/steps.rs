@@ -5,7 +5,7 @@ use rusqlite::Connection;
 use super::skips::Skip;
 use super::temporary_loss;
 use crate::failure::Failure;
-use crate::program::Program;
+use crate::program::Segment;
 use crate::session::progress::Stop;
 use crate::session::run::{AbortedSteps, ConnectionKind, Run};
 use crate::statement::Executor;
@@ -16,7 +16,7 @@ use crate::values::Reply;
 pub(super) fn run(
     executor: &mut Executor,
     connection: &Connection,
-    segment: &Program,
+    segment: &Segment,
     aborted: Option<&AbortedSteps>,
 ) -> Result<Result<Reply, Skip>, Failure> {
     let mut run = Run::new(executor, connection, segment, ConnectionKind::Batch);

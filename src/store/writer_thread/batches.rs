@@ -14,7 +14,7 @@ use crate::write::batch::{Executed, Outcome, Pending, WriteBatch, waiters_of};
 use crate::write::{WriteQueue, not_committed};
 use pages::CorruptPage;
 use runtime::requests::{LeaderError, RequestError};
-use sql::{BatchResult, Member, Reply, SqlCommit};
+use sql::{BatchResult, Member, Program, Reply, SqlCommit};
 
 /// The error is a corrupt page that a transaction has read before it proposed anything.
 pub(super) type Attempt = Result<Executed, CorruptPage>;
@@ -103,8 +103,11 @@ fn attempt(
     let is_set = Cell::new(false);
     let annotate = |replies: &[Reply], foreign_keys: Option<bool>| {
         let cached = requests.iter().zip(replies);
-        let cached =
-            cached.map(|(request, reply)| (request.waiter.key, request.program.transaction, reply));
+        let cached = cached.map(|(request, reply)| {
+            let is_transaction =
+                matches!(&request.program, Program::Rqlite(program) if program.transaction);
+            (request.waiter.key, is_transaction, reply)
+        });
         let mut metadata = batch_metadata(cached);
         let settings = &gate_state.settings;
         let pragma = foreign_keys.and_then(|is_on| settings.pragma(is_on));

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use runtime::idempotency_key::IdempotencyKey;
 use runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
-use sql::{Parameter, Program, RequestKind, Statement, StatementResult, Value};
+use sql::{Parameter, Program, RequestKind, RqliteProgram, Statement, StatementResult, Value};
 
 use super::cluster::Cluster;
 use crate::seed::Random;
@@ -385,10 +385,10 @@ fn writes(client: usize, value: u64, rows: &[(String, String)]) -> Program {
         ),
         parameters: Vec::new(),
     };
-    Program {
+    Program::Rqlite(RqliteProgram {
         transaction: true,
-        ..Program::new(RequestKind::Execute, rows.iter().map(insert).chain([raise]))
-    }
+        ..RqliteProgram::new(RequestKind::Execute, rows.iter().map(insert).chain([raise]))
+    })
 }
 
 /// Extracts the marks of all clients, or `None` if the query returned no result set.

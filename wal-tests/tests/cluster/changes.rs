@@ -11,8 +11,8 @@ use std::time::Duration;
 use runtime::bootstrap::{Recovery, RecoveryMember};
 use runtime::changes::{FeedError, FeedPosition, FeedStart, Gone};
 use runtime::requests::SqlRequest;
-use sql::RequestKind;
-use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
+use sql::{RequestKind, RqliteProgram};
+use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::subprocess::simulated;
 
 use crate::fence::append_copies;
@@ -47,8 +47,11 @@ fn rolled_back_rows_are_not_delivered() {
             ["INSERT INTO t(id) VALUES(3)", "INSERT INTO t(id) VALUES(4)"],
         ];
         let pending = requests.map(|sql| {
-            let mut write = SqlRequest::new(request(&sql, RequestKind::Execute), WAIT_TIMEOUT);
-            write.program.transaction = true;
+            let program = RqliteProgram {
+                transaction: true,
+                ..RqliteProgram::of_sql(RequestKind::Execute, sql)
+            };
+            let write = SqlRequest::new(program.into(), WAIT_TIMEOUT);
             cluster.at(leader, |node| async move { node.run(write).await })
         });
         client.must(&cluster, leader, "COMMIT");

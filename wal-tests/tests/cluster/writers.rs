@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use runtime::requests::{RequestError, SqlRequest, SqlResponse};
-use sql::{Parameter, Program, RequestKind, Statement, Value};
+use sql::{Parameter, Program, RequestKind, RqliteProgram, Statement, Value};
 use tokio::task::JoinHandle;
 use wal_tests::checker;
 use wal_tests::in_process::{InProcessCluster, SharedNode, current};
@@ -109,10 +109,10 @@ fn insert(rows: &[(String, String)]) -> Program {
         sql: "INSERT INTO item(key, payload) VALUES(?, ?)".to_owned(),
         parameters: vec![parameter(key), parameter(payload)],
     };
-    Program {
+    Program::Rqlite(RqliteProgram {
         transaction: true,
-        ..Program::new(RequestKind::Execute, rows.iter().map(statement))
-    }
+        ..RqliteProgram::new(RequestKind::Execute, rows.iter().map(statement))
+    })
 }
 
 fn commit_status(outcome: &Result<SqlResponse, RequestError>) -> CommitStatus {

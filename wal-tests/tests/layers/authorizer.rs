@@ -291,10 +291,7 @@ fn connection_pragma_lasts_until_end_of_request() {
             sql: (*sql).to_owned(),
             parameters: Vec::new(),
         };
-        let all = Program {
-            steps: Program::new(RequestKind::Execute, texts.iter().map(statement)).steps,
-            ..request(RequestKind::Execute, "")
-        };
+        let all = Program::new(RequestKind::Execute, texts.iter().map(statement));
         let end = writer.run(&connection, &[all]);
         let outcomes = end.replies.into_iter().flat_map(|reply| reply.outcomes);
         let failed = outcomes.map(|outcome| matches!(outcome.result, StatementResult::Failed(_)));

@@ -23,7 +23,7 @@ use raft_log::{
     Entry, LeaderId, LogId, Member, Membership, Payload, TypeConfig, Vote, position_of,
 };
 use runtime::requests::{Level, SqlRequest};
-use sql::{Program, RequestKind, Statement, StatementResult, Value};
+use sql::{Program, RequestKind, RqliteProgram, Statement, StatementResult, Value};
 use tokio::runtime::Runtime;
 use wal::{
     Chunk, ClusterId, DatabaseHash, Delta, DeltaError, DeltaHeader, DeltaWriter, Encoding,
@@ -79,10 +79,10 @@ fn request(sql: &str, kind: RequestKind) -> Program {
         sql: sql.to_owned(),
         parameters: Vec::new(),
     };
-    Program {
+    Program::Rqlite(RqliteProgram {
         transaction: true,
-        ..Program::new(kind, [statement])
-    }
+        ..RqliteProgram::new(kind, [statement])
+    })
 }
 
 /// Opens a node and waits until it is ready.

@@ -10,7 +10,8 @@ use pages::{SpillFile, SpillOptions, SpillUsage, limit_heap};
 use rusqlite::Connection;
 use sql::{
     CancelToken, Extensions, Limits, Outcome, Program, ReaderThreads, Readers, ReadersOptions,
-    Reply, RequestKind, Rows, Statement, StatementResult, Value, Writer, WriterOptions,
+    Reply, RequestKind, Rows, RqliteProgram, Statement, StatementResult, Value, Writer,
+    WriterOptions,
 };
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
@@ -63,16 +64,16 @@ impl Fixture {
     }
 
     fn run(&mut self, kind: RequestKind, sql: &str) -> StatementResult {
-        let request = Program {
+        let request = Program::Rqlite(RqliteProgram {
             statement_timeout: Some(Duration::from_secs(60)),
-            ..Program::new(
+            ..RqliteProgram::new(
                 kind,
                 [Statement {
                     sql: sql.to_owned(),
                     parameters: Vec::new(),
                 }],
             )
-        };
+        });
         let reply = if kind == RequestKind::Query {
             let (send, receive) = mpsc::channel();
             let done = Box::new(move |reply| send.send(reply).unwrap());

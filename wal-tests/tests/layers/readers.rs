@@ -11,7 +11,7 @@ use std::time::Duration;
 use rusqlite::Connection;
 use sql::{
     CancelToken, Extensions, Limits, Parameter, Program, QueueFull, ReaderThreads, Readers,
-    ReadersOptions, Reply, RequestKind, Statement, StatementResult, Value,
+    ReadersOptions, Reply, RequestKind, RqliteProgram, Statement, StatementResult, Value,
 };
 use wal_tests::replies::{failed, without_code};
 
@@ -114,13 +114,7 @@ impl Drop for Fixture {
 }
 
 fn query(texts: &[&str]) -> Program {
-    Program::new(
-        RequestKind::Query,
-        texts.iter().map(|sql| Statement {
-            sql: (*sql).to_owned(),
-            parameters: Vec::new(),
-        }),
-    )
+    Program::of_sql(RequestKind::Query, texts.iter().copied())
 }
 
 fn single(result: StatementResult) -> Value {
@@ -239,10 +233,10 @@ fn only_transactional_request_stops_at_failure() {
     assert_eq!(reply.outcomes.len(), 3);
     assert_eq!(reply.outcomes[1].result, failed("no such table: nope"));
     assert_eq!(single(reply.outcomes[2].result.clone()), Value::Integer(2));
-    let reply = fixture.run(Program {
+    let reply = fixture.run(Program::Rqlite(RqliteProgram {
         transaction: true,
-        ..query(&texts)
-    });
+        ..RqliteProgram::of_sql(RequestKind::Query, texts)
+    }));
     assert_eq!(reply.outcomes.len(), 2);
     // The transaction is over: the next query sees new rows.
     fixture
@@ -259,10 +253,10 @@ fn only_transactional_request_stops_at_failure() {
 fn query_times_out() {
     let fixture = fixture(1, 10);
     let time_max = Some(Duration::from_millis(20));
-    let reply = fixture.run(Program {
+    let reply = fixture.run(Program::Rqlite(RqliteProgram {
         statement_timeout: time_max,
-        ..query(&[ENDLESS, "SELECT 1"])
-    });
+        ..RqliteProgram::of_sql(RequestKind::Query, [ENDLESS, "SELECT 1"])
+    }));
     assert_eq!(
         without_code(&reply.outcomes[0].result),
         failed("query timeout")
@@ -399,10 +393,10 @@ fn concurrent_readers_see_whole_transactions() {
             .unwrap();
         let send = send.clone();
         let done = Box::new(move |reply: Reply| send.send(reply).unwrap());
-        let request = Program {
+        let request = Program::Rqlite(RqliteProgram {
             transaction: true,
-            ..query(&["SELECT n FROM a", "SELECT n FROM b"])
-        };
+            ..RqliteProgram::of_sql(RequestKind::Query, ["SELECT n FROM a", "SELECT n FROM b"])
+        });
         let cancel_token = CancelToken::default();
         fixture.readers.submit(request, cancel_token, done).unwrap();
     }
@@ -418,13 +412,20 @@ fn concurrent_readers_see_whole_transactions() {
 
 /// Returns a query that counts up to `upto`.
 fn counting(upto: i64) -> Program {
-    let mut request = query(&[
+    query_with_integer(
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?) \
          SELECT max(i) FROM n",
-    ]);
-    request.steps[0].statement.parameters = vec![Parameter {
-        name: None,
-        value: Value::Integer(upto),
-    }];
-    request
+        upto,
+    )
+}
+
+fn query_with_integer(sql: &str, value: i64) -> Program {
+    let statement = Statement {
+        sql: sql.to_owned(),
+        parameters: vec![Parameter {
+            name: None,
+            value: Value::Integer(value),
+        }],
+    };
+    Program::new(RequestKind::Query, [statement])
 }

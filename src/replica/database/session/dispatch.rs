@@ -1,6 +1,5 @@
 //! Sends the next segment of a session to the connection that must run it.
 
-use std::borrow::Cow;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,8 +20,8 @@ use runtime::outcomes::{Attempt, RequestClass, first_fault};
 use runtime::requests::{RequestError, SqlRequest, SqlResponse};
 use runtime::session::{TransactionHandle, TransactionId, TransactionState};
 use sql::{
-    ErrorCode, Execution, HeldReader, Plan, Program, Progress, RequestKind, StepError, StepOutcome,
-    StepResult, Stop,
+    ErrorCode, Execution, HeldReader, Plan, Program, Progress, RequestKind, Segment, StepError,
+    StepOutcome, StepResult, Stop,
 };
 use store::transaction::{Location, ReadTransaction, lost};
 use store::transactions::ReaderSlot;
@@ -82,6 +81,10 @@ impl Runner {
         dispatched
     }
 
+    fn program(&self) -> Program {
+        Program::Session(Arc::clone(&self.segment))
+    }
+
     /// Counts the outcome of a segment for the health checks.
     fn count(&self, attempt: Attempt<'_>, dispatched: &Dispatched) {
         let error = match dispatched {
@@ -129,7 +132,7 @@ impl Runner {
             replica.restore.check_readable()?;
             let (reply, held) = replica
                 .reads
-                .read_on_pool(Cow::Borrowed(&self.segment), cancel_token(), deadline)
+                .read_on_pool(self.program(), cancel_token(), deadline)
                 .await?;
             let reply = SessionReply::from(reply);
             let Some(held) = held else {
@@ -171,7 +174,7 @@ impl Runner {
 
     /// Runs steps in a batch on the leader.
     async fn write(&self) -> Dispatched {
-        let served = self.run_as_write(self.segment.clone()).await?;
+        let served = self.run_as_write(self.program()).await?;
         let batch = served.raft_index.filter(|_| active_requests::is_traced());
         let mut reply = served.reply;
         // Clients see a specific code for a batch only if their own steps have failed it.
@@ -202,7 +205,7 @@ impl Runner {
         let attempt = |replica: Arc<Replica>, route, wait| async move {
             let id = TransactionId(replica.router.keys.generate(false).id);
             let owner = self.owner.clone();
-            let segment = self.segment.clone();
+            let segment = Segment::clone(&self.segment);
             let work = SessionOperation::Begin {
                 id,
                 owner,
@@ -239,7 +242,7 @@ impl Runner {
         let attempts = AtomicUsize::new(0);
         let work = |wait| {
             attempts.fetch_add(1, Ordering::Relaxed);
-            let segment = self.segment.clone();
+            let segment = Segment::clone(&self.segment);
             SessionOperation::Continue {
                 handle,
                 segment,
@@ -316,7 +319,11 @@ impl Runner {
 
     /// Runs the first step as a request of its own, because VACUUM cannot be in a transaction.
     async fn vacuum(&self) -> Dispatched {
-        let first = self.segment.statements().take(1).cloned();
+        let first = self
+            .segment
+            .steps
+            .first()
+            .map(|step| step.statement.clone());
         let program = Program::new(RequestKind::Execute, first);
         let outcome = match self.run_as_write(program).await?.reply.errors().next() {
             Some(error) => StepOutcome::Failed(error.message.clone().into()),

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use runtime::requests::SqlRequest;
 use runtime::session::Session;
-use sql::RequestKind;
-use wal_tests::in_process::{Incarnation, SharedNode, current, request, session_request, step};
+use sql::{RequestKind, RqliteProgram};
+use wal_tests::in_process::{Incarnation, SharedNode, current, session_request, step};
 use wal_tests::seed::Random;
 
 pub(super) const SCHEMA: [&str; 11] = [
@@ -96,9 +96,11 @@ fn statements(random: &mut Random) -> Vec<String> {
 
 async fn execute(node: &Incarnation, random: &mut Random) {
     let sql = statements(random);
-    let sql: Vec<&str> = sql.iter().map(String::as_str).collect();
-    let mut write = SqlRequest::new(request(&sql, RequestKind::Execute), TIMEOUT);
-    write.program.transaction = random.chance(50);
+    let program = RqliteProgram {
+        transaction: random.chance(50),
+        ..RqliteProgram::of_sql(RequestKind::Execute, sql)
+    };
+    let write = SqlRequest::new(program.into(), TIMEOUT);
     let pending = node.run(|node| async move { node.run(write).await });
     // A paused or killed node never replies.
     if let Ok(outcome) = tokio::time::timeout(TIMEOUT * 2, pending).await {

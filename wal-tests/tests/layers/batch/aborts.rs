@@ -4,11 +4,11 @@ use super::fixture::relaxed_options;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sql::{Limits, Program, RequestKind, StatementResult, WriterOptions};
+use sql::{Limits, RequestKind, RqliteProgram, StatementResult, WriterOptions};
 
 use crate::batch::fixture::{
-    FOO, Fixture, execute, failed, only, results, statement, transaction, with_abort_triggers,
-    written,
+    FOO, Fixture, execute, failed, only, programs, results, statement, transaction,
+    with_abort_triggers, written,
 };
 
 /// A statement that writes until it is interrupted.
@@ -16,8 +16,8 @@ const ENDLESS: &str = "INSERT INTO foo(name) WITH RECURSIVE c(x) AS \
      (SELECT 1 UNION ALL SELECT x + 1 FROM c) SELECT 'endless ' || x FROM c";
 
 /// Returns one request for each way of aborting the transaction, with the expected error.
-fn aborting_requests() -> Vec<(Program, &'static str)> {
-    let timed = |sql: &str| Program {
+fn aborting_requests() -> Vec<(RqliteProgram, &'static str)> {
+    let timed = |sql: &str| RqliteProgram {
         statement_timeout: Some(Duration::from_millis(20)),
         ..execute(&[sql])
     };
@@ -52,22 +52,18 @@ fn type_error_in_strict_table_keeps_no_row_of_its_statement() {
 fn aborting_statement_is_skipped_on_rerun() {
     for (aborting, message) in aborting_requests() {
         let mut fixture = with_abort_triggers();
-        let sql = aborting.steps[0].statement.sql.clone();
+        let sql = aborting.statements[0].sql.clone();
         if sql.contains("INTO big") {
             fixture.limit_pages(100);
         }
         let batch = [
             execute(&["INSERT INTO foo(name) VALUES ('before')"]),
-            Program {
-                steps: Program::new(
-                    RequestKind::Execute,
-                    [
-                        statement("INSERT INTO foo(name) VALUES ('with, before')"),
-                        aborting.steps[0].statement.clone(),
-                        statement("INSERT INTO foo(name) VALUES ('with, after')"),
-                    ],
-                )
-                .steps,
+            RqliteProgram {
+                statements: vec![
+                    statement("INSERT INTO foo(name) VALUES ('with, before')"),
+                    aborting.statements[0].clone(),
+                    statement("INSERT INTO foo(name) VALUES ('with, after')"),
+                ],
                 ..aborting
             },
             execute(&["INSERT INTO foo(name) VALUES ('after')"]),
@@ -96,23 +92,19 @@ fn aborting_statement_is_skipped_on_rerun() {
 fn aborting_transaction_is_skipped_entirely() {
     for (aborting, message) in aborting_requests() {
         let mut fixture = with_abort_triggers();
-        let sql = aborting.steps[0].statement.sql.clone();
+        let sql = aborting.statements[0].sql.clone();
         if sql.contains("INTO big") {
             fixture.limit_pages(100);
         }
         let batch = [
             execute(&["INSERT INTO foo(name) VALUES ('before')"]),
-            Program {
+            RqliteProgram {
                 transaction: true,
-                steps: Program::new(
-                    RequestKind::Execute,
-                    [
-                        statement("INSERT INTO foo(name) VALUES ('with, before')"),
-                        aborting.steps[0].statement.clone(),
-                        statement("INSERT INTO foo(name) VALUES ('with, after')"),
-                    ],
-                )
-                .steps,
+                statements: vec![
+                    statement("INSERT INTO foo(name) VALUES ('with, before')"),
+                    aborting.statements[0].clone(),
+                    statement("INSERT INTO foo(name) VALUES ('with, after')"),
+                ],
                 ..aborting
             },
             execute(&["INSERT INTO foo(name) VALUES ('after')"]),
@@ -144,7 +136,7 @@ fn second_abort_splits_the_batch() {
         )]));
         batch.push(execute(&[abort]));
     }
-    let end = fixture.writer.run(&fixture.connection, &batch);
+    let end = fixture.writer.run(&fixture.connection, &programs(&batch));
     assert_eq!(
         end.replies.len(),
         3,
@@ -158,7 +150,7 @@ fn second_abort_splits_the_batch() {
     );
     let mut id = 3;
     for (request, reply) in batch[3..].iter().zip(&replies) {
-        if request.steps[0].statement.sql == abort {
+        if request.statements[0].sql == abort {
             assert_eq!(
                 results(reply),
                 [failed("UNIQUE constraint failed: foo.name")]
@@ -250,7 +242,7 @@ fn ordinary_errors_do_not_abort_batch() {
         ("SELECT json('{')", "malformed JSON"),
         ("SELECT 'a\0b'", "unrecognized token: \"\\0\""),
     ];
-    let batch: Vec<Program> = table.iter().map(|(sql, _)| execute(&[sql])).collect();
+    let batch: Vec<RqliteProgram> = table.iter().map(|(sql, _)| execute(&[sql])).collect();
     let replies = fixture.run(&batch);
     assert_eq!(fixture.runs, 1);
     for ((sql, message), reply) in table.iter().zip(&replies) {
@@ -329,7 +321,7 @@ fn statement_timeout_message_depends_on_endpoint() {
         (RequestKind::Query, "query timeout"),
         (RequestKind::Unified, "query timeout"),
     ] {
-        let request = Program {
+        let request = RqliteProgram {
             kind,
             statement_timeout: time_max,
             ..execute(&[endless])
@@ -364,7 +356,7 @@ fn oversized_result_fails_and_rolls_back() {
         execute(&["INSERT INTO foo VALUES (5000, 'kept')"]),
         execute(&[&insert]),
         transaction(&["INSERT INTO foo VALUES (6000, 'lost')", &insert]),
-        Program {
+        RqliteProgram {
             kind: RequestKind::Unified,
             ..execute(&["SELECT zeroblob(20000)", "SELECT 1"])
         },

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use rusqlite::Connection;
-use sql::{CancelToken, Program, RequestKind};
+use sql::{CancelToken, RequestKind, RqliteProgram};
 
 use crate::batch::fixture::{
-    FOO, Fixture, execute, members, results, statement, transaction, written,
+    FOO, Fixture, execute, members, programs, results, statement, transaction, written,
 };
 
 /// Writes until it is interrupted.
@@ -48,7 +48,7 @@ fn cancelled_request_rolls_back_only_itself() {
         transaction(&["INSERT INTO foo(name) VALUES ('mine')", ENDLESS_WRITE]),
         execute(&["INSERT INTO foo(name) VALUES ('mine')", ENDLESS_READ]),
         transaction(&["INSERT INTO foo(name) VALUES ('mine')", ENDLESS_READ]),
-        Program::new(
+        RqliteProgram::new(
             RequestKind::Unified,
             [
                 statement("INSERT INTO foo(name) VALUES ('mine')"),
@@ -67,7 +67,7 @@ fn cancelled_request_rolls_back_only_itself() {
         let canceller = cancel_when_running(&cancel_tokens[1]);
         let end = fixture.writer.run_cancellable(
             &fixture.connection,
-            &members(&batch, &cancel_tokens),
+            &members(&programs(&batch), &cancel_tokens),
             &|_, _| {},
         );
         assert!(
@@ -110,7 +110,7 @@ fn error_is_discarded_with_conflicting_row() {
     };
     let run = fixture.writer.run_cancellable(
         &fixture.connection,
-        &members(&batch, &cancel_tokens),
+        &members(&programs(&batch), &cancel_tokens),
         &|_, _| {},
     );
     assert_eq!(
@@ -140,7 +140,7 @@ fn many_cancellations_need_bounded_reruns() {
     let canceller = cancel_when_running(&cancel_tokens[1]);
     let end = fixture.writer.run_cancellable(
         &fixture.connection,
-        &members(&batch, &cancel_tokens),
+        &members(&programs(&batch), &cancel_tokens),
         &|_, _| {},
     );
     assert!(canceller.join().unwrap());
@@ -168,7 +168,7 @@ fn request_cancelled_before_start_does_not_run() {
         let cancel_tokens = [cancel_token.clone()];
         let end = fixture.writer.run_cancellable(
             &fixture.connection,
-            &members(&batch, &cancel_tokens),
+            &members(&programs(&batch), &cancel_tokens),
             &|_, _| {},
         );
         assert_eq!(end.replies.len(), 1);
@@ -200,7 +200,7 @@ fn partially_committed_request_cannot_be_undone() {
     let cancel_tokens = [cancel_token];
     let end = fixture.writer.run_cancellable(
         &fixture.connection,
-        &members(&batch, &cancel_tokens),
+        &members(&programs(&batch), &cancel_tokens),
         &|_, _| {},
     );
     assert!(

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 use sql::{
-    Program, Reply, RequestKind, Rows, SqlCommit, Statement, StatementResult, Value, Writer,
-    WriterOptions,
+    Program, Reply, RequestKind, Rows, RqliteProgram, SqlCommit, Statement, StatementResult, Value,
+    Writer, WriterOptions,
 };
 pub(crate) use wal_tests::replies::{failed, results};
 use wal_tests::scratch;
@@ -74,10 +74,12 @@ impl Fixture {
             .unwrap();
     }
 
-    pub(crate) fn run(&mut self, batch: &[Program]) -> Vec<Reply> {
+    pub(crate) fn run(&mut self, batch: &[RqliteProgram]) -> Vec<Reply> {
         let mut replies = Vec::new();
         while replies.len() < batch.len() {
-            let end = self.writer.run(&self.connection, &batch[replies.len()..]);
+            let end = self
+                .writer
+                .run(&self.connection, &programs(&batch[replies.len()..]));
             assert_eq!(end.sql_commit, SqlCommit::Done);
             assert!(
                 !end.replies.is_empty(),
@@ -101,7 +103,7 @@ impl Fixture {
 
     /// Runs one SQL text and returns its rows.
     pub(crate) fn rows(&mut self, sql: &str) -> Rows {
-        let request = Program {
+        let request = RqliteProgram {
             kind: RequestKind::Unified,
             ..execute(&[sql])
         };
@@ -127,12 +129,12 @@ pub(crate) fn statement(sql: &str) -> Statement {
     }
 }
 
-pub(crate) fn execute(texts: &[&str]) -> Program {
-    Program::new(RequestKind::Execute, texts.iter().map(|sql| statement(sql)))
+pub(crate) fn execute(texts: &[&str]) -> RqliteProgram {
+    RqliteProgram::new(RequestKind::Execute, texts.iter().map(|sql| statement(sql)))
 }
 
-pub(crate) fn transaction(texts: &[&str]) -> Program {
-    Program {
+pub(crate) fn transaction(texts: &[&str]) -> RqliteProgram {
+    RqliteProgram {
         transaction: true,
         ..execute(texts)
     }
@@ -170,6 +172,10 @@ pub(crate) fn with_abort_triggers() -> Fixture {
 
 /// Longer than any batch in these tests.
 const LONG_BATCH_TIME: Duration = Duration::from_secs(60);
+
+pub(crate) fn programs(batch: &[RqliteProgram]) -> Vec<Program> {
+    batch.iter().cloned().map(Program::from).collect()
+}
 
 /// Pairs writes with tokens. Those beyond the last token cannot be cancelled.
 pub(crate) fn members<'a>(

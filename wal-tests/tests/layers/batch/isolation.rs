@@ -2,7 +2,7 @@
 
 use super::fixture::relaxed_options;
 use rusqlite::ffi::SQLITE_CONSTRAINT_FOREIGNKEY;
-use sql::{ErrorCode, Program, Reply, RequestKind, StepError, Value, WriterOptions};
+use sql::{ErrorCode, Reply, RequestKind, RqliteProgram, StepError, Value, WriterOptions};
 
 use crate::batch::fixture::{
     FOO, Fixture, execute, failed, only, results, transaction, with_abort_triggers, written,
@@ -197,7 +197,7 @@ fn transaction_stops_at_first_failure() {
     ];
     for (bad, message) in bad {
         let good = "INSERT INTO foo VALUES (60, 'b')";
-        let unified = Program {
+        let unified = RqliteProgram {
             kind: RequestKind::Unified,
             ..transaction(&[good, bad, good])
         };

@@ -2,11 +2,11 @@
 //! the same requests run sequentially on plain SQLite.
 //!
 //! Replay with `WAL_SEED=n cargo test --workspace --test layers batch::`.
-use super::fixture::relaxed_options;
+use super::fixture::{programs, relaxed_options};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ffi};
 use sql::{
-    Program, RequestKind, SqlCommit, Statement, StatementResult, Value, Writer, WriterOptions,
+    RequestKind, RqliteProgram, SqlCommit, Statement, StatementResult, Value, Writer, WriterOptions,
 };
 use wal_tests::replies::{failed, without_code};
 use wal_tests::scratch;
@@ -137,7 +137,7 @@ fn random_sql(random: &mut Random) -> String {
     }
 }
 
-fn random_request(random: &mut Random) -> Program {
+fn random_request(random: &mut Random) -> RqliteProgram {
     let mut statements = Vec::new();
     for _ in 0..=random.number_below(4) {
         let mut sql = random_sql(random);
@@ -153,9 +153,9 @@ fn random_request(random: &mut Random) -> Program {
     if random.chance(33) {
         add_transactions(random, &mut statements, transaction);
     }
-    Program {
+    RqliteProgram {
         transaction,
-        ..Program::new(
+        ..RqliteProgram::new(
             if random.chance(50) {
                 RequestKind::Unified
             } else {
@@ -240,8 +240,8 @@ impl Oracle {
     }
 
     /// Runs a request, and then discards its temporary objects by continuing on a copy.
-    fn run(&mut self, request: &Program) -> Results {
-        let mut texts = request.statements();
+    fn run(&mut self, request: &RqliteProgram) -> Results {
+        let mut texts = request.statements.iter();
         if !texts.any(|it| it.sql.to_lowercase().contains("temp")) {
             return self.run_statements(request);
         }
@@ -266,14 +266,14 @@ impl Oracle {
         results
     }
 
-    fn run_statements(&mut self, request: &Program) -> Results {
+    fn run_statements(&mut self, request: &RqliteProgram) -> Results {
         let before = (self.id, self.changes);
         let mut results = Vec::new();
         if request.transaction {
             self.connection.execute_batch("BEGIN").unwrap();
         }
         let mut first_open = 0;
-        for statement in request.statements() {
+        for statement in &request.statements {
             if self.levels.is_empty() {
                 first_open = results.len();
             }
@@ -505,12 +505,12 @@ fn run_seed(seed: u64) -> u32 {
     let mut oracle = Oracle::new(foreign_keys);
     let mut split_runs = 0;
     for number in 0..12 {
-        let batch: Vec<Program> = (0..=random.number_below(20))
+        let batch: Vec<RqliteProgram> = (0..=random.number_below(20))
             .map(|_| random_request(&mut random))
             .collect();
         let mut replies = Vec::new();
         while replies.len() < batch.len() {
-            let end = writer.run(&connection, &batch[replies.len()..]);
+            let end = writer.run(&connection, &programs(&batch[replies.len()..]));
             assert_eq!(end.sql_commit, SqlCommit::Done);
             split_runs += u32::from(end.replies.len() < batch.len() - replies.len());
             replies.extend(end.replies);

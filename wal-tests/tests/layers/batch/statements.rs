@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use sql::{
-    ErrorCode, Parameter, Program, Reply, RequestKind, Rows, Statement, StatementResult, StepError,
-    Value,
+    ErrorCode, Parameter, Reply, RequestKind, Rows, RqliteProgram, Statement, StatementResult,
+    StepError, Value,
 };
 
 use crate::batch::fixture::{
@@ -17,7 +17,7 @@ fn multi_statement_text_returns_last_result() {
     let sql = "CREATE TABLE t (a, b);; INSERT INTO t VALUES (?, ?); /* ; */
          INSERT INTO t VALUES (?, 'x;y'); SELECT a, b FROM t ORDER BY a; -- end";
     let values = [Value::Integer(1), text("one"), Value::Integer(2)];
-    let request = Program::new(
+    let request = RqliteProgram::new(
         RequestKind::Unified,
         [Statement {
             sql: sql.to_owned(),
@@ -175,7 +175,7 @@ fn first_row(
         sql: sql.to_owned(),
         parameters: parameters.to_vec(),
     }];
-    let request = Program::new(RequestKind::Unified, statements);
+    let request = RqliteProgram::new(RequestKind::Unified, statements);
     match only(&fixture.run(&[request])[0]) {
         StatementResult::Rows(rows) => Ok(rows.values.to_vec()[0].clone()),
         StatementResult::Failed(error) => Err(error.message),
@@ -265,7 +265,7 @@ fn empty_and_non_utf8_text_round_trips() {
 #[test]
 fn cached_statements_follow_schema_changes() {
     let mut fixture = Fixture::plain(&format!("{FOO}; INSERT INTO foo VALUES (1, 'a')"));
-    let select = || Program {
+    let select = || RqliteProgram {
         kind: RequestKind::Unified,
         ..execute(&["SELECT * FROM foo"])
     };
@@ -351,7 +351,7 @@ fn table_columns_can_be_qualified() {
         ("PRAGMA user_version", vec!["user_version"]),
     ] {
         let mut names = |qualify_columns| {
-            let request = Program {
+            let request = RqliteProgram {
                 kind: RequestKind::Unified,
                 qualify_columns,
                 ..execute(&[sql])
@@ -415,7 +415,7 @@ fn expired_timeout_rejects_whole_request() {
         RequestKind::Unified,
     ] {
         for transaction in [false, true] {
-            let request = Program {
+            let request = RqliteProgram {
                 kind,
                 transaction,
                 statement_timeout: Some(Duration::from_nanos(1)),
@@ -424,7 +424,7 @@ fn expired_timeout_rejects_whole_request() {
             assert_eq!(fixture.run(&[request])[0], rejected, "{kind:?}");
         }
     }
-    let vacuum = Program {
+    let vacuum = RqliteProgram {
         statement_timeout: Some(Duration::from_nanos(1)),
         ..execute(&["VACUUM"])
     };

@@ -6,9 +6,9 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use rusqlite::functions::FunctionFlags;
-use sql::{CancelToken, Program};
+use sql::{CancelToken, RqliteProgram};
 
-use crate::batch::fixture::{FOO, Fixture, execute, members, results, written};
+use crate::batch::fixture::{FOO, Fixture, execute, members, programs, results, written};
 
 /// A batch whose requests can count their own runs and cancel each other.
 struct CountingBatch {
@@ -59,12 +59,12 @@ impl CountingBatch {
                 "INSERT INTO foo(id, name) VALUES ({request} + ran({request}), {lost})"
             )])
         };
-        let batch: Vec<Program> = (0..4).map(insert).collect();
+        let batch: Vec<RqliteProgram> = (0..4).map(insert).collect();
         let connection = &self.fixture.connection;
         let writer = &mut self.fixture.writer;
         let end = writer.run_cancellable(
             connection,
-            &members(&batch, &self.cancel_tokens),
+            &members(&programs(&batch), &self.cancel_tokens),
             &|_, _| {},
         );
         assert_eq!(end.replies.len(), 4);
@@ -104,7 +104,7 @@ fn cancelled_request_does_not_rerun_batch() {
 #[test]
 fn batch_ends_at_its_time_limit() {
     let mut fixture = Fixture::with_batch_time(Duration::ZERO, FOO);
-    let batch: Vec<Program> = (0..5)
+    let batch: Vec<RqliteProgram> = (0..5)
         .map(|number| execute(&[&format!("INSERT INTO foo(name) VALUES ('{number}')")]))
         .collect();
     let replies = fixture.run(&batch);
@@ -139,7 +139,7 @@ fn endless_request_does_not_block_earlier_ones() {
         let connection = &fixture.connection;
         let end = fixture.writer.run_cancellable(
             connection,
-            &members(&batch, &cancel_tokens),
+            &members(&programs(&batch), &cancel_tokens),
             &|_, _| {},
         );
         assert!(

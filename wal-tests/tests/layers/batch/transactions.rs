@@ -1,7 +1,7 @@
 //! Explicit client transactions, which may span the SQL texts of one request but never several
 //! requests.
 
-use sql::{Program, Reply, StatementResult, Value};
+use sql::{Reply, RqliteProgram, StatementResult, Value};
 
 use crate::batch::fixture::{
     FOO, Fixture, execute, failed, only, results, transaction, with_abort_triggers, written,
@@ -18,7 +18,7 @@ const LEFT_OPEN: &str = "rolled back, because the request left its transaction o
 
 /// Runs the requests one per batch and then all in one batch, and expects the same results.
 fn run(schema: &str, table: &[(&[&str], Vec<StatementResult>)]) -> Fixture {
-    let requests: Vec<Program> = table.iter().map(|(texts, _)| execute(texts)).collect();
+    let requests: Vec<RqliteProgram> = table.iter().map(|(texts, _)| execute(texts)).collect();
     let mut alone = Fixture::plain(schema);
     for (request, (texts, expected)) in requests.iter().zip(table) {
         let reply = alone.run(std::slice::from_ref(request)).remove(0);

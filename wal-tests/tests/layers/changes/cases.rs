@@ -118,7 +118,7 @@ fn run_case(script: &str, limits: CaptureLimits) {
         match command {
             "request" => batch.push(request(&texts(sql), false)),
             "transaction" => batch.push(request(&texts(sql), true)),
-            "steps" => batch.push(segment(session, &texts(sql))),
+            "steps" => batch.push(segment(session, &texts(sql)).into()),
             "interactive" => {
                 commits.extend(fixture.run(|it| it.run_interactive(session, &texts(sql))).1);
             }

@@ -7,8 +7,8 @@ use pages::{AutoVacuum, Captured, CommitDecision, Database, DatabaseOptions, Gat
 use rusqlite::Connection;
 use sql::{
     BatchResult, CancelToken, Capture, CaptureLimits, Change, ChangeDecoder, Condition, Program,
-    Progress, RequestKind, RowSpool, SessionState, SqlCommit, Statement, StatementResult, Step,
-    StepAction, StepOutcome, Stop, Writer, WriterOptions,
+    Progress, RequestKind, RowSpool, RqliteProgram, Segment, SessionState, SqlCommit, Statement,
+    StatementResult, Step, StepAction, StepOutcome, Stop, Writer, WriterOptions,
 };
 use wal::PageSize;
 use wal_tests::scratch;
@@ -228,17 +228,17 @@ fn statement(sql: &str) -> Statement {
 }
 
 pub(super) fn request(texts: &[String], transaction: bool) -> Program {
-    Program {
+    Program::Rqlite(RqliteProgram {
         transaction,
-        ..Program::new(RequestKind::Unified, texts.iter().map(|sql| statement(sql)))
-    }
+        ..RqliteProgram::new(RequestKind::Unified, texts.iter().map(|sql| statement(sql)))
+    })
 }
 
-pub(super) fn segment(state: SessionState, texts: &[String]) -> Program {
+pub(super) fn segment(state: SessionState, texts: &[String]) -> Segment {
     let step = |sql: &String| Step {
         condition: Condition::default(),
         action: StepAction::Query,
         statement: statement(sql),
     };
-    Program::of_session(texts.iter().map(step).collect(), state)
+    Segment::new(texts.iter().map(step).collect(), state)
 }

@@ -89,7 +89,7 @@ impl<'a> Run<'a> {
                 workload.recursive_triggers
             ),
         ];
-        let pragmas = [segment(SessionState::default(), &pragmas)];
+        let pragmas = [segment(SessionState::default(), &pragmas).into()];
         let (mut result, _) = fixture.run(|leader| leader.run(&pragmas));
         Self {
             oracle: Audited::new(&workload.schema, workload.foreign_keys),
@@ -166,7 +166,7 @@ impl<'a> Run<'a> {
         };
         let is_atomic = matches!(kind, 2 | 3);
         let write = if matches!(kind, 0 | 4) {
-            segment(self.session, &texts)
+            segment(self.session, &texts).into()
         } else {
             if self.workload.recursive_triggers {
                 texts.insert(0, "PRAGMA recursive_triggers = ON".to_owned());
@@ -192,9 +192,11 @@ impl<'a> Run<'a> {
             for (number, reply) in (first..).zip(result.replies).filter(|_| is_committed) {
                 let texts = &texts[number];
                 match &writes[number] {
-                    it if it.is_session => self.oracle.run(&texts[..steps_run(reply)]),
-                    it if it.transaction => self.oracle.run_atomically(texts),
-                    _ => self.oracle.run(texts),
+                    Program::Session(_) => self.oracle.run(&texts[..steps_run(reply)]),
+                    Program::Rqlite(write) if write.transaction => {
+                        self.oracle.run_atomically(texts)
+                    }
+                    Program::Rqlite(_) => self.oracle.run(texts),
                 }
             }
             self.compare(&commits);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rusqlite::Connection;
 use sql::{CancelToken, Value};
 
-use super::{counting, fixture, single};
+use super::{counting, fixture, query_with_integer, single};
 
 #[test]
 fn fast_path_is_used_until_query_is_slow() {
@@ -72,11 +72,9 @@ fn fast_path_keeps_caller_thread_priority() {
     unsafe { rusqlite::auto_extension::register_auto_extension(add_stall_function) }.unwrap();
     let fixture = fixture(1, 10);
     let stalling = |seconds| {
-        let mut request = counting(seconds);
-        request.steps[0].statement.sql = "WITH RECURSIVE n(i) AS (SELECT stand_still(?) UNION ALL \
-            SELECT i + 1 FROM n WHERE i < 120) SELECT max(i) FROM n"
-            .to_owned();
-        request
+        let sql = "WITH RECURSIVE n(i) AS (SELECT stand_still(?) UNION ALL \
+            SELECT i + 1 FROM n WHERE i < 120) SELECT max(i) FROM n";
+        query_with_integer(sql, seconds)
     };
     let fast_path = |seconds| {
         let readers = &fixture.readers;
