@@ -14,7 +14,7 @@ pub(crate) struct TransactionFlags {
     /// writers wait. It is then rolled back.
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     transaction_idle_timeout: Duration,
-    /// Total time that such a transaction may spend between its requests while other writers wait.
+    /// Total time that such a transaction may pause while other writers wait, also on a mount.
     /// `hold_limit` in the users file overrides it.
     #[arg(long, value_name = "DURATION", default_value = "25s", value_parser = parse_duration)]
     transaction_hold_timeout: Duration,

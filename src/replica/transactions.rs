@@ -27,6 +27,7 @@ use runtime::requests::{LeaderError, RequestError};
 use runtime::session::{TransactionHandle, TransactionId, TransactionOwner};
 use runtime::timers::Timer;
 use sql::{ErrorCode, HeldReader, ReadResult, Reply, Savepoints, Segment, StepError, Stop};
+use store::hold_timer::HoldTimer;
 use store::open::Store;
 use store::reply_cache::{CacheLookup, ReplyCache};
 use store::transaction::{
@@ -277,14 +278,11 @@ impl TransactionService {
             (Target::Writer, _) => self.writer_thread.submit(Job::Steps(Box::new(job))),
             (Target::Queue(resumed), _) => {
                 let client = job.guard.transaction.client.as_ref();
-                let own_limit = client.and_then(Client::hold_limit);
-                let idle_timeout = limits.idle_timeout;
-                let hold_timeout = own_limit.unwrap_or(limits.hold_timeout.max(idle_timeout));
+                let timer = HoldTimer::new(&limits, client.and_then(Client::hold_limit));
                 let request = LockRequest::Transaction(Box::new(Begin {
                     job,
                     resumed,
-                    idle_timeout,
-                    hold_timeout,
+                    timer,
                 }));
                 self.writes.request_lock(request, limits.waiters_max);
             }

@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `write`, `group_commit`, `waiters` | write queue, batching and results |
 //! | `fairness` | sharing the writer and the read connections between clients |
+//! | `hold_timer` | how long a transaction may keep other writers waiting |
 //! | `writer_thread`, `watches` | all database writes, including checkpoints |
 //! | `gate`, `in_flight`, `proposer` | proposing a batch and waiting for its outcome |
 //! | `apply`, `applied_state`, `chunks` | applying committed entries |
@@ -43,6 +44,7 @@ mod fairness;
 pub mod gate;
 pub mod group_commit;
 pub mod hash_chain;
+pub mod hold_timer;
 pub mod identity;
 pub mod in_flight;
 pub mod manifest;

@@ -44,8 +44,7 @@ pub(super) async fn serve(
         registration: mounts.mount_registry.register(mount),
         output,
         own_index: 0.into(),
-        busy_at: Instant::now().into(),
-        computing_at: Instant::now().into(),
+        activity: watch::Sender::new(Activity::Idle),
     };
 
     tracing::info!(mount = link.name, "a mount has connected");
@@ -116,11 +115,10 @@ async fn dispatch(
     loop {
         match input.next().await? {
             MountMessage::Hello { .. } => return Err(Disconnect::Unexpected),
-            MountMessage::Heartbeat(Activity::Busy) => *link.busy_at.lock() = Instant::now(),
-            MountMessage::Heartbeat(Activity::Computing) => {
-                *link.computing_at.lock() = Instant::now()
-            }
             MountMessage::Heartbeat(Activity::Idle) => {}
+            MountMessage::Heartbeat(activity) => {
+                link.activity.send_replace(activity);
+            }
             MountMessage::Applied(index) => drop(mount.update(|state| state.record_applied(index))),
             message @ MountMessage::Follow(index) => {
                 mount.update(|state| state.record_follow(index));

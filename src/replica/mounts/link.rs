@@ -2,14 +2,13 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
 use super::Mounts;
 use crate::mounts::registry::MountRegistration;
-use mount_protocol::{FrameError, LeaderMessage, MountId, Update, frame};
+use mount_protocol::{Activity, FrameError, LeaderMessage, MountId, Update, frame};
 use raft_log::LeaderId;
 use runtime::auth::Permission;
 use runtime::changes::FeedError;
@@ -30,10 +29,8 @@ pub(super) struct Link<'a> {
     pub(super) output: Output,
     /// The index of the mount's last commit. Locked while a commit is undecided.
     pub(super) own_index: tokio::sync::Mutex<u64>,
-    /// When the mount's writing program was last known to work.
-    pub(super) busy_at: parking_lot::Mutex<Instant>,
-    /// When its process was last known to use the CPU, possibly for something else.
-    pub(super) computing_at: parking_lot::Mutex<Instant>,
+    /// The latest activity, other than being idle, that the mount has reported for its program.
+    pub(super) activity: watch::Sender<Activity>,
 }
 
 impl Link<'_> {

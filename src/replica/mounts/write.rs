@@ -8,14 +8,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::sleep;
+use tokio::time::timeout;
 
 use super::link::{Disconnect, Link};
-use mount_protocol::{LeaderMessage, LockEvent, MountMessage, Page, Submission};
+use mount_protocol::{
+    Activity, HEARTBEAT_INTERVAL, LeaderMessage, LockEvent, MountMessage, Page, Submission,
+};
 use pages::{SpooledBytes, SubmittedPages};
 use runtime::blocking::blocking;
 use runtime::requests::LeaderError;
 use store::disk_space::reserve;
+use store::hold_timer::HoldTimer;
 use store::write::mount_lock::MountLock;
 use store::writer_thread::Job;
 use store::writer_thread::submit::{Rejection, Submit};
@@ -85,6 +88,8 @@ async fn hold(
         .update(|mount| mount.has_write_lock = true);
     notify(link, LockEvent::Granted(link.mounts.last_commit()))?;
     let mut upload = PageUpload::new(link);
+    let limits = link.mounts.transactions.limits;
+    let mut timer = HoldTimer::new(&limits, link.client.hold_limit());
     let mut recalled_at = None;
     loop {
         let message = tokio::select! {
@@ -94,7 +99,7 @@ async fn hold(
                 notify(link, LockEvent::Recalled)?;
                 continue;
             }
-            Some(reason) = exceeded_limit(link, recalled_at) => {
+            Some(reason) = revocation(link, &mut timer, recalled_at, limits.age_max) => {
                 tracing::warn!(mount = link.name, reason, "took the write lock from a mount");
                 return notify(link, LockEvent::Revoked(reason));
             }
@@ -109,43 +114,39 @@ async fn hold(
             MountMessage::Unlock => return Ok(()),
             _ => return Err(Disconnect::Unexpected),
         }
-        *link.busy_at.lock() = Instant::now();
+        // The wait for the message may have been its transfer over a slow network.
+        timer.record_work(Duration::MAX);
     }
 }
 
 /// Waits until the holder exceeds a limit, and describes it. No limit applies before a recall.
-async fn exceeded_limit(link: &Link<'_>, recalled_at: Option<Instant>) -> Option<String> {
+async fn revocation(
+    link: &Link<'_>,
+    timer: &mut HoldTimer,
+    recalled_at: Option<Instant>,
+    age_max: Duration,
+) -> Option<String> {
     let recalled_at = recalled_at?;
-    let limits = link.mounts.transactions.limits;
-    let idle_timeout = limits.idle_timeout;
-    let age_max = limits.age_max;
-    let hold_timeout = link
-        .client
-        .hold_limit()
-        .unwrap_or(limits.hold_timeout.max(idle_timeout));
+    let mut activity = link.activity.subscribe();
     loop {
-        let unused_since = recalled_at.max(*link.busy_at.lock());
-        let idle_since = unused_since.max(*link.computing_at.lock());
-        if idle_since.elapsed() >= idle_timeout {
-            return Some(format!(
-                "the transaction was idle for {idle_timeout:?} while other writers waited \
-                 (-transaction-idle-timeout); keep transactions short"
-            ));
-        }
-        if unused_since.elapsed() >= hold_timeout {
-            return Some(format!(
-                "the transaction wrote nothing for {hold_timeout:?} while other writers waited \
-                 (-transaction-hold-timeout); give the mount's user a longer `hold_limit`"
-            ));
-        }
-        if recalled_at.elapsed() >= age_max {
+        let pause_left = match timer.time_left() {
+            Ok(time) => time,
+            Err(limit) => return Some(format!("the transaction {limit}")),
+        };
+        let age_left = age_max.saturating_sub(recalled_at.elapsed());
+        if age_left.is_zero() {
             return Some(format!(
                 "the transaction kept other writers waiting for {age_max:?}; commit more often"
             ));
         }
-        let left = |since: Instant, limit: Duration| limit.saturating_sub(since.elapsed());
-        let next = left(idle_since, idle_timeout).min(left(unused_since, hold_timeout));
-        sleep(next.min(left(recalled_at, age_max))).await;
+        let since = Instant::now();
+        let report = timeout(pause_left.min(age_left), activity.changed()).await;
+        timer.record_pause(since.elapsed());
+        match report.map_or(Activity::Idle, |_| *activity.borrow_and_update()) {
+            Activity::Busy => timer.record_work(REPORT_DELAY),
+            Activity::Computing => timer.record_computing(REPORT_DELAY),
+            Activity::Idle => {}
+        }
     }
 }
 
@@ -225,4 +226,6 @@ impl PageUpload {
     }
 }
 
+/// A heartbeat reports the activity of the interval before it, and may itself be an interval late.
+const REPORT_DELAY: Duration = HEARTBEAT_INTERVAL.saturating_mul(2);
 const MEMORY_BYTES_MAX: usize = 1 << 20;

@@ -2,9 +2,10 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::mount_lock::Grantee;
+use crate::hold_timer::HoldTimer;
 use crate::reply_cache::{CacheLookup, ReplyCache};
 use crate::transaction::TransactionJob;
 use crate::waiters::{Waiter, Waiters};
@@ -75,10 +76,8 @@ pub struct Begin {
     pub job: TransactionJob,
     /// For a demoted transaction, its levels and the last data entry in its snapshot.
     pub resumed: Option<(Savepoints, Position)>,
-    /// The limit for one pause between requests while others wait.
-    pub idle_timeout: Duration,
-    /// The limit for the sum of those pauses.
-    pub hold_timeout: Duration,
+    /// Limits the transaction's pauses once it has the lock.
+    pub timer: HoldTimer,
 }
 
 /// Requests that share one SQLite transaction, as far as its time budget allows.

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use super::audit;
 use super::storage::Storage;
+use crate::hold_timer::HoldTimer;
 use crate::in_flight::Discard;
 use crate::reply_cache::{REPLY_BYTES_MAX, batch_metadata};
 use crate::transaction::{
@@ -46,32 +47,7 @@ struct WriteLockHolder {
     /// When it got the lock.
     since: Instant,
     state: SessionState,
-    idle_timeout: Duration,
-    hold_timeout: Duration,
-    /// How long the transaction has kept others waiting without running a statement.
-    idle_total: Duration,
-    /// The part of `idle_total` since its last request.
-    idle_current: Duration,
-}
-
-impl WriteLockHolder {
-    /// Describes the limit that the transaction has exceeded, if any.
-    fn exceeded_limit(&self) -> Option<String> {
-        let idle_timeout = self.idle_timeout;
-        let hold_timeout = self.hold_timeout;
-        if self.idle_current >= idle_timeout {
-            return Some(format!(
-                "it was idle for {idle_timeout:?} while other writers waited \
-                 (-transaction-idle-timeout); keep transactions short"
-            ));
-        }
-        (self.idle_total >= hold_timeout).then(|| {
-            format!(
-                "it kept other writers waiting for {hold_timeout:?} (-transaction-hold-timeout); \
-                 send fewer requests, commit more often, or give its user a longer `hold_limit`"
-            )
-        })
-    }
+    timer: HoldTimer,
 }
 
 impl WriteLock {
@@ -85,19 +61,22 @@ impl WriteLock {
         let Some(holder) = &mut self.holder else {
             return;
         };
-        holder.idle_total += blocked.unwrap_or_default();
-        holder.idle_current += blocked.unwrap_or_default();
+        holder.timer.record_pause(blocked.unwrap_or_default());
         if holder.transaction.ending().is_some() {
             self.release(storage);
         } else if !holder.queue.leadership.is_leader(holder.leader) {
             self.abort(storage, lost(LEADER_CHANGED));
-        } else if let Some(reason) = holder.exceeded_limit() {
+        } else if let Err(limit) = holder.timer.time_left() {
+            let reason = format!("it {limit}");
             let owner = &holder.transaction.owner;
             let age = holder.transaction.since.elapsed();
             let client = owner.client;
             tracing::warn!(%client, ?age, reason, "rolled back a transaction that blocked writers");
             self.abort(storage, timed_out(&reason));
-        } else if holder.idle_current >= holder.idle_timeout / DEMOTIONS_PER_IDLE_TIMEOUT {
+        } else if holder
+            .timer
+            .has_paused_for_fraction(DEMOTIONS_PER_IDLE_TIMEOUT)
+        {
             self.demote(storage);
         }
     }
@@ -161,10 +140,7 @@ impl WriteLock {
             queue,
             since: Instant::now(),
             state,
-            idle_timeout: begin.idle_timeout,
-            hold_timeout: begin.hold_timeout,
-            idle_total: Duration::ZERO,
-            idle_current: Duration::ZERO,
+            timer: begin.timer,
         });
         match begun {
             Ok(()) => self.run_steps(storage, job),
@@ -195,7 +171,7 @@ impl WriteLock {
             Err(error) => return self.abort(storage, error),
         };
         holder.state = progress.state;
-        holder.idle_current = Duration::ZERO;
+        holder.timer.record_work(Duration::ZERO);
         let ending = match progress.stop {
             Stop::Commit if cancel_token.begin_commit() => self.commit(storage, &job, &progress),
             Stop::Commit => Ending::Aborted(cancelled()),
