@@ -104,7 +104,9 @@ pub struct WriteSummary {
 /// Why a request failed. A write that fails did not commit and can be retried, except where a
 /// variant says otherwise: `Unknown`, `ReplyNotCached` and `TimedOut`.
 ///
-/// This is a wire format, so the order and fields of the variants must not change.
+/// This is a wire format, so the order and fields of the variants must not change. A variant is
+/// all that a caller may act on. Its text is only for the client, because a cause that has come
+/// from another node has no type.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, thiserror::Error)]
 pub enum RequestError {
     /// The write was not appended to the log, for the given reason. It can be retried.
@@ -192,4 +194,36 @@ pub struct LoadOptions {
     /// Whether the database, or the selected tables, are replaced. By default a SQLite file and
     /// selected tables replace what exists, and SQL text is added to it.
     pub replace: Option<bool>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::message::encode;
+
+    /// A node that took one variant for another could repeat a write that has committed.
+    #[test]
+    fn errors_are_encoded_as_in_0_3_0() {
+        let text = || "x".to_owned();
+        let encodings: [(RequestError, &[u8]); 15] = [
+            (RequestError::NotCommitted(text()), &[0, 1, b'x']),
+            (RequestError::NotPermitted(text()), &[1, 1, b'x']),
+            (RequestError::Busy(text()), &[2, 1, b'x']),
+            (RequestError::Failed(text()), &[3, 1, b'x']),
+            (RequestError::Corrupt(text()), &[4, 1, b'x']),
+            (RequestError::InvalidInput(text()), &[5, 1, b'x']),
+            (RequestError::ReplyNotCached(9), &[6, 9]),
+            (RequestError::KeyReused, &[7]),
+            (RequestError::TooLarge(text()), &[8, 1, b'x']),
+            (RequestError::LeaderNotFound, &[9]),
+            (RequestError::NotReady(text()), &[10, 1, b'x']),
+            (RequestError::Overloaded(text()), &[11, 1, b'x']),
+            (RequestError::OutOfService(text()), &[12, 1, b'x']),
+            (RequestError::TimedOut(text()), &[13, 1, b'x']),
+            (RequestError::Unknown(text()), &[14, 1, b'x']),
+        ];
+        for (error, bytes) in encodings {
+            assert_eq!(encode(&error), bytes, "{error:?}");
+        }
+    }
 }
