@@ -41,16 +41,16 @@ pub(crate) struct Cache {
     pub(crate) page_size: PageSize,
     pub(crate) main: File,
     main_hashes: File,
-    /// The size of the main file. Locked while a page and its hash change, because the kernel also
-    /// reads pages that no program has asked for.
+    /// The size of the main file. Its lock is held while a page and its hash change, because the
+    /// kernel's read-ahead can read any page at any time.
     main_pages: RwLock<PageCount>,
     pub(crate) wal: File,
     wal_hashes: File,
 }
 
 impl Cache {
-    /// Keeps only the main file of an earlier process. See [`Self::adopt`]. `stem` is the path of
-    /// the files without their extensions.
+    /// Opens the cache, whose files have the path `stem` plus an extension. Of an earlier process's
+    /// files, only the main file is kept; see [`Self::adopt`].
     pub(crate) fn open(stem: &Path, cluster: ClusterId, page_size: PageSize) -> io::Result<Self> {
         set_aside_foreign_copy(stem, cluster)?;
         let open = |extension, truncates| {
@@ -69,10 +69,12 @@ impl Cache {
         })
     }
 
-    /// Records the hash of whatever the main file has for a page, for the leader to judge.
+    /// Hashes a page that an earlier process has left in the main file, and records the hash. The
+    /// leader sends the page if its own hash differs.
     pub(crate) fn adopt(&self, page: PageNumber, image: &mut [u8]) -> io::Result<PageHash> {
         if page == self.page_size.lock_byte_page() {
-            // The leader neither hashes nor sends it, but the kernel reads it with its neighbours.
+            // The lock-byte page is zeroed, so that it passes verification. The leader neither
+            // hashes nor sends it, but the kernel reads it with its neighbours.
             image.fill(0);
             self.main.write_all_at(image, page.offset(self.page_size))?;
             return Ok(PageHash::default());
@@ -257,7 +259,8 @@ impl Cache {
     }
 }
 
-/// The copy of another cluster may be all that is left of that cluster.
+/// Renames a cached database that belongs to another cluster. That file must not be overwritten,
+/// because it may be all that is left of the cluster.
 fn set_aside_foreign_copy(stem: &Path, cluster: ClusterId) -> io::Result<()> {
     let path = |extension: &str| stem.with_extension(extension);
     let recorded = fs::read_to_string(path("cluster")).unwrap_or_default();

@@ -13,23 +13,25 @@ pub(crate) enum ClusterLock {
     #[default]
     Free,
     Requested,
-    /// Other writers are ahead.
+    /// The leader has queued the mount's request behind other writers.
     Queued,
     Held(Grant),
 }
 
 pub(crate) struct Grant {
-    /// The last commit before the grant.
+    /// The log index of the last commit before the leader granted the lock.
     pub(crate) index: u64,
     is_recalled: bool,
-    /// When its first transaction ended.
+    /// When the first transaction under this grant ended.
     first_used_at: Option<Instant>,
-    /// Until when a local program is expected to use it.
+    /// The time until which the mount keeps the lock, because a local program is expected to use
+    /// it.
     keep_until: Instant,
 }
 
 impl ClusterLock {
-    /// Asks for the lock, and returns whether that was necessary and possible.
+    /// Asks the leader for the lock, unless the mount has already asked or is disconnected. Returns
+    /// whether a request was sent.
     pub(crate) fn request(&mut self, reclaims: bool, outbox: &mut Outbox) -> bool {
         let is_due = matches!(self, Self::Free) && outbox.is_connected();
         if is_due {
@@ -43,7 +45,8 @@ impl ClusterLock {
         matches!(self, Self::Held(_))
     }
 
-    /// Returns `false` for an event that concerns a grant which has been returned meanwhile.
+    /// Applies the leader's message about the lock. Returns `false` if the message concerns a grant
+    /// that the mount has already returned.
     pub(crate) fn on_event(&mut self, event: &LockEvent) -> bool {
         match (&mut *self, event) {
             (_, LockEvent::Queued) => *self = Self::Queued,
@@ -64,7 +67,8 @@ impl ClusterLock {
         true
     }
 
-    /// Notes the end of a transaction.
+    /// Decides how long the mount keeps the lock after a transaction has ended. `may_retry` means
+    /// that SQLite may have found its snapshot stale, and will then try again.
     pub(crate) fn on_used(&mut self, may_retry: bool) {
         let (Self::Held(grant), now) = (self, Instant::now()) else {
             return;
@@ -77,7 +81,7 @@ impl ClusterLock {
         grant.first_used_at.get_or_insert(now);
     }
 
-    /// When to return the lock if no program uses it.
+    /// When the mount returns the lock to the leader if no program uses it.
     pub(crate) fn release_time(&self) -> Option<Instant> {
         match self {
             Self::Held(grant) if grant.is_recalled => Some(grant.keep_until),
@@ -94,11 +98,13 @@ impl ClusterLock {
     }
 }
 
-/// SQLite's busy handler sleeps for up to 100 ms.
+/// How long the mount keeps the lock for a program's retry. SQLite's busy handler sleeps for up to
+/// 100 ms.
 const RETRY_TIME: Duration = Duration::from_millis(120);
 /// How long local transactions may follow each other while other writers wait.
 const TIME_SLICE: Duration = Duration::from_millis(20);
-/// The longest pause between two of those.
+/// How long the mount waits for the next local transaction while other writers wait.
 const PAUSE_TIME: Duration = Duration::from_millis(1);
-/// Keeping the lock saves a round trip per transaction, but blocks others if this host fails.
+/// How long the mount keeps an unused lock that no other writer wants. Keeping it saves a round
+/// trip per transaction, but blocks other writers if this host fails.
 const UNWANTED_TIME: Duration = Duration::from_millis(250);

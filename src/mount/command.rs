@@ -22,19 +22,22 @@ use crate::error::MountError;
 use crate::lease::{Lease, LeasePart};
 use crate::mount::Mount;
 
-/// The command starts only under a lease that lasts at least this much longer.
+/// The minimum time that a lease must have left for the mount to start the command.
 const START_MARGIN: Duration = Duration::from_millis(2500);
 /// How long before the lease expires the command gets SIGTERM.
 const TERM_MARGIN: Duration = Duration::from_millis(1500);
 /// How long before the lease expires the command gets SIGKILL.
 const KILL_MARGIN: Duration = Duration::from_millis(500);
-/// Bounds the wait for killed descendants, which stay in the group if no process reaps orphans.
+/// How long the mount waits for the command's killed descendants to exit. They stay in the process
+/// group forever if no process reaps orphans.
 const GROUP_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// These signals go to the command's whole group, and end a mount that runs no command.
+/// The signals that the mount forwards to the command's whole process group. They stop a mount that
+/// runs no command.
 const STOP_SIGNALS: [Signal; 3] = [Signal::TERM, Signal::INT, Signal::QUIT];
-/// These go to the command alone, because a server's workers often do not handle them.
+/// The signals that the mount forwards only to the command's own process, because a server's
+/// workers often do not handle them.
 const CONTROL_SIGNALS: [Signal; 4] = [Signal::HUP, Signal::USR1, Signal::USR2, Signal::WINCH];
 
 /// Mounts the databases, and runs `command`, unless it is empty, while the mount holds the lease.
@@ -45,7 +48,8 @@ const CONTROL_SIGNALS: [Signal; 4] = [Signal::HUP, Signal::USR1, Signal::USR2, S
 /// The mount cannot start or has failed, or the command cannot be executed.
 pub fn run(config: MountConfig, command: &[OsString]) -> Result<ExitCode, MountError> {
     if let Some(program) = command.first() {
-        // Otherwise a standby would reveal a mistyped command only at the failover.
+        // The program is looked up now, because a standby would otherwise reveal a mistyped command
+        // only at the failover.
         find_program(program).map_err(start_error(program))?;
     }
     let mut builder = tokio::runtime::Builder::new_current_thread();
@@ -132,7 +136,7 @@ struct Instance {
     is_stop_requested: bool,
 }
 
-/// How far the mount has gone in ending an instance for lack of a lease.
+/// The last signal, if any, that the mount has sent to the command because its lease was ending.
 #[derive(Clone, Copy, Eq, PartialEq)]
 enum Phase {
     Running,
@@ -144,7 +148,8 @@ impl Instance {
     /// Forwards signals and enforces the lease until the command exits.
     async fn wait(&mut self, leases: &mut Leases, signals: &mut Signals) -> io::Result<ExitStatus> {
         loop {
-            // The lease comes first, so that a command that failed for lack of it runs again.
+            // The lease is checked before the exit status, so that a command that has failed
+            // because the lease was lost is started again.
             let current = Lease::joint(&leases.borrow_and_update());
             let deadline = self.enforce(current);
             if let Some(status) = self.group.try_wait()? {
@@ -165,7 +170,8 @@ impl Instance {
         match (self.phase, current) {
             (Phase::Killed, _) => return None,
             (Phase::Running, Some(renewed)) => self.lease = renewed,
-            // A renewal cannot take SIGTERM back, so it does not postpone SIGKILL.
+            // A command that has received SIGTERM is already exiting, so a renewal of the lease
+            // does not postpone its SIGKILL.
             _ => {}
         }
         let remaining = self.lease.expires.saturating_duration_since(Instant::now());
@@ -195,7 +201,8 @@ impl Instance {
         }
     }
 
-    /// Ends the rest of the group, which may hold ports and locks that the next instance needs.
+    /// Kills the command's remaining descendants, which may hold ports and locks that its next run
+    /// needs.
     async fn kill_descendants(&self) {
         self.group.signal_all(Signal::KILL);
         let deadline = Instant::now() + GROUP_EXIT_TIMEOUT;
@@ -210,7 +217,8 @@ struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
     fn install() -> io::Result<Self> {
-        // A handler would undo `nohup` for the command.
+        // An ignored signal gets no handler, because the command would then no longer inherit the
+        // effect of `nohup`.
         let control = CONTROL_SIGNALS.into_iter();
         let control = control.filter(|signal| !platform::ignores_signal(*signal));
         let mut streams = Vec::new();
@@ -232,7 +240,8 @@ impl Signals {
         .await
     }
 
-    /// Discards other signals, so that a reload on every host leaves the standbys running.
+    /// Waits for a stop signal. Other signals are discarded, so that a reload that is sent to every
+    /// host leaves the standbys running.
     async fn stop_requested(&mut self) {
         while !STOP_SIGNALS.contains(&self.next().await) {}
     }
@@ -247,7 +256,8 @@ fn find_program(program: &OsStr) -> io::Result<()> {
     if program.as_encoded_bytes().contains(&b'/') {
         return check(program.as_ref());
     }
-    // Without the variable, the C library searches directories of its own choice.
+    // If `PATH` is not set, the C library searches directories of its own choice, so the program is
+    // assumed to exist.
     let is_found = env::var_os("PATH").is_none_or(|directories| {
         env::split_paths(&directories).any(|directory| check(&directory.join(program)).is_ok())
     });
@@ -260,7 +270,7 @@ fn start_error(program: &OsStr) -> impl FnOnce(io::Error) -> MountError {
     |source| MountError::Io { action, source }
 }
 
-/// Reports death by a signal as a shell does.
+/// Converts the command's exit status. As in a shell, death by signal N becomes 128 + N.
 fn exit_code(status: ExitStatus) -> ExitCode {
     let code = status.code().or_else(|| Some(128 + status.signal()?));
     let code = code.and_then(|code| u8::try_from(code).ok());

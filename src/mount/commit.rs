@@ -12,18 +12,20 @@ use crate::files::CommitRequest;
 use mount_protocol::{MountMessage, PAGES_BYTES_MAX, Page, Submission};
 use wal::DatabaseHash;
 
-/// An undecided transaction. It is sent again, with the same number, under each new grant.
+/// An undecided transaction. The mount sends it again, with the same sequence number, each time
+/// that it regains the cluster's write lock.
 pub(crate) struct Commit {
     request: CommitRequest,
     sequence: u64,
     lease_epoch: Option<u64>,
     pub(crate) deadline: Instant,
-    /// The pages of this attempt that have been sent, and the database hash with them.
+    /// The number of pages that the current attempt has sent. `hash` is the database hash with
+    /// those pages applied.
     sent_pages: usize,
     hash: DatabaseHash,
-    /// When this attempt was submitted.
+    /// When the current attempt asked the leader to commit.
     submitted_at: Option<Instant>,
-    /// When the first attempt was submitted whose reply was lost.
+    /// The submission time of the earliest attempt that got no reply, and so may have committed.
     in_doubt_since: Option<Instant>,
 }
 
@@ -52,7 +54,7 @@ impl Commit {
         self.submitted_at.is_some()
     }
 
-    /// Sends the next pages, and the submission after the last.
+    /// Sends the transaction's next pages to the leader. After the last page, asks it to commit.
     pub(crate) fn send_next(
         &mut self,
         copy: &LocalCopy,
@@ -87,7 +89,7 @@ impl Commit {
         Ok(())
     }
 
-    /// Starts over, because the lock or the connection was lost.
+    /// Prepares to send the transaction again, because the write lock or the connection was lost.
     pub(crate) fn interrupt(&mut self) {
         self.in_doubt_since = self.in_doubt_since.or(self.submitted_at.take());
         self.sent_pages = 0;
@@ -114,7 +116,8 @@ impl Commit {
         }
     }
 
-    /// Fails the COMMIT after the leader's verdict, which covers recent earlier attempts too.
+    /// Fails a COMMIT that the leader has rejected. The leader remembers recent commits, so its
+    /// rejection also proves that no recent attempt has committed.
     pub(crate) fn reject(mut self, reason: &str) {
         self.submitted_at = None;
         self.in_doubt_since
@@ -122,7 +125,8 @@ impl Commit {
         self.fail(&reason);
     }
 
-    /// Fails the COMMIT, and logs what the error code cannot say.
+    /// Fails the COMMIT with an I/O error. The reason, and whether the transaction may have
+    /// committed, are logged, because the program receives only the error code.
     pub(crate) fn fail(self, reason: &dyn Display) {
         let pid = self.request.pid;
         match self.in_doubt_since.or(self.submitted_at) {
@@ -137,7 +141,9 @@ impl Commit {
 }
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// A large transaction gets the time to replicate in addition.
+/// The slowest expected replication. A commit's timeout grows by the time that its pages take at
+/// this rate.
 const BYTES_PER_SECOND_MIN: u64 = 2 << 20;
-/// The nodes remember a commit for a minute.
+/// The age up to which a rejection proves that an earlier attempt has not committed. The nodes
+/// remember a commit for a minute.
 const VERDICT_TIME_MAX: Duration = Duration::from_secs(50);

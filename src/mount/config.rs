@@ -8,7 +8,8 @@ use std::path::PathBuf;
 pub struct MountConfig {
     /// The mount point. It is created if it does not exist.
     pub directory: PathBuf,
-    /// At least one valid name. Every mount acquires the leases in this order.
+    /// The names of the databases to mount, of which there is at least one. Every mount acquires
+    /// their leases in this order.
     pub databases: BTreeSet<String>,
     /// The directory for the local copy. By default, it is in the user's cache directory.
     pub cache: Option<PathBuf>,

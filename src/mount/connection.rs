@@ -99,13 +99,13 @@ trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
-/// Dropping the connection closes it.
+/// An open connection to a node, which is closed when it is dropped.
 pub(crate) struct Connection {
     request: mpsc::Sender<Bytes>,
     response: Incoming,
     decoder: Decoder,
-    /// The mount's heartbeats since it last received a byte. A clock would blame the leader for a
-    /// pause of the mount.
+    /// The number of heartbeats that the mount has sent since it last received a byte. Silence is
+    /// not measured with a clock, which would blame the leader for a pause of the mount.
     pub(crate) silent_heartbeats: u32,
     _driver: JoinSet<hyper::Result<()>>,
 }
@@ -123,7 +123,8 @@ impl Connection {
         let chunks = stream::poll_fn(move |context| chunks.poll_recv(context));
         let body = StreamBody::new(chunks.map(|chunk| Ok::<_, Infallible>(Frame::data(chunk))));
         let reclaim = if reclaims { "&reclaim" } else { "" };
-        // Without a name, the credentials or the host name could select another database.
+        // The path names even the default database, because the credentials or the host name could
+        // otherwise select another.
         let mut head = Request::post(format!("/d/{database}{PATH}?version={VERSION}{reclaim}"))
             .header(
                 HOST,
@@ -152,7 +153,8 @@ impl Connection {
         })
     }
 
-    /// Waits until a message has arrived, or the outbox has been emptied. Can be cancelled.
+    /// Returns the leader's next message, or `None` once the outbox has been sent. Dropping the
+    /// future loses no message.
     pub(crate) async fn exchange(
         &mut self,
         outbox: &mut Outbox,
@@ -165,7 +167,8 @@ impl Connection {
             }
             tokio::select! {
                 biased;
-                // If the request has ended, the response may still have the outcome of a commit.
+                // A closed request body is not an error yet, because the response may still contain
+                // the outcome of a commit.
                 Ok(permit) = self.request.reserve(), if unsent.is_some() => {
                     permit.send(unsent.take().map(std::mem::take).unwrap_or_default().into());
                     return Ok(None);
@@ -208,6 +211,7 @@ async fn rejection(response: Response<Incoming>) -> ConnectionError {
     ConnectionError::Rejected(status, String::from_utf8_lossy(&body).trim().to_owned())
 }
 
-/// A renewal of the lease must not wait behind megabytes of pages.
+/// The limit for unsent data in the socket, so that a renewal of the lease does not wait behind
+/// megabytes of pages.
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
 const ERROR_BYTES_MAX: usize = 4096;

@@ -29,14 +29,15 @@ pub(crate) struct Version {
     pub(crate) page_count: PageCount,
 }
 
-/// What programs can read.
+/// The state of the database that the mount has published to local programs.
 pub(crate) struct LocalCopy {
     pub(crate) files: Arc<Files>,
-    /// A notification has failed, so programs may see something else than this state.
+    /// The error of a failed update of the kernel's cache. It ends the mount, because programs may
+    /// no longer see the published state.
     pub(crate) failure: Option<io::Error>,
     pub(crate) version: Version,
     header: IndexHeader,
-    /// The number of frames that are in the main file.
+    /// The number of WAL frames that have been copied to the main file.
     backfilled: u32,
     published_at: Instant,
     /// When a commit of another client was last published.
@@ -45,10 +46,11 @@ pub(crate) struct LocalCopy {
 
 /// The frames of another client's commit, which are written but not published yet.
 pub(crate) struct Injection {
-    /// The header as it would be after the frames so far.
+    /// The WAL-index header that would publish the frames written so far.
     header: IndexHeader,
     pages: Vec<PageNumber>,
-    /// The last image, and the checksum before it, for the commit frame.
+    /// The page image of the last frame, and the WAL's checksum before it. Both are needed to turn
+    /// that frame into the commit frame.
     last: (Vec<u8>, Checksum),
 }
 
@@ -105,24 +107,26 @@ impl LocalCopy {
         }
     }
 
-    /// Whether the first copy is complete.
+    /// Whether the mount has received the whole database since it started.
     pub(crate) const fn exists(&self) -> bool {
         self.version.index > 0
     }
 
-    /// Declares that the main file is the first copy.
+    /// Publishes the main file as `version`, once the mount has first received the whole database.
     pub(crate) fn initialize(&mut self, version: Version) -> io::Result<()> {
         self.files.cache.resize_main(version.page_count)?;
         self.publish(&[], version);
         Ok(())
     }
 
-    /// Reads a page, and returns its hash. A page that does not exist is left as it is.
+    /// Reads a page into `image`, and returns its hash. If the page does not exist, `image` is
+    /// unchanged and the hash is zero.
     pub(crate) fn read(&self, page: PageNumber, image: &mut [u8]) -> Result<PageHash, CacheError> {
         let (cache, Some(location)) = (&self.files.cache, self.locate(page)) else {
             return Ok(PageHash::default());
         };
-        // Reads of programs depend on the page number in the frame's header too.
+        // The frame's header is verified too, because the reads of programs depend on its page
+        // number.
         if matches!(location, Location::Frame(frame) if cache.frame_header(frame)?.page != page) {
             return Err(CacheError::Corrupt(page));
         }
@@ -146,7 +150,8 @@ impl LocalCopy {
         if count >= page_count {
             return Ok(hash);
         }
-        // Millions of pages may be cut, too many to look up one by one between two heartbeats.
+        // The hashes are read in bulk. A commit may truncate millions of pages, too many to look up
+        // one by one between two heartbeats.
         cache.for_each_main_hash(count.0..page_count.0, |page_hash| {
             hash = hash.without(page_hash)
         })?;
@@ -182,8 +187,9 @@ impl LocalCopy {
         *self.files.transaction.lock() = Some(transaction);
     }
 
-    /// Makes the shared memory what it should be after the transaction, whose program may have been
-    /// killed at any point. Returns whether it has written frames.
+    /// Ends a program's transaction, and rewrites the WAL-index in shared memory, because the
+    /// program may have been killed at any point. Returns whether the transaction has written
+    /// frames.
     pub(crate) fn end_transaction(&mut self, committed: Option<Version>) -> bool {
         let Some(transaction) = self.files.transaction.lock().take() else {
             return false;
@@ -193,7 +199,8 @@ impl LocalCopy {
         }
         match (committed, transaction.last_header) {
             (Some(version), Some(last)) => {
-                // The same header as SQLite's keeps the program's page cache valid.
+                // The mount publishes the same WAL-index header as SQLite has written, so that the
+                // program's page cache stays valid.
                 self.header.salts = transaction.salts.unwrap_or(self.header.salts);
                 self.header.frame_checksum = last.checksum;
                 self.publish(&transaction.pages, version);
@@ -210,12 +217,14 @@ impl LocalCopy {
 
     /// Prepares for another client's commit. No transaction may be open.
     pub(crate) fn begin_injection(&mut self) -> io::Result<Injection> {
-        // Any change of the header keeps the current readers from writing, as the commit will.
+        // Restarting the WAL keeps the current readers from writing. That costs nothing now,
+        // because the commit will make their snapshots stale anyway.
         self.try_restart();
         let mut header = self.header;
         let cache = &self.files.cache;
         if header.frame_max == 0 {
-            // Frames that were written and abandoned must not count in a copy of the files.
+            // New salts invalidate abandoned frames, which SQLite could otherwise recover from a
+            // backup of the mounted files.
             header.salts = header.salts.next(header.change.to_le_bytes());
             let wal_header = WalHeader::new(cache.page_size, 0, header.salts);
             cache.wal.write_all_at(&wal_header.encode(), 0)?;
@@ -244,7 +253,8 @@ impl LocalCopy {
         Ok(())
     }
 
-    /// Whether the WAL is long, or has not changed for a while. Reads of the main file are faster.
+    /// Whether a checkpoint is due, because the WAL is long or has not changed for a while.
+    /// Programs read the main file faster than the WAL.
     pub(crate) fn is_backfill_due(&self) -> bool {
         self.is_wal_long() || self.published_at.elapsed() >= IDLE_TIME
     }
@@ -270,14 +280,15 @@ impl LocalCopy {
         for run in pages.chunk_by(|a, b| a.number() + 1 == b.number()) {
             let offset = run[0].offset(size).cast_signed();
             let length = ((run.len() * size.len()) as u64).cast_signed();
-            // This invalidates the size too.
+            // Invalidating a range also makes the kernel discard the file's cached size.
             self.notify(|kernel| kernel.inval_inode(files.inode(MAIN), offset, length));
         }
         self.set_backfilled(last);
         Ok(last < limit)
     }
 
-    /// Frees the disk space of a large transaction. Nothing may be appending frames.
+    /// Truncates a WAL file that a large transaction has extended. No transaction or injection may
+    /// be in progress.
     pub(crate) fn shrink_wal(&mut self) -> io::Result<()> {
         let bytes = self.files.cache.wal.metadata()?.len();
         if bytes > KEPT_WAL_BYTES && !self.files.locks.lock().has_readers() {
@@ -337,8 +348,8 @@ impl LocalCopy {
         self.store_index(first);
     }
 
-    /// Writes the entries from frame `first` on, and then the header, in the order that readers
-    /// need.
+    /// Writes the WAL-index entries from frame `first` on to shared memory. The header follows
+    /// last, so that readers never see a frame without its entry.
     fn store_index(&mut self, first: u32) {
         let last = first.max(self.header.frame_max);
         for region in region_of_frame(first).region..=region_of_frame(last).region {
@@ -347,7 +358,8 @@ impl LocalCopy {
                 self.store(offset, &tables);
             }
         }
-        // Both copies at once: a reader that finds them different asks for the write lock.
+        // Both copies of the header are stored at once, because a reader that finds them different
+        // asks for the write lock.
         self.store(0, [self.header.encode(); 2].as_flattened());
         let mut locks = self.files.locks.lock();
         (locks.published_frames, locks.awaits_readers) =
@@ -375,8 +387,9 @@ impl LocalCopy {
     }
 }
 
-/// The size at which SQLite checkpoints by default.
+/// The WAL size from which the mount runs a checkpoint, as SQLite does by default.
 const LONG_WAL_BYTES: u32 = 4 << 20;
-/// Overwriting a file is cheaper than extending it.
+/// The size below which the WAL file is not truncated, because overwriting a file is cheaper than
+/// extending it.
 const KEPT_WAL_BYTES: u64 = 16 << 20;
 const IDLE_TIME: Duration = Duration::from_millis(250);

@@ -1,7 +1,8 @@
 //! The event loop of one database, which owns all state that the FUSE threads do not need.
 //!
-//! It takes one input at a time from the kernel, the leader or a timer, and then lets each part do
-//! what has become possible. Work on the disk comes in short steps, so that heartbeats continue.
+//! The engine takes one input at a time from the kernel, the leader or a timer, and then lets the
+//! writer, the follower and the lease proceed. It works on the disk in short steps, so that its
+//! heartbeats continue.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -62,12 +63,12 @@ pub(crate) struct Engine {
     pub(crate) copy: LocalCopy,
     follower: Follower,
     writer: Writer,
-    /// `None` if the mount has no command.
+    /// The claim on this database's lease, or `None` if the mount has no command.
     lease: Option<LeaseClaim>,
-    /// The programs that have asked for a checkpoint.
+    /// The pending replies to the programs that have asked for the checkpoint lock.
     checkpoints: Vec<ReplyEmpty>,
     next_heartbeat: Instant,
-    /// When to stop at the latest, once that has been requested.
+    /// The time by which the engine stops, once the mount has asked it to.
     stop_by: Option<Instant>,
 }
 
@@ -96,7 +97,7 @@ impl Engine {
         }
     }
 
-    /// Runs until the condition holds, or the mount is stopped.
+    /// Runs the event loop until `is_done` holds for the local copy, or the mount is stopped.
     pub(crate) async fn run_until(
         &mut self,
         is_done: impl Fn(&LocalCopy) -> bool,
@@ -134,7 +135,8 @@ impl Engine {
             .is_some_and(|deadline| is_finished || deadline <= Instant::now())
     }
 
-    /// Returns when to call again at the latest.
+    /// Sends the heartbeat if it is due, and lets the writer and the follower proceed. Returns the
+    /// time by which the event loop must call this again.
     fn advance(&mut self) -> Instant {
         if self.writer.is_overdue() {
             self.writer.abandon(&OVERDUE);
@@ -170,7 +172,8 @@ impl Engine {
         self.outbox.send(&MountMessage::Heartbeat(activity));
         match &mut self.lease {
             Some(_) if self.stop_by.is_some() => self.outbox.send(&MountMessage::Release),
-            // A host whose cache has failed leaves the command to another.
+            // A mount whose cache has failed stops renewing the lease, so that another host runs
+            // the command.
             Some(lease)
                 if self.copy.files.kernel.get().is_some() && !self.follower.has_failed() =>
             {
@@ -196,7 +199,8 @@ impl Engine {
             Ok(false) => {}
             Err(error) => self.copy.files.warnings.warn(None, CacheError::Io(error)),
         }
-        // The mount has done the work, and a program must never write to the main file.
+        // Programs are denied the checkpoint lock, because they must never write to the main file.
+        // The mount has just run the checkpoint for them.
         self.checkpoints
             .drain(..)
             .for_each(|reply| reply.error(Errno::EAGAIN));
@@ -265,7 +269,8 @@ impl Engine {
             Event::End(holder, reply) => self.writer.on_end(holder, reply),
             Event::Checkpoint(reply) => self.checkpoints.push(reply),
             Event::ReadersLeft(reply) => {
-                // The program's next transaction can then restart the WAL.
+                // The checkpoint precedes the reply, so that the program's next transaction can
+                // restart the WAL.
                 self.backfill();
                 reply.ok();
             }
@@ -285,13 +290,16 @@ impl Engine {
 impl Drop for Engine {
     fn drop(&mut self) {
         self.writer.abandon(&"the mount is stopping");
-        // This may be why the command has exited.
+        // Even the latest denials of the exclusive lock are logged, because one may be the reason
+        // that the command has exited.
         self.copy.files.warnings.report_denials(Duration::ZERO);
     }
 }
 
 const OVERDUE: &str = "no leader has decided it within the time limit; check `wallaby status`";
-/// Leaves the holder of the lease the time to reach the next leader.
+/// The number of heartbeats after which the mount gives up on a silent leader. It is low enough
+/// that the holder of the lease can reach the next leader before the lease expires.
 const SILENT_HEARTBEATS_MAX: u32 = 4;
-/// For an open transaction to end, and for releasing the lease.
+/// How long a stopping engine waits for an open transaction to end, and for the leader to confirm
+/// the release of the lease.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(3);

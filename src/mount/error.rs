@@ -45,7 +45,8 @@ pub enum MountError {
     /// There is no default for the cache directory, or it is inside the mount point.
     #[error("the mount needs a directory for its copy, outside the mount point; pass -cache DIR")]
     NoCache,
-    /// The first copy of the database could not be made. Has the cause and the remedy.
+    /// The first copy of the database could not be made. The inner error gives the cause and the
+    /// remedy.
     #[error("cannot copy the database: {0}")]
     Copy(Box<dyn std::error::Error + Send + Sync>),
     /// The CA file is unusable.
@@ -54,7 +55,8 @@ pub enum MountError {
     /// The node with this URL cannot be used with this configuration.
     #[error("cannot use {0}: {1}")]
     Node(String, Box<dyn std::error::Error + Send + Sync>),
-    /// The credentials give no access to the default database. Has the node's URL and its reason.
+    /// The credentials give no access to the default database. The fields are the node's URL and
+    /// its reason.
     #[error("cannot use {0}: {1}. For a token or a user of a named database, pass -database NAME")]
     Unauthorized(String, Box<dyn std::error::Error + Send + Sync>),
     /// The nodes no longer serve a named database to this mount.

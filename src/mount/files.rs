@@ -22,15 +22,17 @@ pub(crate) const FILES: [INodeNo; 3] = [MAIN, WAL, SHM];
 pub(crate) struct Files {
     /// The position of the database among those of the mount.
     position: usize,
-    /// Set before the first request is served, so the kernel has cached nothing until then.
+    /// The handle for updating the kernel's cache. It is set before the first FUSE request is
+    /// served, so the kernel has cached nothing while it is empty.
     pub(crate) kernel: OnceLock<Notifier>,
     pub(crate) cache: Cache,
     pub(crate) index: Mutex<WalIndex>,
-    /// Only the engine begins and ends it. Locked before `index` and `locks`.
+    /// The open write transaction, which only the engine begins and ends. This mutex is locked
+    /// before `index` and `locks`.
     pub(crate) transaction: Mutex<Option<Transaction>>,
     pub(crate) locks: Mutex<LockTable>,
     pub(crate) warnings: Warnings,
-    /// Shows that the engine is not blocked.
+    /// The number of the engine's heartbeats, which stops growing if the engine is blocked.
     pub(crate) heartbeats: AtomicU64,
 }
 
@@ -58,19 +60,19 @@ impl Files {
 pub(crate) enum Event {
     /// A program wants SQLite's write lock.
     Begin(BeginRequest),
-    /// It has reached its commit point.
+    /// The program with the write lock has reached its commit point.
     Commit(CommitRequest),
-    /// It has released the write lock, or has ended.
+    /// The program with the write lock has released it, or has exited.
     End(LockHolder, ReplyEmpty),
     /// A program wants the checkpoint lock, and may copy the main file next.
     Checkpoint(ReplyEmpty),
-    /// The last reader of a long WAL is leaving.
+    /// The last reader of a long WAL is releasing its lock, so a checkpoint can complete.
     ReadersLeft(ReplyEmpty),
     /// A page in the cache is corrupt.
     Corruption,
     /// A write to this inode was rejected, but the kernel has cached its bytes.
     Overwritten(INodeNo),
-    /// Programs can open the files.
+    /// The directory has been mounted, so programs can open the files.
     Mounted,
     /// The kernel has ended the FUSE session.
     Unmounted,
@@ -87,7 +89,7 @@ pub(crate) struct BeginRequest {
 pub(crate) struct CommitRequest {
     pub(crate) changes: Changes,
     pub(crate) pid: u32,
-    /// The size of the write that waits.
+    /// The size in bytes of the program's write call, which blocks until the commit is decided.
     pub(crate) length: u32,
     pub(crate) reply: ReplyWrite,
 }

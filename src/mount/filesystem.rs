@@ -75,7 +75,8 @@ pub(crate) struct MountedDatabase {
 }
 
 impl MountedDatabase {
-    /// If the engine has stopped, the reply in the event is dropped, which sends an I/O error.
+    /// Sends an event to the database's engine. If the engine has stopped, the reply in the event
+    /// is dropped, which gives the program an I/O error.
     pub(crate) fn send(&self, event: Event) {
         drop(self.events.send(event));
     }
@@ -91,7 +92,7 @@ impl MountedDatabase {
         let time = time.unwrap_or(UNIX_EPOCH);
         let size = match ino {
             MAIN => cache.main_bytes(),
-            // SQLite ignores an empty WAL.
+            // The WAL never appears empty, because SQLite would ignore it.
             WAL => stored
                 .map_or(0, |metadata| metadata.len())
                 .max(WAL_HEADER_BYTES as u64),
@@ -155,7 +156,8 @@ impl MountedDatabase {
         let open = transaction.as_mut().ok_or(WriteError::Unlocked);
         match open.and_then(|transaction| transaction.write(&self.files.cache, offset, bytes)) {
             Ok(None) => reply.written(length(bytes)),
-            // Sent under the lock, so that no later transaction can begin first.
+            // The event is sent while the transaction's mutex is held, so that no later transaction
+            // can begin first.
             Ok(Some(changes)) => self.send(Event::Commit(CommitRequest {
                 changes,
                 pid,
@@ -175,14 +177,16 @@ impl MountedDatabase {
         let holder = request.holder;
         let locks = &self.files.locks;
         let is_granted = match (*bytes.start(), is_exclusive) {
-            // Without a read lock, the caller is a reader that saw a torn header, and retries.
+            // A writer always holds a read lock. Any other process that asks for the write lock is
+            // a reader that saw a torn header, and retries when it is denied.
             (WRITE, true) if locks.lock().holds(holder.owner, &READERS) => {
                 return self.send(Event::Begin(request));
             }
             (CHECKPOINT, true) => return self.send(Event::Checkpoint(request.reply)),
             (_, true) if bytes == WAL_READERS => self.restart_wal(holder),
             (byte, _) if byte != *bytes.end() || !(WRITE..=CONNECTED).contains(&byte) => false,
-            // Recovering and deleting the WAL-index are not for programs.
+            // Other exclusive locks would let a program recover or delete the WAL-index, which the
+            // mount maintains.
             (byte, true) if !READERS.contains(&byte) => false,
             _ => locks.lock().lock(holder, bytes, is_exclusive),
         };
@@ -244,7 +248,8 @@ impl Filesystem for DatabaseDirectory {
             return reply.error(Errno::ENOENT);
         };
         let (_, attributes) = database.attributes(ino);
-        // The engine cannot invalidate the size of a file that the kernel does not know yet.
+        // The kernel must not cache these attributes, because the engine cannot invalidate the size
+        // of a file that the kernel does not know yet.
         reply.entry_with_ttls(&Duration::ZERO, &CACHE_TIME, &attributes, Generation(0));
     }
 
@@ -254,7 +259,8 @@ impl Filesystem for DatabaseDirectory {
         reply.attr(&time, &attributes);
     }
 
-    /// Changes nothing. SQLite calls `fchown` as root, and truncates the WAL to limit its size.
+    /// Accepts harmless changes of attributes without applying them. SQLite calls `fchown` as root,
+    /// and truncates the WAL to limit its size.
     fn setattr(
         &self,
         request: &Request,
@@ -284,7 +290,8 @@ impl Filesystem for DatabaseDirectory {
             (user, now.uid),
             (group, now.gid),
         ];
-        // Many programs set a mode, which means nothing unless other users have access.
+        // Many programs set a file's mode. Ignoring that is harmless unless other users have access
+        // to the mount.
         if database.access.allows_others
             && wanted
                 .iter()
@@ -296,7 +303,8 @@ impl Filesystem for DatabaseDirectory {
         reply.attr(&Duration::ZERO, &now);
     }
 
-    /// The kernel also creates regular files with this.
+    /// Rejects the creation of any file. The kernel also calls `mknod` for regular files, because
+    /// `create` is not implemented.
     fn mknod(
         &self,
         request: &Request,
@@ -360,7 +368,8 @@ impl Filesystem for DatabaseDirectory {
         reply.ok();
     }
 
-    /// Some programs do not start on a disk that seems full.
+    /// Reports the space on the cache's disk, because some programs do not start on a disk that
+    /// seems full.
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
         let Ok(disk) = rustix::fs::fstatvfs(&self.databases[0].files.cache.main) else {
             return reply.error(Errno::EIO);
@@ -381,11 +390,13 @@ impl Filesystem for DatabaseDirectory {
     fn open(&self, _: &Request, ino: INodeNo, mode: OpenFlags, _: bool, reply: ReplyOpen) {
         let (_, ino) = self.find(ino);
         let flags = match ino {
-            // Not SQLite. Readers must not see what it tries to write, even briefly.
+            // A program that opens the main file only for writing is not SQLite. It bypasses the
+            // kernel's cache, so that readers never see its rejected writes.
             MAIN if mode.acc_mode() == OpenAccMode::O_WRONLY => FopenFlags::FOPEN_DIRECT_IO,
             MAIN => FopenFlags::FOPEN_KEEP_CACHE | FopenFlags::FOPEN_NOFLUSH,
             WAL => FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_NOFLUSH,
-            // The flush tells that a process has lost its locks.
+            // Closing the `-shm` file must cause a flush, from which the mount learns that the
+            // process has lost its locks.
             _ => FopenFlags::FOPEN_KEEP_CACHE,
         };
         let handle = self.handles.fetch_add(1, Ordering::Relaxed) + 1;
@@ -435,7 +446,8 @@ impl Filesystem for DatabaseDirectory {
         match ino {
             WAL => database.write_wal(request, offset, bytes, reply),
             SHM if flags.contains(WriteFlags::FUSE_WRITE_CACHE) => {
-                // Before a transaction has changed the memory, this can only be an older state.
+                // A write-back is ignored until the transaction has changed the shared memory,
+                // because it can only contain an older state.
                 let transaction = database.files.transaction.lock();
                 if transaction.as_ref().is_some_and(|transaction| {
                     transaction.has_restarted || !transaction.pages.is_empty()
@@ -449,7 +461,8 @@ impl Filesystem for DatabaseDirectory {
                 reply.written(length(bytes));
             }
             _ => {
-                // Sent first, so that it precedes the program's next transaction.
+                // The event is sent before the reply, so that the engine removes the rejected bytes
+                // from the kernel's cache before the program's next transaction.
                 database.send(Event::Overwritten(database.files.inode(ino)));
                 reply.error(self.reject(request, "overwrite", database.file_name(ino).as_ref()));
             }
@@ -478,7 +491,8 @@ impl Filesystem for DatabaseDirectory {
         database.unlock_shm(reply, |holder, _| holder.handle == handle.0);
     }
 
-    /// The mount appears as another connection, so no program recovers or deletes the WAL.
+    /// Reports a read lock on the `-shm` file. The mount thus appears as another connection, so no
+    /// program recovers or deletes the WAL.
     fn getlk(
         &self,
         _: &Request,
@@ -546,9 +560,11 @@ fn length(bytes: &[u8]) -> u32 {
     u32::try_from(bytes.len()).expect("the kernel's lengths have 32 bits")
 }
 
-/// fuser defines this only for Linux, and the program must also compile for macOS.
+/// The capability that leaves the invalidation of cached data to the mount. fuser defines it only
+/// for Linux, and this crate must also compile for macOS.
 const EXPLICIT_INVAL_DATA: InitFlags = InitFlags::from_bits_retain(1 << 25);
 const FIXED_ACCESS: &str = "file operation rejected: the files have the owner and the mode of the \
     mount point; change those while the mount is stopped";
-/// The engine invalidates whatever changes.
+/// How long the kernel may cache names and attributes. The time can be long, because the engine
+/// invalidates whatever changes.
 const CACHE_TIME: Duration = Duration::from_secs(3600);

@@ -16,18 +16,19 @@ enum Stream {
     #[default]
     Off,
     Requested,
-    /// Between two commits.
+    /// The mount follows the leader, and is between two commits.
     Idle,
-    /// Within a commit, with the database hash after its pages so far.
+    /// The mount has received a part of a commit. The hash is that of the database with the pages
+    /// so far.
     Commit(Injection, DatabaseHash),
     Snapshot(Snapshot),
 }
 
-/// Keeps the copy up to date.
+/// The receiver of the leader's updates, which keeps the local copy up to date.
 #[derive(Default)]
 pub(crate) struct Follower {
     stream: Stream,
-    /// Whether the copy is corrupt, until a snapshot is complete.
+    /// Whether the local copy has a corrupt page. The next complete snapshot repairs it.
     needs_repair: bool,
     /// When the cache last failed, unless it has accepted a commit since.
     failed_at: Option<Instant>,
@@ -44,7 +45,8 @@ impl Follower {
         matches!(self.stream, Stream::Idle | Stream::Commit(..)) && !self.is_late
     }
 
-    /// Whether a program may append frames.
+    /// Whether the mount follows the leader and is between commits, so that a program may append
+    /// frames.
     pub(crate) const fn is_idle(&self) -> bool {
         matches!(self.stream, Stream::Idle)
     }
@@ -58,11 +60,13 @@ impl Follower {
     }
 
     pub(crate) const fn repair(&mut self) {
-        // A page that the current snapshot misses is reported again by its next read.
+        // A snapshot in progress is not restarted. If it misses the corrupt page, the next read of
+        // that page reports it again.
         self.needs_repair |= !matches!(self.stream, Stream::Requested | Stream::Snapshot(_));
     }
 
-    /// Asks for updates if they are off. No transaction may be open.
+    /// Asks the leader for updates if they have stopped, or if the copy needs a repair. No local
+    /// transaction may be open.
     pub(crate) fn resume(&mut self, copy: &LocalCopy, outbox: &mut Outbox) {
         let is_due = match self.stream {
             Stream::Off => self
@@ -81,7 +85,8 @@ impl Follower {
     }
 
     pub(crate) fn on_following(&mut self) {
-        // A program that began to write now would interrupt the repair.
+        // The stream does not become idle before a repair, because a program could then begin to
+        // write, and interrupt it.
         self.stream = if self.needs_repair {
             Stream::Snapshot(Snapshot::default())
         } else {
@@ -94,7 +99,8 @@ impl Follower {
         self.report(Some(format!("the mount has lost the leader: {cause}")));
     }
 
-    /// `writer` is the thread of an open transaction.
+    /// Records whether the leader's heartbeat shows the local copy to be out of date, and logs a
+    /// change. `writer` is the thread of the open local transaction, if any.
     pub(crate) fn on_heartbeat(&mut self, is_current: bool, is_behind: bool, writer: Option<u32>) {
         self.is_late = !is_current && is_behind;
         match (&self.stream, writer) {
@@ -233,17 +239,18 @@ fn apply_chunk(
 /// and a copy that programs read takes them as one commit.
 #[derive(Default)]
 struct Snapshot {
-    /// The pages that have been compared, and the sum of their hashes.
+    /// The number of pages that have been compared. `hash` is the sum of their hashes.
     page_count: PageCount,
     hash: DatabaseHash,
-    /// The hashes that were reported for the last of those pages.
+    /// The hashes of the latest range of pages, as the mount reported them to the leader.
     compared: Vec<PageHash>,
     frames: Option<Injection>,
     received_pages: u64,
 }
 
 impl Snapshot {
-    /// Hashes the next pages. It reads them, so that a corrupt page is replaced too.
+    /// Hashes the next `count` pages of the local copy. The pages themselves are read, so that the
+    /// leader replaces a corrupt one too.
     fn compare(&mut self, count: u32, copy: &LocalCopy) -> Result<(), CacheError> {
         let cache = &copy.files.cache;
         let mut image = vec![0; cache.page_size.len()];
@@ -298,7 +305,7 @@ impl Snapshot {
         };
         match self.frames {
             Some(frames) => copy.inject(frames, version)?,
-            // The size is in page 1, so it is unchanged too.
+            // No page differs. Page 1 contains the database's size, so that is unchanged too.
             None if copy.exists() => copy.version = version,
             None => copy.initialize(version)?,
         }

@@ -1,12 +1,12 @@
 //! The mount's side of the lease, which lets one of several mounts run its command.
 //!
 //! Each database has a lease of its own, and the command needs them all. Two rules keep mounts from
-//! blocking each other with a part each. A mount has a claim on a database only while:
+//! blocking each other by holding some leases each. A mount claims a database's lease only while:
 //! * it holds the leases of all databases with earlier names, so that no wait is circular;
 //! * it holds or could take those with later names, so that a host which is cut off from one
 //!   database leaves all of them to another.
 //!
-//! The leases of a dead host expire side by side, so its successor waits for only one term.
+//! The leases of a dead host expire together, so its successor waits for only one lease period.
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,8 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    /// The lease on all databases. Epochs only grow, so their sum changes whenever one does.
+    /// Combines the leases of all databases, or returns `None` if one is missing. Epochs only grow,
+    /// so their sum changes whenever one does.
     pub(crate) fn joint(parts: &[LeasePart]) -> Option<Self> {
         let (first, others) = parts.split_first()?;
         others.iter().try_fold(first.usable?, |all, part| {
@@ -42,7 +43,8 @@ pub(crate) struct LeasePart {
     /// The lease, once the copy includes the commits of all earlier holders. It does not change
     /// when it merely expires.
     usable: Option<Lease>,
-    /// When the copy was last fit to take the lease. A hung engine could not reset a flag.
+    /// When the local copy was last current enough for the mount to take the lease. This is a time
+    /// because a hung engine could not reset a flag.
     warm_at: Option<Instant>,
 }
 
@@ -60,7 +62,8 @@ impl LeasePart {
     }
 }
 
-/// The two rules of this module, for the database at `position`.
+/// Whether the mount may claim the lease of the database at `position`: it holds all earlier
+/// leases, and holds or could take all later ones.
 fn may_claim(parts: &[LeasePart], position: usize) -> bool {
     parts[..position].iter().all(LeasePart::is_held)
         && parts[position + 1..].iter().all(LeasePart::is_attainable)
@@ -69,29 +72,33 @@ fn may_claim(parts: &[LeasePart], position: usize) -> bool {
 /// Whether a transaction that begins now may commit.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum WriteRight {
-    /// The mount has no command.
+    /// The transaction needs no lease, because the mount has no command.
     Always,
-    /// If this is still the epoch of the lease.
+    /// The transaction may commit if the lease still has this epoch.
     Leased(u64),
+    /// The transaction cannot commit, because the mount does not hold the lease.
     Standby,
 }
 
 /// Acquires, renews and releases the lease of one database.
 pub(crate) struct LeaseClaim {
-    /// The parts of all databases, in the order of their names.
+    /// The state of the lease of each database, in the order of their names.
     parts: watch::Sender<Vec<LeasePart>>,
     position: usize,
-    /// Whether the other databases prevented the last renewal.
+    /// Whether the last renewal was skipped because the lease of another database was missing.
     is_blocked: bool,
-    /// Whether a release is unconfirmed. A grant that arrives meanwhile is void.
+    /// Whether the leader has yet to confirm a release of the lease. The mount ignores a grant that
+    /// arrives meanwhile.
     is_releasing: bool,
-    /// The lease, and the index that the copy must reach.
+    /// The granted lease, and the log index that the local copy must reach before the mount uses
+    /// it.
     granted: Option<(Lease, u64)>,
-    /// The start of the clock in the requests.
+    /// The instant from which the times in renewals, and in the leader's replies, are measured.
     origin: Instant,
-    /// Whether the leader may regard this mount as the holder.
+    /// Whether the leader may regard this mount as the holder of the lease.
     pub(crate) needs_release: bool,
-    /// Why the mount waits, as last logged.
+    /// The leader's last reason for denying the lease, which is kept so that it is logged only
+    /// once.
     reason: String,
 }
 
@@ -126,7 +133,8 @@ impl LeaseClaim {
         self.is_blocked = !may_claim(&self.parts.borrow(), self.position);
         self.is_releasing |= self.is_blocked && self.needs_release;
         if self.is_releasing {
-            // Another part is missing or has expired, so the command does not run.
+            // The lease of another database is missing or has expired, so the command is not
+            // running, and this lease can be released.
             self.granted = None;
             outbox.send(&MountMessage::Release);
         } else if !self.is_blocked
@@ -137,8 +145,9 @@ impl LeaseClaim {
         }
     }
 
-    /// Completes when the other databases no longer prevent a renewal, which saves a heartbeat
-    /// interval per database at a failover. Returns `None` at once if they did not.
+    /// Completes when the leases of the other databases allow a renewal again, which saves a
+    /// heartbeat interval per database at a failover. Returns `None` at once if the last renewal
+    /// was not blocked.
     pub(crate) async fn unblocked(&mut self) -> Option<()> {
         let mut parts = self.is_blocked.then(|| self.parts.subscribe())?;
         parts
@@ -157,7 +166,8 @@ impl LeaseClaim {
         if self.is_releasing {
             return;
         }
-        // The leader may have repeated `Released` since the request.
+        // A repeated `Released` message may have cleared this flag since the mount asked for the
+        // lease.
         self.needs_release = true;
         let expires = self.origin.checked_add(until).unwrap_or(self.origin);
         let continues =
@@ -177,7 +187,8 @@ impl LeaseClaim {
         (self.granted, self.reason) = (None, reason);
     }
 
-    /// Updates this database's part. `index` is that of the copy.
+    /// Tells the other engines and the command's supervisor whether this lease is usable, given
+    /// that the local copy has reached the log index `index`.
     pub(crate) fn publish(&self, index: u64) {
         let lease = self
             .granted

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 
 use wal::index::{LOCK_CHECKPOINT, LOCK_READ_0, LOCK_WRITE, LOCKS_OFFSET};
 
-/// The write lock, which is not in the table, because the engine grants it.
+/// The byte of SQLite's write lock. The engine grants that lock, so it is not in the [`LockTable`].
 pub(crate) const WRITE: u64 = byte(LOCK_WRITE);
 pub(crate) const CHECKPOINT: u64 = byte(LOCK_CHECKPOINT);
 /// The lock of the readers that ignore the WAL.
@@ -15,7 +15,7 @@ const MAIN_READER: u64 = byte(LOCK_READ_0);
 /// The locks of the readers of the WAL. Restarting the WAL takes all of them.
 pub(crate) const WAL_READERS: RangeInclusive<u64> = MAIN_READER + 1..=MAIN_READER + 4;
 pub(crate) const READERS: RangeInclusive<u64> = MAIN_READER..=*WAL_READERS.end();
-/// Each process that has the WAL open shares this lock.
+/// The byte on which each process that has the WAL open holds a shared lock.
 pub(crate) const CONNECTED: u64 = *READERS.end() + 1;
 
 const fn byte(lock: u8) -> u64 {
@@ -30,7 +30,7 @@ pub(crate) struct LockHolder {
 }
 
 impl LockHolder {
-    /// The mount itself. File handles start at 1.
+    /// The holder of the mount's own locks. No program equals it, because file handles start at 1.
     pub(crate) const MOUNT: Self = Self {
         owner: 0,
         handle: 0,
@@ -41,21 +41,23 @@ struct Lock {
     holder: LockHolder,
     byte: u64,
     is_exclusive: bool,
-    /// The number of frames that were published when it was granted.
+    /// The number of frames that were published when the lock was granted.
     frames: u32,
 }
 
 #[derive(Default)]
 pub(crate) struct LockTable {
     locks: Vec<Lock>,
-    /// Never more than the header in shared memory has.
+    /// The number of frames that a new reader is certain to see. It never exceeds the number in the
+    /// WAL-index header in shared memory.
     pub(crate) published_frames: u32,
     /// Whether the engine wants to backfill as soon as the last reader has left.
     pub(crate) awaits_readers: bool,
 }
 
 impl LockTable {
-    /// Grants a lock unless it conflicts.
+    /// Grants a lock unless it conflicts with that of another process. Returns whether it was
+    /// granted.
     pub(crate) fn lock(
         &mut self,
         holder: LockHolder,

@@ -30,14 +30,14 @@ use mount_protocol::{HEARTBEAT_INTERVAL, MountId};
 pub(crate) struct Mount {
     databases: Vec<MountedDatabase>,
     pub(crate) leases: watch::Receiver<Vec<LeasePart>>,
-    /// The results of the engines, until they have been taken.
+    /// Yields the result of each database's engine when its thread ends.
     ended: FuturesUnordered<Ended>,
     _mounted: Mounted,
 }
 
 type Ended = oneshot::Receiver<Result<(), MountError>>;
 
-/// What the engines have in common.
+/// The identity and the configuration that the engines of all databases share.
 struct MountSetup {
     id: MountId,
     name: String,
@@ -47,7 +47,7 @@ struct MountSetup {
     config: MountConfig,
 }
 
-/// Unmounts when it is dropped, even if programs have the files open.
+/// A guard that unmounts the directory when it is dropped, even if programs have the files open.
 struct Mounted {
     unmounter: SessionUnmounter,
     path: PathBuf,
@@ -67,7 +67,8 @@ impl Mount {
     /// Waits for the leaders, updates the copies, and mounts them. If that fails or is cancelled,
     /// the engines end with the process.
     pub(crate) async fn start(config: MountConfig) -> Result<Self, MountError> {
-        // The mount point may belong to a frozen mount, and signals must still be handled.
+        // The setup runs on another thread, because it blocks if the mount point belongs to a
+        // frozen mount, and this thread must still handle signals.
         let setup = tokio::task::spawn_blocking(|| MountSetup::new(config)).await;
         let setup = Arc::new(setup.map_err(|_| MountError::Panicked)??);
         let mut copies = Vec::new();
@@ -134,7 +135,8 @@ impl MountSetup {
     }
 }
 
-/// Reports an engine that waits for a hung disk, and so cannot report anything itself.
+/// Logs a warning when an engine's heartbeats stop. The engine is then waiting for a hung disk, and
+/// cannot report that itself.
 async fn watch_engine(files: &Files) -> Infallible {
     let mut last = 0;
     let mut missed = 0_u64;
@@ -156,7 +158,8 @@ async fn first_failure(ended: &mut FuturesUnordered<Ended>) -> MountError {
     }
 }
 
-/// The engine of a named database has that name in its log lines, and in its error.
+/// Starts the engine thread of one database. The log lines and the error of a named database
+/// include its name.
 fn spawn_engine(
     setup: Arc<MountSetup>,
     position: usize,
@@ -254,6 +257,7 @@ fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), MountEr
     spawned.map(drop).map_err(MountError::io("start a thread"))
 }
 
-/// One can wait for the disk while the other serves locks.
+/// The FUSE session has two threads, so that one can serve locks while the other waits for the
+/// disk.
 const FUSE_THREADS: usize = 2;
 const MISSED_HEARTBEATS_MAX: u64 = 6;

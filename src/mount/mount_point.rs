@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use crate::config::MountConfig;
 use crate::error::MountError;
 
-/// The subtype of the file system.
+/// The FUSE subtype by which a Wallaby mount is recognized in the mount table.
 pub(crate) const SUBTYPE: &str = "wallaby";
 
 /// The owner and the permissions of the mounted directory.
@@ -84,18 +84,21 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
     })
 }
 
-/// Ignores what SQLite creates if the directory is unmounted while a program opens the database.
+/// Whether the mount point contains files. The `-wal` and `-shm` files of the databases do not
+/// count: SQLite leaves them there if the directory is unmounted while a program opens a database.
 fn has_files(path: &Path, config: &MountConfig) -> io::Result<bool> {
     let beside = |name| ["wal", "shm"].map(|end| path.join(format!("{name}.db-{end}")));
     let ignored = Vec::from_iter(config.databases.iter().flat_map(beside));
     Ok(!fs::read_dir(path)?.all(|entry| entry.is_ok_and(|entry| ignored.contains(&entry.path()))))
 }
 
-/// Detaches what a killed mount has left behind, so that a service can restart by itself.
+/// Detaches the stale mount that a killed process has left at `path`, so that a service can restart
+/// by itself.
 fn clear(path: &Path) -> Result<(), MountError> {
     let kind = platform::mounted_type(path).unwrap_or_default();
     let is_ours = kind.strip_prefix("fuse.") == Some(SUBTYPE);
-    // The kernel caches attributes, but not the opening of a directory.
+    // Only opening the directory reveals a stale mount, because the kernel answers `stat` from its
+    // cache.
     let is_stale = fs::read_dir(path).is_err_and(|error| {
         matches!(
             error.kind(),

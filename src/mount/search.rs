@@ -23,8 +23,9 @@ pub(crate) struct Nodes {
     configured: Vec<String>,
     /// The voters, according to the last leader.
     learned: Vec<String>,
-    /// The cluster of the first leader. Another cluster's database must not replace the copy under
-    /// running programs. A named database has the ID of its Raft group here.
+    /// The cluster ID that the first leader reported, which for a named database is the ID of its
+    /// Raft group. Later leaders must match it, so that another database never replaces the copy
+    /// under running programs.
     cluster: Option<u128>,
     authentication: Arc<Authentication>,
 }
@@ -57,7 +58,8 @@ impl Nodes {
         })
     }
 
-    /// The same nodes, for a search that has not started.
+    /// Returns these nodes for finding the leader of the database `name`. No leader may have been
+    /// found through `self` yet.
     pub(crate) fn for_database(&self, name: &str) -> Self {
         Self {
             database: name.to_owned(),
@@ -65,8 +67,8 @@ impl Nodes {
         }
     }
 
-    /// Tries until a leader accepts the mount. The first search fails if the configuration is
-    /// wrong, and a later one if a named database is gone.
+    /// Connects to the nodes until a leader accepts the mount. The first search fails if the
+    /// configuration is wrong, and a later one if a named database is gone.
     pub(crate) async fn find_leader(self, reclaims: bool) -> Result<Found, MountError> {
         let nodes = &self;
         let attempt = |node: String, delay| async move {
@@ -122,7 +124,8 @@ impl Nodes {
         }
     }
 
-    /// Returns the error of an attempt, unless it ends a search of this age.
+    /// Decides whether a search that has lasted for `age` continues after a failed connection.
+    /// Returns `Ok` with the connection's error if it does.
     fn tolerate(
         &self,
         node: &String,
@@ -144,7 +147,7 @@ impl Nodes {
             // One misconfigured node must not end the mount while the others elect a leader.
             _ if is_first || !is_named || age < ELECTION_TIME => Ok(error),
             OtherDatabase => Err(MountError::Replaced),
-            // Deleting a database revokes its tokens.
+            // Status 401 can also mean that the database was deleted, which revokes its tokens.
             Rejected(StatusCode::NOT_FOUND | StatusCode::UNAUTHORIZED, _) => {
                 Err(MountError::Gone(error.into()))
             }
@@ -192,7 +195,8 @@ fn url_like(node: &str, address: &str) -> String {
 }
 
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Keeps a connection that ends at once from being retried in a tight loop.
+/// The delay before the first attempt of a search, so that a connection that ends at once is not
+/// retried in a tight loop.
 const FIRST_DELAY: Duration = Duration::from_millis(20);
 const ELECTION_TIME: Duration = Duration::from_secs(5);
 const ELECTION_RETRY: Duration = Duration::from_millis(50);

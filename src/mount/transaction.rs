@@ -1,8 +1,8 @@
 //! The frames that a program writes while it holds SQLite's write lock.
 //!
 //! The commit point is the write that completes the frame with the commit mark. All pages are final
-//! then, and SQLite rolls back if that write fails. Checksums say nothing: SQLite may rewrite them
-//! afterwards, and before 3.50.2 it sometimes never does.
+//! then, and SQLite rolls back if that write fails. Frame checksums cannot identify that point:
+//! SQLite may rewrite them afterwards, and before 3.50.2 it sometimes never does.
 //!
 //! A frame takes two consecutive writes. SQLite 3.55 writes the page first, and earlier versions
 //! the header. A page alone replaces the image in a spilled frame. Only a frame beyond all earlier
@@ -58,29 +58,29 @@ pub(crate) struct Changes {
     pub(crate) page_count: PageCount,
 }
 
-/// One holding of SQLite's write lock.
+/// A program's write transaction, from taking SQLite's write lock to releasing it.
 pub(crate) struct Transaction {
     pub(crate) holder: LockHolder,
-    /// The thread that took the lock.
+    /// The ID of the thread that took the write lock.
     pub(crate) pid: u32,
-    /// The published frames, which must not change.
+    /// The number of frames that were published before the transaction, which must not change them.
     base_frames: u32,
-    /// Whether all of those are in the main file.
+    /// Whether all published frames have been copied to the main file.
     is_backfilled: bool,
     pub(crate) has_restarted: bool,
-    /// The page in each of its frames.
+    /// The page number in each frame that the transaction has written.
     pub(crate) pages: Vec<PageNumber>,
-    /// The header of its last frame.
+    /// The header of the transaction's last frame.
     pub(crate) last_header: Option<FrameHeader>,
-    /// The salts, if it has written the header of the WAL.
+    /// The WAL's new salts, if the transaction has written the WAL header.
     pub(crate) salts: Option<Salts>,
     phase: Phase,
-    /// The last write and its frame, unless it has completed that frame.
+    /// The frame of which the last write has supplied only one half, and that half.
     half: Option<(u32, Half)>,
     is_page_first: bool,
-    /// The bytes of an incomplete frame after the commit.
+    /// How many bytes of the current padding frame SQLite has written after the commit.
     padding_bytes: usize,
-    /// Whether it has read or written since the last heartbeat.
+    /// Whether the program has read or written the files since the last heartbeat.
     pub(crate) is_busy: bool,
 }
 
@@ -112,7 +112,8 @@ impl Transaction {
         (self.base_frames, self.has_restarted) = (0, true);
     }
 
-    /// Stores a write. Returns the changes if it is the commit point.
+    /// Stores a program's write to the WAL. Returns the transaction's changes if the write is its
+    /// commit point.
     pub(crate) fn write(
         &mut self,
         cache: &Cache,
@@ -168,7 +169,8 @@ impl Transaction {
         bytes: &[u8],
     ) -> Result<Option<Changes>, WriteError> {
         let header = FrameHeader::parse(bytes).map_err(|_| WriteError::Unexpected)?;
-        // A copy of the files must not have an undecided commit.
+        // The commit mark is withheld until the quorum has decided, so that a backup of the mounted
+        // files never contains an undecided commit.
         let previous = self.half.take();
         let commit = None;
         cache.set_frame_header(frame, &FrameHeader { commit, ..header })?;
@@ -195,7 +197,8 @@ impl Transaction {
         self.is_page_first |= self.pages.is_empty();
         match self.pages.get((frame - self.base_frames - 1) as usize) {
             Some(page) => drop(cache.write(*page, Location::Frame(frame), image)?),
-            // The page's hash depends on its number, which the header will bring.
+            // The page is stored when its frame header arrives, because its hash depends on the
+            // page number in that header.
             None if self.is_page_first => {}
             None => return Err(WriteError::Unexpected),
         }
@@ -227,8 +230,9 @@ impl Transaction {
         Changes { frames, page_count }
     }
 
-    /// Without `psow`, SQLite repeats the commit frame up to a sector boundary. The copy gets the
-    /// hash of the original, so that any other content counts as corruption.
+    /// Records a padding frame. Without powersafe overwrite (`psow`), SQLite repeats the commit
+    /// frame up to a sector boundary. Each repetition gets the hash of the original, so that any
+    /// other content counts as corruption.
     fn add_padding(&mut self, cache: &Cache, frame: u32) -> Result<(), WriteError> {
         let page = *self.pages.last().ok_or(WriteError::Unexpected)?;
         let hash = cache.hash(page, Location::Frame(frame - 1))?;
@@ -243,5 +247,6 @@ impl Transaction {
     }
 }
 
-/// The largest sector, in frames of the smallest page.
+/// The most padding frames that can follow a commit: the largest sector size divided by the
+/// smallest page size.
 const PADDING_FRAMES_MAX: u32 = 128;

@@ -9,7 +9,8 @@ use wal::index::{self, REGION_BYTES, Region, frames_before, region_of_frame};
 /// The size of the `-shm` file. It is fixed, so that SQLite never extends the file, and the kernel
 /// never truncates its cache.
 pub(crate) const FILE_BYTES: u64 = REGIONS_MAX as u64 * REGION_BYTES as u64;
-/// More than the largest transaction has with the smallest pages.
+/// The capacity of the WAL-index in frames. The largest transaction fits even with the smallest
+/// page size.
 pub(crate) const FRAMES_MAX: u32 = frames_before(REGIONS_MAX);
 
 /// The index of the published frames. It takes eight bytes per frame.
@@ -28,7 +29,7 @@ impl WalIndex {
         }
     }
 
-    /// Adds the next frame.
+    /// Records that `frame`, which must be the next frame of the WAL, contains `page`.
     pub(crate) fn append(&mut self, frame: u32, page: PageNumber) {
         let location = region_of_frame(frame);
         let region = location.region as usize;
@@ -39,7 +40,8 @@ impl WalIndex {
             .expect("each frame is added once, in order");
     }
 
-    /// Frees the entries of a WAL that restarts. Its first frame clears the first region.
+    /// Frees the entries of a WAL that restarts. The first region stays, and is cleared when the
+    /// first frame is appended.
     pub(crate) fn restart(&mut self) {
         self.regions.truncate(1);
         self.regions.shrink_to_fit();
@@ -87,12 +89,14 @@ impl WalIndex {
         }
     }
 
-    /// Starts or stops keeping what the kernel writes back.
+    /// Sets whether the index keeps the blocks of shared memory that the kernel writes back, and
+    /// discards those that it has.
     pub(crate) fn keep_written_back(&mut self, keeps: bool) {
         self.written_back = keeps.then(BTreeMap::new);
     }
 
-    /// Takes whole blocks that the kernel may evict next.
+    /// Keeps whole blocks of shared memory that a transaction has changed, because the kernel may
+    /// evict them and read them again.
     pub(crate) fn write_back(&mut self, offset: usize, bytes: &[u8]) {
         if let Some(written_back) = &mut self.written_back {
             let blocks = bytes.chunks(BLOCK_BYTES).map(<[u8]>::to_vec);
@@ -100,7 +104,7 @@ impl WalIndex {
         }
     }
 
-    /// Serves a page fault.
+    /// Returns a range of the `-shm` file, which the kernel reads when a program has a page fault.
     pub(crate) fn read(&self, offset: usize, length: usize) -> Vec<u8> {
         let mut bytes = vec![0; length];
         copy_overlap((0, self.regions.as_flattened()), (offset, &mut bytes));
@@ -122,5 +126,6 @@ fn copy_overlap((from, source): (usize, &[u8]), (to, target): (usize, &mut [u8])
 }
 
 const REGIONS_MAX: u32 = 2048;
-/// Divides the kernel's page size.
+/// The unit in which written-back memory is kept. Every page size of the kernel is a multiple of
+/// it.
 const BLOCK_BYTES: usize = 4096;

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tracing::Span;
 
-/// Logs warnings that a program can cause in a loop.
+/// A rate-limited log for the warnings that a program can cause in a loop.
 pub(crate) struct Warnings {
-    /// Names the database, also on a FUSE thread.
+    /// The engine's span, which adds the database's name to the warnings of the FUSE threads too.
     span: Span,
     /// The recent messages, and when each was logged.
     recent: Mutex<BTreeMap<String, Instant>>,
@@ -38,7 +38,8 @@ impl Warnings {
         }
     }
 
-    /// Notes a request for the exclusive lock on the main file.
+    /// Records that a program was denied the exclusive lock on the main file. The warning is
+    /// postponed if the program may only be closing its connection.
     pub(crate) fn exclusive_lock_denied(&self, owner: u64, pid: u32, has_wal_open: bool) {
         if !has_wal_open {
             return self.warn(Some(pid), EXCLUSIVE);
@@ -56,7 +57,8 @@ impl Warnings {
         }
     }
 
-    /// The kernel does not say which process has closed the WAL.
+    /// Records that a process has closed the WAL. The kernel does not say which process, so the
+    /// latest denial without such a close gets it.
     pub(crate) fn note_wal_closed(&self) {
         if let Some(denial) = self
             .denials
@@ -68,14 +70,16 @@ impl Warnings {
         }
     }
 
-    /// Notes a lock call, which a process that has exited does not make.
+    /// Records that `owner` has made a lock call. That shows that the process did not simply exit
+    /// after it was denied the exclusive lock.
     pub(crate) fn note_alive(&self, owner: u64) {
         for denial in &mut *self.denials.lock() {
             denial.is_alive |= denial.owner == owner;
         }
     }
 
-    /// Logs the denials of at least this age that were not part of closing a connection.
+    /// Warns of the denied exclusive locks that are at least `age` old, except those that SQLite
+    /// requested to close a connection.
     pub(crate) fn report_denials(&self, age: Duration) {
         let mut denials = self.denials.lock();
         let old = denials.extract_if(.., |denial| denial.at.elapsed() >= age);
@@ -90,8 +94,9 @@ impl Warnings {
     }
 }
 
-/// A request for the exclusive lock. SQLite makes one to change the journal mode, but also when it
-/// closes a process's last connection. Only what follows tells the two apart.
+/// A denied request for the exclusive lock. SQLite makes one to change the journal mode, but also
+/// when it closes a process's last connection. Only in the second case does the process go on to
+/// close the WAL and make another lock call.
 struct Denial {
     owner: u64,
     pid: u32,
@@ -111,5 +116,6 @@ const EXCLUSIVE: &str = "exclusive lock rejected: a mount supports only journal_
     these settings";
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 const RECENT_MAX: usize = 16;
-/// Much longer than SQLite takes to close a connection.
+/// How long the warning of a denied exclusive lock is postponed. SQLite takes much less time to
+/// close a connection.
 pub(crate) const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);

@@ -1,8 +1,8 @@
 //! Grants SQLite's write lock to one local program at a time, under the cluster's write lock.
 //!
 //! The local lock is never taken from a program, which could wake up and write to shared memory.
-//! A program that may not write gets it too: its COMMIT then fails at once, whereas a denied lock
-//! would make it retry until its busy timeout.
+//! A program that may not write gets the lock too: its COMMIT then fails at once, whereas a denied
+//! lock would make it retry until its busy timeout.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,8 @@ pub(crate) struct Writer {
     pub(crate) has_committed: bool,
     /// Since when programs have been waiting for the leader, rather than for other writers.
     stalled_since: Option<Instant>,
-    /// Until when new transactions leave the lock to a mount that may have to reclaim it.
+    /// The time until which new transactions do not ask for the cluster's lock, so that the mount
+    /// that held it under the previous leader can reclaim it.
     yield_until: Option<Instant>,
 }
 
@@ -45,18 +46,19 @@ struct Program {
     holder: LockHolder,
     pid: u32,
     right: WriteRight,
-    /// Whether it should have the cluster's lock again after a lost connection.
+    /// Whether the mount reclaims the cluster's lock for this program after a lost connection.
     reclaims: bool,
-    /// Whether another client has committed since it may have taken its snapshot.
+    /// Whether another client has committed so recently that the program's snapshot may be stale.
     may_be_stale: bool,
     committed: Option<Version>,
     cpu_time: Option<Duration>,
-    /// The calls that have released the lock. They return once the shared memory is repaired.
+    /// The pending replies to the program's unlock calls. They are sent once the mount has
+    /// rewritten the WAL-index in shared memory.
     unlocks: Vec<ReplyEmpty>,
 }
 
 impl Writer {
-    /// The thread of the open transaction.
+    /// The ID of the thread that has SQLite's write lock, if any.
     pub(crate) fn pid(&self) -> Option<u32> {
         self.program.as_ref().map(|program| program.pid)
     }
@@ -128,7 +130,8 @@ impl Writer {
             .for_each(|program| program.reclaims = false);
     }
 
-    /// Takes the index of the commit, or the reason for its rejection.
+    /// Completes the pending COMMIT with the leader's reply: the log index of the commit, or the
+    /// reason for its rejection.
     pub(crate) fn on_outcome(&mut self, outcome: Result<u64, String>, copy: &LocalCopy) {
         match (self.commit.take(), &mut self.program, outcome) {
             (Some(commit), Some(program), Ok(index)) => {
@@ -141,7 +144,8 @@ impl Writer {
     }
 
     pub(crate) fn on_disconnect(&mut self, cause: &ConnectionError) {
-        // All mounts notice a closed connection at once, but silence up to two heartbeats apart.
+        // The mount that holds the lock needs time to reclaim it. All mounts notice a closed
+        // connection at once, but notice a silent leader up to two heartbeats apart.
         let is_silent = matches!(cause, ConnectionError::Silent) && !self.lock.is_held();
         self.yield_until = is_silent.then(|| Instant::now() + 2 * HEARTBEAT_INTERVAL);
         self.lock = ClusterLock::Free;
@@ -163,7 +167,8 @@ impl Writer {
         }
     }
 
-    /// What the program has done since the last call. Most of its reads never reach the mount.
+    /// Reports what the program with the write lock has done since the last call. Its CPU time is
+    /// sampled too, because most of its reads are cached and never reach the mount.
     pub(crate) fn sample_activity(&mut self, copy: &LocalCopy) -> Activity {
         let Some(program) = &mut self.program else {
             return Activity::Idle;
@@ -181,7 +186,9 @@ impl Writer {
         }
     }
 
-    /// Does whatever has become possible or due, and returns when to call again at the latest.
+    /// Sends a pending commit, ends an unlocked transaction, serves the waiting program, and
+    /// returns an unused lock to the leader. Returns the time by which the engine must call this
+    /// again.
     pub(crate) fn advance(
         &mut self,
         right: WriteRight,
@@ -215,7 +222,8 @@ impl Writer {
         self.lock.release_time()
     }
 
-    /// Grants or denies the lock, or returns until when the program waits.
+    /// Grants or denies SQLite's write lock to the waiting program. If the program must wait
+    /// longer, returns its deadline.
     fn serve_waiter(
         &mut self,
         right: WriteRight,
@@ -271,12 +279,14 @@ impl Writer {
 const STANDBY: &str = "this mount does not hold the lease; write on the host that does, which \
     `wallaby status` shows";
 const STALLED: &str = "the leader has not granted it in time; check `wallaby status`";
-/// The lock call blocks the reads of the program's other threads. The mount keeps its place in the
-/// queue while SQLite's busy handler sleeps.
+/// How long a program's lock call waits behind other writers. The time is short, because the call
+/// blocks the reads of the program's other threads. The mount keeps its place in the leader's queue
+/// while SQLite's busy handler sleeps.
 const QUEUE_TIMEOUT: Duration = Duration::from_millis(100);
-/// Outlasts an election. A lone writer does not expect "locked", and may have no busy handler.
+/// How long a program's lock call waits for a leader. The time outlasts an election, because a lone
+/// writer does not expect "database is locked", and may have no busy handler.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long before its lock call a statement may have taken its snapshot.
 const SNAPSHOT_AGE: Duration = Duration::from_millis(20);
-/// A tenth of a heartbeat interval.
+/// The CPU time per heartbeat from which a program counts as computing: a tenth of the interval.
 const BUSY_CPU_TIME: Duration = Duration::from_millis(50);
