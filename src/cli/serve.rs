@@ -166,6 +166,7 @@ fn divide_cpus(host: &mut host::HostConfig) -> usize {
 }
 
 /// Opens the node, serves HTTP, and shuts both down in reverse order.
+#[expect(clippy::too_many_lines, reason = "the shutdown mirrors the start")]
 async fn serve(
     mut config: ServeConfig,
     http: LoadedHttpConfig,
@@ -208,7 +209,7 @@ async fn serve(
         ..http.options
     };
     let maintenance = Maintenance::start(database, config.maintenance);
-    let background = stores.start(database, &operations);
+    let (archiver, background) = stores.start(database, &operations);
     let signalled = stop_signal()?;
     let failed = host.clone();
     let log_monitor = log_output::monitor(database.clone());
@@ -231,6 +232,9 @@ async fn serve(
         webhook.stop().await;
     }
     drop((maintenance, reporter, background));
+    if let Some(archiver) = archiver {
+        archiver.stop().await;
+    }
     // Close the node even if the HTTP server failed, so that in-flight writes finish. The timeout
     // ensures that a hung disk cannot prevent the process from being replaced.
     let deadline = *stopped_at.get_or_init(Instant::now) + SHUTDOWN_TIMEOUT;

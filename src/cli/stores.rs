@@ -7,7 +7,7 @@ use std::sync::Arc;
 use archive::{self, ArchiveKey, BackupStore, ClusterName, Store};
 use host::HostConfig;
 use ops::{
-    self, ArchiveOptions, AutoBackupOptions, BackgroundThread, DatabaseOperations,
+    self, ArchiveOptions, Archiver, AutoBackupOptions, BackgroundThread, DatabaseOperations,
     MaintenanceOptions, RestoreSource, SourceArchive,
 };
 use pages::StartLock;
@@ -98,10 +98,10 @@ impl Stores {
         self,
         database: &Database,
         operations: &DatabaseOperations,
-    ) -> Vec<BackgroundThread> {
+    ) -> (Option<Archiver>, Vec<BackgroundThread>) {
         operations.attach(database);
         let upload_bytes = database.config().memory.upload_bytes();
-        let archive = self.archive.map(|(store, options)| {
+        let archiver = self.archive.map(|(store, options)| {
             ops::archive(database, store.with_upload_memory(upload_bytes), options)
         });
         let backup = self.backup.map(|(backup_store, options)| {
@@ -114,8 +114,7 @@ impl Stores {
         let restore = self
             .restore
             .map(|from| ops::restore(database, from, self.restore_name));
-        let started = archive.into_iter().flatten();
-        started.chain(backup).chain(restore).collect()
+        (archiver, backup.into_iter().chain(restore).collect())
     }
 }
 

@@ -3,20 +3,22 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `writer` | the main loop, and the checks `archive` and `archive_timeline` |
+//! | `driver` | the tasks that run the writer, the audit and the measurement of the lag |
+//! | `policy`, `limits` | the values in which the archivers of a node differ |
+//! | `writer` | one step of archiving, and the checks `archive` and `archive_timeline` |
 //! | `attach`, `history` | choosing the timeline to continue, or starting a new one |
 //! | `session`, `page_upload` | uploading log objects and page files |
 //! | `audit` | retention, and the checks `archive_integrity` and `archive_verification` |
 //! | `lag` | the age of the oldest unarchived commit, and the check `clock` |
-//! | `named`, `limits` | running the writer and the audit for many named databases |
 
 mod attach;
 mod audit;
+mod driver;
 mod history;
 mod lag;
 pub(crate) mod limits;
-pub(crate) mod named;
 mod page_upload;
+pub(crate) mod policy;
 mod session;
 mod writer;
 
@@ -27,8 +29,11 @@ use archive::{ClusterName, Retention, State, Store, TimelineId};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use super::background::BackgroundThread;
+pub use driver::Archiver;
+use limits::Limits;
+use policy::{Policy, Schedule};
 use replica::{Database, SnapshotReader};
+use runtime::checks::Check;
 use runtime::requests::RequestError;
 
 /// The archiver's settings.
@@ -44,28 +49,21 @@ pub struct ArchiveOptions {
     pub verify_interval: Option<Duration>,
 }
 
-/// Archives a node's commits while it leads, until the result is dropped. Requires a Tokio runtime.
+/// Starts the archiver of the default database. Requires a Tokio runtime.
 #[must_use]
-pub fn archive(
-    database: &Database,
-    store: Store,
-    options: ArchiveOptions,
-) -> [BackgroundThread; 3] {
-    let context = Context::new(database, store, options, None);
-    let for_audit = Arc::clone(&context);
-    let for_lag = Arc::clone(&context);
-    [
-        BackgroundThread::start("archive", move |stop_signal| {
-            writer::run(&context, stop_signal);
-        })
-        .with_shutdown_timeout(SHUTDOWN_TIMEOUT),
-        BackgroundThread::start("archive-audit", move |stop_signal| {
-            audit::run(&for_audit, stop_signal);
-        }),
-        BackgroundThread::start("archive-lag", move |stop_signal| {
-            lag::run(&for_lag, stop_signal);
-        }),
-    ]
+pub fn archive(database: &Database, store: Store, options: ArchiveOptions) -> Archiver {
+    let memory = database.config().memory;
+    let policy = Policy {
+        // With limits of its own, this archiver never waits for those of the named databases.
+        limits: Arc::new(Limits::new(memory)),
+        log_object_bytes: memory.log_object_bytes(),
+        schedule: Schedule::CONTINUOUS,
+        // Only the default database can tell whether the archive is this cluster's.
+        claims_cluster_name: true,
+        label: None,
+        restarts_log: false,
+    };
+    Archiver::start(database, store, options, policy)
 }
 
 /// A failed attempt, which the archiver retries.
@@ -83,14 +81,13 @@ enum ArchiveError {
     Store(#[from] archive::Error),
 }
 
-/// State that the archiver's threads share.
+/// State that the archiver's tasks share.
 struct Context {
     database: Database,
     store: Store,
     options: ArchiveOptions,
     runtime: Handle,
-    /// `None` for the default database.
-    named: Option<named::Named>,
+    policy: Policy,
     /// Set while this node leads and its timeline has a snapshot.
     progress: Mutex<Option<Progress>>,
 }
@@ -105,6 +102,8 @@ struct Progress {
     clock_skew: Duration,
     /// The index of the newest snapshot.
     snapshot: u64,
+    /// Whether this archiver has uploaded that snapshot.
+    is_snapshot_own: bool,
     /// The number of acknowledged defects. A change triggers an audit.
     acknowledged: usize,
 }
@@ -114,20 +113,31 @@ impl Context {
         database: &Database,
         store: Store,
         options: ArchiveOptions,
-        named: Option<named::Named>,
+        policy: Policy,
     ) -> Arc<Self> {
         Arc::new(Self {
             database: database.clone(),
             store,
             options,
             runtime: Handle::current(),
-            named,
+            policy,
             progress: Mutex::default(),
         })
     }
 
     fn is_active(&self) -> bool {
         self.database.is_leader() && self.database.restoring().check_restored().is_ok()
+    }
+
+    /// Clears a check that only a leader runs. An election makes the check pending again, unless
+    /// the new leader may have no reason to run it.
+    fn clear_leader_check(&self, check: Check) {
+        let monitor = self.database.monitor();
+        if self.policy.schedule.is_on_demand {
+            monitor.report(check, None);
+        } else {
+            monitor.report_as_follower(check, None);
+        }
     }
 
     /// Fails if the archive belongs to another cluster. Returns whether it has a name.
@@ -137,11 +147,10 @@ impl Context {
         Ok(recorded.is_some())
     }
 
-    /// Records this cluster's name in the archive, if it has one. Only the default database can
-    /// tell whether the archive is this cluster's.
+    /// Records this cluster's name in the archive, if it has one and the policy allows it.
     fn claim_name(&self) -> Result<(), archive::Error> {
         let name = self.options.cluster_name.as_ref();
-        let name = name.filter(|_| self.named.is_none());
+        let name = name.filter(|_| self.policy.claims_cluster_name);
         name.map_or(Ok(()), |name| name.claim(&self.store))
     }
 
@@ -164,6 +173,4 @@ impl Context {
     }
 }
 
-/// How long a stopping node waits for its last commits to be uploaded.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);

@@ -10,43 +10,30 @@ use futures_util::FutureExt as _;
 
 use replica::Database;
 
-/// A handle that signals its thread to stop when dropped. The wait for the thread is bounded, so
-/// that an unresponsive object store cannot block process exit.
+/// A handle that signals its thread to stop when dropped. It does not wait for the thread, so that
+/// an unresponsive object store cannot block process exit.
 #[derive(Debug)]
 pub struct BackgroundThread {
     stop: Option<mpsc::Sender<()>>,
-    exited: mpsc::Receiver<()>,
-    shutdown_timeout: Duration,
     thread: Thread,
 }
 
 /// The thread's side of the stop signal.
 pub(super) struct StopSignal {
     stopped: mpsc::Receiver<()>,
-    /// Dropped when the thread exits, which wakes the handle.
-    _exited: mpsc::Sender<()>,
 }
 
 impl BackgroundThread {
     pub(super) fn start(name: &str, work: impl FnOnce(&StopSignal) + Send + 'static) -> Self {
         let (stop, stopped) = mpsc::channel();
-        let (_exited, exited) = mpsc::channel();
-        let stop_signal = StopSignal { stopped, _exited };
+        let stop_signal = StopSignal { stopped };
         let thread = thread::Builder::new().name(name.to_owned());
         let thread = thread.spawn(move || work(&stop_signal));
         let thread = thread.expect("the process can start threads");
         Self {
             stop: Some(stop),
-            exited,
-            shutdown_timeout: Duration::ZERO,
             thread: thread.thread().clone(),
         }
-    }
-
-    /// Sets how long `drop` waits for the thread to exit. By default it does not wait.
-    pub(super) fn with_shutdown_timeout(mut self, shutdown_timeout: Duration) -> Self {
-        self.shutdown_timeout = shutdown_timeout;
-        self
     }
 }
 
@@ -54,14 +41,6 @@ impl Drop for BackgroundThread {
     fn drop(&mut self) {
         drop(self.stop.take());
         self.thread.unpark();
-        let has_timed_out =
-            self.exited.recv_timeout(self.shutdown_timeout) == Err(RecvTimeoutError::Timeout);
-        if has_timed_out && !self.shutdown_timeout.is_zero() {
-            tracing::warn!(
-                task = self.thread.name(),
-                "stopping before the last uploads have completed"
-            );
-        }
     }
 }
 

@@ -14,14 +14,15 @@ use host::{
 };
 use tokio::time::{Instant, sleep};
 
-use crate::archiver::limits::{Limit, Limits};
-use crate::archiver::named::{Named, NamedArchiver};
-use crate::{ArchiveOptions, MaintenanceOptions};
+use crate::archiver::limits::{Limit, Limits, SMALL_BYTES};
+use crate::archiver::policy::{Policy, Schedule};
+use crate::{ArchiveOptions, Archiver, MaintenanceOptions};
 use archives::Archives;
 pub use archives::SourceArchive;
 use jobs::ReplicaJobs;
 use replica::Database;
 use runtime::memory::MemoryLimit;
+use runtime::requests::RequestError;
 use transport::GroupId;
 
 /// The [`Operations`] of `wallaby serve`.
@@ -88,14 +89,17 @@ impl Operations for DatabaseOperations {
     fn start(&self, uuid: DatabaseId, catalog: &Catalog, database: &Database) -> Box<dyn Jobs> {
         let archiver = self.archives.own.as_ref().map(|(store, options)| {
             let catalog = catalog.clone();
-            let limits = Arc::clone(&self.limits);
-            let named = Named {
-                uuid,
-                catalog,
-                limits,
+            let policy = Policy {
+                limits: Arc::clone(&self.limits),
+                log_object_bytes: SMALL_BYTES,
+                schedule: Schedule::ON_DEMAND,
+                claims_cluster_name: false,
+                label: Some(Box::new(move || label_of(uuid, &catalog))),
+                restarts_log: true,
             };
-            let store = store.database(&uuid.to_string());
-            NamedArchiver::new(database, store, options.clone(), named)
+            // Each upload holds one part in memory.
+            let store = store.database(&uuid.to_string()).with_upload_memory(0);
+            Archiver::start(database, store, options.clone(), policy)
         });
         let maintenance = Some(self.maintenance).filter(|_| uuid != DatabaseId::CATALOG);
         let maintenance = maintenance.unwrap_or_default();
@@ -162,6 +166,15 @@ impl fmt::Debug for DatabaseOperations {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str("DatabaseOperations")
     }
+}
+
+/// The name by which a restore finds a database in the archive.
+fn label_of(uuid: DatabaseId, catalog: &Catalog) -> Result<String, RequestError> {
+    if uuid == DatabaseId::CATALOG {
+        return Ok("_catalog".to_owned());
+    }
+    let unknown = || RequestError::NotReady("this node's catalog is behind".to_owned());
+    Ok(catalog.by_uuid(uuid).ok_or_else(unknown)?.name.to_string())
 }
 
 fn unavailable(reason: impl fmt::Display) -> DatabaseError {

@@ -13,7 +13,7 @@ mod maintenance;
 pub mod peers_file;
 mod webhook;
 
-pub use archiver::{ArchiveOptions, archive};
+pub use archiver::{ArchiveOptions, Archiver, archive};
 pub use auto_backup::{AutoBackupOptions, back_up};
 pub use auto_restore::{
     PENDING as RESTORE_PENDING, RestoreSource, mark_pending as mark_restore_pending, restore,

@@ -100,8 +100,8 @@ fn start_timeline(
     previous: Previous,
 ) -> Result<(Session, Option<SnapshotReader>), ArchiveError> {
     let (snapshot, state) = context.freeze()?;
-    if let Some(named) = &context.named {
-        named.create_label(&context.store)?;
+    if let Some(label) = &context.policy.label {
+        context.store.create_label(&label()?)?;
     }
     let (.., started_empty) = context.database.archiving().provenance()?;
     let settings = context.database.archiving().applied_state()?.settings;
@@ -110,7 +110,9 @@ fn start_timeline(
     let (mut reason, parent, starts_ahead) = match (common, restored) {
         (Some(common), _) => branch(context, &common, &state, previous)?,
         // The group may have been seeded from a survivor, whose data differs from the parent's.
-        (None, Some(parent)) if context.named.is_some() => (Reason::Restore, Some(parent), true),
+        (None, Some(parent)) if context.policy.restarts_log => {
+            (Reason::Restore, Some(parent), true)
+        }
         // The tag precedes the load, which may have failed.
         (None, Some(parent)) if !started_empty => {
             let is_unchanged = state

@@ -11,72 +11,124 @@ use archive::{
 };
 
 use super::{ArchiveError, Context, Progress};
-use crate::background::StopSignal;
 use crate::idle_backoff::IdleBackoff;
 use runtime::checks::{Check, Problem};
 use runtime::counters::NodeCounter;
 use runtime::status::ArchiveVerification;
 
-pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
-    let Context {
-        database, options, ..
-    } = context;
-    let verify_retry = options
-        .verify_interval
-        .map(|interval| interval.min(VERIFY_RETRY));
-    let mut verify_at = verify_retry.map(|delay| Instant::now() + delay);
-    let mut audit = Audit::default();
-    let mut audit_at = Instant::now();
-    let interval = options.incremental_interval.min(AUDIT_INTERVAL);
-    let mut audits = IdleBackoff::new(interval, AUDIT_IDLE_INTERVAL);
-    let mut seen = None;
-    let mut has_verify_failed = false;
-    let mut follower_pause = POLL_INTERVAL;
-    while stop_signal.wait_by_role(database, POLL_INTERVAL, follower_pause) {
+/// The schedule of one archiver's audits and verifications, and their last results.
+pub(super) struct Audit {
+    integrity: Integrity,
+    backoff: IdleBackoff,
+    /// The earliest time of the next periodic audit.
+    audit_at: Instant,
+    verify_at: Option<Instant>,
+    /// The progress at the last audit. A change makes the next one due.
+    seen: Option<Progress>,
+    has_audit_failed: bool,
+    has_verify_failed: bool,
+}
+
+/// The checks to run.
+#[derive(Clone, Copy)]
+pub(super) struct Due {
+    pub(super) integrity: bool,
+    pub(super) verification: bool,
+}
+
+impl Audit {
+    pub(super) fn new(context: &Context) -> Self {
+        let options = &context.options;
+        let schedule = context.policy.schedule;
+        let interval = options.incremental_interval.min(AUDIT_INTERVAL);
+        let now = Instant::now();
+        Self {
+            integrity: Integrity::default(),
+            backoff: IdleBackoff::new(interval, AUDIT_IDLE_INTERVAL),
+            audit_at: now + schedule.audit_interval_min,
+            verify_at: options
+                .verify_interval
+                .map(|interval| now + interval.min(schedule.verify_delay_max)),
+            seen: None,
+            has_audit_failed: false,
+            has_verify_failed: false,
+        }
+    }
+
+    /// Withdraws the results, on a node that does not write a timeline with a snapshot.
+    pub(super) fn suspend(&mut self, context: &Context) {
+        let database = &context.database;
+        context.clear_leader_check(Check::ArchiveIntegrity);
+        database.monitor().report(Check::ArchiveVerification, None);
+        database.archiving().update_archive_status(|status| {
+            status.recovery_window = None;
+            status.verification = None;
+        });
+        self.seen = None;
+    }
+
+    /// Decides what is due, without any I/O. `is_suspect` says that an earlier audit has failed.
+    pub(super) fn due(&mut self, context: &Context, progress: &Progress, is_suspect: bool) -> Due {
+        if context.policy.schedule.is_on_demand && !progress.is_snapshot_own && !is_suspect {
+            // Merely resuming a timeline, as after each sleep, is no reason for an audit.
+            self.seen.get_or_insert(*progress);
+        }
+        let now = Instant::now();
+        let is_acknowledged = self
+            .seen
+            .is_none_or(|seen| seen.acknowledged != progress.acknowledged);
+        let has_new_snapshot = self.seen.is_none_or(|seen| {
+            seen.timeline != progress.timeline || seen.snapshot != progress.snapshot
+        });
+        let is_scheduled = self.backoff.is_due(&context.database) && now >= self.audit_at;
+        Due {
+            integrity: is_scheduled || has_new_snapshot || is_acknowledged,
+            verification: self
+                .verify_at
+                .is_some_and(|at| now >= at || (self.has_verify_failed && is_acknowledged)),
+        }
+    }
+
+    /// Runs and reports the checks that are due. Returns whether neither check fails. Blocks.
+    pub(super) fn run(&mut self, context: &Context, due: Due) -> bool {
         let Some(progress) = *context.progress.lock() else {
-            database
-                .monitor()
-                .report_as_follower(Check::ArchiveIntegrity, None);
-            database.monitor().report(Check::ArchiveVerification, None);
-            database.archiving().update_archive_status(|status| {
-                (status.recovery_window, status.verification) = (None, None);
-            });
-            // These reports stay true until the node is elected.
-            (seen, follower_pause) = (None, Duration::MAX);
-            continue;
+            return !self.has_audit_failed && !self.has_verify_failed;
         };
-        follower_pause = POLL_INTERVAL;
-        let current = (progress.timeline, progress.snapshot, progress.acknowledged);
-        let earlier = seen.replace(current);
-        let started = Instant::now();
-        if (audits.is_due(database) && started >= audit_at) || earlier != Some(current) {
-            let result = audit.run(context, &progress);
-            let pause = if let Ok(problem) = &result {
-                audits.finish(problem.is_none());
-                audit.listing_duration * AUDIT_IDLE_FACTOR
-            } else {
-                audits.reset();
-                AUDIT_RETRY
+        if due.integrity {
+            self.seen = Some(progress);
+            let schedule = context.policy.schedule;
+            let result = self.integrity.check(context, &progress);
+            let listing_pause = self.integrity.listing_duration * AUDIT_IDLE_FACTOR;
+            self.has_audit_failed = !matches!(result, Ok(None));
+            self.backoff.finish(!self.has_audit_failed);
+            let pause = match &result {
+                Ok(None) => listing_pause.max(schedule.audit_interval_min),
+                Ok(Some(_)) => listing_pause,
+                Err(_) => {
+                    self.backoff.reset();
+                    schedule.audit_retry
+                }
             };
-            audit_at = Instant::now() + pause;
-            let problem = problem_of(result);
-            database.monitor().report(Check::ArchiveIntegrity, problem);
+            self.audit_at = Instant::now() + pause;
+            let monitor = context.database.monitor();
+            monitor.report(Check::ArchiveIntegrity, problem_of(result));
         }
-        let is_acknowledged = earlier.is_none_or(|earlier| earlier.2 != progress.acknowledged);
-        if verify_at.is_some_and(|at| started >= at || (has_verify_failed && is_acknowledged)) {
-            has_verify_failed = !verify_and_report(context, progress.timeline);
-            let delay = if has_verify_failed {
-                verify_retry
+        if due.verification {
+            self.has_verify_failed = !verify_and_report(context, progress.timeline);
+            let delay_max = if self.has_verify_failed {
+                VERIFY_RETRY
             } else {
-                options.verify_interval
+                Duration::MAX
             };
-            verify_at = delay.map(|delay| Instant::now() + delay);
+            let interval = context.options.verify_interval;
+            self.verify_at = interval.map(|interval| Instant::now() + interval.min(delay_max));
         }
+        !self.has_audit_failed && !self.has_verify_failed
     }
 }
 
 /// The problem that an audit has found, or has had.
-pub(super) fn problem_of(result: Result<Option<Problem>, archive::Error>) -> Option<Problem> {
+fn problem_of(result: Result<Option<Problem>, archive::Error>) -> Option<Problem> {
     result.unwrap_or_else(|error| {
         Some(Problem::warning(
             format!("checking or expiring the recovery window failed: {error}"),
@@ -87,7 +139,7 @@ pub(super) fn problem_of(result: Result<Option<Problem>, archive::Error>) -> Opt
 
 /// What earlier audits have done.
 #[derive(Default)]
-pub(super) struct Audit {
+struct Integrity {
     /// The newest snapshot that has been read back.
     checked: Option<(TimelineId, u64)>,
     /// The newest snapshot for which retention has been applied.
@@ -97,8 +149,8 @@ pub(super) struct Audit {
     listing_duration: Duration,
 }
 
-impl Audit {
-    pub(super) fn run(
+impl Integrity {
+    fn check(
         &mut self,
         context: &Context,
         progress: &Progress,
@@ -129,8 +181,10 @@ impl Audit {
         // A failure to delete must not hide the state of the recovery window.
         let mut expiry = Ok(());
         // Only a new snapshot expires old ones, so merely starting a clone deletes nothing.
-        // A named database is not audited when it opens.
-        if *self.expired.get_or_insert((id, index)) != (id, index) || context.named.is_some() {
+        // An archiver that works on demand does not audit when it starts.
+        if *self.expired.get_or_insert((id, index)) != (id, index)
+            || context.policy.schedule.is_on_demand
+        {
             expiry = archive::expire(
                 &catalog,
                 catalog.choose(Some(id))?,
@@ -214,7 +268,7 @@ fn remedy(context: &Context) -> String {
 }
 
 /// Returns whether the verification passed.
-pub(super) fn verify_and_report(context: &Context, timeline: TimelineId) -> bool {
+fn verify_and_report(context: &Context, timeline: TimelineId) -> bool {
     let database = &context.database;
     let result = verify(context, timeline);
     let problem = result.as_ref().err().map(|error| match error {
@@ -269,12 +323,9 @@ fn verify(context: &Context, id: TimelineId) -> Result<(u64, Duration), ArchiveE
     Ok((restored.index, duration))
 }
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const AUDIT_INTERVAL: Duration = Duration::from_secs(60);
 /// A listing costs one request per thousand log objects, and a busy month has millions.
 const AUDIT_IDLE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-const AUDIT_RETRY: Duration = Duration::from_secs(10);
 /// A large archive is audited less often, so that listing it takes at most 1 % of the time.
 const AUDIT_IDLE_FACTOR: u32 = 100;
-/// Also the delay of the first verification, which a node that restarts daily would otherwise miss.
 const VERIFY_RETRY: Duration = Duration::from_secs(3600);

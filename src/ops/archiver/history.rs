@@ -81,8 +81,8 @@ pub(super) fn compare(context: &Context, state: &State) -> Result<Match, Archive
     let Some(commit) = state.data() else {
         return Ok(Match::No);
     };
-    // Every group of a named database starts a log of its own.
-    if context.named.is_some() && state.cluster != applied.cluster {
+    // Positions in different logs cannot be compared.
+    if context.policy.restarts_log && state.cluster != applied.cluster {
         return Ok(Match::No);
     }
     let is_same = match log.deltas_after(commit.index.saturating_sub(1), commit.index, 1)? {

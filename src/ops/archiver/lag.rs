@@ -1,5 +1,4 @@
-//! Tracks the age of the oldest unarchived commit. This thread never contacts the store, so the
-//! measurement continues while the store hangs.
+//! Tracks the age of the oldest unarchived commit.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -7,22 +6,24 @@ use std::time::{Duration, Instant};
 use archive::timestamp;
 
 use super::Context;
-use crate::background::StopSignal;
 use replica::AppliedState;
 use runtime::checks::{Check, Problem};
 
-pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
-    let Context {
-        database,
-        store,
-        progress,
-        ..
-    } = context;
-    // Unarchived commit indexes, each with the time at which it was first seen.
-    let mut samples = VecDeque::<(u64, Instant)>::new();
-    let mut pause = Duration::ZERO;
-    let mut follower_pause = Duration::ZERO;
-    while stop_signal.wait_by_role(database, pause, follower_pause) {
+/// Unarchived commit indexes, each with the time at which it was first seen.
+#[derive(Default)]
+pub(super) struct Lag(VecDeque<(u64, Instant)>);
+
+impl Lag {
+    /// Updates the status and the check `clock`, without any I/O. Returns whether nothing is left
+    /// to measure unless this node leads.
+    pub(super) fn sample(&mut self, context: &Context, archived_index: u64) -> bool {
+        let Context {
+            database,
+            store,
+            progress,
+            ..
+        } = context;
+        let samples = &mut self.0;
         let applied = database.archiving().applied_state().ok();
         let progress = *progress.lock();
         let skew = progress.map_or(Duration::ZERO, |progress| progress.clock_skew);
@@ -44,13 +45,8 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
             Some(commit) => samples[SAMPLES_MAX - 1].0 = commit.index,
             None => samples.clear(),
         }
-        (pause, follower_pause) = if samples.is_empty() && progress.is_none() {
-            (SAMPLE_INTERVAL, CLOCK_INTERVAL)
-        } else {
-            (SAMPLE_INTERVAL, SAMPLE_INTERVAL)
-        };
         let archived = progress.map(|progress| progress.state);
-        samples.retain(|(index, _)| archived.is_none_or(|state| *index > state.index));
+        samples.retain(|(index, _)| *index > archived_index);
         database.archiving().update_archive_status(|status| {
             store.url().clone_into(&mut status.url);
             status.unarchived_since = samples.front().map(|(_, seen_at)| *seen_at);
@@ -58,6 +54,7 @@ pub(super) fn run(context: &Context, stop_signal: &StopSignal) {
                 *end = timestamp::system_time(state.time);
             }
         });
+        samples.is_empty() && progress.is_none()
     }
 }
 
@@ -77,8 +74,5 @@ fn clock_problem(applied: &AppliedState, store_skew: Duration) -> Option<Problem
 
 /// Allows for the duration of an upload.
 const STORE_SKEW_MAX: Duration = Duration::from_secs(120);
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-/// How often a follower, which has no commits to sample, checks the leader's clock.
-const CLOCK_INTERVAL: Duration = Duration::from_secs(2);
 /// In a long outage, the last sample stands for all later commits.
 const SAMPLES_MAX: usize = 1024;

@@ -1,4 +1,4 @@
-//! Bounds the threads and the memory that the archives of all named databases use together.
+//! Bounds the threads and the memory that a set of archivers uses together.
 
 use std::sync::Arc;
 
@@ -7,9 +7,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use runtime::blocking::blocking;
 use runtime::memory::MemoryLimit;
 
-/// The limits of one process. Long transfers have their own, so that no log waits for them.
+/// The limits of one set. Long transfers have their own, so that no log waits for them.
 pub(crate) struct Limits {
-    /// Short requests, and uploads of up to [`SMALL_BYTES`].
+    /// Short requests, the writers' steps, and page files of up to [`SMALL_BYTES`].
     pub(crate) small: Limit,
     /// Larger uploads, each of which holds one part in memory.
     pub(crate) large: Limit,
@@ -57,5 +57,5 @@ impl Limit {
     }
 }
 
-/// The approximate limit of a named database's log object.
-pub(super) const SMALL_BYTES: usize = 1 << 20;
+/// The approximate limit of a small upload.
+pub(crate) const SMALL_BYTES: usize = 1 << 20;

@@ -72,8 +72,9 @@ impl PageUploads {
             self.needs_staging || session.is_snapshot_due(&context.options, requested);
         let interval = match self.failure {
             Some(_) => Duration::ZERO,
-            // Each waking restarts the interval, and reads the log since the last page file.
-            None if context.named.is_some() && session.inherited >= INHERITED_MAX => Duration::ZERO,
+            None if session.inherited >= context.policy.schedule.inherited_objects_max => {
+                Duration::ZERO
+            }
             None => context.options.incremental_interval,
         };
         if !is_snapshot && !session.is_incremental_due(interval) {
@@ -111,11 +112,6 @@ impl PageUploads {
     pub(super) fn discard(&mut self) {
         self.running.take_if(|thread| thread.is_finished());
         (self.failure, self.needs_staging) = (None, false);
-    }
-
-    /// Waits for the running upload, at shutdown.
-    pub(super) fn wait(self) {
-        drop(self.running.map(JoinHandle::join));
     }
 
     fn collect(&mut self, context: &Context, session: &mut Session) -> Result<(), ArchiveError> {
@@ -172,21 +168,17 @@ impl PageUploads {
         let store = session.store.clone();
         let is_first = session.is_new;
         let directory = context.database.config().data_dir.clone();
-        let limits = context
-            .named
-            .as_ref()
-            .map(|named| Arc::clone(&named.limits));
+        let limits = Arc::clone(&context.policy.limits);
         let runtime = context.runtime.clone();
         let upload = move || {
             let is_small = page_count.0 as usize <= SMALL_BYTES / page_size.len();
-            let _permit = limits.map(|limits| {
-                let limit = if is_small {
-                    &limits.small
-                } else {
-                    &limits.large
-                };
-                runtime.block_on(limit.acquire())
-            });
+
+            let limit = if is_small {
+                &limits.small
+            } else {
+                &limits.large
+            };
+            let _permit = runtime.block_on(limit.acquire());
             let mut result =
                 file.upload(
                     &store,
@@ -243,5 +235,4 @@ fn stage(context: &Context) -> Result<(Source, State), ArchiveError> {
     }
 }
 
-const INHERITED_MAX: usize = 8;
 const RETRY_DELAY: Duration = Duration::from_secs(10);

@@ -8,7 +8,6 @@ use archive::{
     timestamp,
 };
 
-use super::limits::SMALL_BYTES;
 use super::{ArchiveError, ArchiveOptions, Context, history};
 use replica::Deltas;
 use runtime::counters::NodeCounter;
@@ -155,10 +154,7 @@ impl Session {
         // them would create an object per commit.
         let database = &context.database;
         let end = upto.unwrap_or(database.archiving().applied_state()?.index);
-        let batch_bytes = match context.named {
-            Some(_) => SMALL_BYTES,
-            None => database.config().memory.log_object_bytes(),
-        };
+        let batch_bytes = context.policy.log_object_bytes;
         while self.state.index < end {
             let limit = self.state.index + BATCH_ENTRIES_MAX;
             let deltas =

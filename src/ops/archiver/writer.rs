@@ -1,4 +1,4 @@
-//! The archiver's main loop. A leader writes its timeline and watches for other writers. A follower
+//! A step of the archiver. A leader writes its timeline and watches for other writers. A follower
 //! tracks the end of the archive, and retains its log from there in case it becomes the leader.
 
 use std::sync::Arc;
@@ -10,34 +10,10 @@ use super::attach::{Previous, attach};
 use super::page_upload::{PageUploads, Source};
 use super::session::Session;
 use super::{ArchiveError, Context, Progress, history};
-use crate::background::StopSignal;
 use crate::idle_backoff::IdleBackoff;
 use runtime::checks::{Check, Problem};
 use runtime::counters::NodeCounter;
 use runtime::reported::Watchdog;
-
-pub(super) fn run(context: &Arc<Context>, stop_signal: &StopSignal) {
-    let mut writer = Writer::new(Arc::clone(context));
-    let watchdog = watchdog(context);
-    let mut pause = READY_POLL;
-    let mut follower_pause = READY_POLL;
-    while stop_signal.wait_by_role(&context.database, pause, follower_pause) {
-        let is_leader = context.is_active();
-        (pause, follower_pause) = match (writer.step(is_leader, &watchdog), is_leader) {
-            (false, _) => (RETRY_DELAY, RETRY_DELAY),
-            (true, true) => (UPLOAD_INTERVAL, UPLOAD_INTERVAL),
-            (true, false) => (READY_POLL, FOLLOWER_PROBE_INTERVAL),
-        };
-    }
-    // No other leader may follow to upload the commits of the last second.
-    if context.is_active() {
-        let flushed = writer.lead(&watchdog);
-        writer.pages.wait();
-        if let Err(error) = flushed {
-            tracing::warn!(%error, "the last commits were not archived before shutdown");
-        }
-    }
-}
 
 /// Reports a step that hangs.
 pub(super) fn watchdog(context: &Context) -> Watchdog {
@@ -48,7 +24,7 @@ pub(super) fn watchdog(context: &Context) -> Watchdog {
     monitor.watchdog(Check::Archive, HANG_TIMEOUT, hang)
 }
 
-/// The state that the loop keeps between its steps.
+/// The state that the archiver keeps between its steps.
 pub(super) struct Writer {
     context: Arc<Context>,
     /// Whether the last step was a leader's.
@@ -66,20 +42,20 @@ pub(super) struct Writer {
 impl Writer {
     pub(super) fn new(context: Arc<Context>) -> Self {
         let interval = context.options.incremental_interval;
-        let (leader_interval, follower_interval) = match context.named {
-            Some(_) => (NAMED_PROBE_INTERVAL, NAMED_PROBE_INTERVAL),
-            None => (LEADER_PROBE_INTERVAL, FOLLOWER_PROBE_INTERVAL),
-        };
+        let schedule = context.policy.schedule;
         Self {
             context,
             is_leading: false,
             has_conflict: false,
             catalog: None,
             leader_probes: IdleBackoff::new(
-                interval.min(leader_interval),
+                interval.min(schedule.leader_probe_interval),
                 interval.min(LEADER_IDLE_INTERVAL),
             ),
-            follower_probes: IdleBackoff::new(follower_interval, FOLLOWER_IDLE_INTERVAL),
+            follower_probes: IdleBackoff::new(
+                schedule.follower_probe_interval,
+                FOLLOWER_IDLE_INTERVAL,
+            ),
             session: None,
             previous: Previous::None,
             pages: PageUploads::default(),
@@ -104,11 +80,6 @@ impl Writer {
     /// Whether the upload of a page file has started, and no step has seen its end.
     pub(super) const fn is_uploading(&self) -> bool {
         self.pages.is_running()
-    }
-
-    /// The index of the last snapshot that this writer has uploaded.
-    pub(super) const fn stored_snapshot(&self) -> Option<u64> {
-        self.pages.stored_snapshot
     }
 
     /// Makes a leader's next step read the tags again.
@@ -196,6 +167,7 @@ impl Writer {
             state: session.state,
             clock_skew: session.clock_skew,
             snapshot,
+            is_snapshot_own: self.pages.stored_snapshot == Some(snapshot),
             acknowledged: catalog
                 .timelines()
                 .flat_map(|timeline| timeline.indexes(TagKind::Acknowledged))
@@ -206,8 +178,8 @@ impl Writer {
             .archiving()
             .update_archive_status(|status| {
                 status.timeline = Some(id.0);
-                // A named database sleeps once this index says that it can be restored.
-                let is_early = context.named.is_some() && session.snapshot.is_none();
+                // A database may sleep once this index says that it can be restored.
+                let is_early = context.policy.schedule.is_on_demand && session.snapshot.is_none();
                 status.index = if is_early { 0 } else { session.state.index };
                 status.complete_at = session.snapshot.map(|_| SystemTime::now());
             });
@@ -224,9 +196,7 @@ impl Writer {
         (self.session, self.previous) = (None, Previous::None);
         self.pages.discard();
         *progress.lock() = None;
-        database
-            .monitor()
-            .report_as_follower(Check::ArchiveTimeline, None);
+        self.context.clear_leader_check(Check::ArchiveTimeline);
         database
             .archiving()
             .update_archive_status(|status| (status.timeline, status.complete_at) = (None, None));
@@ -239,9 +209,10 @@ impl Writer {
             none => none.insert(Catalog::load(store)?),
         };
         self.follower_probes.finish(true);
-        let is_default = self.context.named.is_none();
-        let counts =
-            |timeline: &&Timeline| is_default || timeline.tagged(TagKind::WindowStart).is_some();
+        let needs_snapshot = self.context.policy.schedule.is_on_demand;
+        let counts = |timeline: &&Timeline| {
+            !needs_snapshot || timeline.tagged(TagKind::WindowStart).is_some()
+        };
         let timelines = catalog.timelines().filter(counts);
         let heads = timelines.filter_map(|timeline| timeline.head?.state);
         let own =
@@ -351,16 +322,6 @@ fn timeline_problem(catalog: &Catalog, own: &Timeline) -> Option<Problem> {
     ))
 }
 
-/// One second between a commit and its arrival in the store, less the time for the upload.
-pub(super) const UPLOAD_INTERVAL: Duration = Duration::from_millis(850);
-/// How often a node that has been elected checks whether it can begin.
-const READY_POLL: Duration = Duration::from_millis(200);
-pub(super) const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// Together with the client's retries, a failure becomes visible within ten seconds.
-const LEADER_PROBE_INTERVAL: Duration = Duration::from_secs(4);
-const FOLLOWER_PROBE_INTERVAL: Duration = Duration::from_secs(10);
-/// The probes of the default database already notice an outage.
-const NAMED_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// The longest that an idle leader takes to notice another writer, or `wallaby archive`'s requests.
 const LEADER_IDLE_INTERVAL: Duration = Duration::from_secs(120);
 const FOLLOWER_IDLE_INTERVAL: Duration = Duration::from_secs(3600);

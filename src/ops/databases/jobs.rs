@@ -1,37 +1,31 @@
 //! The background work of one open replica of a named database.
 
-use std::sync::Arc;
-
 use futures_util::future::BoxFuture;
 use host::Jobs;
 use parking_lot::Mutex;
-use tokio::task::JoinSet;
 
-use crate::archiver::named::NamedArchiver;
-use crate::{Maintenance, MaintenanceOptions, maintenance};
+use crate::{Archiver, Maintenance, MaintenanceOptions, maintenance};
 use replica::Database;
 
 /// Owns the replica's archiver and maintenance timers. Dropping it ends their tasks.
 pub(super) struct ReplicaJobs {
     database: Database,
     options: MaintenanceOptions,
-    archiver: Option<Arc<NamedArchiver>>,
-    tasks: Mutex<Option<(Maintenance, JoinSet<()>)>>,
+    archiver: Option<Archiver>,
+    maintenance: Mutex<Option<Maintenance>>,
 }
 
 impl ReplicaJobs {
     pub(super) fn start(
         database: &Database,
-        archiver: Option<NamedArchiver>,
+        archiver: Option<Archiver>,
         options: MaintenanceOptions,
     ) -> Self {
-        let archiver = archiver.map(Arc::new);
-        let archiving = archiver.iter().cloned().map(NamedArchiver::run).collect();
         Self {
             database: database.clone(),
             options,
             archiver,
-            tasks: Mutex::new(Some((Maintenance::start(database, options), archiving))),
+            maintenance: Mutex::new(Some(Maintenance::start(database, options))),
         }
     }
 }
@@ -54,7 +48,7 @@ impl Jobs for ReplicaJobs {
     }
 
     fn stop(&self) -> BoxFuture<'_, ()> {
-        *self.tasks.lock() = None;
+        *self.maintenance.lock() = None;
         Box::pin(async {
             if let Some(archiver) = &self.archiver {
                 archiver.stop().await;

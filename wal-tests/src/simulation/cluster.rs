@@ -641,8 +641,9 @@ fn run_node(
         while let Some(command) = asked.recv().await {
             match command {
                 Command::Close(done) => {
-                    // The archiver's last upload needs this runtime, and dropping it blocks.
-                    drop(tokio::task::spawn_blocking(move || drop(archiver)).await);
+                    if let Some(archiver) = archiver {
+                        archiver.stop().await;
+                    }
                     host.close().await;
                     // The caller may have timed out.
                     let _ = done.send(());

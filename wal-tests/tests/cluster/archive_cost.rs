@@ -36,7 +36,7 @@ fn start_archiver(cluster: &InProcessCluster, node: usize, store: Store) {
         verify_interval: None,
     };
     drop(cluster.at(node, |node| async move {
-        let _threads = ops::archive(&node, store, options);
+        let _archiver = ops::archive(&node, store, options);
         std::future::pending::<()>().await;
     }));
 }

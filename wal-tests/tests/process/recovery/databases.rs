@@ -329,6 +329,34 @@ fn only_writes_use_the_store_and_they_continue_the_timeline() {
     assert!(!timelines.join("2.history").exists());
 }
 
+#[test]
+fn status_follows_the_archive_through_an_outage() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(1, &[]);
+    create_archived(&archive, &mut cluster, "acme", 1);
+    // Returns the end of the recovery window, once it differs from `old_end`.
+    let wait_status = |cluster: &mut ProcessCluster, lags: bool, old_end: &Value| {
+        cluster.wait("the status of the archive", |cluster| {
+            let address = at(cluster.address(0), "acme");
+            let status = cluster
+                .client()
+                .json(&address, "/status?key=health.archive")?;
+            let end = &status["recovery_window"]["to"];
+            let has_lag = status["oldest_unarchived_seconds"].is_number();
+            (has_lag == lags && end != old_end)
+                .then(|| end.clone())
+                .ok_or(status.to_string())
+        })
+    };
+    wait_status(&mut cluster, false, &Value::Null);
+    archive.toggle_outage();
+    insert(&mut cluster, "acme", 2);
+    let end = wait_status(&mut cluster, true, &Value::Null);
+    archive.toggle_outage();
+    wait_status(&mut cluster, false, &end);
+    archive.wait_rows(&mut cluster, &["-database", "acme"], &[1, 2]);
+}
+
 /// The new replica starts from a snapshot, and leads a moment later.
 #[test]
 fn moving_a_busy_database_leaves_no_gap() {

@@ -3,6 +3,7 @@
 use std::net::TcpListener;
 
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::databases;
 use wal_tests::nginx::Nginx;
 use wal_tests::ports;
 use wal_tests::process::run;
@@ -60,7 +61,20 @@ fn hanging_store_is_reported() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let [mut archiving, mut restoring] = start_nodes(&url(listener.local_addr().unwrap().port()));
     insert(&mut archiving, 1);
+    databases::create(archiving.address(0), "acme");
+    databases::execute(archiving.address(0), "acme", "CREATE TABLE t(v)");
+    // The requests also keep the database awake.
+    archiving.wait("the lag of the named database", |cluster| {
+        let address = databases::at(cluster.address(0), "acme");
+        let health = cluster.client().json(&address, "/status?key=health")?;
+        let lag = health["archive"]["oldest_unarchived_seconds"].as_f64();
+        let is_reported = health["problems"].to_string().contains("archive_lag");
+        (is_reported && lag >= Some(30.0))
+            .then_some(())
+            .ok_or(health.to_string())
+    });
     wait_problem(&mut archiving, "archive_lag", "");
+    wait_problem(&mut archiving, "databases", "");
     wait_problem(&mut archiving, "archive", "no progress");
     wait_problem(&mut restoring, "auto_restore", "no progress");
 }

@@ -1,0 +1,329 @@
+//! The tasks that archive one open replica.
+//!
+//! Hundreds of replicas can be open, so none has a thread: timers run the steps of the writer and
+//! of the audit on the blocking pool, within the limits of the [`Policy`].
+//!
+//! An archiver that works on demand must know after a sleep whether it has unarchived commits. It
+//! keeps the file `archived`, with the archive's URL and the archived index. Losing the file only
+//! costs requests, so it is not synced. After a failed check the file asks for another, so that a
+//! sleep does not hide the problem.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use archive::Store;
+use futures_util::FutureExt as _;
+use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::audit::{Audit, Due};
+use super::lag::Lag;
+use super::policy::Policy;
+use super::writer::{self, Writer};
+use super::{ArchiveOptions, Context};
+use replica::Database;
+use runtime::blocking::blocking;
+use runtime::checks::Check;
+
+/// Archives a replica's commits while it leads. Dropping it ends its tasks without a last upload.
+pub struct Archiver {
+    driver: Arc<Driver>,
+    tasks: parking_lot::Mutex<JoinSet<()>>,
+}
+
+impl Archiver {
+    pub(crate) fn start(
+        database: &Database,
+        store: Store,
+        options: ArchiveOptions,
+        policy: Policy,
+    ) -> Self {
+        if policy.schedule.is_on_demand {
+            // Otherwise they would be pending for as long as there is nothing to archive.
+            for check in [
+                Check::Archive,
+                Check::ArchiveTimeline,
+                Check::ArchiveIntegrity,
+            ] {
+                database.monitor().report(check, None);
+            }
+        }
+        let context = Context::new(database, store, options, policy);
+        let driver = Arc::new(Driver {
+            writer: Arc::new(Mutex::new(Writer::new(Arc::clone(&context)))),
+            audit: Arc::new(Mutex::new(Audit::new(&context))),
+            saved: OnceCell::new(),
+            is_suspect: AtomicBool::new(false),
+            context,
+        });
+        let mut tasks = JoinSet::new();
+        tasks.spawn(Arc::clone(&driver).upload());
+        tasks.spawn(Arc::clone(&driver).measure_lag());
+        tasks.spawn(Arc::clone(&driver).audit_when_due());
+        Self {
+            driver,
+            tasks: tasks.into(),
+        }
+    }
+
+    /// Uploads now. Returns whether all commits that were applied before the call are archived.
+    pub(crate) async fn drain(&self) -> bool {
+        self.driver.drain().await
+    }
+
+    /// On the leader, checks the archive although nothing may have been written.
+    pub(crate) async fn maintain(&self) {
+        self.driver.maintain().await;
+    }
+
+    /// Ends the tasks, and uploads the last commits, because no other leader may follow to do so.
+    /// Gives up after two seconds, so that a hung store cannot keep the replica open.
+    pub async fn stop(&self) {
+        self.tasks.lock().abort_all();
+        let driver = &self.driver;
+        let mut is_drained = false;
+        let finish = async {
+            is_drained = driver.drain().await;
+            driver.save().await;
+            drop(driver.audit.lock().await);
+        };
+        let _ = timeout(SHUTDOWN_TIMEOUT, finish).await;
+        if !is_drained && driver.context.is_active() {
+            let url = driver.context.store.url();
+            tracing::warn!(url, "stopping before the last uploads have completed");
+        }
+    }
+}
+
+impl fmt::Debug for Archiver {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("Archiver")
+    }
+}
+
+/// The state of an archiver's tasks. A step keeps its lock even if its task has ended.
+struct Driver {
+    context: Arc<Context>,
+    writer: Arc<Mutex<Writer>>,
+    audit: Arc<Mutex<Audit>>,
+    /// The content of the file `archived`.
+    saved: OnceCell<String>,
+    /// Whether the last audit has failed, possibly before the last sleep.
+    is_suspect: AtomicBool,
+}
+
+impl Driver {
+    async fn upload(self: Arc<Self>) {
+        self.load().await;
+        let opened_at = Instant::now();
+        if !self.is_on_demand() {
+            self.wait_by_role(READY_POLL, READY_POLL).await;
+        }
+        loop {
+            let is_leader = self.context.is_active();
+            let has_need = is_leader || opened_at.elapsed() >= FOLLOWER_DELAY;
+            let is_due = !self.is_on_demand()
+                || self.writer.lock().await.is_leading
+                || (has_need && self.has_unarchived_commit());
+            if is_due && !self.step().await {
+                self.wait_by_role(RETRY_DELAY, RETRY_DELAY).await;
+            } else if is_leader {
+                sleep(UPLOAD_INTERVAL).await;
+            } else {
+                self.wait_by_role(READY_POLL, FOLLOWER_POLL).await;
+            }
+        }
+    }
+
+    /// Takes no permit and no thread, so that the measurement continues while the store hangs.
+    async fn measure_lag(self: Arc<Self>) {
+        self.load().await;
+        let pause = self.context.policy.schedule.poll_interval;
+        let mut lag = Lag::default();
+        loop {
+            let is_settled = lag.sample(&self.context, self.restorable_index());
+            self.wait_by_role(pause, if is_settled { CLOCK_INTERVAL } else { pause })
+                .await;
+        }
+    }
+
+    async fn audit_when_due(self: Arc<Self>) {
+        let mut rechecks = self.load().await == Some(SUSPECT);
+        let context = &self.context;
+        let pause = context.policy.schedule.poll_interval;
+        let mut follower_pause = pause;
+        loop {
+            self.wait_by_role(pause, follower_pause).await;
+            if context.is_active() && std::mem::take(&mut rechecks) {
+                self.maintain().await;
+            }
+            let mut audit = Arc::clone(&self.audit).lock_owned().await;
+            let Some(progress) = *context.progress.lock() else {
+                audit.suspend(context);
+                // Nothing changes until the node is elected.
+                follower_pause = Duration::MAX;
+                continue;
+            };
+            follower_pause = pause;
+            let due = audit.due(context, &progress, self.is_suspect.load(Ordering::Relaxed));
+            if due.integrity || due.verification {
+                self.run_audit(audit, due).await;
+            }
+        }
+    }
+
+    async fn drain(&self) -> bool {
+        self.load().await;
+        let Ok(applied) = self.context.database.archiving().applied_state() else {
+            return false;
+        };
+        let commit = applied.data.map_or(0, |commit| commit.index);
+        let mut pause = Duration::ZERO;
+        loop {
+            // A snapshot that every sleep cancelled would never be stored.
+            let is_uploading = self.writer.lock().await.is_uploading();
+            if !is_uploading && self.restorable_index() >= commit {
+                break;
+            }
+            sleep(pause).await;
+            pause = (pause * 2).clamp(DRAIN_PAUSE_MIN, UPLOAD_INTERVAL);
+            if !self.context.is_active() || !self.step().await {
+                return self.restorable_index() >= commit;
+            }
+        }
+        if self.is_on_demand() {
+            // Each waking adds an empty entry, which a database that is only read must not retain.
+            self.raise_index(applied.index);
+        }
+        true
+    }
+
+    async fn maintain(&self) {
+        if self.context.is_active() && self.step().await && self.drain().await {
+            let due = Due {
+                integrity: true,
+                verification: self.context.options.verify_interval.is_some(),
+            };
+            let audit = Arc::clone(&self.audit).lock_owned().await;
+            if !self.run_audit(audit, due).await {
+                // The audit may have requested a snapshot.
+                self.writer.lock().await.probe_next();
+                self.step().await;
+            }
+        }
+    }
+
+    /// Runs a step of the writer, and returns whether it succeeded.
+    async fn step(&self) -> bool {
+        let mut writer = Arc::clone(&self.writer).lock_owned().await;
+        let context = Arc::clone(&self.context);
+        // The watchdog also covers the wait for a permit, because hung steps may hold them all.
+        let watchdog = writer::watchdog(&context);
+        let step = move || writer.step(context.is_active(), &watchdog);
+        self.context.policy.limits.small.run(step).await
+    }
+
+    /// Returns whether the audit knows of no problem.
+    async fn run_audit(&self, mut audit: OwnedMutexGuard<Audit>, due: Due) -> bool {
+        let context = Arc::clone(&self.context);
+        let work = move || audit.run(&context, due);
+        let has_passed = self.context.policy.limits.audits.run(work).await;
+        self.is_suspect.store(!has_passed, Ordering::Relaxed);
+        has_passed
+    }
+
+    /// Sleeps for `pause` on an elected leader. Any other node sleeps until it is elected, for at
+    /// most `follower_pause`.
+    async fn wait_by_role(&self, pause: Duration, follower_pause: Duration) {
+        let mut elected = self.context.database.wait_elected();
+        if (&mut elected).now_or_never().is_some() {
+            sleep(pause).await;
+        } else {
+            let _ = timeout(follower_pause, elected).await;
+        }
+    }
+
+    fn is_on_demand(&self) -> bool {
+        self.context.policy.schedule.is_on_demand
+    }
+
+    /// Reads the file `archived` once, and returns its content, unless this archiver keeps none.
+    async fn load(&self) -> Option<&str> {
+        if !self.is_on_demand() {
+            return None;
+        }
+        let read = async || {
+            let database = &self.context.database;
+            let url = self.context.store.url();
+            let path = database.config().data_dir.join(FILE);
+            let text = blocking(|| std::fs::read_to_string(path).unwrap_or_default()).await;
+            let fields = text.split_once('\n').filter(|(saved, _)| *saved == url);
+            let index = fields.map_or(0, |(_, index)| index.trim().parse().unwrap_or(0));
+            self.raise_index(index);
+            self.is_suspect.store(text == SUSPECT, Ordering::Relaxed);
+            text
+        };
+        Some(self.saved.get_or_init(read).await)
+    }
+
+    /// Awaits the writer's running step, and updates the file `archived`.
+    async fn save(&self) {
+        let has_conflict = self.writer.lock().await.has_conflict;
+        let text = if has_conflict || self.is_suspect.load(Ordering::Relaxed) {
+            SUSPECT.to_owned()
+        } else {
+            format!(
+                "{}\n{}\n",
+                self.context.store.url(),
+                self.restorable_index()
+            )
+        };
+        if self.load().await.is_some_and(|saved| saved != text) {
+            let path = self.context.database.config().data_dir.join(FILE);
+            drop(blocking(|| std::fs::write(path, text)).await);
+        }
+    }
+
+    /// Raises the archived index to at least `index`, and returns it.
+    fn raise_index(&self, mut index: u64) -> u64 {
+        let archiving = self.context.database.archiving();
+        archiving.update_archive_status(|status| {
+            index = index.max(status.index);
+            status.index = index;
+        });
+        index
+    }
+
+    /// The index up to which this node knows that the archive can be restored.
+    fn restorable_index(&self) -> u64 {
+        if self.is_on_demand() {
+            return self.raise_index(0);
+        }
+        let progress = *self.context.progress.lock();
+        progress.map_or(0, |progress| progress.state.index)
+    }
+
+    fn has_unarchived_commit(&self) -> bool {
+        let applied = self.context.database.archiving().applied_state().ok();
+        let commit = applied.and_then(|applied| applied.data);
+        commit.is_some_and(|commit| commit.index > self.restorable_index())
+    }
+}
+
+const FILE: &str = "archived";
+const SUSPECT: &str = "check again\n";
+/// One second between a commit and its arrival in the store, less the time for the upload.
+const UPLOAD_INTERVAL: Duration = Duration::from_millis(850);
+/// How often a node that has been elected checks whether it can begin.
+const READY_POLL: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+const FOLLOWER_POLL: Duration = Duration::from_secs(10);
+/// A follower that sleeps sooner learns the archived index from its leader.
+const FOLLOWER_DELAY: Duration = Duration::from_secs(120);
+/// How often a follower, which has no commits to sample, checks the leader's clock.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(2);
+const DRAIN_PAUSE_MIN: Duration = Duration::from_millis(10);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
