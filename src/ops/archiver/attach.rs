@@ -4,9 +4,9 @@ use archive::{
     Branch, Catalog, EmbeddedAnchor, Reason, Record, State, TagKind, TimelineId, timestamp,
 };
 
+use super::context::{ArchiveError, Context};
 use super::history::{self, Common, Match};
 use super::session::Session;
-use super::{ArchiveError, Context};
 use replica::SnapshotReader;
 use runtime::counters::NodeCounter;
 

@@ -10,7 +10,7 @@ use archive::{
     timestamp,
 };
 
-use super::{ArchiveError, Context, Progress};
+use super::context::{ArchiveError, Context, Progress};
 use crate::idle_backoff::IdleBackoff;
 use runtime::checks::{Check, Problem};
 use runtime::counters::NodeCounter;

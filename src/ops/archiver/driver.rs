@@ -20,10 +20,10 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::audit::{Audit, Due};
+use super::context::{ArchiveOptions, Context};
 use super::lag::Lag;
 use super::policy::Policy;
 use super::writer::{self, Writer};
-use super::{ArchiveOptions, Context};
 use replica::Database;
 use runtime::blocking::blocking;
 use runtime::checks::Check;

@@ -5,7 +5,7 @@
 
 use archive::{Catalog, Folder, Name, State, Timeline, TimelineId, log};
 
-use super::{ArchiveError, Context};
+use super::context::{ArchiveError, Context};
 
 /// Whether an archived state is part of this node's history.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use archive::timestamp;
 
-use super::Context;
+use super::context::Context;
 use replica::AppliedState;
 use runtime::checks::{Check, Problem};
 

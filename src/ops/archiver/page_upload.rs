@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 
 use archive::{Name, PageFile, State, Tag, TagKind};
 
+use super::context::{ArchiveError, Context};
 use super::limits::SMALL_BYTES;
 use super::session::Session;
-use super::{ArchiveError, Context};
 use replica::files::Manifest;
 use replica::{Scratch, SnapshotReader};
 use runtime::counters::NodeCounter;

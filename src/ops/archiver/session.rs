@@ -8,7 +8,8 @@ use archive::{
     timestamp,
 };
 
-use super::{ArchiveError, ArchiveOptions, Context, history};
+use super::context::{ArchiveError, ArchiveOptions, Context};
+use super::history;
 use replica::Deltas;
 use runtime::counters::NodeCounter;
 use runtime::reported::Watchdog;

@@ -7,9 +7,10 @@ use std::time::{Duration, SystemTime};
 use archive::{Catalog, TagKind, Timeline};
 
 use super::attach::{Previous, attach};
+use super::context::{ArchiveError, Context, Progress};
+use super::history;
 use super::page_upload::{PageUploads, Source};
 use super::session::Session;
-use super::{ArchiveError, Context, Progress, history};
 use crate::idle_backoff::IdleBackoff;
 use runtime::checks::{Check, Problem};
 use runtime::counters::NodeCounter;
