@@ -15,13 +15,13 @@ use openraft::async_runtime::WatchReceiver as _;
 use crate::error::{MemberChangeError, ProposeError};
 use crate::peers::quorum::Quorum;
 use crate::peers::wire::{Greeting, JoinReply, JoinRequest};
+use crate::raft::{Raft, leader_addr, membership};
 use crate::rounds;
 use raft_log::{Member, Membership, Role};
 use runtime::call::call;
 use runtime::counters::{Counters, NodeCounter};
 use runtime::tasks::Tasks;
-use store::Raft;
-use store::members::{active_member, is_fully_joined, leader_addr, membership};
+use store::members::{active_member, is_fully_joined};
 use transport::Endpoint;
 
 /// Handles join requests and serializes membership changes.

@@ -14,6 +14,7 @@ use crate::membership::Membership;
 use crate::peers::addresses::Addresses;
 use crate::peers::probe::Prober;
 use crate::peers::quorum::Quorum;
+use crate::raft::{Raft, known_membership};
 use crate::rounds::Confirmations;
 use mutants::Bug;
 use raft_log::{LeaderId, Member, Role, StoredMembership, TypeConfig, log_id_of};
@@ -23,7 +24,6 @@ use runtime::environment::Environment;
 use runtime::events::EventKind;
 use runtime::health::Health;
 use runtime::status::{MemberRole, MemberStatus};
-use store::Raft;
 use store::applied_state::AppliedStateTracker;
 use store::members::MembershipView;
 use store::open::Store;
@@ -292,7 +292,7 @@ impl Consensus {
                 let vote = metrics.vote.leader_id;
                 (metrics.current_leader, vote.term, (vote.term, vote.node_id))
             };
-            self.view.update(&self.raft);
+            self.view.set(known_membership(&self.raft));
             let view = LeaderView { leader, vote };
             self.leader_view.send_if_modified(|known| {
                 let is_new = *known != view;

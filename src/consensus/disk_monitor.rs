@@ -10,13 +10,13 @@ use crate::Consensus;
 use crate::error::StepDownError;
 use crate::leadership_transfer::LeadershipTransfer;
 use crate::progress::MembersProgress;
+use crate::raft::membership;
 use raft_log::log::Log;
 use runtime::config::DatabaseConfig;
 use runtime::environment::Environment;
 use runtime::health::Health;
 use runtime::timers::Timer;
 use store::disk_space::{BlockedOperation, DiskSpace, reserve};
-use store::members::membership;
 use store::open::Store;
 
 /// Keeps leadership away from a full disk.

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::Fatal;
+use openraft::raft::ClientWriteResult;
 
 use crate::add_member::MemberChanges;
 use crate::disk_monitor::DiskMonitor;
@@ -25,18 +27,18 @@ use crate::peers::snapshot_sender::SnapshotSender;
 use crate::peers::transfers::Transfers;
 use crate::progress::MembersProgress;
 use crate::quorum_space::QuorumSpace;
+use crate::raft::{Raft, known_membership};
 use crate::raft_config::raft_config;
 use crate::resignation::Resignation;
 use crate::slow_disk::SlowLeader;
 use crate::validation::MessageValidator;
 use crate::{Consensus, lost_quorum, monitor, reaping, rebuild_tasks, recent, slow_disk};
-use raft_log::LeaderId;
 use raft_log::log::Log;
+use raft_log::{LeaderId, Payload, ProposalResponder, TypeConfig};
 use runtime::environment::Environment;
 use runtime::error::Error;
 use runtime::health::Health;
 use runtime::timers::Timer;
-use store::Raft;
 use store::apply::StateMachine;
 use store::open::Store;
 use store::proposer::Leadership;
@@ -98,7 +100,7 @@ impl RaftGroup {
         // peer messages depends on them.
         let started = raft.with_raft_state(|_| ()).await;
         started.map_err(|error| Error::Raft(error.to_string()))?;
-        store.view.update(&raft);
+        store.view.set(known_membership(&raft));
 
         let member_changes = MemberChanges::new(
             &raft,
@@ -172,7 +174,6 @@ impl RaftGroup {
             Arc::clone(consensus),
             Arc::clone(&self.joiner),
             store.log.clone(),
-            Arc::clone(&store.repairs),
             Arc::clone(&env.options),
             health(),
         );
@@ -241,8 +242,28 @@ impl Leadership for GroupLeadership {
         Box::pin(async move { self.consensus.confirm(timeout).await.is_some() })
     }
 
-    fn raft(&self) -> &Raft {
-        self.consensus.raft()
+    fn propose(
+        &self,
+        leader: LeaderId,
+        chunk: Bytes,
+        responder: ProposalResponder<ClientWriteResult<TypeConfig>>,
+    ) -> BoxFuture<'_, Result<(), Fatal<TypeConfig>>> {
+        let proposal = self.consensus.raft().write(Payload(chunk));
+        Box::pin(
+            proposal
+                .with_leader(leader)
+                .responder(responder)
+                .into_future(),
+        )
+    }
+
+    fn wait_handled(&self) -> BoxFuture<'_, ()> {
+        // Raft's core handles its messages in order.
+        Box::pin(async { drop(self.consensus.raft().with_raft_state(|_| ()).await) })
+    }
+
+    fn send_heartbeat(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async { drop(self.consensus.raft().trigger().heartbeat().await) })
     }
 
     fn reserve(&self, required: Reservation, database_bytes: u64) -> Result<(), pages::SpaceError> {

@@ -5,9 +5,9 @@ use openraft::raft::{AppendEntriesRequest, AppendError};
 
 use crate::peers::snapshot_error::SnapshotReceiveError;
 use crate::peers::wire::WireVote;
+use crate::raft::Raft;
 use crate::validation::agree;
 use raft_log::{Snapshot, SnapshotMeta, TypeConfig, Vote, log_id_of};
-use store::Raft;
 use store::apply::SnapshotData;
 use store::received_snapshot::ReceivedSnapshot;
 

@@ -28,6 +28,7 @@ use crate::election::Elections;
 use crate::membership::Membership;
 use crate::peers::addresses::Addresses;
 use crate::peers::wire::{JoinReply, JoinRequest};
+use crate::raft::membership;
 use crate::relocation::duplicate_message;
 use crate::search::ClusterSearch;
 use crate::{Consensus, lost_quorum, split_brain};
@@ -38,7 +39,7 @@ use runtime::config::DatabaseConfig;
 use runtime::environment::Environment;
 use runtime::health::Health;
 use runtime::timers::Timer;
-use store::members::{is_fully_joined, membership};
+use store::members::is_fully_joined;
 use transport::{Endpoint, Peer};
 
 /// This node's status in its local copy of the membership.

@@ -16,13 +16,13 @@ use crate::add_member::MemberChanges;
 use crate::election::Elections;
 use crate::error::StepDownError;
 use crate::progress::MembersProgress;
+use crate::raft::membership;
 use crate::resignation::Resignation;
 use runtime::environment::Environment;
 use runtime::health::Health;
 use runtime::tasks::Tasks;
 use store::applied_state::AppliedStateTracker;
 use store::in_flight::InFlight;
-use store::members::membership;
 use store::open::Store;
 use transport::BoxFuture;
 

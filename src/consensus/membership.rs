@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::peers::wire::{AdoptRequest, Greeting, GreetingReply, WireMember};
+use crate::raft::{Raft, membership};
 use crate::recover_cluster::recovered_from;
 use crate::search::ClusterSearch;
 use crate::split_brain::{listen_for_old_peers, replacement_message};
@@ -25,9 +26,7 @@ use runtime::bootstrap::DiscoveryResult;
 use runtime::call::{CallError, call};
 use runtime::error::Error;
 use runtime::health::Health;
-use store::Raft;
 use store::identity::{Identity, random_u64};
-use store::members::membership;
 use transport::{Endpoint, TransportError};
 use wal::ClusterId;
 

@@ -14,10 +14,10 @@ use openraft::async_runtime::WatchReceiver as _;
 
 use crate::Consensus;
 use crate::member_admin::MemberAdmin;
+use crate::raft::Raft;
 use raft_log::Role;
 use runtime::config::DatabaseConfig;
 use runtime::counters::{Counters, NodeCounter};
-use store::Raft;
 
 /// Reaps unresponsive members whenever this node is the leader. Returns at once if reaping is
 /// disabled.

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use openraft::async_runtime::WatchReceiver as _;
 
-use crate::Consensus;
 use crate::join::Joiner;
+use crate::{Consensus, match_index};
 use raft_log::log::Log;
 use runtime::blocking::blocking;
 use runtime::config::DatabaseConfig;
@@ -15,7 +15,6 @@ use store::hash_chain::RESTART_ADVICE;
 use store::member_list::MemberList;
 use store::members::is_fully_joined;
 use store::rebuild::{finish, schedule};
-use store::repair::Repairs;
 
 /// Keeps the `members` file in sync with the membership, so that a node with corrupt data can still
 /// find its peers.
@@ -63,7 +62,6 @@ pub async fn detect_lost_log_tail(
     consensus: Arc<Consensus>,
     joiner: Arc<Joiner>,
     log: Log,
-    repairs: Arc<Repairs>,
     options: Arc<DatabaseConfig>,
     health: Arc<Health>,
 ) {
@@ -74,7 +72,7 @@ pub async fn detect_lost_log_tail(
         if consensus.raft().is_leader() {
             return;
         }
-        let Some(acknowledged) = repairs.acknowledged(consensus.raft()).await else {
+        let Some(acknowledged) = match_index::acknowledged(&consensus).await else {
             continue;
         };
         let last = log.last().map_or(0, |last| last.index);

@@ -17,12 +17,12 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
+use crate::match_index::MatchIndexRequest;
 use pages::{CheckpointRecord, StartLock};
 use runtime::call::call;
 use runtime::config::{DatabaseConfig, NodeConfig};
 use runtime::error::Error;
 use store::member_list::MemberList;
-use store::repair::MatchIndexRequest;
 use transport::Endpoint;
 
 /// Rejects a copy of a member that is running, or that was running when the copy was made. Must be

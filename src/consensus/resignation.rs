@@ -18,9 +18,10 @@ use openraft::async_runtime::WatchReceiver as _;
 use crate::Consensus;
 use crate::error::StepDownError;
 use crate::progress::MembersProgress;
+use crate::raft::membership;
 use runtime::environment::Environment;
 use runtime::health::Health;
-use store::members::{is_quorum, membership};
+use store::members::is_quorum;
 
 /// Gives up the leadership of one replica without using its disk.
 pub struct Resignation {

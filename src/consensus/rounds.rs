@@ -20,11 +20,11 @@ use tokio::time::sleep_until;
 
 use crate::peers::probe::Prober;
 use crate::peers::quorum::{Quorum, QuorumError};
+use crate::raft::Raft;
 use mutants::{self, Bug};
 use raft_log::{TypeConfig, position_of};
 use runtime::counters::{Counters, NodeCounter};
 use runtime::tasks::Tasks;
-use store::Raft;
 use wal::Position;
 
 /// Why this node could not confirm that it is the leader.

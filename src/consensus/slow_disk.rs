@@ -13,6 +13,7 @@ use crate::Consensus;
 use crate::error::StepDownError;
 use crate::leadership_transfer::LeadershipTransfer;
 use crate::progress::MembersProgress;
+use crate::raft::membership;
 use pages::SyncLatency;
 use raft_log::log::Log;
 use runtime::checks::{Check, Problem};
@@ -21,7 +22,7 @@ use runtime::health::Health;
 use runtime::timers::Timer;
 use store::applied_state::AppliedStateTracker;
 use store::disk_space::DiskSpace;
-use store::members::{is_quorum, membership};
+use store::members::is_quorum;
 use store::open::Store;
 
 /// Logs and measures a slow disk for the whole host. Runs until the log closes or fails.

@@ -14,6 +14,7 @@ use crate::forwarding::large_results::RowsRequest;
 use crate::forwarding::messages::{ForwardedReply, ForwardedRequest, LoadStream};
 use crate::forwarding::stream::{self as forward_stream, ForwardStream};
 use crate::replica::active_requests::ActiveRequestsQuery;
+use consensus::match_index::MatchIndexRequest;
 use consensus::peers::append_frame;
 use consensus::peers::snapshot_frame::{self, Pages, ReceiverFrame, SenderFrame};
 use consensus::peers::wire::{
@@ -25,7 +26,7 @@ use consensus::recent::{EventsRequest, SamplesRequest};
 use runtime::call::{Call, CallError, Kind, Request};
 use store::identity::Identity;
 use store::manifest::Manifest;
-use store::repair::{AppliedIndexRequest, MatchIndexRequest, MissingPagesRequest, PagesRequest};
+use store::repair::{AppliedIndexRequest, MissingPagesRequest, PagesRequest};
 use store::spool::{IncomingPages, Spool};
 use transport::{ProtocolVersion, VersionRange};
 use wal::{PageNumber, PageSize};

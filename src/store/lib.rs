@@ -78,8 +78,3 @@ mod watched_files;
 pub mod watches;
 pub mod write;
 pub mod writer_thread;
-
-use raft_log::TypeConfig;
-
-/// The openraft handle, with Wallaby's type configuration and state machine.
-pub type Raft = openraft::Raft<TypeConfig, apply::StateMachine>;

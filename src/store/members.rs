@@ -3,10 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 
-use crate::Raft;
 use raft_log::{LeaderId, Member, Membership, Role, StoredMembership};
 
 /// A copy of Raft's membership and vote, for the parts that Raft itself is built from: its network
@@ -27,30 +25,10 @@ impl MembershipView {
         self.0.lock().clone()
     }
 
-    /// Copies the current state of `raft`.
-    pub fn update(&self, raft: &Raft) {
-        let metrics = raft.server_metrics();
-        let metrics = metrics.borrow_watched();
-        *self.0.lock() = KnownMembership {
-            config: Arc::clone(&metrics.membership_config),
-            leader: metrics.current_leader,
-            vote: Some(metrics.vote.leader_id),
-        };
+    /// Replaces the copy.
+    pub fn set(&self, known: KnownMembership) {
+        *self.0.lock() = known;
     }
-}
-
-/// The leader's Raft address, if it is known.
-pub fn leader_addr(raft: &Raft) -> Option<String> {
-    let leader = raft.metrics().borrow_watched().current_leader?;
-    membership(raft)
-        .get_node(&leader)
-        .map(|node| node.raft_addr.clone())
-}
-
-/// The effective membership.
-pub fn membership(raft: &Raft) -> Membership {
-    let config = raft.metrics().borrow_watched().membership_config.clone();
-    config.membership().clone()
 }
 
 /// Whether `nodes` includes a majority of each voter set.

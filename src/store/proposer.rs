@@ -6,16 +6,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use openraft::errors::{ClientWriteError, ForwardReason};
+use openraft::errors::{ClientWriteError, Fatal, ForwardReason};
 use openraft::raft::ClientWriteResult;
 use tokio::sync::{Semaphore, mpsc};
 
-use crate::Raft;
 use crate::in_flight::{Discard, InFlight};
 use crate::reservation::Reservation;
 use crate::stages::{Stage, Stages};
 use crate::waiters::Waiters;
-use raft_log::{LeaderId, Payload, ProposalResponder, TypeConfig};
+use raft_log::{LeaderId, ProposalResponder, TypeConfig};
 use runtime::tasks::Tasks;
 use transport::BoxFuture;
 
@@ -32,8 +31,19 @@ pub trait Leadership: Send + Sync {
     /// `timeout`.
     fn confirm(&self, timeout: Duration) -> BoxFuture<'_, bool>;
 
-    /// The handle that accepts proposals.
-    fn raft(&self) -> &Raft;
+    /// Queues an entry that Raft appends only under `leader`. `responder` gets the outcome.
+    fn propose(
+        &self,
+        leader: LeaderId,
+        chunk: Bytes,
+        responder: ProposalResponder<ClientWriteResult<TypeConfig>>,
+    ) -> BoxFuture<'_, Result<(), Fatal<TypeConfig>>>;
+
+    /// Waits until Raft has appended or rejected every queued entry, or has stopped.
+    fn wait_handled(&self) -> BoxFuture<'_, ()>;
+
+    /// Tells the followers the commit index now.
+    fn send_heartbeat(&self) -> BoxFuture<'_, ()>;
 
     /// Checks that the cluster has the disk space for a transaction, after which the database has
     /// `database_bytes`. May block.
@@ -75,12 +85,9 @@ impl Proposer {
         let outcome = ProposalResponder::with_callback(move |outcome| {
             proposer.conclude(sequence, &ticket, outcome);
         });
-        let proposal = leadership.raft().write(Payload(chunk)).with_leader(leader);
+        let proposal = leadership.propose(leader, chunk, outcome);
         // This returns immediately unless thousands of messages are queued for Raft.
-        let proposed = self
-            .tasks
-            .runtime()
-            .block_on(proposal.responder(outcome).into_future());
+        let proposed = self.tasks.runtime().block_on(proposal);
         if let Err(fatal) = proposed {
             self.reject(sequence, &format!("Raft has stopped: {fatal}"));
         }
@@ -114,21 +121,17 @@ impl Proposer {
                 .acquire_owned()
                 .await
                 .expect("the window is never closed");
-            let raft = ticket.leadership.raft();
+            let leadership = &ticket.leadership;
             let outcome = loop {
                 let (responder, mut outcome) = ProposalResponder::channel();
-                let proposal = raft
-                    .write(Payload(chunk.clone()))
-                    .with_leader(ticket.leader)
-                    .responder(responder);
+                let proposal = leadership.propose(ticket.leader, chunk.clone(), responder);
                 if let Err(fatal) = proposal.await {
                     return self.reject(sequence, &format!("Raft has stopped: {fatal}"));
                 }
-                // The Raft core handles messages in order, so when this query returns the chunk has
-                // been appended or rejected. If Raft has stopped, the outcome reports that too. The
-                // first chunk is never retried, so it skips the wait.
+                // If Raft has stopped, the outcome reports that too. The first chunk is never
+                // retried, so it skips the wait.
                 if !is_first {
-                    drop(raft.with_raft_state(|_| ()).await);
+                    leadership.wait_handled().await;
                 }
                 match (&mut outcome).now_or_never() {
                     Some(Ok(rejected))
@@ -157,7 +160,7 @@ impl Proposer {
         }
         // The followers were not told of the commit while this node applied the last chunk.
         drop(window.acquire_many(CHUNKS_IN_FLIGHT_MAX.into()).await);
-        drop(ticket.leadership.raft().trigger().heartbeat().await);
+        ticket.leadership.send_heartbeat().await;
     }
 
     /// Handles Raft's result for one chunk. Success is only counted, because `apply` releases the

@@ -10,12 +10,10 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
-use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use crate::Raft;
 use crate::applied_state::AppliedStateTracker;
 use crate::members::MembershipView;
 use crate::page_history::{Images, logged_images};
@@ -59,18 +57,6 @@ pub struct ScrubState {
 #[derive(Debug, Deserialize, Serialize)]
 pub struct AppliedIndexRequest;
 request!(AppliedIndex, Data, AppliedIndexRequest => u64);
-
-/// Requests the match index of the member with this Raft ID. Only a leader knows it.
-#[derive(Debug, Deserialize, Serialize)]
-pub struct MatchIndexRequest(pub u64);
-request!(MatchIndex, Data, MatchIndexRequest => Option<MatchIndex>);
-
-/// The last index that a member has acknowledged to the leader of `term`.
-#[derive(Debug, Deserialize, Serialize)]
-pub struct MatchIndex {
-    pub index: u64,
-    term: u64,
-}
 
 /// Requests the numbers of those (page number, hash) pairs that the peer does not have.
 #[derive(Debug, Deserialize, Serialize)]
@@ -267,35 +253,6 @@ impl Repairs {
             }
         }
         Ok(images)
-    }
-
-    /// Serves a peer's request.
-    pub fn match_index(
-        raft: &Raft,
-        MatchIndexRequest(node): MatchIndexRequest,
-    ) -> Option<MatchIndex> {
-        let metrics = raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let matched = metrics.replication.as_ref()?.get(&node).copied().flatten();
-        Some(MatchIndex {
-            index: matched.map_or(0, |matched| matched.index),
-            term: metrics.current_term,
-        })
-    }
-
-    /// Asks the leader for this node's match index. Returns `None` unless the leader replies in
-    /// this node's current term.
-    pub async fn acknowledged(&self, raft: &Raft) -> Option<u64> {
-        let (leader, term) = {
-            let metrics = raft.metrics();
-            let metrics = metrics.borrow_watched();
-            (metrics.current_leader?, metrics.current_term)
-        };
-        let (id, addr) = self.peers().into_iter().find(|(id, _)| *id == leader)?;
-        let peer = self.endpoint.peer(&addr, Some(id));
-        let request = MatchIndexRequest(self.raft_id);
-        let matched = call(&peer, &request, REPAIR_REQUEST_TIMEOUT).await.ok()??;
-        (matched.term == term).then_some(matched.index)
     }
 
     /// Serves a peer's request. Blocks.

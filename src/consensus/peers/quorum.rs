@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::watch;
 
+use crate::raft::Raft;
 use raft_log::{LeaderId, Membership};
-use store::Raft;
 
 /// Why waiting for a quorum acknowledgement ended without one.
 #[derive(Debug, thiserror::Error)]

@@ -92,7 +92,7 @@ impl Monitor<'_> {
         let is_outside = match slot.cell.get() {
             None => slot.membership.cluster().is_none(),
             Some(replica) => {
-                let config = store::members::membership(replica.group.consensus.raft());
+                let config = consensus::raft::membership(replica.group.consensus.raft());
                 config.nodes().next().is_none()
                     && replica.group.consensus.contact().since_contact().is_none()
             }

@@ -18,14 +18,15 @@ use crate::forwarding::stream as forward_stream;
 use crate::forwarding::stream::ForwardStream;
 use crate::replica::Replica;
 use crate::replica::active_requests::report_active_requests;
-use consensus::lost_quorum;
 use consensus::peers::wire;
 use consensus::peers::wire::{
     AdoptRequest, AppendReply, AppendStream, CurrentVote, Greeting, GreetingReply, Heartbeat,
     JoinReply, JoinRequest, PreVote, TransferMessage, VoteMessage, VoteResult, WireVote,
 };
 use consensus::progress::{ProgressReport, ProgressRequest};
+use consensus::raft::leader_addr;
 use consensus::recent::{SamplesRequest, serve_events};
+use consensus::{lost_quorum, match_index};
 use runtime::auth::Permission;
 use runtime::blocking::{blocking, blocking_in_place};
 use runtime::call::{Call as _, INLINE_BYTES_MAX, Incoming, Kind, Rejection};
@@ -33,7 +34,6 @@ use runtime::counters::NodeCounter;
 use runtime::health_report::HealthReport;
 use runtime::requests::RequestError;
 use sql::{Program, RequestKind};
-use store::members::leader_addr;
 use store::repair::{AppliedIndexRequest, Repairs};
 use transport::{BoxFuture, FRAME_BYTES_MAX, FrameReader, FrameWriter, Handler, PeerReplica};
 
@@ -210,10 +210,7 @@ impl PeerHandler {
             Kind::MatchIndex => {
                 let node = self.replica()?;
                 call.serve(|request| {
-                    ready(Ok(Repairs::match_index(
-                        node.group.consensus.raft(),
-                        request,
-                    )))
+                    ready(Ok(match_index::serve(node.group.consensus.raft(), request)))
                 })
                 .await
             }

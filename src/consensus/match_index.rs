@@ -1,0 +1,52 @@
+//! Asks the leader how much of the log a member has acknowledged.
+
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver as _;
+use serde::{Deserialize, Serialize};
+
+use crate::Consensus;
+use crate::raft::Raft;
+use runtime::call::call;
+use runtime::request;
+
+/// Requests the match index of the member with this Raft ID. Only a leader knows it.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct MatchIndexRequest(pub u64);
+request!(MatchIndex, Data, MatchIndexRequest => Option<MatchIndex>);
+
+/// The last index that a member has acknowledged to the leader of `term`.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct MatchIndex {
+    pub index: u64,
+    term: u64,
+}
+
+/// Serves a peer's request.
+pub fn serve(raft: &Raft, MatchIndexRequest(node): MatchIndexRequest) -> Option<MatchIndex> {
+    let metrics = raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let matched = metrics.replication.as_ref()?.get(&node).copied().flatten();
+    Some(MatchIndex {
+        index: matched.map_or(0, |matched| matched.index),
+        term: metrics.current_term,
+    })
+}
+
+/// Asks the leader for this node's match index. Returns `None` unless the leader replies in
+/// this node's current term.
+pub async fn acknowledged(consensus: &Consensus) -> Option<u64> {
+    let raft = consensus.raft();
+    let (leader, term) = {
+        let metrics = raft.metrics();
+        let metrics = metrics.borrow_watched();
+        (metrics.current_leader?, metrics.current_term)
+    };
+    let members = consensus.known_members();
+    let peer = consensus.peer(members.iter().find(|member| member.raft_id == leader)?);
+    let request = MatchIndexRequest(consensus.raft_id());
+    let matched = call(&peer, &request, TIMEOUT).await.ok()??;
+    (matched.term == term).then_some(matched.index)
+}
+
+const TIMEOUT: Duration = Duration::from_secs(2);
