@@ -51,17 +51,17 @@ pub struct Origin {
 
 /// State shared by the writer thread's job loop and the gate, which runs on the same thread.
 pub struct GateState {
-    pub origin: Origin,
-    pub in_flight: Arc<InFlight>,
-    pub applied_state: Arc<AppliedStateTracker>,
-    pub proposer: Arc<Proposer>,
-    pub stages: Arc<Stages>,
+    origin: Origin,
+    in_flight: Arc<InFlight>,
+    applied_state: Arc<AppliedStateTracker>,
+    proposer: Arc<Proposer>,
+    stages: Arc<Stages>,
     /// The database hashes recorded in the log.
-    pub hash_chain: Arc<HashChain>,
-    pub entry_bytes_max: usize,
-    pub settings: Arc<SettingsStore>,
+    hash_chain: Arc<HashChain>,
+    entry_bytes_max: usize,
+    settings: Arc<SettingsStore>,
     /// The snapshots that are currently pinned.
-    pub pinned_snapshots: Arc<SnapshotRegistry>,
+    pinned_snapshots: Arc<SnapshotRegistry>,
     state: Mutex<BatchState>,
 }
 
@@ -92,6 +92,7 @@ impl GateState {
         hash_chain: Arc<HashChain>,
         entry_bytes_max: usize,
         settings: Arc<SettingsStore>,
+        pinned_snapshots: Arc<SnapshotRegistry>,
     ) -> Arc<Self> {
         let state = Mutex::new(BatchState::default());
         Arc::new(Self {
@@ -103,7 +104,7 @@ impl GateState {
             hash_chain,
             entry_bytes_max,
             settings,
-            pinned_snapshots: Arc::default(),
+            pinned_snapshots,
             state,
         })
     }

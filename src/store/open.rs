@@ -18,7 +18,8 @@ use crate::stages::Stages;
 use crate::traced::TracedBatches;
 use crate::transactions::Transactions;
 use crate::watches::{DurableCheckpoint, WatchSenders, Watches};
-use crate::writer_thread::{WriterContext, WriterHandle};
+use crate::writer_thread::WriterHandle;
+use crate::writer_thread::setup::WriterSetup;
 use pages::{DatabaseOptions, StartLock, heap_bytes_max};
 use raft_log::log::Log;
 use runtime::blocking::blocking;
@@ -80,6 +81,10 @@ impl Store {
     /// # Errors
     ///
     /// The log cannot be read, or the database cannot be opened.
+    #[expect(
+        clippy::too_many_lines,
+        reason = "shows in one place which parts share which handle"
+    )]
     pub async fn open(
         env: &Environment,
         resources: StoreResources,
@@ -96,7 +101,8 @@ impl Store {
         let applied_state = AppliedStateTracker::new(from.fence, from.membership.clone(), clock);
         let applied_state = Arc::new(applied_state);
         let in_flight = Arc::<InFlight>::default();
-        let gate = GateState::new(
+        let pinned_snapshots = Arc::<SnapshotRegistry>::default();
+        let gate_state = GateState::new(
             origin,
             Arc::clone(&applied_state),
             Proposer::new(
@@ -107,6 +113,7 @@ impl Store {
             Arc::clone(&hash_chain),
             env.options.entry_bytes_max,
             Arc::clone(&from.settings),
+            Arc::clone(&pinned_snapshots),
         );
         from.reply_cache.share(&env.budgets.replies);
         let repairs = Repairs::new(
@@ -121,9 +128,27 @@ impl Store {
             applied,
             membership: from.membership.clone(),
         });
-        let (senders, watches) = WatchSenders::new(recorded);
-        let context = writer_context(env, &resources, &from, &gate, &repairs, senders);
-        let start = move || WriterHandle::start(context, from.lock, from.hashes, from.corrupted);
+        let (watch_senders, watches) = WatchSenders::new(recorded);
+        let setup = WriterSetup {
+            gate_state,
+            watch_senders,
+            log: from.log.clone(),
+            in_flight: Arc::clone(&in_flight),
+            hash_chain: Arc::clone(&hash_chain),
+            applied_state: Arc::clone(&applied_state),
+            pinned_snapshots: Arc::clone(&pinned_snapshots),
+            repairs: Arc::clone(&repairs),
+            settings: Arc::clone(&from.settings),
+            reply_cache: Arc::clone(&from.reply_cache),
+            disk_space: Arc::clone(&resources.disk_space),
+            health: Arc::clone(&env.health),
+            counters: Arc::clone(&env.counters),
+            options: Arc::clone(&env.options),
+            database_options: database_options(&env.options),
+            writer_options: writer_options(&env.options, &from.settings, &resources),
+            readers_options: readers_options(&env.options, &from.settings, &resources),
+        };
+        let start = move || WriterHandle::start(setup, from.lock, from.hashes, from.corrupted);
         let idle_readers = env.budgets.idle_readers.share();
         Ok(Self {
             origin,
@@ -136,7 +161,7 @@ impl Store {
             reply_cache: from.reply_cache,
             settings: from.settings,
             transactions: Transactions::new(env.options.transactions, &env.counters, idle_readers),
-            pinned_snapshots: Arc::clone(&gate.pinned_snapshots),
+            pinned_snapshots,
             disk_space: resources.disk_space,
             repairs,
             stages,
@@ -145,54 +170,41 @@ impl Store {
     }
 }
 
-fn writer_context(
-    env: &Environment,
+fn database_options(options: &DatabaseConfig) -> DatabaseOptions {
+    DatabaseOptions {
+        spool_bytes_max: usize::try_from(options.spool_bytes_max).unwrap_or(usize::MAX),
+        transaction_bytes_max: options.transaction_bytes_max,
+    }
+}
+
+fn writer_options(
+    options: &DatabaseConfig,
+    settings: &SettingsStore,
     resources: &StoreResources,
-    from: &Recovered,
-    gate_state: &Arc<GateState>,
-    repairs: &Arc<Repairs>,
-    watch_senders: WatchSenders,
-) -> WriterContext {
-    let options = &env.options;
-    let limits = sql_limits(options);
-    let foreign_keys = &from.settings.foreign_keys;
-    WriterContext {
-        database: DatabaseOptions {
-            spool_bytes_max: usize::try_from(options.spool_bytes_max).unwrap_or(usize::MAX),
-            transaction_bytes_max: options.transaction_bytes_max,
-        },
-        writer: WriterOptions {
-            foreign_keys: Arc::clone(foreign_keys),
-            limits,
-            extensions: options.extensions.clone(),
-            capture: Arc::clone(&from.settings.capture),
-            statistics: Arc::clone(&resources.statistics),
-            ..WriterOptions::default()
-        },
-        readers: ReadersOptions {
-            foreign_keys: Arc::clone(foreign_keys),
-            threads: resources.readers.clone(),
-            path: options.data_dir.join(StartLock::FILE_NAME),
-            queue_max: READS_WAITING_MAX,
-            statistics: Arc::clone(&resources.statistics),
-            limits,
-            extensions: options.extensions.clone(),
-        },
-        gate_state: Arc::clone(gate_state),
-        log: from.log.clone(),
-        reply_cache: Arc::clone(&from.reply_cache),
-        health: Arc::clone(&env.health),
-        disk_space: Arc::clone(&resources.disk_space),
-        counters: Arc::clone(&env.counters),
-        checkpoint_wal_bytes: options.checkpoint_wal_bytes,
-        checkpoint_entries: options.checkpoint_entries,
-        dir: options.data_dir.clone(),
-        close_mode: options.close_mode,
-        snapshot_wal_bytes_max: options.snapshot_wal_bytes_max,
-        checkpoint_interval: options.checkpoint_interval,
-        watch_senders,
-        repairs: Arc::clone(repairs),
-        open_timeout: options.open_timeout,
+) -> WriterOptions {
+    WriterOptions {
+        foreign_keys: Arc::clone(&settings.foreign_keys),
+        limits: sql_limits(options),
+        extensions: options.extensions.clone(),
+        capture: Arc::clone(&settings.capture),
+        statistics: Arc::clone(&resources.statistics),
+        ..WriterOptions::default()
+    }
+}
+
+fn readers_options(
+    options: &DatabaseConfig,
+    settings: &SettingsStore,
+    resources: &StoreResources,
+) -> ReadersOptions {
+    ReadersOptions {
+        foreign_keys: Arc::clone(&settings.foreign_keys),
+        threads: resources.readers.clone(),
+        path: options.data_dir.join(StartLock::FILE_NAME),
+        queue_max: READS_WAITING_MAX,
+        statistics: Arc::clone(&resources.statistics),
+        limits: sql_limits(options),
+        extensions: options.extensions.clone(),
     }
 }
 

@@ -18,12 +18,12 @@ mod checkpoints;
 mod interactive;
 mod load;
 mod recorder;
+pub(crate) mod setup;
 mod storage;
 pub mod submit;
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
@@ -31,34 +31,30 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
-pub use checkpoint_error::CheckpointError;
-use checkpoints::Checkpointer;
-use interactive::{LEADER_CHANGED, WriteLock};
-pub use load::{Load, LoadKind};
-use storage::Storage;
-use submit::{Submit, SubmitResult};
-
 use crate::chunks::StagedChunks;
-use crate::disk_space::DiskSpace;
 use crate::gate::GateState;
+use crate::in_flight::InFlight;
 use crate::proposer::Ticket;
 use crate::received_snapshot::ReceivedSnapshot;
-use crate::repair::Repairs;
-use crate::reply_cache::ReplyCache;
-use crate::snapshot::PinnedSnapshot;
+use crate::snapshot::{PinnedSnapshot, SnapshotRegistry};
 use crate::transaction::{TransactionJob, lost};
-use crate::watches::WatchSenders;
 use crate::write::WriteQueue;
 use crate::write::batch::Turn;
-use pages::{DatabaseOptions, PageHashes, StartLock};
-use raft_log::log::Log;
-use runtime::config::CloseMode;
-use runtime::counters::{Counters, NodeCounter};
+use batches::BatchRunner;
+use checkpoints::Checkpointer;
+use interactive::{LEADER_CHANGED, WriteLock};
+use pages::{PageHashes, StartLock};
 use runtime::error::Error;
 use runtime::health::Health;
 use runtime::status::CheckpointResult;
-use sql::{ReadersOptions, STACK_BYTES, WriterOptions};
+use setup::WriterSetup;
+use sql::STACK_BYTES;
+use storage::Storage;
+use submit::{Submit, SubmitResult, SubmitRunner};
 use wal::{Delta, PageNumber, Position};
+
+pub use checkpoint_error::CheckpointError;
+pub use load::{Load, LoadKind};
 
 /// A job for the writer thread. The result, if any, is sent to `done`.
 pub enum Job {
@@ -112,62 +108,36 @@ impl Job {
     }
 }
 
-/// The configuration and shared state of the writer thread.
-pub struct WriterContext {
-    pub database: DatabaseOptions,
-    pub writer: WriterOptions,
-    pub readers: ReadersOptions,
-    pub gate_state: Arc<GateState>,
-    pub log: Log,
-    pub reply_cache: Arc<ReplyCache>,
-    pub health: Arc<Health>,
-    pub disk_space: Arc<DiskSpace>,
-    pub counters: Arc<Counters<NodeCounter>>,
-    /// The data directory.
-    pub dir: PathBuf,
-    pub close_mode: CloseMode,
-    pub checkpoint_wal_bytes: u64,
-    /// Number of entries since the last checkpoint record that triggers a checkpoint; 0 disables
-    /// it.
-    pub checkpoint_entries: u64,
-    /// Bytes by which the WAL may grow before pinned snapshots are revoked.
-    pub snapshot_wal_bytes_max: u64,
-    /// How often `checkpoint_entries` is checked.
-    pub checkpoint_interval: Duration,
-    pub watch_senders: WatchSenders,
-    pub repairs: Arc<Repairs>,
-    /// How long to wait for another process that has the database open.
-    pub open_timeout: Duration,
-}
-
 /// A handle for submitting jobs to the writer thread.
 pub struct WriterHandle {
     jobs: mpsc::Sender<Job>,
     gate_state: Arc<GateState>,
+    in_flight: Arc<InFlight>,
     thread: parking_lot::Mutex<Option<JoinHandle<()>>>,
 }
 
 impl WriterHandle {
     /// Starts the thread. If `hashes` is given the database exists, and the thread opens it first.
-    pub fn start(
-        context: WriterContext,
+    pub(crate) fn start(
+        setup: WriterSetup,
         lock: StartLock,
         hashes: Option<PageHashes>,
         corrupted: Vec<PageNumber>,
     ) -> Result<Arc<Self>, Error> {
         let (jobs, queue) = mpsc::channel();
-        let gate_state = Arc::clone(&context.gate_state);
+        let gate_state = Arc::clone(&setup.gate_state);
+        let in_flight = Arc::clone(&setup.in_flight);
         let (opened, result) = mpsc::channel();
         let thread = std::thread::Builder::new()
             .name("writer".to_owned())
             .stack_size(STACK_BYTES)
             .spawn(move || {
-                context.health.disk.calls.attach_thread();
-                let _span = context.health.enter_span();
-                match Storage::new(&context, lock, hashes, &corrupted) {
+                setup.health.disk.calls.attach_thread();
+                let _span = setup.health.enter_span();
+                match Storage::new(&setup, lock, hashes, &corrupted) {
                     // If the caller is no longer waiting for the result, the thread is not needed.
                     Ok(storage) if opened.send(Ok(())).is_ok() => {
-                        WriterThread::new(storage).run(&queue);
+                        WriterThread::new(&setup, storage).run(&queue);
                     }
                     Ok(_) => {}
                     Err(error) => drop(opened.send(Err(error))),
@@ -180,6 +150,7 @@ impl WriterHandle {
         Ok(Arc::new(Self {
             jobs,
             gate_state,
+            in_flight,
             thread: parking_lot::Mutex::new(Some(thread)),
         }))
     }
@@ -196,7 +167,7 @@ impl WriterHandle {
         let (done, snapshot) = oneshot::channel();
         self.gate_state.request_snapshot(done);
         self.submit(Job::PinSnapshot);
-        self.gate_state.in_flight.wake();
+        self.in_flight.wake();
         snapshot.await.ok().flatten()
     }
 
@@ -212,10 +183,14 @@ impl WriterHandle {
 
 /// The job loop. It decides which of its parts may use the database next.
 struct WriterThread<'a> {
-    context: &'a WriterContext,
+    gate_state: &'a GateState,
+    pinned_snapshots: &'a SnapshotRegistry,
+    health: &'a Health,
+    batches: BatchRunner<'a>,
+    submissions: SubmitRunner<'a>,
     storage: Storage<'a>,
     checkpointer: Checkpointer<'a>,
-    write_lock: WriteLock,
+    write_lock: WriteLock<'a>,
     /// When the oldest pending snapshot request arrived. Such a request may wait for a checkpoint.
     snapshot_requested_at: Option<Instant>,
     /// The jobs that wait for the end of the transaction that holds the write lock.
@@ -225,12 +200,16 @@ struct WriterThread<'a> {
 }
 
 impl<'a> WriterThread<'a> {
-    fn new(storage: Storage<'a>) -> Self {
+    fn new(setup: &'a WriterSetup, storage: Storage<'a>) -> Self {
         Self {
-            context: storage.context,
-            checkpointer: Checkpointer::new(storage.context),
+            gate_state: &setup.gate_state,
+            pinned_snapshots: &setup.pinned_snapshots,
+            health: &setup.health,
+            batches: BatchRunner::new(setup),
+            submissions: SubmitRunner::new(setup),
+            checkpointer: Checkpointer::new(setup),
             storage,
-            write_lock: WriteLock::default(),
+            write_lock: WriteLock::new(setup),
             snapshot_requested_at: None,
             postponed: VecDeque::new(),
             deferred: Vec::new(),
@@ -246,7 +225,7 @@ impl<'a> WriterThread<'a> {
         }));
         if done.is_err() {
             let cause = "the writer thread has panicked".to_owned();
-            self.context.health.fail(cause);
+            self.health.fail(cause);
         }
         self.close();
         if let Ok(Some(done)) = done {
@@ -259,7 +238,7 @@ impl<'a> WriterThread<'a> {
     fn serve(&mut self, queue: &mpsc::Receiver<Job>) -> Option<oneshot::Sender<()>> {
         loop {
             let job = self.next_job(queue);
-            if self.context.health.failure().is_some() {
+            if self.health.failure().is_some() {
                 return None;
             }
             match job {
@@ -338,14 +317,14 @@ impl<'a> WriterThread<'a> {
                 ticket,
                 queue,
             } => {
-                let executed = load::run(&mut self.storage, &load, &ticket);
+                let executed = self.batches.run_load(&mut self.storage, &load, &ticket);
                 drop(load);
                 self.storage.publish_stats();
                 queue.respond(ticket.leader, ticket.waiters, executed, false);
                 self.checkpoint_when_due();
             }
             Job::Submit { submit, done } => {
-                let result = submit::run(&mut self.storage, *submit);
+                let result = self.submissions.run(&mut self.storage, *submit);
                 self.storage.publish_stats();
                 let _ = done.send(result);
                 self.checkpoint_when_due();
@@ -380,7 +359,9 @@ impl<'a> WriterThread<'a> {
         match queue.next_turn() {
             Some(Turn::Batch(batch)) => {
                 let is_flooded = self.checkpointer.is_wal_flooded();
-                let large = batches::run(&mut self.storage, &queue, batch, is_flooded);
+                let large = self
+                    .batches
+                    .run_batch(&mut self.storage, &queue, batch, is_flooded);
                 if !large.is_empty() {
                     queue.defer(large);
                     self.defer(Job::Resume(queue));
@@ -423,7 +404,7 @@ impl<'a> WriterThread<'a> {
         let Some(since) = self.snapshot_requested_at else {
             return;
         };
-        let gate_state = &self.context.gate_state;
+        let gate_state = self.gate_state;
         match self.storage.get() {
             Some(open)
                 if !self.write_lock.is_held()
@@ -441,7 +422,7 @@ impl<'a> WriterThread<'a> {
     fn prepare_close(&mut self) {
         self.write_lock.abort(&mut self.storage, lost(CLOSED));
         // Snapshot transfers must not block the final checkpoint.
-        self.context.gate_state.pinned_snapshots.revoke();
+        self.pinned_snapshots.revoke();
         if let Some(open) = self.storage.get_mut() {
             self.checkpointer.finish_at_shutdown(open);
         }
@@ -449,12 +430,12 @@ impl<'a> WriterThread<'a> {
 
     /// Closes the database, and marks it as cleanly closed unless the replica has failed.
     fn close(&mut self) {
-        let gate_state = &self.context.gate_state;
-        let health = &self.context.health;
+        let gate_state = self.gate_state;
+        let health = self.health;
         gate_state.stop(health.failure().as_deref().unwrap_or(CLOSED));
         *health.disk.checkpoint_step.lock() = None;
         // Each of these uses the main file, whose locks are lost when the database closes it.
-        gate_state.pinned_snapshots.revoke();
+        self.pinned_snapshots.revoke();
         self.checkpointer.wait_for_disk();
         self.storage.close();
     }

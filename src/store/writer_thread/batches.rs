@@ -1,57 +1,234 @@
-//! Executes batches on the writer thread, and retries them after corrupt pages are repaired.
+//! Executes batches and loads, and retries them after corrupt pages are repaired.
 
 use std::cell::Cell;
 use std::sync::Arc;
 
+use super::super::gate::GateState;
+use super::super::proposer::Ticket;
+use super::super::reply_cache::{CacheLookup, batch_metadata};
+use super::super::settings::Change;
+use super::load::{Load, LoadKind};
 use super::storage::{Open, Storage};
 use super::{LARGE_BYTES, audit};
-use crate::gate::{BatchOutcome, GateState};
+use crate::gate::BatchOutcome;
 use crate::in_flight::Discard;
-use crate::proposer::Ticket;
-use crate::repair::wait_for_repair;
-use crate::reply_cache::batch_metadata;
+use crate::repair::{Repairs, wait_for_repair};
+use crate::reply_cache::ReplyCache;
+use crate::settings::SettingsStore;
 use crate::write::batch::{Executed, Outcome, Pending, WriteBatch, waiters_of};
 use crate::write::{WriteQueue, not_committed};
+use crate::writer_thread::setup::WriterSetup;
 use pages::CorruptPage;
+use runtime::audit::AuditKind;
 use runtime::requests::{LeaderError, RequestError};
 use sql::{BatchResult, Member, Program, Reply, SqlCommit};
 
 /// The error is a corrupt page that a transaction has read before it proposed anything.
-pub(super) type Attempt = Result<Executed, CorruptPage>;
+type Attempt = Result<Executed, CorruptPage>;
 
-/// Runs a batch that was taken from `queue`. While the WAL `is_flooded`, a request that turns out
-/// to be large is rolled back. Such requests are returned, to run again after the checkpoint.
-pub(super) fn run(
-    storage: &mut Storage<'_>,
-    queue: &Arc<WriteQueue>,
-    mut batch: WriteBatch,
-    is_flooded: bool,
-) -> Vec<Pending> {
-    let gate_state = &storage.context.gate_state;
-    let mut deferred = Vec::new();
-    defer_large(storage, is_flooded);
-    while let ready @ 1.. = batch.reply_from_cache(&storage.context.reply_cache) {
-        // A request with a VACUUM commits in several steps, so it cannot be tried first.
-        if is_flooded && batch.requests[0].runs_alone {
-            deferred.extend(batch.take_pipeline());
-            continue;
-        }
-        let executed = with_repairs(storage, ready, |open, count| {
-            let requests = &batch.requests[..count];
-            let ticket = queue.ticket(batch.leader, waiters_of(requests));
-            attempt(gate_state, open, ticket, requests)
-        });
-        storage.publish_stats();
-        match executed.outcome {
-            Outcome::NotCommitted(LeaderError::Rejected(RequestError::Busy(_))) if is_flooded => {
-                deferred.extend(batch.take_pipeline());
-            }
-            _ => queue.conclude(&mut batch, executed),
+/// Runs batches and loads on the write connection, and commits them through the gate.
+pub(super) struct BatchRunner<'a> {
+    gate_state: &'a GateState,
+    settings: &'a SettingsStore,
+    reply_cache: &'a ReplyCache,
+    repairs: &'a Repairs,
+}
+
+impl<'a> BatchRunner<'a> {
+    pub(super) fn new(setup: &'a WriterSetup) -> Self {
+        Self {
+            gate_state: &setup.gate_state,
+            settings: &setup.settings,
+            reply_cache: &setup.reply_cache,
+            repairs: &setup.repairs,
         }
     }
-    defer_large(storage, false);
-    queue.end_batch(&batch);
-    deferred
+
+    /// Runs a batch that was taken from `queue`. While the WAL `is_flooded`, a request that turns out
+    /// to be large is rolled back. Such requests are returned, to run again after the checkpoint.
+    pub(super) fn run_batch(
+        &self,
+        storage: &mut Storage<'_>,
+        queue: &Arc<WriteQueue>,
+        mut batch: WriteBatch,
+        is_flooded: bool,
+    ) -> Vec<Pending> {
+        let mut deferred = Vec::new();
+        defer_large(storage, is_flooded);
+        while let ready @ 1.. = batch.reply_from_cache(self.reply_cache) {
+            // A request with a VACUUM commits in several steps, so it cannot be tried first.
+            if is_flooded && batch.requests[0].runs_alone {
+                deferred.extend(batch.take_pipeline());
+                continue;
+            }
+            let executed = self.with_repairs(storage, ready, |open, count| {
+                let requests = &batch.requests[..count];
+                let ticket = queue.ticket(batch.leader, waiters_of(requests));
+                self.try_batch(open, ticket, requests)
+            });
+            storage.publish_stats();
+            match executed.outcome {
+                Outcome::NotCommitted(LeaderError::Rejected(RequestError::Busy(_)))
+                    if is_flooded =>
+                {
+                    deferred.extend(batch.take_pipeline());
+                }
+                _ => queue.conclude(&mut batch, executed),
+            }
+        }
+        defer_large(storage, false);
+        queue.end_batch(&batch);
+        deferred
+    }
+
+    /// Calls `attempt` for the first `count` requests, and again after each corrupt page that they
+    /// need has been repaired. If a repair fails, only the first request runs, so that just those
+    /// requests are rejected that need the page.
+    fn with_repairs(
+        &self,
+        storage: &mut Storage<'_>,
+        mut count: usize,
+        attempt: impl Fn(&mut Open, usize) -> Attempt,
+    ) -> Executed {
+        let repairs = self.repairs;
+        let Some(open) = storage.get_mut() else {
+            return Executed::rejected(count, LeaderError::NotLeader);
+        };
+        let mut reason = "the leader keeps finding corrupt pages".to_owned();
+        for _ in 0..REPAIR_ATTEMPTS_MAX {
+            match attempt(open, count) {
+                Ok(executed) => return executed,
+                Err(page) if wait_for_repair(repairs, page) => {}
+                Err(_) if count > 1 => count = 1,
+                Err(page) => {
+                    reason = repairs.explain(page);
+                    break;
+                }
+            }
+        }
+        Executed::rejected(count, RequestError::Corrupt(reason))
+    }
+
+    /// Runs the first of `requests`, and as many more as fit, as one transaction.
+    fn try_batch(&self, open: &mut Open, ticket: Ticket, requests: &[Pending]) -> Attempt {
+        let gate_state = self.gate_state;
+        let is_stepwise = matches!(requests, [request] if request.runs_alone);
+        // Clear any corruption that earlier work found on this connection.
+        let _ = open.database.take_corruption();
+        gate_state.open(ticket);
+        let connection = open.database.connection();
+        let is_set = Cell::new(false);
+        let annotate = |replies: &[Reply], foreign_keys: Option<bool>| {
+            let cached = requests.iter().zip(replies);
+            let cached = cached.map(|(request, reply)| {
+                let is_transaction =
+                    matches!(&request.program, Program::Rqlite(program) if program.transaction);
+                (request.waiter.key, is_transaction, reply)
+            });
+            let mut metadata = batch_metadata(cached);
+            let settings = self.settings;
+            let pragma = foreign_keys.and_then(|is_on| settings.pragma(is_on));
+            is_set.set(settings.annotate(&mut metadata, pragma));
+            gate_state.annotate(metadata);
+        };
+        let writer = &mut open.writer;
+        let members = requests.iter();
+        let members = members
+            .map(|request| Member::new(&request.program, Some(&request.waiter.cancel_token)));
+        let mut end = writer.run_cancellable(connection, &members.collect::<Vec<_>>(), &annotate);
+        let is_full = writer.ran_out_of_space() && !is_stepwise;
+        if is_stepwise || gate_state.has_metadata() {
+            // After a failed COMMIT the metadata still reports the rolled-back requests as
+            // successful. A stepwise request has no metadata yet.
+            annotate(&end.replies, writer.foreign_keys_requested());
+        }
+        // A write that changed nothing could change something when retried, so its idempotency key
+        // must be committed anyway.
+        let mut keys = requests.iter().filter_map(|request| request.waiter.key);
+        let has_client_key = keys.any(|key| !key.is_generated());
+        if (has_client_key || is_set.get())
+            && end.sql_commit == SqlCommit::Done
+            && gate_state.has_metadata()
+        {
+            end.sql_commit = writer.touch(connection);
+        }
+        if end.sql_commit != SqlCommit::Done {
+            end.replies.resize(requests.len(), Reply::default());
+        }
+        let changes = writer.take_schema_changes();
+        let corruption = open.database.take_corruption();
+        let proposals = gate_state.close();
+        let client = |number: usize| requests.get(number)?.waiter.client.as_ref();
+        audit::schema_changes(&changes, client, &proposals);
+        judge(end, proposals, corruption, is_full)
+    }
+
+    /// Runs a load, and runs it again after each corrupt page that it needs has been repaired.
+    pub(super) fn run_load(
+        &self,
+        storage: &mut Storage<'_>,
+        load: &Load,
+        ticket: &Ticket,
+    ) -> Executed {
+        // An earlier attempt may have committed while this one was being prepared.
+        let key = ticket.waiters.0[0].key;
+        match key.map(|key| self.reply_cache.lookup(key)) {
+            Some(CacheLookup::Hit(reply, _)) => Executed {
+                replies: vec![reply],
+                outcome: Outcome::NothingWritten,
+            },
+            _ => self.with_repairs(storage, 1, |open, _| self.try_load(open, load, ticket)),
+        }
+    }
+
+    fn try_load(&self, open: &mut Open, load: &Load, ticket: &Ticket) -> Attempt {
+        let gate_state = self.gate_state;
+        let _ = open.database.take_corruption();
+        let waiter = &ticket.waiters.0[0];
+        let kind = &load.kind;
+        let change = Change::load(load.archived);
+        let key = waiter.key;
+        let client = waiter.client.as_ref();
+        gate_state.open(ticket.clone());
+        let annotate = |replies: &[Reply]| {
+            let mut metadata = batch_metadata(replies.iter().map(|reply| (key, false, reply)));
+            self.settings.annotate(&mut metadata, Some(change));
+            gate_state.annotate(metadata);
+        };
+        let (end, corruption) = match kind {
+            LoadKind::Database {
+                path,
+                only_if_empty,
+            } => {
+                annotate(&[Reply::default()]);
+                // SQLite reads each page before it replaces it. The old content does not matter.
+                open.database.set_ignore_corruption(true);
+                let connection = open.database.connection_mut();
+                let end = open.writer.replace(connection, path, *only_if_empty);
+                open.database.set_ignore_corruption(false);
+                (end, None)
+            }
+            LoadKind::Import(import, cancel_token) => {
+                let connection = open.database.connection();
+                let mut end = open
+                    .writer
+                    .import(connection, import, cancel_token, &annotate);
+                // A load that changed nothing must still record its idempotency key.
+                let has_client_key = key.is_some_and(|key| !key.is_generated());
+                let is_done = end.sql_commit == SqlCommit::Done
+                    && end.replies.iter().all(|reply| reply.error.is_none());
+                if has_client_key && is_done && gate_state.has_metadata() {
+                    end.sql_commit = open.writer.touch(connection);
+                }
+                (end, open.database.take_corruption())
+            }
+        };
+        let proposals = gate_state.close();
+        audit::record(client, AuditKind::Load, kind.action(), &proposals);
+        audit::schema_changes(&open.writer.take_schema_changes(), |_| client, &proposals);
+        let is_full = matches!(kind, LoadKind::Import(..)) && open.writer.ran_out_of_space();
+        judge(end, proposals, corruption, is_full)
+    }
 }
 
 fn defer_large(storage: &mut Storage<'_>, defers: bool) {
@@ -61,94 +238,9 @@ fn defer_large(storage: &mut Storage<'_>, defers: bool) {
     }
 }
 
-/// Calls `attempt` for the first `count` requests, and again after each corrupt page that they
-/// need has been repaired. If a repair fails, only the first request runs, so that just those
-/// requests are rejected that need the page.
-pub(super) fn with_repairs(
-    storage: &mut Storage<'_>,
-    mut count: usize,
-    attempt: impl Fn(&mut Open, usize) -> Attempt,
-) -> Executed {
-    let repairs = &storage.context.repairs;
-    let Some(open) = storage.get_mut() else {
-        return Executed::rejected(count, LeaderError::NotLeader);
-    };
-    let mut reason = "the leader keeps finding corrupt pages".to_owned();
-    for _ in 0..REPAIR_ATTEMPTS_MAX {
-        match attempt(open, count) {
-            Ok(executed) => return executed,
-            Err(page) if wait_for_repair(repairs, page) => {}
-            Err(_) if count > 1 => count = 1,
-            Err(page) => {
-                reason = repairs.explain(page);
-                break;
-            }
-        }
-    }
-    Executed::rejected(count, RequestError::Corrupt(reason))
-}
-
-/// Runs the first of `requests`, and as many more as fit, as one transaction.
-fn attempt(
-    gate_state: &GateState,
-    open: &mut Open,
-    ticket: Ticket,
-    requests: &[Pending],
-) -> Attempt {
-    let is_stepwise = matches!(requests, [request] if request.runs_alone);
-    // Clear any corruption that earlier work found on this connection.
-    let _ = open.database.take_corruption();
-    gate_state.open(ticket);
-    let connection = open.database.connection();
-    let is_set = Cell::new(false);
-    let annotate = |replies: &[Reply], foreign_keys: Option<bool>| {
-        let cached = requests.iter().zip(replies);
-        let cached = cached.map(|(request, reply)| {
-            let is_transaction =
-                matches!(&request.program, Program::Rqlite(program) if program.transaction);
-            (request.waiter.key, is_transaction, reply)
-        });
-        let mut metadata = batch_metadata(cached);
-        let settings = &gate_state.settings;
-        let pragma = foreign_keys.and_then(|is_on| settings.pragma(is_on));
-        is_set.set(settings.annotate(&mut metadata, pragma));
-        gate_state.annotate(metadata);
-    };
-    let writer = &mut open.writer;
-    let members = requests.iter();
-    let members =
-        members.map(|request| Member::new(&request.program, Some(&request.waiter.cancel_token)));
-    let mut end = writer.run_cancellable(connection, &members.collect::<Vec<_>>(), &annotate);
-    let is_full = writer.ran_out_of_space() && !is_stepwise;
-    if is_stepwise || gate_state.has_metadata() {
-        // After a failed COMMIT the metadata still reports the rolled-back requests as
-        // successful. A stepwise request has no metadata yet.
-        annotate(&end.replies, writer.foreign_keys_requested());
-    }
-    // A write that changed nothing could change something when retried, so its idempotency key
-    // must be committed anyway.
-    let mut keys = requests.iter().filter_map(|request| request.waiter.key);
-    let has_client_key = keys.any(|key| !key.is_generated());
-    if (has_client_key || is_set.get())
-        && end.sql_commit == SqlCommit::Done
-        && gate_state.has_metadata()
-    {
-        end.sql_commit = writer.touch(connection);
-    }
-    if end.sql_commit != SqlCommit::Done {
-        end.replies.resize(requests.len(), Reply::default());
-    }
-    let changes = writer.take_schema_changes();
-    let corruption = open.database.take_corruption();
-    let proposals = gate_state.close();
-    let client = |number: usize| requests.get(number)?.waiter.client.as_ref();
-    audit::schema_changes(&changes, client, &proposals);
-    judge(end, proposals, corruption, is_full)
-}
-
 /// Derives the outcome of a transaction from what SQLite and the gate report. `is_full` means that
 /// it was rolled back for lack of disk space.
-pub(super) fn judge(
+fn judge(
     BatchResult {
         replies,
         sql_commit,

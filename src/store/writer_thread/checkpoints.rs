@@ -17,22 +17,41 @@ mod schedule;
 use std::time::{Duration, Instant};
 
 use super::super::applied_state::AppliedLogState;
+use super::CheckpointError;
 use super::recorder::{Recorder, Requester, Save};
 use super::storage::Open;
-use super::{CheckpointError, WriterContext};
+use crate::applied_state::AppliedStateTracker;
 use crate::disk_space::DiskSpace;
-use crate::watches::DurableCheckpoint;
+use crate::repair::Repairs;
+use crate::reply_cache::ReplyCache;
+use crate::settings::SettingsStore;
+use crate::snapshot::SnapshotRegistry;
+use crate::watches::{DurableCheckpoint, WatchSenders};
+use crate::writer_thread::setup::WriterSetup;
 use mutants::{self, Bug};
 use pages::{self, Backfill, Checkpoint, Database};
 use raft_log::codec::encode_membership;
-use runtime::counters::NodeCounter;
+use raft_log::log::Log;
+use runtime::config::DatabaseConfig;
+use runtime::counters::{Counters, NodeCounter};
 use runtime::error::Error;
+use runtime::health::Health;
 use runtime::status::CheckpointResult;
 use wal::{PageSize, Position};
 
 /// Runs the checkpoints, and owns the progress and schedule of the current one.
 pub(super) struct Checkpointer<'a> {
-    context: &'a WriterContext,
+    applied_state: &'a AppliedStateTracker,
+    settings: &'a SettingsStore,
+    pinned_snapshots: &'a SnapshotRegistry,
+    log: &'a Log,
+    reply_cache: &'a ReplyCache,
+    health: &'a Health,
+    disk_space: &'a DiskSpace,
+    counters: &'a Counters<NodeCounter>,
+    watch_senders: &'a WatchSenders,
+    repairs: &'a Repairs,
+    options: &'a DatabaseConfig,
     recorder: Recorder,
     next: Next,
     /// When the entry count was last checked.
@@ -78,10 +97,20 @@ struct PendingRequest {
 }
 
 impl<'a> Checkpointer<'a> {
-    pub(super) fn new(context: &'a WriterContext) -> Self {
+    pub(super) fn new(setup: &'a WriterSetup) -> Self {
         Self {
-            context,
-            recorder: Recorder::new(context),
+            applied_state: &setup.applied_state,
+            settings: &setup.settings,
+            pinned_snapshots: &setup.pinned_snapshots,
+            log: &setup.log,
+            reply_cache: &setup.reply_cache,
+            health: &setup.health,
+            disk_space: &setup.disk_space,
+            counters: &setup.counters,
+            watch_senders: &setup.watch_senders,
+            repairs: &setup.repairs,
+            options: &setup.options,
+            recorder: Recorder::new(setup),
             next: Next::Idle,
             counted: None,
             retry_at: None,
@@ -106,13 +135,11 @@ impl<'a> Checkpointer<'a> {
     /// reports a failed page write only once, so the next fsync would succeed without that page.
     fn step(&mut self, open: &mut Open) {
         let started = Instant::now();
-        let wal_bytes = self.context.watch_senders.db_stats.borrow().wal_bytes;
-        *self.context.health.disk.checkpoint_step.lock() = Some((started, wal_bytes));
+        let wal_bytes = self.watch_senders.db_stats.borrow().wal_bytes;
+        *self.health.disk.checkpoint_step.lock() = Some((started, wal_bytes));
         let result = self.try_step(open);
-        *self.context.health.disk.checkpoint_step.lock() = None;
-        self.context
-            .gate_state
-            .pinned_snapshots
+        *self.health.disk.checkpoint_step.lock() = None;
+        self.pinned_snapshots
             .record_checkpoint_time(started.elapsed());
         self.next = result.unwrap_or_else(|error| self.fail(&error));
         if self.is_running() {
@@ -127,13 +154,13 @@ impl<'a> Checkpointer<'a> {
     fn fail(&mut self, error: &Error) -> Next {
         let reason = format!("checkpoint failed: {error}");
         self.fail_requests(&CheckpointError::Failed(reason.clone()));
-        self.context.health.fail(reason);
+        self.health.fail(reason);
         Next::Idle
     }
 
     fn try_step(&mut self, open: &mut Open) -> Result<Next, Error> {
-        let state = self.context.gate_state.applied_state.state();
-        if !has_disk_space(&self.context.disk_space, &open.database) {
+        let state = self.applied_state.state();
+        if !has_disk_space(self.disk_space, &open.database) {
             // A record frees the spool of an installed snapshot.
             if open.installed.is_some() {
                 return self.record_wal(open, &state);
@@ -228,7 +255,7 @@ impl<'a> Checkpointer<'a> {
             if moved == 0 {
                 break;
             }
-            self.context.counters.count(NodeCounter::CheckpointChunks);
+            self.counters.count(NodeCounter::CheckpointChunks);
             self.unflushed_bytes += u64::from(moved) * u64::from(size.bytes());
             let is_late = started.elapsed() > STEP_TIME_MAX;
             if at.backfilled >= goal.min(reach) || is_late {
@@ -261,10 +288,10 @@ impl<'a> Checkpointer<'a> {
             .fence
             .last_applied
             .expect("materialized implies applied");
-        self.context.log.persist_committed_blocking(applied)?;
+        self.log.persist_committed_blocking(applied)?;
         self.recorder.wait();
         // The syncs below must not repeat one that has just failed on the recorder.
-        if self.context.health.failure().is_some() {
+        if self.health.failure().is_some() {
             return Ok(Next::Idle);
         }
         let data = state.fence.last_data;
@@ -273,8 +300,8 @@ impl<'a> Checkpointer<'a> {
         let mut at = open.database.backfilled()?;
         if open.database.recorded_frames()? < at.wal_frames && !at.complete {
             // Recovery does not replay the entries that a record covers.
-            self.context.reply_cache.sync()?;
-            self.context.gate_state.settings.sync()?;
+            self.reply_cache.sync()?;
+            self.settings.sync()?;
             open.database
                 .draft_overlay(materialized, data, &encoded)?
                 .save()?;
@@ -288,7 +315,7 @@ impl<'a> Checkpointer<'a> {
             if at.backfilled == before {
                 return Ok(self.retry_blocked(at, RETRY));
             }
-            self.context.counters.count(NodeCounter::CheckpointChunks);
+            self.counters.count(NodeCounter::CheckpointChunks);
         }
         let backfill = match open.database.checkpoint(Checkpoint::Full { wait }) {
             Ok(backfill) => backfill,
@@ -298,8 +325,8 @@ impl<'a> Checkpointer<'a> {
         if !backfill.complete {
             return Ok(self.retry_blocked(backfill, pause));
         }
-        self.context.watch_senders.blocked.send_replace(None);
-        self.context.counters.count(NodeCounter::Checkpoints);
+        self.watch_senders.blocked.send_replace(None);
+        self.counters.count(NodeCounter::Checkpoints);
         if !mutants::is(Bug::RestartBeforeRecord) {
             self.record_all(open, state, materialized, &encoded)?;
         }
@@ -344,7 +371,7 @@ impl<'a> Checkpointer<'a> {
         wait: Duration,
         pause: Duration,
     ) -> Result<Next, Error> {
-        let is_large = is_large(&self.context.disk_space, &open.database);
+        let is_large = is_large(self.disk_space, &open.database);
         let kind = if is_large {
             Checkpoint::Truncate { wait }
         } else {
@@ -357,7 +384,7 @@ impl<'a> Checkpointer<'a> {
         if is_large {
             let reason = "a reader or a snapshot transfer is blocking WAL truncation".to_owned();
             let reason = backfill.is_held_back.then_some(reason);
-            self.context.watch_senders.blocked.send_replace(reason);
+            self.watch_senders.blocked.send_replace(reason);
         }
         self.retry_at = backfill.is_held_back.then(|| Instant::now() + pause);
         Ok(Next::Idle)
@@ -367,14 +394,12 @@ impl<'a> Checkpointer<'a> {
     /// reached the main file.
     fn handle_corruption(&mut self, open: &Open, error: pages::Error) -> Result<Next, Error> {
         let corruption = open.database.take_corruption().ok_or(error)?;
-        let reason = self.context.repairs.explain(corruption);
+        let reason = self.repairs.explain(corruption);
         Ok(self.retry_later(&CheckpointError::CorruptFrame(reason), RETRY))
     }
 
     fn retry_blocked(&mut self, backfill: Backfill, pause: Duration) -> Next {
-        self.context
-            .counters
-            .count(NodeCounter::CheckpointsIncomplete);
+        self.counters.count(NodeCounter::CheckpointsIncomplete);
         let error = CheckpointError::Blocked {
             blocked: backfill.left(),
             total: backfill.wal_frames,
@@ -395,8 +420,7 @@ impl<'a> Checkpointer<'a> {
         let is_requested = !self.requesters.is_empty();
         let pause = if is_requested { RETRY_REQUESTED } else { pause };
         self.retry_at = Some(now + pause);
-        self.context
-            .watch_senders
+        self.watch_senders
             .blocked
             .send_replace(Some(error.to_string()));
         Next::Later
@@ -412,14 +436,14 @@ impl<'a> Checkpointer<'a> {
     /// Runs the last checkpoint in a single step, since no other job is waiting.
     pub(super) fn finish_at_shutdown(&mut self, open: &mut Open) {
         self.recorder.wait();
-        if self.context.health.failure().is_some() {
+        if self.health.failure().is_some() {
             return;
         }
         // Without disk space, skip the checkpoint. The next start replays the log instead.
-        if !has_disk_space(&self.context.disk_space, &open.database) {
+        if !has_disk_space(self.disk_space, &open.database) {
             return;
         }
-        let state = self.context.gate_state.applied_state.state();
+        let state = self.applied_state.state();
         if let Err(error) = self.finish(open, &state, RECORD_WAIT) {
             self.fail(&error);
         }

@@ -16,25 +16,37 @@ use std::time::{Duration, Instant};
 
 use super::audit;
 use super::storage::Storage;
+use crate::applied_state::AppliedStateTracker;
+use crate::gate::GateState;
 use crate::hold_timer::HoldTimer;
 use crate::in_flight::Discard;
-use crate::reply_cache::{REPLY_BYTES_MAX, batch_metadata};
+use crate::repair::Repairs;
+use crate::reply_cache::{REPLY_BYTES_MAX, ReplyCache, batch_metadata};
+use crate::settings::SettingsStore;
 use crate::transaction::{
     Ending, ReadTransaction, Transaction, TransactionJob, cancelled, lost, timed_out,
 };
 use crate::waiters::Waiters;
+use crate::watches::WatchSenders;
 use crate::write::WriteQueue;
 use crate::write::batch::Begin;
+use crate::writer_thread::setup::WriterSetup;
 use mutants::{self, Bug};
 use raft_log::LeaderId;
-use runtime::counters::NodeCounter;
+use runtime::counters::{Counters, NodeCounter};
 use sql::{
     ErrorCode, Progress, Reply, SessionState, SqlCommit, StepError, StepOutcome, StepResult, Stop,
 };
 
 /// The lock that reserves the write connection for one interactive transaction.
-#[derive(Default)]
-pub(super) struct WriteLock {
+pub(super) struct WriteLock<'a> {
+    gate_state: &'a GateState,
+    applied_state: &'a AppliedStateTracker,
+    settings: &'a SettingsStore,
+    reply_cache: &'a ReplyCache,
+    counters: &'a Counters<NodeCounter>,
+    watch_senders: &'a WatchSenders,
+    repairs: &'a Repairs,
     holder: Option<WriteLockHolder>,
 }
 
@@ -50,7 +62,20 @@ struct WriteLockHolder {
     timer: HoldTimer,
 }
 
-impl WriteLock {
+impl<'a> WriteLock<'a> {
+    pub(super) fn new(setup: &'a WriterSetup) -> Self {
+        Self {
+            gate_state: &setup.gate_state,
+            applied_state: &setup.applied_state,
+            settings: &setup.settings,
+            reply_cache: &setup.reply_cache,
+            counters: &setup.counters,
+            watch_senders: &setup.watch_senders,
+            repairs: &setup.repairs,
+            holder: None,
+        }
+    }
+
     pub(super) const fn is_held(&self) -> bool {
         self.holder.is_some()
     }
@@ -84,7 +109,6 @@ impl WriteLock {
     /// Moves a deferred transaction that has only read to a reader. Nothing can commit in between,
     /// so the reader's snapshot is the state that the transaction has seen.
     fn demote(&mut self, storage: &mut Storage<'_>) {
-        let context = storage.context;
         let (Some(holder), Some(open)) = (&self.holder, storage.get()) else {
             return;
         };
@@ -92,17 +116,17 @@ impl WriteLock {
             return;
         };
         let reader = |slot| {
-            let readers = context.watch_senders.readers.get()?;
+            let readers = self.watch_senders.readers.get()?;
             Some(ReadTransaction {
                 // On failure, the transaction keeps the lock until its idle timeout.
                 held: Some(readers.adopt(savepoints, &holder.state).ok()?),
                 slot: Some(slot),
-                base: context.gate_state.applied_state.positions().data,
+                base: self.applied_state.positions().data,
                 wal_bytes: open.wal_bytes(),
             })
         };
         if holder.transaction.demote(reader) {
-            context.counters.count(NodeCounter::TransactionsDemoted);
+            self.counters.count(NodeCounter::TransactionsDemoted);
             self.release(storage);
         }
     }
@@ -115,13 +139,12 @@ impl WriteLock {
         leader: LeaderId,
         begin: Begin,
     ) {
-        let context = storage.context;
         let (job, Some(open)) = (begin.job, storage.get_mut()) else {
             return;
         };
         let state = job.segment.state;
         let transaction = Arc::clone(&job.guard.transaction);
-        let latest = context.gate_state.applied_state.positions().data;
+        let latest = self.applied_state.positions().data;
         let is_outdated = matches!(&begin.resumed, Some((_, base)) if Some(*base) != latest);
         if is_outdated && !mutants::is(Bug::StaleTransactionResumed) {
             return job.finish(Ok(outdated(state)));
@@ -150,7 +173,6 @@ impl WriteLock {
 
     /// Runs a segment, and commits or rolls back if it ends the transaction.
     pub(super) fn run_steps(&mut self, storage: &mut Storage<'_>, job: TransactionJob) {
-        let context = storage.context;
         let (Some(holder), Some(open)) = (&mut self.holder, storage.get_mut()) else {
             return;
         };
@@ -163,7 +185,7 @@ impl WriteLock {
             .writer
             .run_interactive(connection, &job.segment, cancel_token);
         if let Some(corruption) = open.database.take_corruption() {
-            let reason = context.repairs.explain(corruption);
+            let reason = self.repairs.explain(corruption);
             return self.abort(storage, lost(&format!("it read a corrupt page ({reason})")));
         }
         let progress = match ran {
@@ -194,24 +216,23 @@ impl WriteLock {
         job: &TransactionJob,
         progress: &Progress,
     ) -> Ending {
-        let context = storage.context;
         let (Some(holder), Some(open)) = (&self.holder, storage.get_mut()) else {
             return Ending::Aborted(cancelled());
         };
         let id = holder.transaction.id;
-        let gate_state = &context.gate_state;
+        let gate_state = self.gate_state;
         gate_state.open(holder.queue.ticket(holder.leader, Waiters::default()));
         let keys = [id.commit_key(), id.results_key(job.sequence, &job.segment)].map(Some);
         // Without cached results, a retry learns only that the transaction committed.
-        let fits = progress.result_bytes <= REPLY_BYTES_MAX && !context.reply_cache.is_half_full();
+        let fits = progress.result_bytes <= REPLY_BYTES_MAX && !self.reply_cache.is_half_full();
         let results = fits.then(|| progress.clone().into());
         let replies: Vec<_> = std::iter::once(Reply::default()).chain(results).collect();
         // The ID was chosen at BEGIN, which may not have been traced, so the mark is another key.
-        let is_traced = job.is_traced && !context.reply_cache.is_half_full();
+        let is_traced = job.is_traced && !self.reply_cache.is_half_full();
         let mark = (is_traced.then(|| id.commit_key().traced()), &replies[0]);
         let cached = keys.into_iter().zip(&replies).chain([mark]);
         let mut metadata = batch_metadata(cached.map(|(key, reply)| (key, false, reply)));
-        gate_state.settings.annotate(&mut metadata, None);
+        self.settings.annotate(&mut metadata, None);
         gate_state.annotate(metadata);
         let committed = open.writer.commit_interactive(open.database.connection());
         let outcome = gate_state.close();

@@ -13,8 +13,9 @@ use tokio::sync::{oneshot, watch};
 
 use super::super::reply_cache::ReplyCache;
 use super::super::settings::SettingsStore;
-use super::{CheckpointError, WriterContext};
+use super::CheckpointError;
 use crate::watches::DurableCheckpoint;
+use crate::writer_thread::setup::WriterSetup;
 use pages::{DiskTarget, Flusher, RecordDraft, disk_call};
 use runtime::counters::{Counters, NodeCounter};
 use runtime::error::Error;
@@ -68,16 +69,16 @@ struct RecorderQueue {
 }
 
 impl Recorder {
-    pub(super) fn new(context: &WriterContext) -> Self {
+    pub(super) fn new(setup: &WriterSetup) -> Self {
         let worker = Arc::new(Worker {
             queue: Mutex::default(),
             flushes: AtomicUsize::new(0),
             saves: AtomicUsize::new(0),
-            health: Arc::clone(&context.health),
-            reply_cache: Arc::clone(&context.reply_cache),
-            settings: Arc::clone(&context.gate_state.settings),
-            counters: Arc::clone(&context.counters),
-            recorded: context.watch_senders.recorded.clone(),
+            health: Arc::clone(&setup.health),
+            reply_cache: Arc::clone(&setup.reply_cache),
+            settings: Arc::clone(&setup.settings),
+            counters: Arc::clone(&setup.counters),
+            recorded: setup.watch_senders.recorded.clone(),
         });
         Self {
             worker,

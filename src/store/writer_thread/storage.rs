@@ -6,18 +6,37 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::WriterContext;
-use crate::gate::QuorumGate;
-use crate::watches::DatabaseStats;
-use pages::{Database, PageCheck, PageHashes, StartLock};
-use runtime::config::CloseMode;
+use crate::applied_state::AppliedStateTracker;
+use crate::disk_space::DiskSpace;
+use crate::gate::{GateState, QuorumGate};
+use crate::hash_chain::HashChain;
+use crate::repair::Repairs;
+use crate::settings::SettingsStore;
+use crate::watches::{DatabaseStats, WatchSenders};
+use crate::writer_thread::setup::WriterSetup;
+use pages::{Database, DatabaseOptions, PageCheck, PageHashes, StartLock};
+use runtime::config::{CloseMode, DatabaseConfig};
+use runtime::counters::{Counters, NodeCounter};
 use runtime::error::Error;
-use sql::{Readers, Writer};
+use runtime::health::Health;
+use sql::{Readers, ReadersOptions, Writer, WriterOptions};
 use wal::PageNumber;
 
 /// The writer thread's database, which may not exist yet.
 pub(super) struct Storage<'a> {
-    pub(super) context: &'a WriterContext,
+    gate_state: &'a Arc<GateState>,
+    applied_state: &'a AppliedStateTracker,
+    settings: &'a SettingsStore,
+    hash_chain: &'a HashChain,
+    health: &'a Arc<Health>,
+    disk_space: &'a Arc<DiskSpace>,
+    counters: &'a Counters<NodeCounter>,
+    watch_senders: &'a WatchSenders,
+    repairs: &'a Arc<Repairs>,
+    options: &'a DatabaseConfig,
+    database_options: &'a DatabaseOptions,
+    writer_options: &'a WriterOptions,
+    readers_options: &'a ReadersOptions,
     state: DatabaseState,
 }
 
@@ -46,13 +65,28 @@ impl Open {
 impl<'a> Storage<'a> {
     /// Opens the database if it exists, which is if it has `hashes`.
     pub(super) fn new(
-        context: &'a WriterContext,
+        setup: &'a WriterSetup,
         lock: StartLock,
         hashes: Option<PageHashes>,
         corrupted: &[PageNumber],
     ) -> Result<Self, Error> {
         let state = DatabaseState::Closed(None);
-        let mut storage = Self { context, state };
+        let mut storage = Self {
+            gate_state: &setup.gate_state,
+            applied_state: &setup.applied_state,
+            settings: &setup.settings,
+            hash_chain: &setup.hash_chain,
+            health: &setup.health,
+            disk_space: &setup.disk_space,
+            counters: &setup.counters,
+            watch_senders: &setup.watch_senders,
+            repairs: &setup.repairs,
+            options: &setup.options,
+            database_options: &setup.database_options,
+            writer_options: &setup.writer_options,
+            readers_options: &setup.readers_options,
+            state,
+        };
         match hashes {
             Some(hashes) => storage.open(lock, &hashes, corrupted)?,
             None => storage.state = DatabaseState::Closed(Some(lock)),
@@ -79,26 +113,23 @@ impl<'a> Storage<'a> {
         if let DatabaseState::Open(open) = &self.state {
             let pages = open.database.page_count();
             let page_size = open.database.page_size();
-            self.context.disk_space.claim_growth(pages, page_size);
+            self.disk_space.claim_growth(pages, page_size);
             // The database and its data position change only on this thread, so they agree.
-            let data = self.context.gate_state.applied_state.positions().data;
-            self.context
-                .watch_senders
-                .db_stats
-                .send_replace(DatabaseStats {
-                    wal_bytes: open.wal_bytes(),
-                    page_count: open.database.page_count().0,
-                    page_size: open.database.page_size().bytes(),
-                    hash: open.database.hash().0,
-                    data_index: data.map_or(0, |data| data.index),
-                });
+            let data = self.applied_state.positions().data;
+            self.watch_senders.db_stats.send_replace(DatabaseStats {
+                wal_bytes: open.wal_bytes(),
+                page_count: open.database.page_count().0,
+                page_size: open.database.page_size().bytes(),
+                hash: open.database.hash().0,
+                data_index: data.map_or(0, |data| data.index),
+            });
         }
     }
 
     /// Closes the database, and marks it as cleanly closed unless the replica has failed. Snapshots
     /// and the recorder must have let go of the main file.
     pub(super) fn close(&mut self) {
-        if let Some(readers) = self.context.watch_senders.readers.get() {
+        if let Some(readers) = self.watch_senders.readers.get() {
             readers.close();
         }
         if let DatabaseState::Open(open) =
@@ -110,13 +141,13 @@ impl<'a> Storage<'a> {
             drop(writer);
             if std::panic::catch_unwind(pages::resume_callback_panic).is_err() {
                 let cause = "a callback has panicked while a connection was closed";
-                self.context.health.fail(cause.to_owned());
+                self.health.fail(cause.to_owned());
             }
-            let close = match self.context.close_mode {
+            let close = match self.options.close_mode {
                 CloseMode::Stop => Database::close,
                 CloseMode::Sleep => Database::close_and_remove_wal,
             };
-            if self.context.health.failure().is_none()
+            if self.health.failure().is_none()
                 && let Err(error) = close(database)
             {
                 tracing::warn!(%error, "closing the database failed");
@@ -131,7 +162,7 @@ impl<'a> Storage<'a> {
         hashes: &PageHashes,
         corrupted: &[PageNumber],
     ) -> Result<(), Error> {
-        let repairs = Arc::clone(&self.context.repairs);
+        let repairs = Arc::clone(self.repairs);
         let started = Instant::now();
         loop {
             let dir = lock.dir().to_owned();
@@ -147,7 +178,7 @@ impl<'a> Storage<'a> {
             };
             let what = page_check.describe(first.location);
             tracing::error!(%error, what, "cannot open the database because a page is corrupt");
-            lock = StartLock::acquire(&dir, self.context.open_timeout)?;
+            lock = StartLock::acquire(&dir, self.options.open_timeout)?;
             if !repairs.repair_before_open(&lock, hashes, &found)? {
                 if repairs.is_alone() || started.elapsed() > OPEN_REPAIR_TIMEOUT {
                     // Not `Corrupt`, which would trigger a rebuild and move aside data that is
@@ -167,21 +198,21 @@ impl<'a> Storage<'a> {
         page_check: &Arc<PageCheck>,
     ) -> Result<(), Error> {
         let gate = QuorumGate(
-            Arc::clone(&self.context.gate_state),
-            Arc::clone(&self.context.health),
-            Arc::clone(&self.context.disk_space),
+            Arc::clone(self.gate_state),
+            Arc::clone(self.health),
+            Arc::clone(self.disk_space),
         );
         let gate = Box::new(gate);
-        let options = self.context.database;
+        let options = *self.database_options;
         let database = Database::open_with_page_check(options, lock, hashes, gate, page_check)?;
-        let mut writer = Writer::new(database.connection(), &self.context.writer)?;
+        let mut writer = Writer::new(database.connection(), self.writer_options)?;
         writer.set_page_check(page_check);
         // Set the pragmas before the readers, because callers check the readers first.
-        let _ = self.context.watch_senders.pragmas.set(writer.pragmas());
+        let _ = self.watch_senders.pragmas.set(writer.pragmas());
         let watched = Some(Arc::clone(page_check));
-        let readers = Readers::open_verified(self.context.readers.clone(), watched);
+        let readers = Readers::open_verified(self.readers_options.clone(), watched);
         let readers = readers.map_err(Error::io("start the read threads"))?;
-        if self.context.watch_senders.readers.set(readers).is_err() {
+        if self.watch_senders.readers.set(readers).is_err() {
             unreachable!("the database is opened once");
         }
         self.state = DatabaseState::Open(Box::new(Open {

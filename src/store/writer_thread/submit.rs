@@ -7,9 +7,13 @@
 use std::sync::Arc;
 
 use super::storage::Storage;
-use crate::reply_cache::{CacheLookup, batch_metadata};
+use crate::applied_state::AppliedStateTracker;
+use crate::gate::GateState;
+use crate::reply_cache::{CacheLookup, ReplyCache, batch_metadata};
+use crate::settings::SettingsStore;
 use crate::waiters::Waiters;
 use crate::write::mount_lock::MountLock;
+use crate::writer_thread::setup::WriterSetup;
 use mount_protocol::{MountId, Submission};
 use mutants::Bug;
 use pages::{SubmitError, SubmittedPages};
@@ -54,44 +58,62 @@ pub enum Rejection {
     Pages(#[from] SubmitError),
 }
 
-pub(super) fn run(storage: &mut Storage<'_>, submit: Submit) -> SubmitResult {
-    let context = storage.context;
-    let submission = submit.submission;
-    let lock = submit.lock;
-    let key = IdempotencyKey::of_mount(submit.mount, submission.sequence);
-    let gate_state = &context.gate_state;
-    // Read first: a commit is in the reply cache before it counts as applied.
-    let latest = gate_state.applied_state.positions().data;
-    if let CacheLookup::Hit(_, index) = context.reply_cache.lookup(key)
-        && !mutants::is(Bug::MountRetryNotResolved)
-    {
-        return Ok(Some(index));
+/// Checks the transactions of mounts, and commits them through the gate.
+pub(super) struct SubmitRunner<'a> {
+    gate_state: &'a GateState,
+    applied_state: &'a AppliedStateTracker,
+    settings: &'a SettingsStore,
+    reply_cache: &'a ReplyCache,
+}
+
+impl<'a> SubmitRunner<'a> {
+    pub(super) fn new(setup: &'a WriterSetup) -> Self {
+        Self {
+            gate_state: &setup.gate_state,
+            applied_state: &setup.applied_state,
+            settings: &setup.settings,
+            reply_cache: &setup.reply_cache,
+        }
     }
-    let is_leader = lock.queue.leadership.is_leader(lock.leader);
-    let Some(open) = storage.get_mut().filter(|_| is_leader) else {
-        return Ok(None);
-    };
-    // The fence accepts the delta only on the state that has these settings.
-    let settings = gate_state.settings.get();
-    let holder = Some(submit.mount.0);
-    let is_lost = |epoch| settings.mount_lease != MountLease { epoch, holder };
-    if submission.lease_epoch.is_some_and(is_lost) {
-        return Err(Rejection::LeaseLost);
+
+    pub(super) fn run(&self, storage: &mut Storage<'_>, submit: Submit) -> SubmitResult {
+        let submission = submit.submission;
+        let lock = submit.lock;
+        let key = IdempotencyKey::of_mount(submit.mount, submission.sequence);
+        let gate_state = self.gate_state;
+        // Read first: a commit is in the reply cache before it counts as applied.
+        let latest = self.applied_state.positions().data;
+        if let CacheLookup::Hit(_, index) = self.reply_cache.lookup(key)
+            && !mutants::is(Bug::MountRetryNotResolved)
+        {
+            return Ok(Some(index));
+        }
+        let is_leader = lock.queue.leadership.is_leader(lock.leader);
+        let Some(open) = storage.get_mut().filter(|_| is_leader) else {
+            return Ok(None);
+        };
+        // The fence accepts the delta only on the state that has these settings.
+        let settings = self.settings.get();
+        let holder = Some(submit.mount.0);
+        let is_lost = |epoch| settings.mount_lease != MountLease { epoch, holder };
+        if submission.lease_epoch.is_some_and(is_lost) {
+            return Err(Rejection::LeaseLost);
+        }
+        if settings.capture_index.is_some() {
+            return Err(Rejection::Capture);
+        }
+        let checks_base = !mutants::is(Bug::MountBaseIgnored);
+        if checks_base && latest.map(|commit| commit.index) != Some(submission.base_index) {
+            return Err(Rejection::Conflict);
+        }
+        let pages = submit.pages?;
+        let page_count = PageCount(submission.page_count);
+        let hash = checks_base.then_some(DatabaseHash(submission.hash));
+        gate_state.open(lock.queue.ticket(lock.leader, Waiters::default()));
+        gate_state.annotate(batch_metadata([(Some(key), false, &Reply::default())]));
+        let validated = open.database.commit_submitted(&pages, page_count, hash);
+        let outcome = gate_state.close();
+        validated?;
+        Ok(outcome.committed.map(|position| position.index))
     }
-    if settings.capture_index.is_some() {
-        return Err(Rejection::Capture);
-    }
-    let checks_base = !mutants::is(Bug::MountBaseIgnored);
-    if checks_base && latest.map(|commit| commit.index) != Some(submission.base_index) {
-        return Err(Rejection::Conflict);
-    }
-    let pages = submit.pages?;
-    let page_count = PageCount(submission.page_count);
-    let hash = checks_base.then_some(DatabaseHash(submission.hash));
-    gate_state.open(lock.queue.ticket(lock.leader, Waiters::default()));
-    gate_state.annotate(batch_metadata([(Some(key), false, &Reply::default())]));
-    let validated = open.database.commit_submitted(&pages, page_count, hash);
-    let outcome = gate_state.close();
-    validated?;
-    Ok(outcome.committed.map(|position| position.index))
 }

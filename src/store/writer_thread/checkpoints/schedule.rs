@@ -24,12 +24,12 @@ impl Checkpointer<'_> {
     pub(in super::super) fn step_when_idle(&mut self, open: &mut Open) {
         if self.step_timeout() == IDLE_CHECKPOINT {
             // On a slow disk, the syncs of this optional checkpoint would hold up the next write.
-            let is_fast = !self.context.health.disk.calls.sync_latency().is_suspect();
+            let is_fast = !self.health.disk.calls.sync_latency().is_suspect();
             if is_fast && self.is_behind() && open.wal_bytes() > 0 {
                 self.is_forced = true;
             }
             // A reader may have blocked truncation at the last checkpoint.
-            if self.context.health.failure().is_none() && self.can_truncate_wal(open) {
+            if self.health.failure().is_none() && self.can_truncate_wal(open) {
                 let cut = self.restart_wal(open, Duration::ZERO, RETRY);
                 self.next = cut.unwrap_or_else(|error| self.fail(&error));
             }
@@ -39,7 +39,7 @@ impl Checkpointer<'_> {
 
     /// Takes one short step if a checkpoint is due.
     pub(in super::super) fn step_when_due(&mut self, open: &mut Open) {
-        if self.context.health.failure().is_some() {
+        if self.health.failure().is_some() {
             self.next = Next::Idle;
             self.fail_requests(&CheckpointError::OutOfService);
         } else if !self.is_due(open) {
@@ -68,10 +68,10 @@ impl Checkpointer<'_> {
     /// The size above which the WAL is flooded.
     fn flood_bytes(&self) -> u64 {
         let by_flag = self
-            .context
+            .options
             .checkpoint_wal_bytes
             .saturating_mul(FLOOD_FACTOR);
-        let by_space = self.context.disk_space.limits().wal_bytes_max;
+        let by_space = self.disk_space.limits().wal_bytes_max;
         by_flag
             .min(by_space)
             .clamp(FLOOD_BYTES_MIN, FLOOD_BYTES_MAX)
@@ -80,7 +80,7 @@ impl Checkpointer<'_> {
     /// Continues the checkpoint without yielding to jobs, if the WAL must stop growing.
     fn hurry(&mut self, open: &mut Open) {
         let wal_bytes = open.wal_bytes();
-        let bytes_max = self.context.disk_space.limits().wal_bytes_max;
+        let bytes_max = self.disk_space.limits().wal_bytes_max;
         let (bytes, time_max) = if wal_bytes >= bytes_max && bytes_max < FLOOD_BYTES_MIN {
             // The disk is almost full. The next transaction may need the space of the WAL, and
             // cannot checkpoint in its COMMIT.
@@ -101,7 +101,7 @@ impl Checkpointer<'_> {
         let started = Instant::now();
         let goal = copied_bytes(open).saturating_add(bytes);
         while self.is_running()
-            && self.context.health.failure().is_none()
+            && self.health.failure().is_none()
             && started.elapsed() < time_max
             && copied_bytes(open) < goal
         {
@@ -130,13 +130,13 @@ impl Checkpointer<'_> {
         if !is_frozen || wal_bytes < self.unpinned_wal_bytes {
             self.unpinned_wal_bytes = wal_bytes;
         }
-        let limits = self.context.disk_space.limits();
-        let is_long = wal_bytes >= self.context.checkpoint_wal_bytes.min(limits.wal_bytes_max);
+        let limits = self.disk_space.limits();
+        let is_long = wal_bytes >= self.options.checkpoint_wal_bytes.min(limits.wal_bytes_max);
         let grown_max = limits
             .pinned_wal_bytes_max()
-            .min(self.context.snapshot_wal_bytes_max);
+            .min(self.options.snapshot_wal_bytes_max);
         if is_long && wal_bytes - self.unpinned_wal_bytes > grown_max {
-            self.context.gate_state.pinned_snapshots.revoke();
+            self.pinned_snapshots.revoke();
         }
         if self.has_many_entries() {
             self.is_forced = true;
@@ -148,7 +148,7 @@ impl Checkpointer<'_> {
 
     /// Whether the WAL file is large and fully backfilled. I/O errors are reported elsewhere.
     fn can_truncate_wal(&self, open: &Open) -> bool {
-        let disk_space = &self.context.disk_space;
+        let disk_space = self.disk_space;
         is_large(disk_space, &open.database)
             && open.database.backfilled().is_ok_and(|now| now.complete)
     }
@@ -160,7 +160,7 @@ impl Checkpointer<'_> {
 
     /// The last entry whose effect is in the database.
     fn materialized(&self) -> Option<Position> {
-        let state = self.context.gate_state.applied_state.state();
+        let state = self.applied_state.state();
         state.fence.materialized()
     }
 
@@ -172,21 +172,21 @@ impl Checkpointer<'_> {
 
     /// Whether the WAL is so large that stopping its growth justifies a longer wait for readers.
     pub(super) fn is_wal_oversized(&self, open: &Open) -> bool {
-        let limit = self.context.checkpoint_wal_bytes.saturating_mul(4);
+        let limit = self.options.checkpoint_wal_bytes.saturating_mul(4);
         open.wal_bytes() > limit
     }
 
     /// Whether enough entries were applied since the last record. Checked once per interval.
     fn has_many_entries(&mut self) -> bool {
-        let limit = self.context.checkpoint_entries;
-        let interval = self.context.checkpoint_interval;
+        let limit = self.options.checkpoint_entries;
+        let interval = self.options.checkpoint_interval;
         let counted = self.counted;
         if limit == 0 || counted.is_some_and(|counted| counted.elapsed() < interval) {
             return false;
         }
         self.counted = Some(Instant::now());
         let materialized = self.materialized();
-        let recorded = self.context.watch_senders.recorded.borrow().clone();
+        let recorded = self.watch_senders.recorded.borrow().clone();
         let recorded = recorded.map(|recorded| recorded.applied);
         // A record that is still being saved counts too.
         let recorded = self.applied.or(recorded).map_or(0, |at| at.index);
@@ -197,7 +197,7 @@ impl Checkpointer<'_> {
     /// Handles an explicit checkpoint request.
     pub(in super::super) fn request(&mut self, open: &mut Open, requester: Requester) {
         let materialized = self.materialized();
-        let recorded = self.context.watch_senders.recorded.borrow().clone();
+        let recorded = self.watch_senders.recorded.borrow().clone();
         let recorded = recorded.map(|recorded| recorded.applied);
         if recorded == materialized {
             let _ = requester.send(Ok(CheckpointResult::default()));

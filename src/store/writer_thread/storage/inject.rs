@@ -25,7 +25,7 @@ impl Storage<'_> {
                 let before = first_hash(earlier, delta)?;
                 let mut injected = inject_delta(&mut open.database, delta, earlier);
                 while let Err(pages::Error::CorruptPage(corruption)) = injected
-                    && wait_for_repair(&self.context.repairs, corruption)
+                    && wait_for_repair(self.repairs, corruption)
                 {
                     injected = inject_delta(&mut open.database, delta, earlier);
                 }
@@ -40,7 +40,7 @@ impl Storage<'_> {
             }
             DatabaseState::Closed(_) => self.create(delta, position)?,
         }
-        self.context.gate_state.applied_state.advance(|state| {
+        self.applied_state.advance(|state| {
             state.fence = Fence::at(Some(position), Some(position));
         });
         Ok(())
@@ -59,12 +59,12 @@ impl Storage<'_> {
             let what = format!("the first data entry {position} is not a single page image");
             return Err(Error::Raft(what));
         };
-        let state = self.context.gate_state.applied_state.state();
+        let state = self.applied_state.state();
         let membership = state.materialized_membership().clone();
         let encoded = encode_membership(&membership);
         let lock = self.take_lock()?;
         // The checkpoint record of the new database covers the entry's settings.
-        self.context.gate_state.settings.sync()?;
+        self.settings.sync()?;
         let create = || pages::create(&lock, &image, position, Some(position), &encoded);
         let hashes = disk_call(DiskTarget::Database, create)?;
         if hashes.sum() != delta.header().hash_after {
@@ -72,7 +72,7 @@ impl Storage<'_> {
             let found = hashes.sum();
             return Err(pages::Error::HashMismatch { expected, found }.into());
         }
-        let recorded = &self.context.watch_senders.recorded;
+        let recorded = &self.watch_senders.recorded;
         recorded.send_replace(Some(DurableCheckpoint {
             applied: position,
             membership,
@@ -85,7 +85,7 @@ impl Storage<'_> {
     /// An open database gets the pages through its WAL, so that readers continue. If that third
     /// copy does not fit, the replica is reopened, and recovery writes them to the main file.
     pub(in super::super) fn install(&mut self, received: ReceivedSnapshot) -> Result<(), Error> {
-        let dir = self.context.dir.clone();
+        let dir = self.options.data_dir.clone();
         let now = match &self.state {
             DatabaseState::Open(open) => Some(open.database.snapshot()?),
             DatabaseState::Closed(_) => None,
@@ -95,13 +95,12 @@ impl Storage<'_> {
         drop(now);
         let manifest = spool.manifest().clone();
         if self.get().is_some() && !self.fits_in_wal(&spool) {
-            self.context.counters.count(NodeCounter::SnapshotsInstalled);
-            self.context
-                .health
+            self.counters.count(NodeCounter::SnapshotsInstalled);
+            self.health
                 .reopen("a snapshot is being installed in place, to save disk space");
             return Ok(());
         }
-        self.context.gate_state.settings.install_snapshot(&manifest);
+        self.settings.install_snapshot(&manifest);
         let mut pages = spool.pages();
         if let DatabaseState::Open(open) = &mut self.state {
             let hash_before = open.database.hash();
@@ -131,16 +130,13 @@ impl Storage<'_> {
             }
         }
         if let Some(data) = manifest.data {
-            self.context
-                .gate_state
-                .hash_chain
-                .record(data, manifest.hash);
+            self.hash_chain.record(data, manifest.hash);
         }
-        self.context.gate_state.applied_state.advance(|state| {
+        self.applied_state.advance(|state| {
             state.fence = Fence::at(Some(manifest.applied), manifest.data);
             state.membership = manifest.membership.clone();
         });
-        self.context.counters.count(NodeCounter::SnapshotsInstalled);
+        self.counters.count(NodeCounter::SnapshotsInstalled);
         Ok(())
     }
 
@@ -150,8 +146,7 @@ impl Storage<'_> {
         let database_bytes = manifest.page_count.file_bytes(manifest.page_size);
         // The WAL-index and the page hashes grow too.
         let bytes = bytes + bytes / 16;
-        self.context
-            .disk_space
+        self.disk_space
             .check_snapshot(database_bytes, 0, bytes..=bytes)
             .is_ok()
     }

@@ -1,0 +1,41 @@
+//! What the writer thread is started with.
+
+use std::sync::Arc;
+
+use crate::applied_state::AppliedStateTracker;
+use crate::disk_space::DiskSpace;
+use crate::gate::GateState;
+use crate::hash_chain::HashChain;
+use crate::in_flight::InFlight;
+use crate::repair::Repairs;
+use crate::reply_cache::ReplyCache;
+use crate::settings::SettingsStore;
+use crate::snapshot::SnapshotRegistry;
+use crate::watches::WatchSenders;
+use pages::DatabaseOptions;
+use raft_log::log::Log;
+use runtime::config::DatabaseConfig;
+use runtime::counters::{Counters, NodeCounter};
+use runtime::health::Health;
+use sql::{ReadersOptions, WriterOptions};
+
+/// Lives on the writer thread's stack. Only constructors take it, to borrow what their type uses.
+pub(crate) struct WriterSetup {
+    pub(crate) in_flight: Arc<InFlight>,
+    pub(crate) gate_state: Arc<GateState>,
+    pub(crate) applied_state: Arc<AppliedStateTracker>,
+    pub(crate) settings: Arc<SettingsStore>,
+    pub(crate) pinned_snapshots: Arc<SnapshotRegistry>,
+    pub(crate) hash_chain: Arc<HashChain>,
+    pub(crate) log: Log,
+    pub(crate) reply_cache: Arc<ReplyCache>,
+    pub(crate) health: Arc<Health>,
+    pub(crate) disk_space: Arc<DiskSpace>,
+    pub(crate) counters: Arc<Counters<NodeCounter>>,
+    pub(crate) watch_senders: WatchSenders,
+    pub(crate) repairs: Arc<Repairs>,
+    pub(crate) options: Arc<DatabaseConfig>,
+    pub(crate) database_options: DatabaseOptions,
+    pub(crate) writer_options: WriterOptions,
+    pub(crate) readers_options: ReadersOptions,
+}
