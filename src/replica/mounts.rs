@@ -7,7 +7,7 @@
 //! | `follow` | sends commits and snapshots |
 //! | `write` | lends the write lock, and commits submitted pages |
 //! | `lease` | decides which mount runs its command |
-//! | `connection` | runs the three exchanges until the connection or the leadership ends |
+//! | `connection` | accepts a mount, and runs the exchanges until the connection or the leadership ends |
 
 mod connection;
 mod follow;
@@ -21,7 +21,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use futures_util::stream::{self, BoxStream};
+use futures_util::stream::BoxStream;
 use tokio::sync::Mutex;
 
 use crate::feed::Changes;
@@ -30,13 +30,11 @@ use crate::restore::Restore;
 use crate::settings_leader::SettingsLeader;
 use consensus::Consensus;
 use raft_log::LeaderId;
-use runtime::auth::Permission;
 use runtime::client::Client;
 use runtime::config::DatabaseConfig;
 use runtime::environment::Environment;
 use runtime::mounts::MountsStatus;
 use runtime::pool::Share;
-use runtime::requests::{LeaderError, RequestError};
 use runtime::tasks::Tasks;
 use store::applied_state::AppliedStateTracker;
 use store::open::Store;
@@ -112,50 +110,6 @@ impl Mounts {
             capacity: env.budgets.mounts.share(),
             lease_renewed_at: Mutex::new(Instant::now()),
         })
-    }
-
-    /// Starts serving a mount, and returns the bytes to send to it.
-    pub(crate) async fn accept(
-        self: &Arc<Self>,
-        request: MountRequest,
-    ) -> Result<BoxStream<'static, Bytes>, LeaderError> {
-        let may_write = request.client.permits(&[Permission::Mount]);
-        // The lease's clock starts when the election is published.
-        let is_published = |leader: &LeaderId| {
-            let view = *self.consensus.watch_leader().borrow();
-            view.leader.is_some() && view.vote == (leader.term, leader.node_id)
-        };
-        let Some(leader) = self.consensus.leading().filter(is_published) else {
-            if request.reclaims && may_write {
-                self.mount_registry.expect_reclaim();
-            }
-            return Err(LeaderError::NotLeader);
-        };
-        self.restore.check_restored()?;
-        // Users who may only read cannot keep out those who write.
-        let mounts_max = self.capacity.limit();
-        let has_capacity = may_write || self.capacity.used() + (mounts_max / 4).max(1) < mounts_max;
-        let permit = self.capacity.try_take(1);
-        let permit = permit.filter(|_| has_capacity).ok_or_else(|| {
-            RequestError::Busy(format!(
-                "too many mounts are connected (the limit is {mounts_max}); stop one, or raise \
-                 -memory-limit"
-            ))
-        })?;
-        // A deposed leader could reject a transaction that its successor has committed.
-        if !self.confirm(leader).await {
-            return Err(LeaderError::NotLeader);
-        }
-        let (output, mut frames) = link::Output::new();
-        let serving = connection::serve(Arc::clone(self), leader, request, output);
-        // On the runtime of the HTTP connection, which saves two wake-ups per message.
-        tokio::spawn(self.tasks.adopt("serve a mount", serving));
-        let frames = stream::poll_fn(move |context| {
-            // The unsent frames take memory for as long as the response exists.
-            let _permit = &permit;
-            frames.poll_recv(context)
-        });
-        Ok(frames.map(|(frame, _)| frame).boxed())
     }
 
     /// The connected mounts. Only the leader has any.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::stream::{BoxStream, FuturesUnordered};
+use futures_util::stream::{self, BoxStream, FuturesUnordered};
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
@@ -16,17 +16,59 @@ use super::{MountRequest, Mounts, follow, lease, write};
 use crate::mounts::registry::ConnectedMount;
 use mount_protocol::{Activity, Decoder, HEARTBEAT_INTERVAL, LeaderMessage, MountMessage, Welcome};
 use raft_log::LeaderId;
+use runtime::auth::Permission;
 use runtime::mounts::MountState;
-use runtime::requests::LeaderError;
+use runtime::requests::{LeaderError, RequestError};
 use transport::BoxFuture;
 use wal::PageSize;
 
-pub(super) async fn serve(
-    mounts: Arc<Mounts>,
-    leader: LeaderId,
-    request: MountRequest,
-    output: Output,
-) {
+impl Mounts {
+    /// Starts serving a mount, and returns the bytes to send to it.
+    pub(crate) async fn accept(
+        self: &Arc<Self>,
+        request: MountRequest,
+    ) -> Result<BoxStream<'static, Bytes>, LeaderError> {
+        let may_write = request.client.permits(&[Permission::Mount]);
+        // The lease's clock starts when the election is published.
+        let is_published = |leader: &LeaderId| {
+            let view = *self.consensus.watch_leader().borrow();
+            view.leader.is_some() && view.vote == (leader.term, leader.node_id)
+        };
+        let Some(leader) = self.consensus.leading().filter(is_published) else {
+            if request.reclaims && may_write {
+                self.mount_registry.expect_reclaim();
+            }
+            return Err(LeaderError::NotLeader);
+        };
+        self.restore.check_restored()?;
+        // Users who may only read cannot keep out those who write.
+        let mounts_max = self.capacity.limit();
+        let has_capacity = may_write || self.capacity.used() + (mounts_max / 4).max(1) < mounts_max;
+        let permit = self.capacity.try_take(1);
+        let permit = permit.filter(|_| has_capacity).ok_or_else(|| {
+            RequestError::Busy(format!(
+                "too many mounts are connected (the limit is {mounts_max}); stop one, or raise \
+                 -memory-limit"
+            ))
+        })?;
+        // A deposed leader could reject a transaction that its successor has committed.
+        if !self.confirm(leader).await {
+            return Err(LeaderError::NotLeader);
+        }
+        let (output, mut frames) = Output::new();
+        let serving = serve(Arc::clone(self), leader, request, output);
+        // On the runtime of the HTTP connection, which saves two wake-ups per message.
+        tokio::spawn(self.tasks.adopt("serve a mount", serving));
+        let frames = stream::poll_fn(move |context| {
+            // The unsent frames take memory for as long as the response exists.
+            let _permit = &permit;
+            frames.poll_recv(context)
+        });
+        Ok(frames.map(|(frame, _)| frame).boxed())
+    }
+}
+
+async fn serve(mounts: Arc<Mounts>, leader: LeaderId, request: MountRequest, output: Output) {
     let mut input = Input(request.input, Decoder::default());
     let greeted = async { Ok::<_, Disconnect>((welcome(&mounts, &output)?, input.next().await?)) };
     let greeted = timeout(SILENCE_MAX, greeted).await;
