@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::mounts::registry::MountRegistry;
+use crate::mount_registry::MountRegistry;
 use consensus::leadership_transfer::TransferHooks;
 use runtime::status::ArchiveStatus;
 use store::transaction::lost;

@@ -4,15 +4,23 @@
 //! its [`Resources`]. Clients use the slot through a [`Database`]. The replica in the slot is
 //! private to this crate. The crate `wallaby-host` has an example.
 //!
-//! The modules of this crate share openraft's types. Each uses only those listed before it:
+//! Each feature owns its state, and does not know the whole.
+//! A module uses only those listed before it:
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `api` | configuration, request, response and status types |
-//! | `store` | the local database: write path, applying entries, recovery |
-//! | `peers` | messages and snapshot transfer between nodes |
-//! | `cluster` | membership and leadership |
-//! | `parts` | the parts of a replica that serve requests |
+//! | `forwarding` | finds the leader, and sends it the requests that need it |
+//! | `restore`, `genesis` | blocks clients until `-auto-restore` is done; creates the database |
+//! | `reads` | runs reads at each consistency level |
+//! | `mount_registry` | what the leader knows about each connected mount |
+//! | `settings_leader` | commits changes of the settings |
+//! | `transactions` | runs interactive transactions |
+//! | `loads` | validates and commits uploads |
+//! | `feed` | reads the log for feeds, and decides how long it is retained |
+//! | `mounts` | sends commits to mounts, and commits their pages |
+//! | `handover` | finishes the work of the features before a leadership transfer |
+//! | `scrub`, `maintenance` | verifies the files; checkpoints, and purges the log |
+//! | `health` | evaluates the health checks |
 //! | `replica` | one opening of the database, composed of all the above |
 //! | `slot` | opens, reopens and closes the replica, and serves its peers |
 //! | `database` | the operations of clients and operators |
@@ -28,6 +36,7 @@ mod handover;
 mod health;
 mod loads;
 mod maintenance;
+mod mount_registry;
 mod mounts;
 mod reads;
 mod replica;
@@ -37,8 +46,6 @@ mod settings_leader;
 mod slot;
 mod transactions;
 
-pub use crate::maintenance::MaintenanceError;
-pub use crate::mounts::MountRequest;
 pub use database::Database;
 pub use database::admin::{Admin, SingleNodeError};
 pub use database::archiving::{AppliedState, Archiving, Deltas};
@@ -49,6 +56,8 @@ pub use database::recent::Recent;
 pub use database::restoring::Restoring;
 pub use database::session::{Cursor, SessionResponse};
 pub use database::status::{LeaderProbeError, Monitor};
+pub use maintenance::MaintenanceError;
+pub use mounts::MountRequest;
 pub use slot::claim::ClaimedDirectory;
 pub use slot::offline::{Offline, recover_offline, salvage};
 pub use slot::{DirectoryLock, Resources, Slot};

@@ -2,7 +2,6 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `registry` | what the leader knows about each connected mount |
 //! | `link` | what the exchanges with one mount share |
 //! | `follow` | sends commits and snapshots |
 //! | `write` | lends the write lock, and commits submitted pages |
@@ -13,19 +12,17 @@ mod connection;
 mod follow;
 mod lease;
 mod link;
-pub(crate) mod registry;
 mod write;
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use tokio::sync::Mutex;
 
 use crate::feed::Changes;
-use crate::mounts::registry::MountRegistry;
+use crate::mount_registry::MountRegistry;
 use crate::restore::Restore;
 use crate::settings_leader::SettingsLeader;
 use consensus::Consensus;

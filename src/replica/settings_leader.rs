@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use crate::forwarding::messages::{
     ForwardedRequest, Operation, OperationResult, SettingsReply, SettingsRequest,
 };
-use crate::mounts::registry::MountRegistry;
+use crate::mount_registry::MountRegistry;
 use crate::restore::Restore;
 use consensus::Consensus;
 use runtime::call::call;

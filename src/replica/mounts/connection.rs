@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 use super::lease::LeaseRequest;
 use super::link::{Disconnect, Link, Output};
 use super::{MountRequest, Mounts, follow, lease, write};
-use crate::mounts::registry::ConnectedMount;
+use crate::mount_registry::ConnectedMount;
 use mount_protocol::{Activity, Decoder, HEARTBEAT_INTERVAL, LeaderMessage, MountMessage, Welcome};
 use raft_log::LeaderId;
 use runtime::auth::Permission;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
 use super::Mounts;
-use crate::mounts::registry::MountRegistration;
+use crate::mount_registry::MountRegistration;
 use mount_protocol::{Activity, FrameError, LeaderMessage, MountId, Update, frame};
 use raft_log::LeaderId;
 use runtime::auth::Permission;

@@ -6,8 +6,25 @@ use super::source::Source;
 
 /// The modules of `wallaby-replica`, lowest first. Each may use only those before it. Between crates,
 /// the compiler enforces the direction of dependencies.
-const REPLICA_LAYERS: [&str; 9] = [
-    "api", "store", "peers", "cluster", "parts", "replica", "slot", "database", "decoders",
+const REPLICA_LAYERS: [&str; 18] = [
+    "forwarding",
+    "restore",
+    "genesis",
+    "reads",
+    "mount_registry",
+    "settings_leader",
+    "transactions",
+    "loads",
+    "feed",
+    "mounts",
+    "handover",
+    "scrub",
+    "maintenance",
+    "health",
+    "replica",
+    "slot",
+    "database",
+    "decoders",
 ];
 
 /// The largest allowed number of modules in a dependency cycle.
@@ -89,13 +106,17 @@ pub(crate) fn cycles(sources: &[Source]) -> Vec<String> {
         // A single-segment path is a variable or a field.
         let paths = source.paths_without_tests().into_iter();
         for (_, path) in paths.filter(|(_, path)| path.len() > 1) {
-            let path = source.resolve(&path);
+            let child = [&module[..], &path[..]].concat();
+            let path = if modules.contains(&child[..=module.len()]) {
+                child
+            } else {
+                source.resolve(&path)
+            };
             // Find the innermost module that is a prefix of the path.
             let used = (1..=path.len())
                 .rev()
                 .find_map(|length| modules.get(&path[..length]));
-            let used =
-                used.filter(|used| **used != module && !is_ancestor_or_descendant(used, &module));
+            let used = used.filter(|used| **used != module && !is_same_family(used, &module));
             uses.entry(module.clone())
                 .or_default()
                 .extend(used.cloned());
@@ -111,9 +132,11 @@ pub(crate) fn cycles(sources: &[Source]) -> Vec<String> {
         .collect()
 }
 
-/// Dependencies between a module and its ancestors or descendants do not count towards cycles.
-fn is_ancestor_or_descendant(one: &[String], other: &[String]) -> bool {
-    one.starts_with(other) || other.starts_with(one)
+/// Dependencies between a module and its ancestors or descendants do not count towards cycles,
+/// except for the root of a crate, whose re-exports would hide any cycle.
+fn is_same_family(one: &[String], other: &[String]) -> bool {
+    let is_root = |module: &[String]| module.len() == 1 && module[0] != "cli";
+    !is_root(one) && !is_root(other) && (one.starts_with(other) || other.starts_with(one))
 }
 
 /// Returns the strongly connected components that contain a cycle.

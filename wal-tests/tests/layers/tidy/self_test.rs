@@ -16,18 +16,18 @@ fn assert_detects(rule: fn(&Source) -> Vec<String>, path: &str, bad: &str, good:
 
 #[test]
 fn detects_layer_violation_in_every_import_form() {
-    let good = "use crate::api::Level; use super::gate::Gate;\n// use crate::peers::Lane;\n\
-                const S: &str = \"crate::cluster\";";
+    let good = "use crate::restore::Level; use super::gate::Gate;\n// use crate::slot::Lane;\n\
+                const S: &str = \"crate::health\";";
     let forms = [
-        "use crate::cluster::Cluster;",
-        "use crate::{api::Level, cluster::{Cluster, Other}};",
-        "fn f() { crate::cluster::open(); }",
-        "use super::super::cluster::Cluster;",
-        "use\n    crate\n    ::cluster;",
-        "impl From<crate::peers::Error> for E {}",
+        "use crate::health::Cluster;",
+        "use crate::{restore::Level, health::{Cluster, Other}};",
+        "fn f() { crate::health::open(); }",
+        "use super::super::health::Cluster;",
+        "use\n    crate\n    ::health;",
+        "impl From<crate::slot::Error> for E {}",
     ];
     for bad in forms {
-        assert_detects(rules::layers, "src/store/write.rs", bad, good);
+        assert_detects(rules::layers, "src/replica/mounts/write.rs", bad, good);
     }
     assert_eq!(
         rules::layers(&at("src/replica/attic.rs", "")),
@@ -52,6 +52,18 @@ fn detects_large_dependency_cycle() {
         rules::cycles(&ring(5)),
         ["dependency cycle: replica::m0, replica::m1, replica::m2, replica::m3, replica::m4"]
     );
+}
+
+#[test]
+fn detects_cycle_through_the_crate_root() {
+    let exports = "pub use a::A; pub use b::B; pub use c::C; pub use d::D;";
+    let modules =
+        ["a", "b", "c", "d"].map(|name| at(&format!("src/sql/{name}.rs"), "use crate::A;"));
+    let sources: Vec<_> = modules
+        .into_iter()
+        .chain([at("src/sql/lib.rs", exports)])
+        .collect();
+    assert_eq!(rules::cycles(&sources).len(), 1);
 }
 
 #[test]
