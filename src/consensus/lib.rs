@@ -1,13 +1,17 @@
-//! Cluster membership and leadership.
+//! The Raft group of one database: membership, leadership, replication and snapshots in transit.
+//! This crate knows nothing of SQL, mounts or archives.
+//!
+//! [`group::RaftGroup`] builds the parts. [`Consensus`] is the one that all others use.
 //!
 //! | Module | Responsibility |
 //! |---|---|
+//! | `raft`, `peers` | openraft's handle; the messages that it sends |
+//! | `handler`, `install_snapshot` | the Raft messages that this node receives |
 //! | `search`, `membership`, `raft_config` | finding or bootstrapping a cluster |
 //! | `join`, `add_member`, `join_auth` | joining, on the new node and on the leader |
 //! | `relocation` | telling a member that has moved from a copy of its data directory |
 //! | `split_brain` | keeping a node that has lost its data from starting a second cluster |
-//! | `promote_member`, `remove_member`, `reaping` | other membership changes |
-//! | `set_members` | membership changes in the group of a named database |
+//! | `member_admin`, `reaping` | other membership changes |
 //! | `leadership_transfer` | stepping down in favor of another voter |
 //! | `election` | standing for election |
 //! | `resignation`, `slow_disk` | giving up leadership while the disk hangs or is slow |
@@ -15,11 +19,10 @@
 //! | `lost_quorum` | recognizing that a majority has lost its data |
 //! | `recover_cluster`, `rebuild_tasks` | recovery from the loss of quorum or of local data |
 //! | `validation` | validation of incoming Raft messages |
-//! | `leader_contact`, `monitor`, `rounds` | leader contact, leader changes, ReadIndex |
-//! | `member_status`, `progress` | the reachability and progress of each member |
+//! | `leader_contact`, `monitor`, `rounds` | leader contact, silent peers, ReadIndex |
+//! | `progress`, `match_index` | the reachability and progress of each member |
 //! | `recent` | the recent events and metrics of each member |
 //! | `disk_monitor`, `quorum_space` | disk space on this node and on a quorum |
-//! | `scrub` | background detection of corrupt pages |
 
 pub mod add_member;
 mod consensus;

@@ -1,7 +1,5 @@
-//! Types shared by all modules of the node: options, requests, responses, errors and status, and
-//! the owner and timers of background tasks.
-//!
-//! This module must not depend on how the other modules are implemented.
+//! What all parts of a node share: tasks and timers, the memory ledger, users and the audit log,
+//! counters and health, and the types of configuration, requests, errors and status.
 
 pub mod active_requests;
 pub mod audit;

@@ -7,6 +7,8 @@
 //!
 //! | Modules | Responsibility |
 //! |---|---|
+//! | `open` | building the parts, and the handles to them |
+//! | `transaction`, `transactions`, `hold_timer` | interactive transactions and their limits |
 //! | `write`, `group_commit`, `waiters` | write queue, batching and results |
 //! | `fairness` | sharing the writer and the read connections between clients |
 //! | `hold_timer` | how long a transaction may keep other writers waiting |
