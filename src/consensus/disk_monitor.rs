@@ -15,7 +15,7 @@ use raft_log::log::Log;
 use runtime::config::DatabaseConfig;
 use runtime::environment::Environment;
 use runtime::health::Health;
-use runtime::timers::Timer;
+use runtime::timers::{Timer, wait_for_multiple};
 use store::disk_space::{BlockedOperation, DiskSpace, reserve};
 use store::open::Store;
 
@@ -64,7 +64,7 @@ impl DiskMonitor {
             }
             let is_ample = self.disk_space.limits().free_bytes > AMPLE_BYTES;
             if is_ample {
-                Timer::AmpleDiskSpace.wait().await
+                wait_for_multiple(self.options.disk_poll_interval).await
             } else {
                 Timer::DiskSpace.wait().await
             }

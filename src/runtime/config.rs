@@ -96,6 +96,8 @@ pub struct DatabaseConfig {
     pub mount_lease_elections: u32,
     /// The time between two checks that the schema is readable, while they succeed.
     pub schema_read_interval: Duration,
+    /// The time between two measurements of the disk, while it is far from full.
+    pub disk_poll_interval: Duration,
     /// The bytes of entries that may be in flight to one follower.
     pub replication_window_bytes: usize,
     /// The size of each cache of every SQLite connection. With `None`, the caches are sized for a
@@ -214,6 +216,7 @@ impl DatabaseConfig {
             opening_wait: Duration::ZERO,
             leader_wait: None,
             mount_lease_elections: 4,
+            disk_poll_interval: crate::timers::Timer::DiskSpace.period(),
             schema_read_interval: Duration::from_secs(1),
             replication_window_bytes: REPLICATION_WINDOW_BYTES,
             connection_cache_bytes: None,

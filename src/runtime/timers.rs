@@ -9,8 +9,6 @@ use std::time::{Duration, Instant};
 /// A kind of periodic work.
 #[derive(Clone, Copy, Debug)]
 pub enum Timer {
-    /// Replaces `DiskSpace` while the disk is far from full.
-    AmpleDiskSpace,
     /// Reconnects to the members. Each attempt to reach a stopped node costs a few packets.
     Connections,
     /// Looks for foreign keys without a parent table.
@@ -42,7 +40,7 @@ impl Timer {
             Self::Transactions => 100,
             Self::DiskSpace | Self::LogTail | Self::Restore => 200,
             Self::Connections | Self::Membership => 500,
-            Self::AmpleDiskSpace | Self::Health => 1000,
+            Self::Health => 1000,
             Self::DanglingKeys | Self::Progress => 2000,
             Self::Purge => 5000,
             Self::Spools => 60_000,
