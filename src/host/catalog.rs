@@ -10,7 +10,7 @@ use crate::record::{DatabaseId, DatabaseName, DatabaseRecord};
 
 /// The named databases, as far as this node has applied the catalog's log. Clones share the copy.
 #[derive(Clone, Default)]
-pub struct Catalog(pub(crate) watch::Sender<Records>);
+pub struct Catalog(watch::Sender<Records>);
 
 /// The content of a [`Catalog`].
 #[derive(Default)]
@@ -18,7 +18,7 @@ pub(crate) struct Records {
     pub(crate) by_uuid: BTreeMap<DatabaseId, Arc<DatabaseRecord>>,
     by_name: BTreeMap<DatabaseName, Arc<DatabaseRecord>>,
     /// The number of planned replicas of each node.
-    pub(crate) load: BTreeMap<String, usize>,
+    load: BTreeMap<String, usize>,
     /// `None` until the catalog has been read.
     pub(crate) token_secret: Option<[u8; 32]>,
 }
@@ -40,6 +40,25 @@ impl Catalog {
     #[must_use]
     pub fn token_secret(&self) -> Option<[u8; 32]> {
         self.0.borrow().token_secret
+    }
+
+    /// The number of records, including those of deleted databases.
+    pub(crate) fn count(&self) -> usize {
+        self.0.borrow().by_uuid.len()
+    }
+
+    /// The number of planned replicas of each node.
+    pub(crate) fn load(&self) -> BTreeMap<String, usize> {
+        self.0.borrow().load.clone()
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Records> {
+        self.0.subscribe()
+    }
+
+    /// Changes the copy, and notifies its subscribers. Only the `CatalogStore` calls this method.
+    pub(crate) fn modify(&self, change: impl FnOnce(&mut Records)) {
+        self.0.send_modify(change);
     }
 
     pub(crate) fn is_loaded(&self) -> bool {

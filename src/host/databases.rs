@@ -7,31 +7,35 @@
 //! | `tables`, `catalog_store` | the catalog as a database, and its copy in memory |
 //! | `statistics` | this node's statement statistics |
 //! | `messages`, `nodes` | requests between hosts; the members and their reports |
-//! | `directory`, `inventory`, `open_replica`, `replicas` | this node's replicas |
-//! | `context` | all of the above |
+//! | `directory`, `inventory`, `open_replica`, `opener` | this node's replicas |
+//! | `reporter`, `archiving` | this node's report; uploading a group's commits on demand |
 //! | `waking`, `sleep` | opening and closing a whole group |
-//! | `moves`, `founding`, `survivors` | changing a group's members; starting a group |
-//! | `supervisor`, `sleepers` | each node's care for its open and its sleeping replicas |
+//! | `moves`, `seeds`, `founding`, `survivors` | changing a group's members; starting a group |
+//! | `eviction`, `supervisor`, `sleepers` | the tasks for open and for sleeping replicas |
 //! | `placement`, `catalog_group`, `reconciler` | the decisions of the catalog's leader |
-//! | `top` | the statement statistics of all nodes |
-//! | `summary`, `service`, `admin` | status; requests of peers; requests of operators |
+//! | `top`, `summary` | the statement statistics and the status of all nodes |
+//! | `admin` | the requests of operators |
+//! | `service` | creates all of the above, and passes the requests of peers to them |
 //! | `decoders` | entry points for a fuzz target |
 
 pub(crate) mod admin;
+mod archiving;
 mod catalog_group;
 mod catalog_store;
-mod context;
 pub(crate) mod decoders;
 mod directory;
+mod eviction;
 mod founding;
 mod inventory;
 pub(crate) mod messages;
 mod moves;
 mod nodes;
 pub(crate) mod open_replica;
+mod opener;
 mod placement;
 mod reconciler;
-mod replicas;
+mod reporter;
+mod seeds;
 mod service;
 mod sleep;
 mod sleepers;
@@ -46,32 +50,39 @@ mod waking;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
-use tokio::sync::Semaphore;
-
-use crate::catalog::{Catalog, Records};
-use crate::config::HostConfig;
+use crate::catalog::Catalog;
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, DatabaseRecord};
-use crate::slots::Slots;
+use crate::registry::Registry;
+use admin::DatabasesAdmin;
 use catalog_store::CatalogStore;
-use context::Context;
 use messages::Purpose;
 use nodes::Nodes;
 use open_replica::DatabaseGuard;
-use replica::{Database, Resources};
-use replicas::Replicas;
-use runtime::blocking::blocking;
+use opener::Opener;
+use replica::Database;
+use runtime::tasks::Tasks;
 use statistics::{StatisticsAction, StatisticsScope};
-use summary::DatabasesSummary;
-use top::ClusterStatistics;
+use summary::{DatabasesSummary, Summarizer};
+use top::{ClusterStatistics, Gatherer};
 use transport::GroupId;
 use transport::{BoxFuture, Endpoint, Peer};
+use waking::Waker;
 
 /// The named databases, through any node. No method checks a permission, and each fails with a
 /// [`DatabaseError`].
-#[derive(Clone)]
-pub struct Databases(Arc<Context>);
+pub struct Databases {
+    default: Database,
+    catalog: Arc<CatalogStore>,
+    nodes: Arc<Nodes>,
+    registry: Arc<Registry>,
+    opener: Arc<Opener>,
+    waker: Arc<Waker>,
+    summarizer: Arc<Summarizer>,
+    gatherer: Arc<Gatherer>,
+    admin: DatabasesAdmin,
+    tasks: Tasks,
+}
 
 /// Where a request for a database is served.
 pub enum Location {
@@ -82,88 +93,40 @@ pub enum Location {
 }
 
 impl Databases {
-    /// Must be called on the Raft runtime.
-    pub(crate) async fn start(
-        config: &Arc<HostConfig>,
-        resources: &Resources,
-        slots: &Arc<Slots>,
-        default: &Database,
-    ) -> Self {
-        let catalog = Catalog::default();
-        let tasks = default.group().new_tasks();
-        let nodes = Nodes::new(default, &resources.endpoint);
-        let replicas = Replicas::new(config, &nodes.own, resources, slots, &catalog, &tasks);
-        let scratch = replicas.directory.scratch();
-        // It exists only after a crash.
-        drop(blocking(|| std::fs::remove_dir_all(scratch)).await);
-        let context = Arc::new(Context {
-            config: config.databases.clone(),
-            has_users: config.credential_store.is_some(),
-            default: default.clone(),
-            store: CatalogStore::new(catalog.clone()),
-            wakes: Semaphore::new((replicas.open_max / 4).clamp(1, WAKES_MAX)),
-            gatherings: top::Gatherings::new(),
-            catalog_founding: tokio::sync::Mutex::default(),
-            draining: Mutex::default(),
-            catalog,
-            nodes,
-            replicas,
-            tasks,
-        });
-        service::start(&context);
-        Self(context)
-    }
-
     /// Stops all tasks, and hands over leadership. The host closes the slots afterwards.
     pub(crate) async fn close(&self, deadline: Instant) {
-        self.0.nodes.endpoint(messages::HOSTS).close().await;
-        let _ = tokio::time::timeout_at(deadline.into(), self.0.tasks.close()).await;
-        self.0.store.attach(None);
-        self.0.replicas.hand_over(deadline.into()).await;
+        self.nodes.endpoint(messages::HOSTS).close().await;
+        let _ = tokio::time::timeout_at(deadline.into(), self.tasks.close()).await;
+        self.catalog.attach(None);
+        self.opener.hand_over(deadline.into()).await;
+    }
+
+    /// The operations of operators.
+    #[must_use]
+    pub const fn admin(&self) -> &DatabasesAdmin {
+        &self.admin
     }
 
     /// This node's copy of the catalog.
     #[must_use]
     pub fn catalog(&self) -> &Catalog {
-        &self.0.catalog
+        &self.catalog
     }
 
     /// Makes [`Self::catalog`] reflect every change that was acknowledged before the call.
     pub fn refresh(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move {
-            let default = &self.0.default;
-            if !self.0.catalog.is_loaded() && default.group().catalog().is_none() {
-                default.catch_up(WAIT_TIMEOUT / 2).await?;
-                default.restoring().check_restored()?;
-                if default.group().catalog().is_none() {
-                    return Ok(());
-                }
-            }
-            self.0.store.refresh().await
-        })
+        self.catalog.refresh_if_any()
     }
 
     /// The database with this name. Only an unknown name needs the catalog's leader.
     pub async fn find(&self, name: &str) -> Result<Arc<DatabaseRecord>> {
-        self.0.store.refresh_if_cut_off().await;
-        match self.0.catalog.get(name) {
-            Some(record) => Ok(record),
-            None => self.current(name).await,
-        }
-    }
-
-    async fn current(&self, name: &str) -> Result<Arc<DatabaseRecord>> {
-        self.refresh().await?;
-        self.0
-            .catalog
-            .get(name)
-            .ok_or_else(|| DatabaseError::NotFound(name.to_owned()))
+        self.catalog.find(name).await
     }
 
     /// All databases by name, with the deleted ones that can be brought back.
     pub async fn list(&self) -> Result<Vec<Arc<DatabaseRecord>>> {
         self.refresh().await?;
-        let mut records = self.0.catalog.select(|record| !record.is_purged);
+        let mut records = self.catalog.select(|record| !record.is_purged);
         records.sort_by(|a, b| (&a.name, a.deleted_at).cmp(&(&b.name, b.deleted_at)));
         Ok(records)
     }
@@ -171,27 +134,26 @@ impl Databases {
     /// Wakes the database if this node is to serve it, and otherwise names the nodes that are.
     pub fn locate(&self, uuid: DatabaseId) -> BoxFuture<'_, Result<Location>> {
         Box::pin(async move {
-            let context = &self.0;
-            let own = &self.0.nodes.own;
-            if let Some(reason) = context.default.group().removal_reason() {
+            let own = self.nodes.own();
+            if let Some(reason) = self.default.group().removal_reason() {
                 return Err(DatabaseError::Unavailable(reason));
             }
-            let record = self.founded(uuid).await?;
+            let record = self.catalog.founded(uuid).await?;
             let mut failure = None;
             if self.should_serve(&record) {
-                match waking::wake(context, &record, Purpose::Client).await {
+                match self.waker.wake(&record, Purpose::Client).await {
                     Ok(guard)
                         if guard.group().is_voter()
                             && guard.group().applied_index() >= record.seed_index =>
                     {
-                        context.configure(&guard.replica);
+                        self.opener.configure(guard.replica());
                         return Ok(Location::Here(guard));
                     }
                     woken => failure = woken.err(),
                 }
             }
-            let record = self.founded(uuid).await?;
-            let nodes = context.nodes.list();
+            let record = self.catalog.founded(uuid).await?;
+            let nodes = self.nodes.list();
             let mut others: Vec<String> = record
                 .holders()
                 .filter(|holder| *holder != own)
@@ -216,12 +178,11 @@ impl Databases {
 
     /// Returns a guard for a write that is acknowledged before it is sent. A move waits for it.
     pub fn guard_queued_write(&self, guard: &DatabaseGuard) -> Result<DatabaseGuard> {
-        let mut guard = guard.clone();
         // A move refreshes the catalog before it counts these, so one side notices the other.
-        guard.queued_write = Some(guard.replica.queued_writes.subscribe());
-        let record = self.0.catalog.by_uuid(guard.replica.key.uuid);
+        let guard = guard.for_queued_write();
+        let record = self.catalog.by_uuid(guard.replica().key().uuid);
         if guard.is_leader()
-            || record.is_some_and(|record| record.planned().contains(&self.0.nodes.own))
+            || record.is_some_and(|record| record.planned().contains(self.nodes.own()))
         {
             return Ok(guard);
         }
@@ -232,18 +193,17 @@ impl Databases {
 
     /// A follower that is about to be removed takes no new requests, which it could not finish.
     fn should_serve(&self, record: &DatabaseRecord) -> bool {
-        let own = &self.0.nodes.own;
+        let own = self.nodes.own();
         let open = || {
-            self.0
-                .replicas
+            self.registry
                 .get(record.key()?)
-                .map(|replica| replica.database.clone())
+                .map(|replica| replica.database().clone())
         };
         if !record.nodes.contains(own) {
             return open().is_some_and(|database| database.group().is_voter())
                 && record.joining.contains(own);
         }
-        let nodes = self.0.nodes.list();
+        let nodes = self.nodes.list();
         let healthy = record.nodes.iter().filter(|node| nodes.is_healthy(node));
         // It would wait for its disk, while the others can serve.
         if !nodes.is_healthy(own)
@@ -258,67 +218,13 @@ impl Databases {
             || !record.nodes.iter().any(stays)
     }
 
-    /// The record of a database that has a group. One that awaits its restore gets it now.
-    async fn founded(&self, uuid: DatabaseId) -> Result<Arc<DatabaseRecord>> {
-        let missing = || DatabaseError::NotFound(self.0.catalog.describe(uuid));
-        let current = || {
-            self.0
-                .catalog
-                .by_uuid(uuid)
-                .filter(|record| record.deleted_at.is_none())
-        };
-        if let Some(record) = current().filter(|record| record.source.is_none()) {
-            return Ok(record);
-        }
-        Box::pin(async {
-            self.refresh().await?;
-            let record = current().ok_or_else(missing)?;
-            if !record.is_wanted {
-                let wanted = self
-                    .0
-                    .store
-                    .update(uuid, &|record| record.is_wanted = true)
-                    .await;
-                wanted.map_err(DatabaseError::unavailable)?;
-            }
-            self.wait_founded(&record, WAIT_TIMEOUT)
-                .await
-                .map_err(DatabaseError::unavailable)?;
-            current().ok_or_else(missing)
-        })
-        .await
-    }
-
-    /// Waits until the reconciler has given the database a group, or has given up.
-    async fn wait_founded(
-        &self,
-        record: &DatabaseRecord,
-        timeout: Duration,
-    ) -> Result<Arc<DatabaseRecord>> {
-        let has_ended =
-            |record: &Arc<DatabaseRecord>| record.source.is_none() || record.failure.is_some();
-        let has_ended = |records: &Records| records.by_uuid.get(&record.uuid).is_none_or(has_ended);
-        let mut changes = self.0.catalog.0.subscribe();
-        drop(tokio::time::timeout(timeout, changes.wait_for(has_ended)).await);
-        let name = &record.name;
-        let state = record.state().name();
-        match self.0.catalog.by_uuid(record.uuid) {
-            Some(record) if record.source.is_none() => Ok(record),
-            Some(_) => Err(DatabaseError::Pending(format!(
-                "the cluster is still {state} database \"{name}\"; see `wallaby status`"
-            ))),
-            None => Err(DatabaseError::NotFound(name.to_string())),
-        }
-    }
-
     /// The state of all databases, or `None` if the cluster has never had a named one.
     #[must_use]
     pub fn summary(&self) -> Option<DatabasesSummary> {
-        self.0
-            .default
+        self.default
             .group()
             .catalog()
-            .map(|_| summary::summarize(&self.0))
+            .map(|_| self.summarizer.summarize())
     }
 
     /// Lists or resets the statement statistics of every node that responds within `timeout`.
@@ -328,22 +234,18 @@ impl Databases {
         action: StatisticsAction,
         timeout: Duration,
     ) -> BoxFuture<'_, ClusterStatistics> {
-        Box::pin(top::gather(&self.0, scope, action, timeout))
+        Box::pin(self.gatherer.gather(scope, action, timeout))
     }
 
     /// A service on the host of the named member, which has a reserved database ID.
     #[must_use]
     pub fn peer(&self, node: &str, service: GroupId) -> Option<Peer> {
-        self.0.nodes.peer(node, service).ok()
+        self.nodes.peer(node, service).ok()
     }
 
     /// The endpoint on which this host offers such a service.
     #[must_use]
     pub fn endpoint(&self, service: GroupId) -> Endpoint {
-        self.0.nodes.endpoint(service)
+        self.nodes.endpoint(service)
     }
 }
-
-const WAKES_MAX: usize = 16;
-/// How long a request waits for its database to be created or restored.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(10);

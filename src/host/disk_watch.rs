@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 
 use tokio::runtime::Handle;
 
-use crate::slots::Slots;
+use crate::registry::Registry;
 use replica::DISK_WATCH_INTERVAL;
 use runtime::host_health::HostHealth;
 
@@ -21,7 +21,7 @@ pub(crate) struct DiskWatch {
 impl DiskWatch {
     /// Starts the thread. `runtimes` are the runtimes whose workers run queries.
     pub(crate) fn start(
-        slots: Arc<Slots>,
+        registry: Arc<Registry>,
         health: Arc<HostHealth>,
         runtimes: [Handle; 2],
     ) -> io::Result<Self> {
@@ -29,7 +29,7 @@ impl DiskWatch {
         let watch = move || {
             while stopped.recv_timeout(DISK_WATCH_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout)
             {
-                slots.all().iter().for_each(|slot| slot.observe_disk());
+                registry.slots().iter().for_each(|slot| slot.observe_disk());
                 // The other workers sleep on if the one that polled the sockets and timers blocks.
                 if health.has_inline_reads() {
                     for runtime in &runtimes {

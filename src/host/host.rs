@@ -11,8 +11,8 @@ use crate::config::HostConfig;
 use crate::databases::Databases;
 use crate::disk_watch::DiskWatch;
 use crate::listen::listen;
+use crate::registry::{Registry, open_or_rebuild};
 use crate::sizing::HostBudgets;
-use crate::slots::{Slots, open_or_rebuild};
 use pages::SpillOptions;
 use replica::{ClaimedDirectory, Database, Resources};
 use runtime::authorizer::Authorizer;
@@ -32,9 +32,9 @@ use transport::GroupId;
 pub struct Host {
     config: Arc<HostConfig>,
     resources: Resources,
-    slots: Arc<Slots>,
+    registry: Arc<Registry>,
     default: Database,
-    databases: Databases,
+    databases: Arc<Databases>,
     /// Runs Raft and QUIC, isolated from the load of HTTP clients.
     runtime: Handle,
     threads: Arc<Mutex<Option<Threads>>>,
@@ -64,21 +64,21 @@ impl Host {
     }
 
     async fn start(config: &Arc<HostConfig>) -> Result<Self, Error> {
-        let slots = Arc::<Slots>::default();
+        let registry = Arc::<Registry>::default();
         let health = Arc::<HostHealth>::default();
-        let threads = Threads::start(config, &slots, &health)?;
+        let threads = Threads::start(config, &registry, &health)?;
         let runtime = threads.runtime.handle().clone();
-        let opening = open_default(Arc::clone(config), Arc::clone(&slots), health);
+        let opening = open_default(Arc::clone(config), Arc::clone(&registry), health);
         match runtime
             .spawn(opening)
             .await
             .unwrap_or_else(|error| Err(stopped(&error)))
         {
             Ok((resources, default, databases)) => Ok(Self {
-                databases,
+                databases: Arc::new(databases),
                 config: Arc::clone(config),
                 resources,
-                slots,
+                registry,
                 default,
                 runtime,
                 threads: Arc::new(Mutex::new(Some(threads))),
@@ -123,7 +123,7 @@ impl Host {
 
     /// The named databases.
     #[must_use]
-    pub const fn databases(&self) -> &Databases {
+    pub fn databases(&self) -> &Databases {
         &self.databases
     }
 
@@ -139,13 +139,13 @@ impl Host {
         id: GroupId,
         config: DatabaseConfig,
     ) -> BoxFuture<'static, Result<Database, Error>> {
-        let slots = Arc::clone(&self.slots);
+        let registry = Arc::clone(&self.registry);
         let mut resources = self.resources.clone();
         resources.statistics = Arc::default();
         let node = self.config.node.clone();
         let opening = self
             .runtime
-            .spawn(async move { slots.open(id, &node, &config, &resources).await });
+            .spawn(async move { registry.open(id, &node, &config, &resources).await });
         Box::pin(async { opening.await.unwrap_or_else(|error| Err(stopped(&error))) })
     }
 
@@ -156,8 +156,10 @@ impl Host {
     ///
     /// The database is not open, is the default one, or the host has been closed.
     pub fn close_database(&self, id: GroupId) -> BoxFuture<'static, Result<(), Error>> {
-        let slots = Arc::clone(&self.slots);
-        let closing = self.runtime.spawn(async move { slots.close(id).await });
+        let registry = Arc::clone(&self.registry);
+        let closing = self
+            .runtime
+            .spawn(async move { registry.close(id).await.map(|()| registry.remove(id)) });
         Box::pin(async { closing.await.unwrap_or_else(|error| Err(stopped(&error))) })
     }
 
@@ -192,7 +194,7 @@ impl Host {
     /// Returns whether this node can leave the cluster without harm to a named database.
     async fn drain_self(&self, limit: Duration) -> bool {
         let name = self.default.monitor().status().name;
-        let drained = tokio::time::timeout(limit, self.databases.drain(&name, limit)).await;
+        let drained = tokio::time::timeout(limit, self.databases.admin().drain(&name, limit)).await;
         let is_drained = matches!(drained, Ok(Ok(())));
         if !is_drained {
             tracing::warn!("staying a member, for its replicas; use `wallaby members remove`");
@@ -207,8 +209,8 @@ impl Host {
             let leaves = self.config.database.leaves_on_close && self.drain_self(half()).await;
             self.databases.close(Instant::now() + half()).await;
             // The other databases need the endpoint, which closes with the default one.
-            let default = self.slots.get(GroupId::DEFAULT);
-            let mut others = self.slots.seal();
+            let default = self.registry.slot(GroupId::DEFAULT);
+            let mut others = self.registry.seal();
             others.retain(|slot| {
                 default
                     .as_ref()
@@ -240,7 +242,7 @@ impl Host {
 impl Threads {
     fn start(
         config: &HostConfig,
-        slots: &Arc<Slots>,
+        registry: &Arc<Registry>,
         health: &Arc<HostHealth>,
     ) -> Result<Self, Error> {
         let attaching = Arc::clone(health);
@@ -254,7 +256,7 @@ impl Threads {
             .build()
             .map_err(Error::io("start the Raft runtime"))?;
         let runtimes = [Handle::current(), runtime.handle().clone()];
-        match DiskWatch::start(Arc::clone(slots), Arc::clone(health), runtimes) {
+        match DiskWatch::start(Arc::clone(registry), Arc::clone(health), runtimes) {
             Ok(_disk_watch) => Ok(Self {
                 runtime,
                 _disk_watch,
@@ -287,15 +289,15 @@ fn configure_sqlite(config: &HostConfig) -> Result<(), Error> {
 /// tasks that it spawns run there too.
 async fn open_default(
     config: Arc<HostConfig>,
-    slots: Arc<Slots>,
+    registry: Arc<Registry>,
     health: Arc<HostHealth>,
 ) -> Result<(Resources, Database, Databases), Error> {
     let id = GroupId::DEFAULT;
     let claimed = ClaimedDirectory::claim(id, config.node.clone(), config.database.clone()).await?;
     // A slot writes to the audit log, and must not keep itself alive through it.
-    let listed = Arc::downgrade(&slots);
+    let listed = Arc::downgrade(&registry);
     let applied_index = move || {
-        let slot = listed.upgrade().and_then(|slots| slots.get(id));
+        let slot = listed.upgrade().and_then(|registry| registry.slot(id));
         slot.map_or(0, |slot| slot.applied_index())
     };
     let users = Authorizer::new(
@@ -316,9 +318,9 @@ async fn open_default(
         traced: Arc::default(),
         health,
     };
-    let default = slots.fill(id, claimed, &resources).await?;
+    let default = registry.fill(id, claimed, &resources).await?;
     resources.budgets = budgets.named;
-    let databases = Databases::start(&config, &resources, &slots, &default).await;
+    let databases = Databases::start(&config, &resources, &registry, &default).await;
     Ok((resources, default, databases))
 }
 

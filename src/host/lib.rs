@@ -53,13 +53,13 @@ mod host;
 mod listen;
 mod operations;
 mod record;
+mod registry;
 mod sizing;
-mod slots;
 
 pub use access::{Access, Identity, TokenAccess, is_token};
 pub use catalog::Catalog;
 pub use config::{DatabasesConfig, HostConfig};
-pub use databases::admin::{RecoverFrom, Seed};
+pub use databases::admin::{DatabasesAdmin, RecoverFrom, Seed};
 #[doc(hidden)]
 pub use databases::decoders::DECODERS;
 pub use databases::messages::DatabaseProblem;

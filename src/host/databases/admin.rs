@@ -6,11 +6,20 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use super::messages::Request;
-use super::{Databases, catalog_group, founding, service, survivors};
+use super::archiving::archive_now;
+use super::catalog_group::CatalogFounder;
+use super::catalog_store::CatalogStore;
+use super::messages::{FoundCatalog, Refresh};
+use super::nodes::Nodes;
+use super::reporter::Reporter;
+use super::supervisor::Supervisor;
+use super::survivors::Survivors;
 use crate::catalog::CATALOG_NAME;
 use crate::error::{DatabaseError, Result};
+use crate::operations::Operations;
 use crate::record::{DatabaseId, DatabaseName, DatabaseRecord, DatabaseState, GroupKey, Source};
+use crate::registry::Registry;
+use replica::Database;
 use runtime::requests::RequestError;
 use transport::BoxFuture;
 
@@ -19,7 +28,7 @@ use transport::BoxFuture;
 pub enum Seed {
     /// Nothing.
     Empty,
-    /// A file that the client loads next; see [`Databases::finish_upload`].
+    /// A file that the client loads next; see [`DatabasesAdmin::finish_upload`].
     Upload,
     /// A copy of another database.
     Fork {
@@ -39,7 +48,45 @@ pub enum RecoverFrom {
     Archive,
 }
 
-impl Databases {
+/// Creates, changes, deletes and recovers named databases. No method checks a permission.
+pub struct DatabasesAdmin {
+    default: Database,
+    catalog: Arc<CatalogStore>,
+    nodes: Arc<Nodes>,
+    registry: Arc<Registry>,
+    reporter: Arc<Reporter>,
+    survivors: Arc<Survivors>,
+    catalog_founder: Arc<CatalogFounder>,
+    supervisor: Arc<Supervisor>,
+    operations: Option<Arc<dyn Operations>>,
+}
+
+impl DatabasesAdmin {
+    #[expect(clippy::too_many_arguments, reason = "each has a type of its own")]
+    pub(crate) fn new(
+        default: &Database,
+        catalog: &Arc<CatalogStore>,
+        nodes: &Arc<Nodes>,
+        registry: &Arc<Registry>,
+        reporter: &Arc<Reporter>,
+        survivors: &Arc<Survivors>,
+        catalog_founder: &Arc<CatalogFounder>,
+        supervisor: &Arc<Supervisor>,
+        operations: Option<Arc<dyn Operations>>,
+    ) -> Self {
+        Self {
+            default: default.clone(),
+            catalog: Arc::clone(catalog),
+            nodes: Arc::clone(nodes),
+            registry: Arc::clone(registry),
+            reporter: Arc::clone(reporter),
+            survivors: Arc::clone(survivors),
+            catalog_founder: Arc::clone(catalog_founder),
+            supervisor: Arc::clone(supervisor),
+            operations,
+        }
+    }
+
     /// Creates a database, and waits until it serves. The first one also creates the catalog.
     pub fn create(
         &self,
@@ -61,19 +108,19 @@ impl Databases {
                 });
                 timeout = COPY_TIMEOUT;
             }
-            if self.0.default.group().catalog().is_none() {
+            if self.default.group().catalog().is_none() {
                 self.found_catalog(false).await?;
             }
-            let records_max = self.0.default.config().memory.databases();
-            if self.0.catalog.0.borrow().by_uuid.len() >= records_max {
+            let records_max = self.default.config().memory.databases();
+            if self.catalog.count() >= records_max {
                 return Err(DatabaseError::Invalid(format!(
                     "-memory-limit allows {records_max} databases; raise it, or purge deleted ones"
                 )));
             }
-            if !self.0.store.put(&record).await? {
+            if !self.catalog.put(&record).await? {
                 return Err(DatabaseError::Exists(record.name.to_string()));
             }
-            let created = self.wait_founded(&record, timeout).await?;
+            let created = self.catalog.wait_founded(&record, timeout).await?;
             if created.deleted_at.is_some() {
                 let cause = created
                     .failure
@@ -93,11 +140,11 @@ impl Databases {
     pub async fn timelines(&self, name: &str) -> Result<Option<serde_json::Value>> {
         let source = match name {
             "default" => None,
-            name => Some(self.find(name).await?.uuid),
+            name => Some(self.catalog.find(name).await?.uuid),
         };
-        match self.0.operations() {
-            Ok(operations) => operations.timelines(source).await,
-            Err(_) => Ok(None),
+        match &self.operations {
+            Some(operations) => operations.timelines(source).await,
+            None => Ok(None),
         }
     }
 
@@ -119,7 +166,10 @@ impl Databases {
         } else if name == "default" {
             return Ok(None);
         }
-        let parent = self.founded(self.current(name).await?.uuid).await?;
+        let parent = self
+            .catalog
+            .founded(self.catalog.current(name).await?.uuid)
+            .await?;
         if parent.awaits_upload {
             return Err(DatabaseError::Invalid(format!(
                 "database {name:?} still awaits its upload"
@@ -129,33 +179,30 @@ impl Databases {
     }
 
     async fn found_catalog(&self, is_recovery: bool) -> Result<()> {
-        let context = &self.0;
-        context.default.catch_up(ANNOUNCE_TIMEOUT).await?;
-        let leader = context
+        self.default.catch_up(ANNOUNCE_TIMEOUT).await?;
+        let leader = self
             .default
             .monitor()
             .leader()
             .ok_or(RequestError::LeaderNotFound)?;
-        let local = Box::pin(catalog_group::found(context, is_recovery));
-        let request = Request::FoundCatalog { is_recovery };
-        context
-            .nodes
+        let local = Box::pin(self.catalog_founder.found(is_recovery));
+        let request = FoundCatalog { is_recovery };
+        self.nodes
             .call_or(&leader.name, &request, COPY_TIMEOUT, local)
             .await?;
-        Ok(context.default.catch_up(ANNOUNCE_TIMEOUT).await?)
+        Ok(self.default.catch_up(ANNOUNCE_TIMEOUT).await?)
     }
 
     /// Lets clients use a database that was created with [`Seed::Upload`].
     pub async fn finish_upload(&self, uuid: DatabaseId) -> Result<()> {
         let replica = self
-            .0
             .catalog
             .by_uuid(uuid)
-            .and_then(|record| self.0.replicas.get(record.key()?));
+            .and_then(|record| self.registry.get(record.key()?));
         let mut index = 0;
         if let Some(replica) = replica {
-            replica.database.catch_up(CREATE_TIMEOUT).await?;
-            index = replica.database.group().applied_index();
+            replica.database().catch_up(CREATE_TIMEOUT).await?;
+            index = replica.database().group().applied_index();
         }
         let finish = |record: &mut DatabaseRecord| {
             (record.awaits_upload, record.seed_index) = (false, index.max(record.seed_index));
@@ -166,14 +213,14 @@ impl Databases {
     /// Deletes a database, and revokes its tokens. With `purge`, its files and its archive are not
     /// retained, and the name may be that of a deleted database.
     pub async fn delete(&self, name: &str, purge: bool) -> Result<()> {
-        let record = match self.current(name).await {
+        let record = match self.catalog.current(name).await {
             Err(DatabaseError::NotFound(_)) if purge => {
                 let deleted = self.last_deleted(name)?;
                 // A client that repeats its request must not destroy an older database too.
                 let is_newer = |other: &DatabaseRecord| {
                     other.name == deleted.name && other.deleted_at > deleted.deleted_at
                 };
-                if !self.0.catalog.select(is_newer).is_empty() {
+                if !self.catalog.select(is_newer).is_empty() {
                     return Err(DatabaseError::Invalid(format!(
                         "{name:?} has just been purged; to purge an older database of that name, \
                          repeat the request in a minute"
@@ -195,8 +242,8 @@ impl Databases {
 
     /// Brings back the most recently deleted database of this name.
     pub async fn undelete(&self, name: &str) -> Result<Arc<DatabaseRecord>> {
-        self.refresh().await?;
-        if self.0.catalog.get(name).is_some() {
+        self.catalog.refresh_if_any().await?;
+        if self.catalog.get(name).is_some() {
             return Err(DatabaseError::Exists(name.to_owned()));
         }
         let undelete = |record: &mut DatabaseRecord| {
@@ -216,7 +263,7 @@ impl Databases {
         name: &str,
         bytes: Option<u64>,
     ) -> Result<Arc<DatabaseRecord>> {
-        self.change(self.current(name).await?.uuid, &|record| {
+        self.change(self.catalog.current(name).await?.uuid, &|record| {
             record.size_limit_bytes = bytes;
         })
         .await
@@ -225,7 +272,7 @@ impl Databases {
     /// Makes all tokens of a database invalid.
     pub async fn revoke_tokens(&self, name: &str) -> Result<()> {
         self.change(
-            self.current(name).await?.uuid,
+            self.catalog.current(name).await?.uuid,
             &DatabaseRecord::revoke_tokens,
         )
         .await
@@ -250,7 +297,7 @@ impl Databases {
                 self.found_catalog(true).await?;
                 return Ok(CATALOG_RECOVERED.to_owned());
             }
-            let record = self.current(name).await?;
+            let record = self.catalog.current(name).await?;
             let group = record.group;
             let mut best = None;
             if let Some(id) = group {
@@ -258,9 +305,12 @@ impl Databases {
                     uuid: record.uuid,
                     id,
                 };
-                best = survivors::best(&self.0, key, record.holders().cloned().collect()).await?;
-                let is_intact =
-                    record.target.is_empty() && self.0.poll().await.has_quorum(&record.nodes, id);
+                best = self
+                    .survivors
+                    .best(key, record.holders().cloned().collect())
+                    .await?;
+                let is_intact = record.target.is_empty()
+                    && self.reporter.poll().await.has_quorum(&record.nodes, id);
                 if record.source.is_none()
                     && (is_intact || best.as_ref().is_some_and(|survivor| survivor.1.has_quorum))
                 {
@@ -287,7 +337,7 @@ impl Databases {
                 }
             };
             let record = self.change(record.uuid, &replace).await?;
-            let record = self.wait_founded(&record, COPY_TIMEOUT).await?;
+            let record = self.catalog.wait_founded(&record, COPY_TIMEOUT).await?;
             if record.group == group || record.deleted_at.is_some() {
                 return Err(invalid(
                     record.failure.as_deref().unwrap_or("it was deleted"),
@@ -304,14 +354,13 @@ impl Databases {
     /// its replicas moved away first, which continues for a minute after the last call.
     pub fn drain<'a>(&'a self, node: &'a str, timeout: Duration) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let context = &self.0;
             let deadline = Instant::now() + timeout;
-            if context.default.group().catalog().is_none() {
+            if self.default.group().catalog().is_none() {
                 return Ok(());
             }
             loop {
-                self.refresh().await?;
-                let nodes = context.poll().await;
+                self.catalog.refresh_if_any().await?;
+                let nodes = self.reporter.poll().await;
                 let has_others = nodes
                     .0
                     .iter()
@@ -319,7 +368,7 @@ impl Databases {
                 if !nodes.0.contains_key(node) || !has_others {
                     return Ok(());
                 }
-                let held = context.catalog.select(|record| {
+                let held = self.catalog.select(|record| {
                     record
                         .holders()
                         .chain(&record.target)
@@ -338,8 +387,8 @@ impl Databases {
                         record.name
                     )));
                 }
-                let members = context
-                    .store
+                let members = self
+                    .catalog
                     .attached()
                     .map(|catalog| catalog.group().members());
                 let votes = members.is_none_or(|members| {
@@ -363,10 +412,7 @@ impl Databases {
                 } else {
                     DRAIN_LAPSE
                 };
-                context
-                    .draining
-                    .lock()
-                    .insert(node.to_owned(), Instant::now() + lapse);
+                self.reporter.mark_draining(node, lapse);
                 if left == 0 {
                     return Ok(());
                 } else if Instant::now() + DRAIN_INTERVAL >= deadline {
@@ -382,14 +428,11 @@ impl Databases {
 
     /// Has the reachable ones of these nodes refresh their catalog. Returns those that have not.
     async fn announce(&self, mut names: Vec<String>) -> Vec<String> {
-        let context = &self.0;
-        let nodes = self.0.nodes.list();
+        let nodes = self.nodes.list();
         names.retain(|name| nodes.is_reachable(name));
         let refreshed = join_all(names.iter().map(|name| {
-            let local = Box::pin(service::refresh(context));
-            context
-                .nodes
-                .call_or(name, &Request::Refresh, ANNOUNCE_TIMEOUT, local)
+            let local = Box::pin(self.supervisor.refresh());
+            self.nodes.call_or(name, &Refresh, ANNOUNCE_TIMEOUT, local)
         }))
         .await;
         let failed = names
@@ -404,7 +447,6 @@ impl Databases {
             record.name.as_str() == name && record.deleted_at.is_some() && !record.is_purged
         };
         let last = self
-            .0
             .catalog
             .select(is_meant)
             .into_iter()
@@ -419,13 +461,12 @@ impl Databases {
         change: &'a (dyn Fn(&mut DatabaseRecord) + Sync),
     ) -> BoxFuture<'a, Result<Arc<DatabaseRecord>>> {
         Box::pin(async move {
-            let context = &self.0;
-            let record = context.store.update(uuid, change).await?;
-            let names: Vec<String> = context.nodes.list().0.keys().cloned().collect();
+            let record = self.catalog.update(uuid, change).await?;
+            let names: Vec<String> = self.nodes.list().0.keys().cloned().collect();
             let mut stale = self.announce(names.clone()).await;
             if !stale.is_empty() {
                 // They may have stopped a moment ago.
-                context.poll().await;
+                self.reporter.poll().await;
                 stale = self.announce(stale).await;
             }
             if !stale.is_empty() {
@@ -435,11 +476,12 @@ impl Databases {
                     stale.join(", node ")
                 )));
             }
-            if let Some(key) = context
-                .catalog_key()
-                .filter(|_| context.default.config().is_archived)
+            if let Some(key) = self
+                .catalog
+                .key()
+                .filter(|_| self.default.config().is_archived)
             {
-                founding::archive_now(context, key, &names).await;
+                archive_now(&self.nodes, &self.registry, key, &names).await;
             }
             Ok(record)
         })

@@ -9,169 +9,222 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::context::Context;
-use super::messages::{Founding, Purpose, Request};
-use super::nodes::NodeList;
+use super::catalog_store::CatalogStore;
+use super::founding::Founder;
+use super::messages::{Discard, Founding, Purpose};
+use super::moves::Mover;
+use super::nodes::{NodeList, Nodes};
 use super::open_replica::DatabaseGuard;
-use super::replicas::IfBroken;
-use super::{founding, moves, survivors, waking};
+use super::opener::{IfBroken, Opener};
+use super::reporter::Reporter;
+use super::survivors::Survivors;
+use super::waking;
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, GroupKey, Source};
+use crate::registry::Registry;
+use replica::Database;
 use runtime::requests::RequestError;
+use runtime::tasks::Tasks;
 use transport::GroupId;
 use wal::{CatalogLocation, ClusterId};
 
-/// Serves `Request::FoundCatalog` on the leader of the default database.
-pub(crate) async fn found(context: &Arc<Context>, is_recovery: bool) -> Result<()> {
-    let tasks = &context.tasks;
-    let context = Arc::clone(context);
-    let founding = async move {
-        let mut last_error = context.catalog_founding.lock().await;
-        let founded = found_unless_present(&context, is_recovery).await;
-        *last_error = founded.clone().err();
-        founded
-    };
-    // A client that disconnects must not leave a group behind.
-    tasks.run("found the catalog", Box::pin(founding)).await?
+/// Founds the catalog, one attempt at a time.
+pub(crate) struct CatalogFounder {
+    default: Database,
+    catalog: Arc<CatalogStore>,
+    nodes: Arc<Nodes>,
+    reporter: Arc<Reporter>,
+    survivors: Arc<Survivors>,
+    founder: Arc<Founder>,
+    tasks: Tasks,
+    /// The error of the last attempt. The lock is held during each attempt.
+    last_error: tokio::sync::Mutex<Option<DatabaseError>>,
 }
 
-async fn found_unless_present(context: &Arc<Context>, is_recovery: bool) -> Result<()> {
-    let default = &context.default;
-    default.catch_up(waking::LEADER_TIMEOUT).await?;
-    default.restoring().check_restored()?;
-    let old = default.group().catalog();
-    if context.catalog_key().is_some() && !is_recovery {
-        return Ok(());
+impl CatalogFounder {
+    pub(crate) fn new(
+        default: &Database,
+        catalog: &Arc<CatalogStore>,
+        nodes: &Arc<Nodes>,
+        reporter: &Arc<Reporter>,
+        survivors: &Arc<Survivors>,
+        founder: &Arc<Founder>,
+        tasks: &Tasks,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            default: default.clone(),
+            catalog: Arc::clone(catalog),
+            nodes: Arc::clone(nodes),
+            reporter: Arc::clone(reporter),
+            survivors: Arc::clone(survivors),
+            founder: Arc::clone(founder),
+            tasks: tasks.clone(),
+            last_error: tokio::sync::Mutex::default(),
+        })
     }
-    let list = context.poll().await;
-    let voters = list.0.values().filter(|node| node.member.voter);
-    let reachable = voters
-        .clone()
-        .filter(|node| list.is_healthy(&node.member.name));
-    let mut nodes: Vec<String> = reachable.map(|node| node.member.name.clone()).collect();
-    if !default.is_leader() {
-        return Err(RequestError::LeaderNotFound.into());
-    } else if nodes.len() * 2 <= voters.count() {
-        return Err(DatabaseError::unavailable(super::placement::TOO_FEW_VOTERS));
+
+    /// Serves the request `FoundCatalog` on the leader of the default database.
+    pub(crate) async fn found(self: &Arc<Self>, is_recovery: bool) -> Result<()> {
+        let this = Arc::clone(self);
+        let founding = async move {
+            let mut last_error = this.last_error.lock().await;
+            let founded = this.found_unless_present(is_recovery).await;
+            *last_error = founded.clone().err();
+            founded
+        };
+        // A client that disconnects must not leave a group behind.
+        self.tasks
+            .run("found the catalog", Box::pin(founding))
+            .await?
     }
-    let source = match old {
-        Some(old) => source_of(context, GroupId(old.group.0), &list, is_recovery).await?,
-        None => Source::Empty,
-    };
-    let founder = match &source {
-        Source::Survivor { node, .. } => node,
-        _ => &context.nodes.own,
-    };
-    nodes.retain(|name| name != founder);
-    nodes.insert(0, founder.clone());
-    let key = GroupKey::generate(DatabaseId::CATALOG);
-    tracing::info!(?source, "founding the catalog of databases");
-    let plan = Founding {
-        key,
-        source,
-        nodes: nodes.clone(),
-    };
-    if let Err(error) = founding::delegate(context, plan).await {
-        for name in &nodes {
-            let local = Box::pin(discard(context, key));
-            drop(
-                context
-                    .nodes
-                    .call_or(name, &Request::Discard(key), INTERVAL, local)
-                    .await,
-            );
+
+    async fn found_unless_present(&self, is_recovery: bool) -> Result<()> {
+        let default = &self.default;
+        default.catch_up(waking::LEADER_TIMEOUT).await?;
+        default.restoring().check_restored()?;
+        let old = default.group().catalog();
+        if self.catalog.key().is_some() && !is_recovery {
+            return Ok(());
         }
-        return Err(error);
+        let list = self.reporter.poll().await;
+        let voters = list.0.values().filter(|node| node.member.voter);
+        let reachable = voters
+            .clone()
+            .filter(|node| list.is_healthy(&node.member.name));
+        let mut nodes: Vec<String> = reachable.map(|node| node.member.name.clone()).collect();
+        if !default.is_leader() {
+            return Err(RequestError::LeaderNotFound.into());
+        } else if nodes.len() * 2 <= voters.count() {
+            return Err(DatabaseError::unavailable(super::placement::TOO_FEW_VOTERS));
+        }
+        let source = match old {
+            Some(old) => {
+                self.source_of(GroupId(old.group.0), &list, is_recovery)
+                    .await?
+            }
+            None => Source::Empty,
+        };
+        let founder = match &source {
+            Source::Survivor { node, .. } => node,
+            _ => self.nodes.own(),
+        };
+        nodes.retain(|name| name != founder);
+        nodes.insert(0, founder.clone());
+        let key = GroupKey::generate(DatabaseId::CATALOG);
+        tracing::info!(?source, "founding the catalog of databases");
+        let plan = Founding {
+            key,
+            source,
+            nodes: nodes.clone(),
+        };
+        if let Err(error) = self.founder.delegate(plan).await {
+            for name in &nodes {
+                let local = Box::pin(self.founder.discard(key));
+                drop(
+                    self.nodes
+                        .call_or(name, &Discard(key), INTERVAL, local)
+                        .await,
+                );
+            }
+            return Err(error);
+        }
+        let cluster = default.archiving().applied_state()?.cluster;
+        let location = CatalogLocation {
+            cluster,
+            group: ClusterId(key.id.0),
+        };
+        Ok(default.group().set_catalog(old, location).await?)
     }
-    let cluster = default.archiving().applied_state()?.cluster;
-    let location = CatalogLocation {
-        cluster,
-        group: ClusterId(key.id.0),
-    };
-    Ok(default.group().set_catalog(old, location).await?)
-}
 
-/// Serves [`Request::Discard`].
-pub(crate) async fn discard(context: &Context, key: GroupKey) -> Result<()> {
-    if key.uuid == DatabaseId::CATALOG && !context.is_published(key) {
-        context.replicas.remove(key, true).await
-    } else {
-        Ok(())
+    async fn source_of(
+        &self,
+        group: GroupId,
+        nodes: &NodeList,
+        is_recovery: bool,
+    ) -> Result<Source> {
+        let key = GroupKey {
+            uuid: DatabaseId::CATALOG,
+            id: group,
+        };
+        let is_complete = nodes
+            .0
+            .values()
+            .all(|node| node.is_reachable || !node.member.voter);
+        if !is_complete && !is_recovery {
+            return Err(DatabaseError::unavailable(
+                "a voter that may have the catalog is unreachable",
+            ));
+        }
+        match self
+            .survivors
+            .best(key, nodes.0.keys().cloned().collect())
+            .await?
+        {
+            Some((_, survivor)) if survivor.has_quorum && self.catalog.key().is_some() => {
+                Err(DatabaseError::Invalid(
+                    "the catalog has a quorum, and needs no recovery".to_owned(),
+                ))
+            }
+            Some((node, _)) => Ok(Source::Survivor { group, node }),
+            None => Ok(Source::Archive),
+        }
     }
-}
 
-async fn source_of(
-    context: &Arc<Context>,
-    group: GroupId,
-    nodes: &NodeList,
-    is_recovery: bool,
-) -> Result<Source> {
-    let key = GroupKey {
-        uuid: DatabaseId::CATALOG,
-        id: group,
-    };
-    let is_complete = nodes
-        .0
-        .values()
-        .all(|node| node.is_reachable || !node.member.voter);
-    if !is_complete && !is_recovery {
-        return Err(DatabaseError::unavailable(
-            "a voter that may have the catalog is unreachable",
-        ));
-    }
-    match survivors::best(context, key, nodes.0.keys().cloned().collect()).await? {
-        Some((_, survivor)) if survivor.has_quorum && context.catalog_key().is_some() => Err(
-            DatabaseError::Invalid("the catalog has a quorum, and needs no recovery".to_owned()),
-        ),
-        Some((node, _)) => Ok(Source::Survivor { group, node }),
-        None => Ok(Source::Archive),
+    /// Why the last attempt has failed, unless another attempt is running.
+    pub(crate) fn last_error(&self) -> Option<DatabaseError> {
+        self.last_error.try_lock().ok()?.clone()
     }
 }
 
 /// Keeps this node's replica open, and the copy in memory current. Runs until the host closes.
-pub(crate) async fn follow(context: Arc<Context>) {
-    let mut location = context.default.group().wait_catalog(None).await;
+pub(crate) async fn follow(
+    default: Database,
+    catalog: Arc<CatalogStore>,
+    opener: Arc<Opener>,
+    founder: Arc<CatalogFounder>,
+) {
+    let mut location = default.group().wait_catalog(None).await;
     loop {
         let following = async {
-            match context.catalog_key() {
+            match catalog.key() {
                 Some(key) => {
-                    let lock = context.replicas.lock(key).await;
+                    let lock = opener.lock(key).await;
                     // If there is no intact replica, the catalog's leader prepares one.
-                    let opened = waking::open(&context, lock, Purpose::Maintenance, IfBroken::Fail);
+                    let opened = opener.open(lock, Purpose::Maintenance, IfBroken::Fail);
                     if let Ok(guard) = opened.await {
-                        read_changes(&context, &guard).await;
+                        read_changes(&catalog, &guard).await;
                     }
                 }
                 // The health check has the error.
-                None if context.default.is_leader() && found(&context, false).await.is_err() => {
+                None if default.is_leader() && founder.found(false).await.is_err() => {
                     sleep(INTERVAL * 3).await;
                 }
                 None => {}
             }
-            context.store.attach(None);
+            catalog.attach(None);
             sleep(INTERVAL / 5).await;
         };
         tokio::select! {
             () = following => {}
-            changed = context.default.group().wait_catalog(Some(location)) => {
+            changed = default.group().wait_catalog(Some(location)) => {
                 location = changed;
-                context.store.attach(None);
+                catalog.attach(None);
             }
         }
     }
 }
 
 /// Returns when the replica has been closed.
-async fn read_changes(context: &Context, replica: &DatabaseGuard) {
-    context.store.attach(Some(replica.replica.database.clone()));
-    let is_open = || !replica.replica.state.lock().is_closed;
+async fn read_changes(catalog: &CatalogStore, replica: &DatabaseGuard) {
+    catalog.attach(Some(replica.replica().database().clone()));
+    let is_open = || !replica.replica().is_closed();
     // A new replica passes through states that are long gone. A voter is at most a little behind.
-    while is_open() && context.store.refresh().await.is_err() && !replica.group().is_voter() {
+    while is_open() && catalog.refresh().await.is_err() && !replica.group().is_voter() {
         sleep(INTERVAL / 5).await;
     }
     while is_open() {
         let index = replica.group().applied_index();
-        if let Err(error) = context.store.reload(replica).await {
+        if let Err(error) = catalog.reload(replica).await {
             tracing::debug!(%error, "cannot read the catalog; retrying");
         }
         replica.group().wait_applied_after(index, INTERVAL).await;
@@ -179,24 +232,31 @@ async fn read_changes(context: &Context, replica: &DatabaseGuard) {
 }
 
 /// On the catalog's leader, mirrors the membership of the cluster. Runs until the host closes.
-pub(crate) async fn mirror_members(context: Arc<Context>) {
+pub(crate) async fn mirror_members(
+    catalog: Arc<CatalogStore>,
+    nodes: Arc<Nodes>,
+    registry: Arc<Registry>,
+    mover: Arc<Mover>,
+) {
     loop {
         sleep(INTERVAL).await;
-        if let Err(error) = change_members(&context).await {
+        if let Err(error) = change_members(&catalog, &nodes, &registry, &mover).await {
             tracing::debug!(%error, "cannot change the members of the catalog; retrying");
         }
     }
 }
 
-async fn change_members(context: &Arc<Context>) -> Result<()> {
-    let Some(replica) = context
-        .catalog_key()
-        .and_then(|key| context.replicas.get(key))
-    else {
+async fn change_members(
+    catalog: &CatalogStore,
+    nodes: &Nodes,
+    registry: &Registry,
+    mover: &Mover,
+) -> Result<()> {
+    let Some(replica) = catalog.key().and_then(|key| registry.get(key)) else {
         return Ok(());
     };
-    let group = replica.database.group();
-    let nodes = context.nodes.list();
+    let group = replica.database().group();
+    let nodes = nodes.list();
     let Some(term) = group.leading_term() else {
         return Ok(());
     };
@@ -224,7 +284,7 @@ async fn change_members(context: &Arc<Context>) -> Result<()> {
         return Ok(());
     }
     let names: Vec<String> = wanted.iter().map(|member| member.0.clone()).collect();
-    let mut members = moves::prepare_all(context, replica.key, &names, &current).await?;
+    let mut members = mover.prepare_all(replica.key(), &names, &current).await?;
     for (member, (_, _, votes)) in members.iter_mut().zip(wanted) {
         member.voter = votes;
     }

@@ -1,5 +1,6 @@
 //! Changes the catalog through this node's replica of it, and keeps the copy in memory current.
 
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,14 +9,19 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::tables::{Tables, unavailable};
-use crate::catalog::Catalog;
+use crate::catalog::{Catalog, Records};
 use crate::error::{DatabaseError, Result};
-use crate::record::{DatabaseId, DatabaseRecord};
+use crate::record::{DatabaseId, DatabaseRecord, GroupKey};
 use replica::Database;
+use transport::{BoxFuture, Endpoint, GroupId};
 
 /// The only writer of the [`Catalog`] in memory.
 pub(crate) struct CatalogStore {
     copy: Catalog,
+    /// The default database, whose settings name the catalog's group.
+    default: Database,
+    /// The endpoint knows the ID of the current cluster.
+    endpoint: Endpoint,
     replica: watch::Sender<Option<Database>>,
     /// Locked while the copy is brought up to date.
     read: tokio::sync::Mutex<ReadPosition>,
@@ -31,13 +37,42 @@ struct ReadPosition {
     version: i64,
 }
 
+impl Deref for CatalogStore {
+    type Target = Catalog;
+
+    fn deref(&self) -> &Catalog {
+        &self.copy
+    }
+}
+
 impl CatalogStore {
-    pub(crate) fn new(copy: Catalog) -> Self {
+    pub(crate) fn new(default: &Database, endpoint: Endpoint) -> Self {
         Self {
-            copy,
+            copy: Catalog::default(),
+            default: default.clone(),
+            endpoint,
             replica: watch::Sender::default(),
             read: tokio::sync::Mutex::default(),
             failed_at: Mutex::default(),
+        }
+    }
+
+    /// The group of the catalog, unless there is none or an earlier cluster has founded it.
+    pub(crate) fn key(&self) -> Option<GroupKey> {
+        let location = self.default.group().catalog()?;
+        (Some(location.cluster) == self.endpoint.cluster()).then_some(GroupKey {
+            uuid: DatabaseId::CATALOG,
+            id: GroupId(location.group.0),
+        })
+    }
+
+    /// Whether the group holds the current data of its database, which may be deleted.
+    pub(crate) fn is_published(&self, key: GroupKey) -> bool {
+        match key.uuid {
+            DatabaseId::CATALOG => self.key() == Some(key),
+            uuid => self
+                .by_uuid(uuid)
+                .is_some_and(|record| record.key() == Some(key)),
         }
     }
 
@@ -71,9 +106,24 @@ impl CatalogStore {
         self.reload(&replica).await
     }
 
+    /// Like [`Self::refresh`], but also succeeds if the cluster has never had a catalog.
+    pub(crate) fn refresh_if_any(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let default = &self.default;
+            if !self.is_loaded() && default.group().catalog().is_none() {
+                default.catch_up(WAIT_TIMEOUT / 2).await?;
+                default.restoring().check_restored()?;
+                if default.group().catalog().is_none() {
+                    return Ok(());
+                }
+            }
+            self.refresh().await
+        })
+    }
+
     /// Refreshes a copy that has lost contact with the leader, as after a pause of this process.
     /// Databases keep serving from an old copy, so this rarely delays a request for long.
-    pub(crate) async fn refresh_if_cut_off(&self) {
+    async fn refresh_if_cut_off(&self) {
         let has_failed = self
             .failed_at
             .lock()
@@ -112,18 +162,17 @@ impl CatalogStore {
                 .map_or(read.version, |record| record.version);
             let records = changes.records.into_iter();
             self.copy
-                .0
-                .send_modify(|copy| records.for_each(|record| copy.insert(record)));
+                .modify(|copy| records.for_each(|record| copy.insert(record)));
             if !changes.has_more {
                 break (changes.total, changes.token_secret);
             }
         };
         let mut removed = Vec::new();
-        if usize::try_from(total) != Ok(self.copy.0.borrow().by_uuid.len()) {
+        if usize::try_from(total) != Ok(self.copy.count()) {
             let uuids = tables.uuids().await?;
             removed = self.copy.select(|record| !uuids.contains(&record.uuid));
         }
-        self.copy.0.send_modify(|copy| {
+        self.copy.modify(|copy| {
             for record in removed {
                 copy.remove(record.uuid);
             }
@@ -165,6 +214,69 @@ impl CatalogStore {
         }
     }
 
+    /// The database with this name. Only an unknown name needs the catalog's leader.
+    pub(crate) async fn find(&self, name: &str) -> Result<Arc<DatabaseRecord>> {
+        self.refresh_if_cut_off().await;
+        match self.get(name) {
+            Some(record) => Ok(record),
+            None => self.current(name).await,
+        }
+    }
+
+    /// The database with this name, after a refresh of the copy.
+    pub(crate) async fn current(&self, name: &str) -> Result<Arc<DatabaseRecord>> {
+        self.refresh_if_any().await?;
+        self.get(name)
+            .ok_or_else(|| DatabaseError::NotFound(name.to_owned()))
+    }
+
+    /// The record of a database that has a group. One that awaits its restore gets it now.
+    pub(crate) async fn founded(&self, uuid: DatabaseId) -> Result<Arc<DatabaseRecord>> {
+        let missing = || DatabaseError::NotFound(self.describe(uuid));
+        let current = || {
+            self.by_uuid(uuid)
+                .filter(|record| record.deleted_at.is_none())
+        };
+        if let Some(record) = current().filter(|record| record.source.is_none()) {
+            return Ok(record);
+        }
+        Box::pin(async {
+            self.refresh_if_any().await?;
+            let record = current().ok_or_else(missing)?;
+            if !record.is_wanted {
+                let wanted = self.update(uuid, &|record| record.is_wanted = true).await;
+                wanted.map_err(DatabaseError::unavailable)?;
+            }
+            self.wait_founded(&record, WAIT_TIMEOUT)
+                .await
+                .map_err(DatabaseError::unavailable)?;
+            current().ok_or_else(missing)
+        })
+        .await
+    }
+
+    /// Waits until the reconciler has given the database a group, or has given up.
+    pub(crate) async fn wait_founded(
+        &self,
+        record: &DatabaseRecord,
+        timeout: Duration,
+    ) -> Result<Arc<DatabaseRecord>> {
+        let has_ended =
+            |record: &Arc<DatabaseRecord>| record.source.is_none() || record.failure.is_some();
+        let has_ended = |records: &Records| records.by_uuid.get(&record.uuid).is_none_or(has_ended);
+        let mut changes = self.subscribe();
+        drop(tokio::time::timeout(timeout, changes.wait_for(has_ended)).await);
+        let name = &record.name;
+        let state = record.state().name();
+        match self.by_uuid(record.uuid) {
+            Some(record) if record.source.is_none() => Ok(record),
+            Some(_) => Err(DatabaseError::Pending(format!(
+                "the cluster is still {state} database \"{name}\"; see `wallaby status`"
+            ))),
+            None => Err(DatabaseError::NotFound(name.to_string())),
+        }
+    }
+
     pub(crate) async fn remove(&self, uuid: DatabaseId) -> Result<()> {
         Tables(&self.replica().await?).remove(uuid).await?;
         self.refresh().await
@@ -173,3 +285,5 @@ impl CatalogStore {
 
 /// Covers an election.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a request waits for its database to be created or restored.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);

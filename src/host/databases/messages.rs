@@ -10,44 +10,123 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::statistics::{StatisticsAction, StatisticsScope};
+use super::statistics::{Listing, StatisticsAction, StatisticsScope};
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, GroupKey, Source};
 use runtime::checks::Problem;
-use transport::GroupId;
+use transport::{GroupId, Priority};
 
 pub(crate) const HOSTS: GroupId = GroupId(u128::MAX);
 
-/// A request with one response, which is `()` unless stated.
-#[derive(Deserialize, Serialize)]
-pub(crate) enum Request {
-    /// Returns the node's [`Report`].
-    Report,
-    /// Refreshes the node's copy of the catalog, and enforces it.
-    Refresh,
-    /// Opens an existing replica.
-    Wake(GroupKey, Purpose),
-    /// Asks the leader to put the group to sleep if it has had no client for this time.
-    Evict(GroupKey, Duration),
-    /// Opens a replica, or creates one under a new Raft id. Returns that id.
-    Prepare(GroupKey),
-    /// Founds a group, and returns the index of its initial data. It is never sent twice.
-    Found(Founding),
-    /// Asks the cluster's leader to found the catalog if there is none, or if it has no quorum.
-    FoundCatalog { is_recovery: bool },
-    /// Removes the replica of a catalog whose founding has failed. No record has its tombstone.
-    Discard(GroupKey),
-    /// Completes the move in the database's record. A follower returns the name of its leader.
-    Move(DatabaseId),
-    /// Has a follower that a move will remove send its queued writes, and accept no more.
-    Flush(GroupKey),
-    /// Returns a [`Survivor`] if the node has an intact replica.
-    Inspect(GroupKey),
-    /// Has the node upload the group's last commits if it is the leader. Returns whether it has.
-    Archive(GroupKey),
-    /// Returns the node's [`Listing`](super::statistics::Listing), which is empty after a reset.
-    Statistics(StatisticsScope, StatisticsAction),
+/// A request with one response. The sender and the handler both take the response's type from here.
+pub(crate) trait Call {
+    type Response: DeserializeOwned + Serialize;
+    const PRIORITY: Priority;
+
+    fn to_request(&self) -> Request;
 }
+
+/// Defines [`Request`], and implements [`Call`] for the type of each of its variants.
+macro_rules! calls {
+    (
+        without_fields { $($unit_variant:ident, $unit:ty => $unit_response:ty;)* }
+        $($variant:ident, $priority:ident, $call:ty => $response:ty;)*
+    ) => {
+        /// Any request, as it is encoded. The names of the variants are part of the protocol.
+        #[derive(Deserialize, Serialize)]
+        pub(crate) enum Request {
+            $($unit_variant,)*
+            $($variant($call),)*
+        }
+        $(impl Call for $unit {
+            type Response = $unit_response;
+            const PRIORITY: Priority = Priority::Control;
+
+            fn to_request(&self) -> Request {
+                Request::$unit_variant
+            }
+        })*
+        $(impl Call for $call {
+            type Response = $response;
+            const PRIORITY: Priority = Priority::$priority;
+
+            fn to_request(&self) -> Request {
+                Request::$variant(self.clone())
+            }
+        })*
+    };
+}
+
+calls! {
+    without_fields {
+        Report, GetReport => Report;
+        Refresh, Refresh => ();
+    }
+    Wake, Control, Wake => ();
+    Evict, Control, Evict => ();
+    Prepare, Control, Prepare => u64;
+    Found, Control, Founding => u64;
+    FoundCatalog, Control, FoundCatalog => ();
+    Discard, Control, Discard => ();
+    Move, Control, Move => Option<String>;
+    Flush, Control, Flush => ();
+    Inspect, Control, Inspect => Option<Survivor>;
+    Archive, Control, Archive => bool;
+    // A large listing must not delay heartbeats.
+    Statistics, Data, Statistics => Listing;
+}
+
+/// Asks a node for its [`Report`].
+pub(crate) struct GetReport;
+
+/// Has a node refresh its copy of the catalog, and apply the copy to its open replicas.
+pub(crate) struct Refresh;
+
+/// Has a node open its existing replica of a group.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Wake(pub(crate) GroupKey, pub(crate) Purpose);
+
+/// Asks a leader to put its group to sleep, if the group has had no client for the given time.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Evict(pub(crate) GroupKey, pub(crate) Duration);
+
+/// Has a node open its replica, or create one under a new Raft ID. The response is the Raft ID.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Prepare(pub(crate) GroupKey);
+
+/// Asks the leader of the default database to found the catalog if there is none, or in a recovery
+/// to replace a catalog that has lost its quorum.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct FoundCatalog {
+    pub(crate) is_recovery: bool,
+}
+
+/// Has a node remove its replica of a catalog whose founding has failed. The catalog has no record
+/// that could hold a tombstone for that replica.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Discard(pub(crate) GroupKey);
+
+/// Has a leader complete the move that the database's record describes. A node that does not lead
+/// responds with the name of the leader.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Move(pub(crate) DatabaseId);
+
+/// Has a follower that a move will remove send its queued writes, and accept no more.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Flush(pub(crate) GroupKey);
+
+/// Asks a node whether it has an intact replica of a group, and how long the log is.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Inspect(pub(crate) GroupKey);
+
+/// Has a node upload the last commits of a group that it leads. The response is whether the archive
+/// has all commits.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Archive(pub(crate) GroupKey);
+
+/// Lists or resets a node's statement statistics. The response to a reset is empty.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Statistics(pub(crate) StatisticsScope, pub(crate) StatisticsAction);
 
 /// For whom a replica is kept open.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -58,7 +137,8 @@ pub(crate) enum Purpose {
     Maintenance,
 }
 
-/// The plan for a new group.
+/// The plan for a new group, and the request that has a node found that group. The request is never
+/// sent twice. The response is the log index of the initial data.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Founding {
     pub(crate) key: GroupKey,
@@ -119,4 +199,60 @@ pub(crate) fn encode(message: &impl Serialize) -> Bytes {
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     let malformed = |error| DatabaseError::Unavailable(format!("malformed message: {error}"));
     serde_json::from_slice(bytes).map_err(malformed)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[track_caller]
+    fn assert_encoding(call: &impl Call, expected: &Value) {
+        let bytes = encode(&call.to_request());
+        assert_eq!(decode::<Value>(&bytes).unwrap(), *expected);
+        assert_eq!(encode(&decode::<Request>(&bytes).unwrap()), bytes);
+    }
+
+    #[test]
+    fn requests_keep_the_encoding_of_0_3() {
+        let key = GroupKey {
+            uuid: 1.into(),
+            id: GroupId(7),
+        };
+        let uuid = "00000000-0000-0000-0000-000000000001";
+        let group = json!({"uuid": uuid, "id": 7});
+        assert_encoding(&GetReport, &json!("Report"));
+        assert_encoding(&Refresh, &json!("Refresh"));
+        assert_encoding(
+            &Wake(key, Purpose::Client),
+            &json!({"Wake": [group, "Client"]}),
+        );
+        assert_encoding(
+            &Evict(key, Duration::new(2, 3)),
+            &json!({"Evict": [group, {"secs": 2, "nanos": 3}]}),
+        );
+        assert_encoding(
+            &Founding {
+                key,
+                source: Source::Empty,
+                nodes: vec!["n".to_owned()],
+            },
+            &json!({"Found": {"key": group, "source": "Empty", "nodes": ["n"]}}),
+        );
+        assert_encoding(
+            &FoundCatalog { is_recovery: true },
+            &json!({"FoundCatalog": {"is_recovery": true}}),
+        );
+        assert_encoding(&Move(key.uuid), &json!({"Move": uuid}));
+        assert_encoding(
+            &Statistics(StatisticsScope::All, StatisticsAction::Reset),
+            &json!({"Statistics": ["All", "Reset"]}),
+        );
+        assert_encoding(&Prepare(key), &json!({"Prepare": group}));
+        assert_encoding(&Discard(key), &json!({"Discard": group}));
+        assert_encoding(&Flush(key), &json!({"Flush": group}));
+        assert_encoding(&Inspect(key), &json!({"Inspect": group}));
+        assert_encoding(&Archive(key), &json!({"Archive": group}));
+    }
 }

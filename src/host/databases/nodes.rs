@@ -6,15 +6,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use serde::de::DeserializeOwned;
 
-use super::messages::{HOSTS, Report, Request, decode, encode};
+use super::messages::{Call, GetReport, HOSTS, Report, decode, encode};
 use crate::error::{DatabaseError, Result};
 use crate::record::DatabaseId;
 use replica::Database;
 use runtime::status::{MemberRole, MemberStatus};
 use transport::GroupId;
-use transport::{Endpoint, Peer, Priority};
+use transport::{Endpoint, Peer};
 
 /// A member of the cluster.
 #[derive(Clone)]
@@ -108,8 +107,7 @@ impl NodeList {
 
 /// Tracks the members, and sends requests to their hosts.
 pub(crate) struct Nodes {
-    /// The name of this node.
-    pub(crate) own: String,
+    own: String,
     own_id: u64,
     default: Database,
     endpoint: Endpoint,
@@ -125,6 +123,11 @@ impl Nodes {
             endpoint: endpoint.clone(),
             list: Mutex::default(),
         }
+    }
+
+    /// The name of this node.
+    pub(crate) const fn own(&self) -> &String {
+        &self.own
     }
 
     pub(crate) fn list(&self) -> Arc<NodeList> {
@@ -173,10 +176,7 @@ impl Nodes {
         record(&self.own, Some(own));
         let others = list.0.keys().filter(|name| **name != self.own);
         join_all(others.map(|name| async move {
-            record(
-                name,
-                self.call(name, &Request::Report, POLL_TIMEOUT).await.ok(),
-            );
+            record(name, self.call(name, &GetReport, POLL_TIMEOUT).await.ok());
         }))
         .await;
         self.list()
@@ -206,32 +206,28 @@ impl Nodes {
     }
 
     /// Sends a request to another node. Dropping the future cancels the request there.
-    pub(crate) async fn call<T: DeserializeOwned>(
+    pub(crate) async fn call<C: Call>(
         &self,
         name: &str,
-        request: &Request,
+        request: &C,
         timeout: Duration,
-    ) -> Result<T> {
+    ) -> Result<C::Response> {
         let peer = self.peer(name, HOSTS)?;
-        let priority = match request {
-            // A large response must not delay heartbeats.
-            Request::Statistics(..) => Priority::Data,
-            _ => Priority::Control,
-        };
-        let reply = peer.request(0, priority, encode(request), timeout).await;
+        let body = encode(&request.to_request());
+        let reply = peer.request(0, C::PRIORITY, body, timeout).await;
         decode(
             &reply.map_err(|error| DatabaseError::Unavailable(format!("node {name}: {error}")))?,
         )?
     }
 
     /// Like [`Self::call`], but awaits `local` instead if `name` is this node.
-    pub(crate) async fn call_or<T: DeserializeOwned>(
+    pub(crate) async fn call_or<C: Call>(
         &self,
         name: &str,
-        request: &Request,
+        request: &C,
         timeout: Duration,
-        local: transport::BoxFuture<'_, Result<T>>,
-    ) -> Result<T> {
+        local: transport::BoxFuture<'_, Result<C::Response>>,
+    ) -> Result<C::Response> {
         if name != self.own {
             return self.call(name, request, timeout).await;
         }

@@ -15,31 +15,31 @@ use replica::Database;
 
 /// A replica from its opening until it sleeps, fails for good or is removed.
 pub(crate) struct OpenReplica {
-    pub(crate) key: GroupKey,
-    pub(crate) database: Database,
+    key: GroupKey,
+    database: Database,
     /// Held by the leader from reading the plan of a move until it has recorded the result.
-    pub(crate) moving: tokio::sync::Mutex<()>,
+    moving: tokio::sync::Mutex<()>,
     /// Has a receiver for each write that this node has accepted, and must still send.
-    pub(crate) queued_writes: watch::Sender<()>,
-    pub(crate) state: Mutex<ReplicaState>,
+    queued_writes: watch::Sender<()>,
+    state: Mutex<ReplicaState>,
 }
 
 /// What changes while a replica is open.
-pub(crate) struct ReplicaState {
+struct ReplicaState {
     /// The number of guards, and of those among them that belong to clients.
-    pub(crate) guards: usize,
-    pub(crate) clients: usize,
+    guards: usize,
+    clients: usize,
     /// When a client last used the database on any node, as far as this one knows.
-    pub(crate) used_at: Option<Instant>,
+    used_at: Option<Instant>,
     /// When the replica opened, or last had a leader.
-    pub(crate) led_at: Instant,
+    led_at: Instant,
     /// No attempt to sleep starts before this time. `None` while one is running.
-    pub(crate) next_attempt: Option<Instant>,
+    next_attempt: Option<Instant>,
     /// Started once the catalog has published the group.
-    pub(crate) jobs: Option<Arc<dyn Jobs>>,
+    jobs: Option<Arc<dyn Jobs>>,
     /// Its place among the open replicas. The catalog needs none.
-    pub(crate) permit: Option<OwnedSemaphorePermit>,
-    pub(crate) is_closed: bool,
+    permit: Option<OwnedSemaphorePermit>,
+    is_closed: bool,
 }
 
 impl OpenReplica {
@@ -68,12 +68,108 @@ impl OpenReplica {
         }
     }
 
+    pub(crate) const fn key(&self) -> GroupKey {
+        self.key
+    }
+
+    pub(crate) const fn database(&self) -> &Database {
+        &self.database
+    }
+
+    pub(crate) fn has_guards(&self) -> bool {
+        self.state.lock().guards > 0
+    }
+
+    pub(crate) fn has_clients(&self) -> bool {
+        self.state.lock().clients > 0
+    }
+
+    /// Records when a client last used the database. With `None`, the group may sleep at once.
+    pub(crate) fn set_used_at(&self, at: Option<Instant>) {
+        self.state.lock().used_at = at;
+    }
+
     /// The time since a client last used the database, or `None` while the replica is in use.
     pub(crate) fn idle_for(&self) -> Option<Duration> {
         let has_transactions = self.database.group().has_transactions();
         let state = self.state.lock();
         let idle = state.used_at.map_or(Duration::MAX, |at| at.elapsed());
         (state.guards == 0 && !has_transactions).then_some(idle)
+    }
+
+    /// Records that the group has a leader now.
+    pub(crate) fn mark_led(&self) {
+        self.state.lock().led_at = Instant::now();
+    }
+
+    /// The time since the replica opened, or was last seen to have a leader.
+    pub(crate) fn leaderless_for(&self) -> Duration {
+        self.state.lock().led_at.elapsed()
+    }
+
+    pub(crate) fn may_try_to_sleep(&self) -> bool {
+        self.state
+            .lock()
+            .next_attempt
+            .is_some_and(|at| at <= Instant::now())
+    }
+
+    pub(crate) fn is_trying_to_sleep(&self) -> bool {
+        self.state.lock().next_attempt.is_none()
+    }
+
+    /// Records that an attempt to sleep is running, until [`Self::postpone_sleep`] is called.
+    pub(crate) fn mark_trying_to_sleep(&self) {
+        self.state.lock().next_attempt = None;
+    }
+
+    pub(crate) fn postpone_sleep(&self, until: Instant) {
+        self.state.lock().next_attempt = Some(until);
+    }
+
+    pub(crate) async fn lock_for_move(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.moving.lock().await
+    }
+
+    pub(crate) fn is_moving(&self) -> bool {
+        self.moving.try_lock().is_err()
+    }
+
+    /// Waits until this node has sent all writes that it has queued for the database.
+    pub(crate) async fn wait_queued_writes(&self) {
+        self.queued_writes.closed().await;
+    }
+
+    /// Whether the replica has closed, or is about to.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.state.lock().is_closed
+    }
+
+    /// Announces that the replica will close. Returns `true` only to the first caller.
+    pub(crate) fn mark_closed(&self) -> bool {
+        !std::mem::replace(&mut self.state.lock().is_closed, true)
+    }
+
+    /// Lets another replica open, although guards may still refer to this closed one.
+    pub(crate) fn release_place(&self) {
+        self.state.lock().permit = None;
+    }
+
+    /// Starts the background jobs, unless they are running or the replica is closing.
+    pub(crate) fn start_jobs(&self, start: impl FnOnce() -> Box<dyn Jobs>) {
+        let mut state = self.state.lock();
+        if state.jobs.is_none() && !state.is_closed {
+            state.jobs = Some(start().into());
+        }
+    }
+
+    /// Stops the background jobs for good.
+    pub(crate) async fn stop_jobs(&self) {
+        self.mark_closed();
+        let jobs = self.state.lock().jobs.take();
+        if let Some(jobs) = jobs {
+            jobs.stop().await;
+        }
     }
 
     pub(crate) fn jobs(&self) -> Option<Arc<dyn Jobs>> {
@@ -93,9 +189,9 @@ impl OpenReplica {
 
 /// Keeps a database awake. It does not prevent its deletion, or a move to another node.
 pub struct DatabaseGuard {
-    pub(crate) replica: Arc<OpenReplica>,
+    replica: Arc<OpenReplica>,
     purpose: Purpose,
-    pub(crate) queued_write: Option<watch::Receiver<()>>,
+    queued_write: Option<watch::Receiver<()>>,
 }
 
 impl DatabaseGuard {
@@ -109,6 +205,17 @@ impl DatabaseGuard {
             purpose,
             queued_write: None,
         }
+    }
+
+    pub(crate) fn replica(&self) -> &OpenReplica {
+        &self.replica
+    }
+
+    /// Another guard, for which [`OpenReplica::wait_queued_writes`] waits.
+    pub(crate) fn for_queued_write(&self) -> Self {
+        let mut guard = self.clone();
+        guard.queued_write = Some(self.replica.queued_writes.subscribe());
+        guard
     }
 }
 

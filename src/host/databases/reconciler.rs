@@ -11,15 +11,20 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, interval, sleep};
 
-use super::context::Context;
-use super::founding::{self, COPY_TIMEOUT};
+use super::catalog_store::CatalogStore;
+use super::founding::{COPY_TIMEOUT, Founder};
 use super::inventory::Backoff;
-use super::messages::{Founding, Request};
-use super::moves;
-use super::nodes::NodeList;
+use super::messages::{Founding, Move};
+use super::moves::Mover;
+use super::nodes::{NodeList, Nodes};
 use super::placement::Placement;
+use super::reporter::Reporter;
+use crate::catalog::Catalog;
+use crate::config::DatabasesConfig;
 use crate::error::{DatabaseError, Result};
+use crate::operations::Operations;
 use crate::record::{DatabaseId, DatabaseRecord, DatabaseState, GroupKey, Source, Tombstone};
+use crate::registry::Registry;
 
 /// The next thing to do for a database.
 enum Step {
@@ -35,6 +40,7 @@ enum Step {
 /// The steps that one leader is running or will repeat.
 #[derive(Default)]
 struct Schedule {
+    deleted_retention: Duration,
     /// For each running step, whether a client waits for it.
     running: BTreeMap<DatabaseId, bool>,
     backoffs: BTreeMap<DatabaseId, Backoff>,
@@ -44,67 +50,234 @@ struct Schedule {
     idle: Option<(Instant, Arc<NodeList>)>,
 }
 
-/// Runs until the host closes.
-pub(crate) async fn run(context: Arc<Context>) {
-    loop {
-        if context.store.is_leader() && context.store.refresh().await.is_ok() {
-            context.poll().await;
-            lead(&context).await;
-        }
-        sleep(INTERVAL / 4).await;
-    }
+/// Performs the steps that the records call for, while this node leads the catalog.
+pub(crate) struct Reconciler {
+    catalog: Arc<CatalogStore>,
+    nodes: Arc<Nodes>,
+    registry: Arc<Registry>,
+    reporter: Arc<Reporter>,
+    mover: Arc<Mover>,
+    founder: Arc<Founder>,
+    operations: Option<Arc<dyn Operations>>,
+    deleted_retention: Duration,
 }
 
-/// Returns, and cancels its steps, when this node no longer leads the catalog.
-async fn lead(context: &Arc<Context>) {
-    let mut schedule = Schedule::default();
-    let mut steps = FuturesUnordered::new();
-    let mut changes = context.catalog.0.subscribe();
-    let mut ticks = interval(INTERVAL);
-    let mut searches = true;
-    while context.store.is_leader() {
-        for (record, step) in schedule.plan(context, std::mem::take(&mut searches)) {
-            let uuid = record.uuid;
-            let failures = schedule
-                .backoffs
-                .get(&uuid)
-                .map_or(0, |backoff| backoff.failures);
-            let performing = perform(context, record, step, failures);
-            steps.push(performing.map(move |is_done| (uuid, is_done)).boxed());
+impl Reconciler {
+    pub(crate) fn new(
+        catalog: &Arc<CatalogStore>,
+        nodes: &Arc<Nodes>,
+        registry: &Arc<Registry>,
+        reporter: &Arc<Reporter>,
+        mover: &Arc<Mover>,
+        founder: &Arc<Founder>,
+        config: &DatabasesConfig,
+    ) -> Self {
+        Self {
+            catalog: Arc::clone(catalog),
+            nodes: Arc::clone(nodes),
+            registry: Arc::clone(registry),
+            reporter: Arc::clone(reporter),
+            mover: Arc::clone(mover),
+            founder: Arc::clone(founder),
+            operations: config.operations.clone(),
+            deleted_retention: config.deleted_retention,
         }
-        tokio::select! {
-            Some((uuid, is_done)) = steps.next() => {
-                searches = schedule.running.remove(&uuid) == Some(false);
-                if is_done {
-                    schedule.backoffs.remove(&uuid);
-                } else {
-                    schedule.backoffs.entry(uuid).or_default().fail();
+    }
+
+    /// Runs until the host closes.
+    pub(crate) async fn run(self) {
+        loop {
+            if self.catalog.is_leader() && self.catalog.refresh().await.is_ok() {
+                self.reporter.poll().await;
+                self.lead().await;
+            }
+            sleep(INTERVAL / 4).await;
+        }
+    }
+
+    /// Returns, and cancels its steps, when this node no longer leads the catalog.
+    async fn lead(&self) {
+        let mut schedule = Schedule {
+            deleted_retention: self.deleted_retention,
+            ..Schedule::default()
+        };
+        let mut steps = FuturesUnordered::new();
+        let mut changes = self.catalog.subscribe();
+        let mut ticks = interval(INTERVAL);
+        let mut searches = true;
+        while self.catalog.is_leader() {
+            for (record, step) in schedule.plan(
+                &self.catalog,
+                &self.nodes.list(),
+                std::mem::take(&mut searches),
+            ) {
+                let uuid = record.uuid;
+                let failures = schedule
+                    .backoffs
+                    .get(&uuid)
+                    .map_or(0, |backoff| backoff.failures());
+                let performing = self.perform(record, step, failures);
+                steps.push(performing.map(move |is_done| (uuid, is_done)).boxed());
+            }
+            tokio::select! {
+                Some((uuid, is_done)) = steps.next() => {
+                    searches = schedule.running.remove(&uuid) == Some(false);
+                    if is_done {
+                        schedule.backoffs.remove(&uuid);
+                    } else {
+                        schedule.backoffs.entry(uuid).or_default().fail();
+                    }
+                }
+                _ = changes.changed() => schedule.idle = None,
+                _ = ticks.tick() => searches = true,
+            }
+        }
+    }
+
+    /// Returns whether the step has succeeded. A lasting failure goes into the record.
+    async fn perform(&self, record: Arc<DatabaseRecord>, step: Step, failures: u32) -> bool {
+        let mut next = DatabaseRecord::clone(&record);
+        let result = match step {
+            Step::Found(Ok(nodes)) => self.found(next, nodes).await,
+            Step::Found(Err(error)) => Err(error),
+            Step::Move(target) => self.move_to(next, target).await,
+            Step::Purge => {
+                next.purge();
+                self.catalog.put(&next).await.map(drop)
+            }
+            Step::Forget => self.forget(record.uuid).await,
+        };
+        let Err(error) = result else {
+            return true;
+        };
+        tracing::info!(database = %record.name, %error, "a change of replicas has failed");
+        let is_permanent = matches!(error, DatabaseError::Invalid(_));
+        let note = |current: &mut DatabaseRecord| {
+            if current.source == record.source {
+                current.failure = Some(error.to_string());
+                current.tombstones.append(&mut current.attempt);
+                if is_permanent && current.state() == DatabaseState::Creating {
+                    current.purge();
+                } else if is_permanent && current.group.is_some() && current.source.take().is_some()
+                {
+                    current.target.clone_from(&current.nodes);
                 }
             }
-            _ = changes.changed() => schedule.idle = None,
-            _ = ticks.tick() => searches = true,
+        };
+        if is_permanent || (failures >= FAILURES_TOLERATED && record.failure.is_none()) {
+            drop(self.catalog.update(record.uuid, &note).await);
         }
+        false
+    }
+
+    async fn found(&self, mut record: DatabaseRecord, nodes: Vec<String>) -> Result<()> {
+        let key = GroupKey::generate(record.uuid);
+        let attempt = nodes.iter().map(|node| Tombstone {
+            group: key.id,
+            node: node.clone(),
+        });
+        record.tombstones.append(&mut record.attempt);
+        (record.attempt, record.target) = (attempt.collect(), nodes.clone());
+        record.target.sort_unstable();
+        let (Some(source), true) = (record.source.clone(), self.catalog.put(&record).await?) else {
+            return Ok(());
+        };
+        let seed_index = self
+            .founder
+            .delegate(Founding { key, source, nodes })
+            .await?;
+        let publish = |current: &mut DatabaseRecord| {
+            if current.attempt == record.attempt {
+                current.retain_only(Vec::new());
+                (current.group, current.nodes, current.seed_index) =
+                    (Some(key.id), record.target.clone(), seed_index);
+                (current.source, current.attempt, current.failure) = (None, Vec::new(), None);
+            }
+        };
+        self.catalog.update(record.uuid, &publish).await.map(drop)
+    }
+
+    async fn move_to(&self, mut record: DatabaseRecord, target: Vec<String>) -> Result<()> {
+        if record.target != target {
+            let new = target
+                .iter()
+                .filter(|name| !record.holders().any(|holder| holder == *name));
+            let new: Vec<String> = new.cloned().collect();
+            record.joining.extend(new);
+            record.target = target;
+            if !self.catalog.put(&record).await? {
+                return Ok(());
+            }
+        }
+        let uuid = record.uuid;
+        let nodes = self.nodes.list();
+        let mut holders = record.nodes.clone();
+        nodes.sort_by_preference(uuid, &mut holders);
+        holders.extend_from_slice(&record.joining);
+        holders.retain(|name| nodes.is_reachable(name));
+        holders.reverse();
+        let mut failure = None;
+        for _ in 0..holders.len() + REDIRECTS_MAX {
+            let Some(name) = holders.pop() else { break };
+            let local = Box::pin(self.mover.complete(uuid));
+            match self
+                .nodes
+                .call_or(&name, &Move(uuid), COPY_TIMEOUT, local)
+                .await
+            {
+                Ok(Some(leader)) => holders.push(leader),
+                Ok(None) => {
+                    let from = &record.nodes;
+                    let to = &record.target;
+                    tracing::info!(database = %record.name, ?from, ?to, "replicas moved");
+                    if let Some(group) = record.group {
+                        self.nodes.mark_repaired(group);
+                    }
+                    return self.catalog.refresh().await;
+                }
+                Err(error) => failure = Some(error),
+            }
+        }
+        Err(failure.unwrap_or_else(|| DatabaseError::unavailable("the database has no leader")))
+    }
+
+    async fn forget(&self, uuid: DatabaseId) -> Result<()> {
+        if let Some(operations) = &self.operations {
+            // A restored catalog must not list a database whose archive is gone.
+            let catalog = self.catalog.key().and_then(|key| self.registry.get(key));
+            let not_archived = || DatabaseError::unavailable("the catalog is not archived yet");
+            if !catalog
+                .ok_or_else(not_archived)?
+                .archive(IDLE_INTERVAL)
+                .await
+            {
+                return Err(not_archived());
+            }
+            operations.remove(uuid).await?;
+        }
+        self.catalog.remove(uuid).await
     }
 }
 
 impl Schedule {
     /// Starts the steps that clients wait for, and if it `searches`, those in the background.
-    fn plan(&mut self, context: &Context, searches: bool) -> Vec<(Arc<DatabaseRecord>, Step)> {
-        let nodes = context.nodes.list();
+    fn plan(
+        &mut self,
+        catalog: &Catalog,
+        nodes: &Arc<NodeList>,
+        searches: bool,
+    ) -> Vec<(Arc<DatabaseRecord>, Step)> {
         let mut steps = Vec::new();
         let is_idle = |(since, then): &(Instant, Arc<NodeList>)| {
-            since.elapsed() < IDLE_INTERVAL.min(context.config.deleted_retention)
-                && is_same(then, &nodes)
+            since.elapsed() < IDLE_INTERVAL.min(self.deleted_retention) && is_same(then, nodes)
         };
         if self.idle.as_ref().is_some_and(is_idle) {
             return steps;
         }
-        let load = context.catalog.0.borrow().load.clone();
-        let mut placement = Placement::new(&nodes, &load);
+        let load = catalog.load();
+        let mut placement = Placement::new(nodes, &load);
         let is_urgent = |record: &DatabaseRecord| record.source.is_some() && record.is_wanted;
-        let mut records = context
-            .catalog
-            .select(|record| searches || is_urgent(record));
+        let mut records = catalog.select(|record| searches || is_urgent(record));
         let searched = records.partition_point(|record| Some(record.uuid) <= self.cursor);
         records.rotate_left(searched);
         // Balancing comes after everything else.
@@ -134,7 +307,13 @@ impl Schedule {
                     continue;
                 }
                 let step = if !balances {
-                    next_step(context, &nodes, &mut placement, record)
+                    next_step(
+                        catalog,
+                        self.deleted_retention,
+                        nodes,
+                        &mut placement,
+                        record,
+                    )
                 } else if record.state() == DatabaseState::Ready {
                     placement.improve(record).map(Step::Move)
                 } else {
@@ -154,7 +333,7 @@ impl Schedule {
             && self.backoffs.values().all(|backoff| backoff.is_due())
         {
             self.backoffs.clear();
-            self.idle = Some((Instant::now(), Arc::clone(&nodes)));
+            self.idle = Some((Instant::now(), Arc::clone(nodes)));
         }
         steps
     }
@@ -184,7 +363,8 @@ fn is_same(one: &NodeList, other: &NodeList) -> bool {
 }
 
 fn next_step(
-    context: &Context,
+    catalog: &Catalog,
+    deleted_retention: Duration,
     nodes: &NodeList,
     placement: &mut Placement<'_>,
     record: &DatabaseRecord,
@@ -201,12 +381,12 @@ fn next_step(
         };
         let is_awaited = || {
             deleted_for < Some(IDLE_INTERVAL)
-                && (record.failure.is_some() || !context.catalog.select(is_namesake).is_empty())
+                && (record.failure.is_some() || !catalog.select(is_namesake).is_empty())
         };
         return (!has_replicas && !is_awaited()).then_some(Step::Forget);
     }
     let founders = match &record.source {
-        _ if deleted_for >= Some(context.config.deleted_retention) => return Some(Step::Purge),
+        _ if deleted_for >= Some(deleted_retention) => return Some(Step::Purge),
         None => return placement.repair(record).map(Step::Move),
         Some(_) if deleted_for.is_some() => return None,
         Some(Source::Undecided) => return None,
@@ -215,7 +395,7 @@ fn next_step(
             parent: Some(parent),
             ..
         }) => {
-            let parent = context.catalog.by_uuid(*parent);
+            let parent = catalog.by_uuid(*parent);
             let intact = parent.iter().flat_map(|parent| {
                 let is_intact = |name: &&String| {
                     parent
@@ -229,141 +409,6 @@ fn next_step(
         Some(_) => Vec::new(),
     };
     Some(Step::Found(placement.for_new_group(record, &founders)))
-}
-
-/// Returns whether the step has succeeded. A lasting failure goes into the record.
-async fn perform(
-    context: &Arc<Context>,
-    record: Arc<DatabaseRecord>,
-    step: Step,
-    failures: u32,
-) -> bool {
-    let mut next = DatabaseRecord::clone(&record);
-    let result = match step {
-        Step::Found(Ok(nodes)) => found(context, next, nodes).await,
-        Step::Found(Err(error)) => Err(error),
-        Step::Move(target) => move_to(context, next, target).await,
-        Step::Purge => {
-            next.purge();
-            context.store.put(&next).await.map(drop)
-        }
-        Step::Forget => forget(context, record.uuid).await,
-    };
-    let Err(error) = result else {
-        return true;
-    };
-    tracing::info!(database = %record.name, %error, "a change of replicas has failed");
-    let is_permanent = matches!(error, DatabaseError::Invalid(_));
-    let note = |current: &mut DatabaseRecord| {
-        if current.source == record.source {
-            current.failure = Some(error.to_string());
-            current.tombstones.append(&mut current.attempt);
-            if is_permanent && current.state() == DatabaseState::Creating {
-                current.purge();
-            } else if is_permanent && current.group.is_some() && current.source.take().is_some() {
-                current.target.clone_from(&current.nodes);
-            }
-        }
-    };
-    if is_permanent || (failures >= FAILURES_TOLERATED && record.failure.is_none()) {
-        drop(context.store.update(record.uuid, &note).await);
-    }
-    false
-}
-
-async fn found(
-    context: &Arc<Context>,
-    mut record: DatabaseRecord,
-    nodes: Vec<String>,
-) -> Result<()> {
-    let key = GroupKey::generate(record.uuid);
-    let attempt = nodes.iter().map(|node| Tombstone {
-        group: key.id,
-        node: node.clone(),
-    });
-    record.tombstones.append(&mut record.attempt);
-    (record.attempt, record.target) = (attempt.collect(), nodes.clone());
-    record.target.sort_unstable();
-    let (Some(source), true) = (record.source.clone(), context.store.put(&record).await?) else {
-        return Ok(());
-    };
-    let seed_index = founding::delegate(context, Founding { key, source, nodes }).await?;
-    let publish = |current: &mut DatabaseRecord| {
-        if current.attempt == record.attempt {
-            current.retain_only(Vec::new());
-            (current.group, current.nodes, current.seed_index) =
-                (Some(key.id), record.target.clone(), seed_index);
-            (current.source, current.attempt, current.failure) = (None, Vec::new(), None);
-        }
-    };
-    context.store.update(record.uuid, &publish).await.map(drop)
-}
-
-async fn move_to(
-    context: &Arc<Context>,
-    mut record: DatabaseRecord,
-    target: Vec<String>,
-) -> Result<()> {
-    if record.target != target {
-        let new = target
-            .iter()
-            .filter(|name| !record.holders().any(|holder| holder == *name));
-        let new: Vec<String> = new.cloned().collect();
-        record.joining.extend(new);
-        record.target = target;
-        if !context.store.put(&record).await? {
-            return Ok(());
-        }
-    }
-    let uuid = record.uuid;
-    let nodes = context.nodes.list();
-    let mut holders = record.nodes.clone();
-    nodes.sort_by_preference(uuid, &mut holders);
-    holders.extend_from_slice(&record.joining);
-    holders.retain(|name| nodes.is_reachable(name));
-    holders.reverse();
-    let mut failure = None;
-    for _ in 0..holders.len() + REDIRECTS_MAX {
-        let Some(name) = holders.pop() else { break };
-        let local = Box::pin(moves::complete(context, uuid));
-        match context
-            .nodes
-            .call_or(&name, &Request::Move(uuid), COPY_TIMEOUT, local)
-            .await
-        {
-            Ok(Some(leader)) => holders.push(leader),
-            Ok(None) => {
-                let from = &record.nodes;
-                let to = &record.target;
-                tracing::info!(database = %record.name, ?from, ?to, "replicas moved");
-                if let Some(group) = record.group {
-                    context.nodes.mark_repaired(group);
-                }
-                return context.store.refresh().await;
-            }
-            Err(error) => failure = Some(error),
-        }
-    }
-    Err(failure.unwrap_or_else(|| DatabaseError::unavailable("the database has no leader")))
-}
-
-async fn forget(context: &Context, uuid: DatabaseId) -> Result<()> {
-    if let Ok(operations) = context.operations() {
-        // A restored catalog must not list a database whose archive is gone.
-        let catalog = context
-            .catalog_key()
-            .and_then(|key| context.replicas.get(key));
-        let not_archived = || DatabaseError::unavailable("the catalog is not archived yet");
-        if !catalog
-            .ok_or_else(not_archived)?
-            .archive(IDLE_INTERVAL)
-            .await
-        {
-            return Err(not_archived());
-        }
-        operations.remove(uuid).await?;
-    }
-    context.store.remove(uuid).await
 }
 
 const INTERVAL: Duration = Duration::from_millis(500);

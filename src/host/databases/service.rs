@@ -1,59 +1,199 @@
-//! Serves the requests of other hosts, and starts the background tasks.
+//! Creates the owners that manage named databases, starts their background tasks, and passes each
+//! request of another host to the owner that serves it.
 
+use std::future::ready;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 
-use super::context::Context;
-use super::messages::{HOSTS, Request, decode, encode};
-use super::sleep::{self, Reason};
-use super::{
-    catalog_group, founding, moves, reconciler, sleepers, summary, supervisor, survivors, top,
-    waking,
+use super::Databases;
+use super::admin::DatabasesAdmin;
+use super::archiving::archive_here;
+use super::catalog_group::{CatalogFounder, follow, mirror_members};
+use super::catalog_store::CatalogStore;
+use super::directory::Directory;
+use super::eviction::Evictor;
+use super::founding::Founder;
+use super::inventory::Inventory;
+use super::messages::{
+    Archive, Call, Discard, Evict, Flush, GetReport, HOSTS, Inspect, Move, Prepare, Refresh,
+    Request, Statistics, Wake, decode, encode,
 };
+use super::moves::Mover;
+use super::nodes::Nodes;
+use super::opener::Opener;
+use super::reconciler::Reconciler;
+use super::reporter::Reporter;
+use super::seeds::Seeds;
+use super::sleep::Sleep;
+use super::sleepers::Sleepers;
+use super::statistics::NodeStatistics;
+use super::summary::Summarizer;
+use super::supervisor::Supervisor;
+use super::survivors::Survivors;
+use super::top::Gatherer;
+use super::waking::Waker;
+use crate::config::HostConfig;
 use crate::error::Result;
-use transport::{BoxFuture, FrameReader, FrameWriter, Handler, PeerReplica};
+use crate::registry::Registry;
+use replica::{Database, Resources};
+use runtime::blocking::blocking;
+use runtime::tasks::Tasks;
+use transport::{BoxFuture, FrameReader, FrameWriter, GroupId, Handler, PeerReplica};
 
-/// Starts serving. Nothing runs until the cluster has a catalog.
-pub(crate) fn start(context: &Arc<Context>) {
-    context
-        .nodes
-        .endpoint(HOSTS)
-        .serve(Arc::new(Service(Arc::clone(context))));
-    let owned = Arc::clone(context);
-    context.tasks.spawn("await the catalog", async move {
-        let tasks = &owned.tasks;
-        let context = || Arc::clone(&owned);
-        owned.default.group().wait_catalog(None).await;
-        owned.nodes.update();
-        tasks.spawn("poll nodes", summary::monitor(context()));
-        tasks.spawn("supervise replicas", supervisor::run(context()));
-        tasks.spawn("follow the catalog", catalog_group::follow(context()));
-        tasks.spawn("mirror members", catalog_group::mirror_members(context()));
-        drop(
-            owned
-                .catalog
-                .0
-                .subscribe()
-                .wait_for(|records| records.token_secret.is_some())
-                .await,
+impl Databases {
+    /// Starts serving other hosts. The background tasks wait until the cluster has a catalog. The
+    /// caller must run on the Raft runtime, which the tasks inherit.
+    #[expect(clippy::too_many_lines, reason = "shows all dependencies in order")]
+    pub(crate) async fn start(
+        config: &Arc<HostConfig>,
+        resources: &Resources,
+        registry: &Arc<Registry>,
+        default: &Database,
+    ) -> Self {
+        let directory = Directory::within(&config.database.data_dir);
+        let scratch = directory.scratch();
+        // A crash may have left the initial data of a group behind.
+        drop(blocking(|| std::fs::remove_dir_all(scratch)).await);
+
+        let sleep_after = config.databases.sleep_after;
+        let operations = &config.databases.operations;
+        let tasks = default.group().new_tasks();
+        let nodes = Arc::new(Nodes::new(default, &resources.endpoint));
+        let catalog = Arc::new(CatalogStore::new(default, nodes.endpoint(GroupId::DEFAULT)));
+        let statistics = Arc::new(NodeStatistics::new(&resources.statistics, config.memory));
+        let inventory = Inventory::new(&catalog, nodes.own());
+        let opener = Opener::new(
+            config,
+            resources,
+            &catalog,
+            &nodes,
+            registry,
+            &inventory,
+            &statistics,
+            &tasks,
         );
-        tasks.spawn("reconcile", reconciler::run(context()));
-        tasks.spawn("take inventory", sleepers::take_inventory(context()));
-        tasks.spawn("remove replicas", sleepers::remove_tombstoned(context()));
-        tasks.spawn("settle replicas", sleepers::settle(context()));
-        tasks.spawn("visit replicas", sleepers::visit(context()));
-    });
+        let reporter = Reporter::new(default, &catalog, &nodes, registry, &inventory, config);
+        let waker = Waker::new(&catalog, &nodes, registry, &inventory, &opener, &tasks);
+        let sleep = Sleep::new(&catalog, &nodes, registry, &inventory, &opener, sleep_after);
+        let mover = Mover::new(&catalog, &nodes, registry, &opener, &waker);
+        let seeds = Seeds::new(
+            default,
+            &catalog,
+            &nodes,
+            registry,
+            &opener,
+            &waker,
+            operations.clone(),
+        );
+        let founder = Founder::new(
+            &catalog,
+            &nodes,
+            &opener,
+            &mover,
+            seeds,
+            directory.scratch(),
+        );
+        let survivors = Survivors::new(&nodes, &inventory, &reporter, &opener);
+        let evictor = Evictor::new(&nodes, &opener, &sleep, &tasks, sleep_after);
+        let supervisor = Supervisor::new(
+            &catalog, &nodes, registry, &inventory, &opener, &waker, &tasks,
+        );
+        let sleepers = Sleepers::new(&catalog, &nodes, registry, &inventory, &opener, &waker);
+        let catalog_founder = CatalogFounder::new(
+            default, &catalog, &nodes, &reporter, &survivors, &founder, &tasks,
+        );
+        let reconciler = Reconciler::new(
+            &catalog,
+            &nodes,
+            registry,
+            &reporter,
+            &mover,
+            &founder,
+            &config.databases,
+        );
+        let gatherer = Gatherer::new(&catalog, &nodes, &statistics);
+        let summarizer = Summarizer::new(default, &catalog, &nodes, &reporter, &catalog_founder);
+        let admin = DatabasesAdmin::new(
+            default,
+            &catalog,
+            &nodes,
+            registry,
+            &reporter,
+            &survivors,
+            &catalog_founder,
+            &supervisor,
+            operations.clone(),
+        );
+
+        let handlers = Arc::new(Handlers {
+            registry: Arc::clone(registry),
+            reporter,
+            waker: Arc::clone(&waker),
+            sleep,
+            mover: Arc::clone(&mover),
+            founder,
+            survivors,
+            supervisor: Arc::clone(&supervisor),
+            catalog_founder: Arc::clone(&catalog_founder),
+            gatherer: Arc::clone(&gatherer),
+        });
+        nodes.endpoint(HOSTS).serve(Arc::new(Service {
+            handlers,
+            tasks: tasks.clone(),
+        }));
+        let databases = Self {
+            default: default.clone(),
+            catalog: Arc::clone(&catalog),
+            nodes: Arc::clone(&nodes),
+            registry: Arc::clone(registry),
+            opener: Arc::clone(&opener),
+            waker,
+            summarizer: Arc::clone(&summarizer),
+            gatherer,
+            admin,
+            tasks: tasks.clone(),
+        };
+
+        let default = default.clone();
+        let registry = Arc::clone(registry);
+        let archive = default.config().backups.archive.clone();
+        databases.tasks.spawn("await the catalog", async move {
+            default.group().wait_catalog(None).await;
+            nodes.update();
+            let mut changes = catalog.subscribe();
+            tasks.spawn("poll nodes", summarizer.monitor());
+            tasks.spawn("supervise replicas", supervisor.run(evictor, statistics));
+            let following = follow(default, Arc::clone(&catalog), opener, catalog_founder);
+            tasks.spawn("follow the catalog", following);
+            let mirroring = mirror_members(catalog, nodes, registry, mover);
+            tasks.spawn("mirror members", mirroring);
+            // The remaining tasks would take a catalog that is not loaded yet for an empty one.
+            let loaded = changes.wait_for(|records| records.token_secret.is_some());
+            drop(loaded.await);
+            tasks.spawn("reconcile", reconciler.run());
+            let scanning = Arc::clone(&sleepers).take_inventory(directory, archive);
+            tasks.spawn("take inventory", scanning);
+            tasks.spawn("remove replicas", Arc::clone(&sleepers).remove_tombstoned());
+            tasks.spawn("settle replicas", Arc::clone(&sleepers).settle());
+            tasks.spawn("visit replicas", sleepers.visit());
+        });
+        databases
+    }
 }
 
-struct Service(Arc<Context>);
+/// Runs each request of another host as a task that ends when this host closes.
+struct Service {
+    handlers: Arc<Handlers>,
+    tasks: Tasks,
+}
 
 impl Handler for Service {
     fn request(&self, _: PeerReplica, _: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
-        let context = Arc::clone(&self.0);
-        let serving = async move { Ok(serve(&context, decode(&body)?).await) };
-        let serving = self.0.tasks.adopt("serve a host", serving.boxed());
+        let handlers = Arc::clone(&self.handlers);
+        let serving = async move { Ok(handlers.serve(decode(&body)?).await) };
+        let serving = self.tasks.adopt("serve a host", serving.boxed());
         let reply = async { serving.await? };
         Box::pin(
             reply.map(|reply: Result<Bytes>| {
@@ -70,44 +210,67 @@ impl Handler for Service {
         frames: FrameReader,
         replies: FrameWriter,
     ) -> BoxFuture<'static, ()> {
-        let context = Arc::clone(&self.0);
-        let serving =
-            async move { sleep::follow(&context, decode(&first).ok()?, frames, replies).await };
-        Box::pin(self.0.tasks.adopt("sleep", serving).map(drop))
+        let handlers = Arc::clone(&self.handlers);
+        let serving = async move {
+            handlers
+                .sleep
+                .follow(decode(&first).ok()?, frames, replies)
+                .await
+        };
+        Box::pin(self.tasks.adopt("sleep", serving).map(drop))
     }
 }
 
-async fn serve(context: &Arc<Context>, request: Request) -> Bytes {
-    match request {
-        Request::Report => encode(&Result::<_>::Ok(context.report())),
-        Request::Refresh => encode(&refresh(context).await),
-        Request::Wake(key, purpose) => encode(&waking::wake_for_peer(context, key, purpose).await),
-        Request::Evict(key, idle_min) => {
-            if let Some(replica) = context.replicas.get(key) {
-                sleep::lead(context, &replica, Reason::Evicted(idle_min)).await;
+/// The owners that serve the requests of other hosts.
+struct Handlers {
+    registry: Arc<Registry>,
+    reporter: Arc<Reporter>,
+    waker: Arc<Waker>,
+    sleep: Arc<Sleep>,
+    mover: Arc<Mover>,
+    founder: Arc<Founder>,
+    survivors: Arc<Survivors>,
+    supervisor: Arc<Supervisor>,
+    catalog_founder: Arc<CatalogFounder>,
+    gatherer: Arc<Gatherer>,
+}
+
+impl Handlers {
+    fn serve(&self, request: Request) -> BoxFuture<'_, Bytes> {
+        match request {
+            Request::Report => respond(GetReport, |_| ready(Ok(self.reporter.report()))),
+            Request::Refresh => respond(Refresh, |_| self.supervisor.refresh()),
+            Request::Wake(call) => respond(call, |Wake(key, purpose)| {
+                self.waker.wake_for_peer(key, purpose)
+            }),
+            Request::Evict(call) => respond(call, |Evict(key, idle_min)| {
+                self.sleep.evict(key, idle_min).map(Ok)
+            }),
+            Request::Prepare(call) => respond(call, |Prepare(key)| self.mover.prepare(key)),
+            Request::Found(call) => respond(call, |plan| self.founder.found(plan)),
+            Request::FoundCatalog(call) => {
+                respond(call, |call| self.catalog_founder.found(call.is_recovery))
             }
-            encode(&Result::<_>::Ok(()))
+            Request::Discard(call) => respond(call, |Discard(key)| self.founder.discard(key)),
+            Request::Move(call) => respond(call, |Move(uuid)| self.mover.complete(uuid)),
+            Request::Flush(call) => respond(call, |Flush(key)| self.mover.flush(key)),
+            Request::Inspect(call) => respond(call, |Inspect(key)| self.survivors.inspect(key)),
+            Request::Archive(call) => {
+                respond(call, |Archive(key)| archive_here(&self.registry, key))
+            }
+            Request::Statistics(call) => respond(call, |Statistics(scope, action)| {
+                self.gatherer.local(scope, action)
+            }),
         }
-        Request::Discard(key) => encode(&catalog_group::discard(context, key).await),
-        Request::Prepare(key) => encode(&moves::prepare(context, key).await),
-        Request::Found(plan) => encode(&founding::found(context, plan).boxed().await),
-        Request::FoundCatalog { is_recovery } => {
-            encode(&catalog_group::found(context, is_recovery).boxed().await)
-        }
-        Request::Move(uuid) => encode(&moves::complete(context, uuid).boxed().await),
-        Request::Flush(key) => encode(&moves::flush(context, key).await),
-        Request::Inspect(key) => encode(&survivors::inspect(context, key).await),
-        Request::Statistics(scope, action) => encode(&top::local(context, scope, action).await),
-        Request::Archive(key) => encode(&founding::archive_here(context, key).await),
     }
 }
 
-/// Serves [`Request::Refresh`].
-pub(crate) async fn refresh(context: &Arc<Context>) -> Result<()> {
-    if context.store.attached().is_none() && !context.catalog.is_loaded() {
-        return Ok(());
-    }
-    context.store.refresh().await?;
-    supervisor::enforce_catalog(context);
-    Ok(())
+/// Passes a request to `handle`, and encodes the response, whose type the request determines.
+fn respond<'a, C, F>(call: C, handle: impl FnOnce(C) -> F) -> BoxFuture<'a, Bytes>
+where
+    C: Call,
+    F: Future<Output = Result<C::Response>> + Send + 'a,
+{
+    let handling = handle(call);
+    Box::pin(async move { encode(&handling.await) })
 }

@@ -18,10 +18,14 @@ use futures_util::future::{maybe_done, try_join_all};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
-use super::context::Context;
+use super::catalog_store::CatalogStore;
+use super::inventory::Inventory;
 use super::messages::{HOSTS, decode, encode};
+use super::nodes::Nodes;
 use super::open_replica::OpenReplica;
+use super::opener::Opener;
 use crate::record::GroupKey;
+use crate::registry::Registry;
 use mutants::Bug;
 use runtime::checks::{Check, Problem};
 use transport::{FrameReader, FrameWriter, Priority};
@@ -62,162 +66,189 @@ pub(crate) enum Reason {
     Evicted(Duration),
 }
 
-/// On the leader, tries to close the group. Returns `None` if it stays awake.
-pub(crate) async fn lead(
-    context: &Arc<Context>,
-    replica: &OpenReplica,
-    reason: Reason,
-) -> Option<()> {
-    let key = replica.key;
-    let database = &replica.database;
-    let is_served = context
-        .catalog
-        .by_uuid(key.uuid)
-        .is_some_and(|record| record.is_served_by(key));
-    let (idle_min, is_patient) = match reason {
-        Reason::Idle if is_served => (context.config.sleep_after, true),
-        Reason::Idle => (Duration::ZERO, context.is_published(key)),
-        Reason::Evicted(idle_min) => (idle_min, false),
-    };
-    let is_idle = || (database.is_leader() && replica.idle_for() >= Some(idle_min)).then_some(());
-    is_idle()?;
-    context.configure(replica);
-    (replica.archive(ARCHIVE_TIMEOUT).await || !is_patient).then_some(())?;
-    let lock = context.replicas.lock(key).await;
-    is_idle()?;
-    let data = || {
-        database
-            .archiving()
-            .applied_state()
-            .ok()
-            .map(|applied| applied.data)
-    };
-    let last_commit = data();
-    let applied_index = database.group().applied_index();
-    let proposal = Proposal {
-        key,
-        idle_min,
-        applied_index,
-    };
-    let followers = ask_followers(context, replica, proposal, is_patient).await?;
-    (data() == last_commit)
-        .then_some(())
-        .and_then(|()| is_idle())?;
-    let have_all = followers
-        .iter()
-        .all(|follower| matches!(follower, Some((Answer::Ready, ..))));
-    if !replica.archive(ANSWER_TIMEOUT / 10).await {
-        let cause = "It was closed before its last commits were archived.";
-        let problem = Problem::warning(cause, "The cluster retries. Check the object store.");
-        let problem = context.replicas.problem(key, Check::ArchiveLag, problem);
-        context
-            .replicas
-            .inventory
-            .lock()
-            .problems
-            .entry(key)
-            .or_insert(problem);
-    }
-    let decision = Decision {
-        is_settled: (have_all || mutants::is(Bug::LaggingReplicaForgotten))
-            && !context.replicas.has_problem(key),
-        archived: (database.monitor().status().archive).map(|archive| (archive.url, archive.index)),
-    };
-    database.admin().compact().await;
-    // On a slow disk the close outlasts the lease, and the followers would elect another leader.
-    let mut closing = pin!(maybe_done(
-        context.replicas.close(lock, decision.is_settled)
-    ));
-    let _ = timeout(database.config().election_timeout() / 2, &mut closing).await;
-    let mut replies = Vec::new();
-    for (_, mut writer, reader) in followers.into_iter().flatten() {
-        // A follower that misses this closes once it has had no leader for a while.
-        drop(writer.send(&encode(&decision), &[]).await);
-        writer.finish();
-        replies.push(reader);
-    }
-    closing.as_mut().await;
-    drop(closing.take_output());
-    for mut reader in replies {
-        // Dropping the stream earlier would cancel the follower's side.
-        drop(timeout(DECISION_TIMEOUT, reader.next()).await);
-    }
-    Some(())
+/// Runs the leader's and the follower's side of the protocol.
+pub(crate) struct Sleep {
+    catalog: Arc<CatalogStore>,
+    nodes: Arc<Nodes>,
+    registry: Arc<Registry>,
+    inventory: Arc<Inventory>,
+    opener: Arc<Opener>,
+    sleep_after: Duration,
 }
 
-/// Returns the answer of each follower that has one, or `None` as soon as one objects.
-async fn ask_followers(
-    context: &Context,
-    leader: &OpenReplica,
-    proposal: Proposal,
-    is_patient: bool,
-) -> Option<Vec<Option<(Answer, FrameWriter, FrameReader)>>> {
-    let members = leader.database.group().members();
-    let nodes = &context.nodes.list();
-    let others = members
-        .iter()
-        .filter(|member| member.name != context.nodes.own);
-    let answers = others.map(|member| async move {
-        let exchange = async {
-            (member.reachable || nodes.is_reachable(&member.name)).then_some(())?;
-            let peer = context.nodes.peer(&member.name, HOSTS).ok()?;
-            let opened = peer
-                .open_stream(0, Priority::Control, encode(&proposal))
-                .await;
-            let (writer, mut reader) = opened.ok()?;
-            Some((decode(&reader.next().await.ok()??).ok()?, writer, reader))
+impl Sleep {
+    pub(crate) fn new(
+        catalog: &Arc<CatalogStore>,
+        nodes: &Arc<Nodes>,
+        registry: &Arc<Registry>,
+        inventory: &Arc<Inventory>,
+        opener: &Arc<Opener>,
+        sleep_after: Duration,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            catalog: Arc::clone(catalog),
+            nodes: Arc::clone(nodes),
+            registry: Arc::clone(registry),
+            inventory: Arc::clone(inventory),
+            opener: Arc::clone(opener),
+            sleep_after,
+        })
+    }
+
+    /// On the leader, tries to close the group. Returns `None` if it stays awake.
+    pub(crate) async fn lead(&self, replica: &OpenReplica, reason: Reason) -> Option<()> {
+        let key = replica.key();
+        let database = replica.database();
+        let is_served = self
+            .catalog
+            .by_uuid(key.uuid)
+            .is_some_and(|record| record.is_served_by(key));
+        let (idle_min, is_patient) = match reason {
+            Reason::Idle if is_served => (self.sleep_after, true),
+            Reason::Idle => (Duration::ZERO, self.catalog.is_published(key)),
+            Reason::Evicted(idle_min) => (idle_min, false),
         };
-        match timeout(ANSWER_TIMEOUT, exchange).await.ok().flatten() {
-            Some((Answer::Used(ago), ..)) => {
-                leader.state.lock().used_at = Instant::now().checked_sub(ago);
-                Err(())
-            }
-            Some((Answer::Busy, ..)) => Err(()),
-            Some((Answer::Behind, ..)) if is_patient && nodes.is_healthy(&member.name) => Err(()),
-            answer => Ok(answer),
+        let is_idle =
+            || (database.is_leader() && replica.idle_for() >= Some(idle_min)).then_some(());
+        is_idle()?;
+        self.opener.configure(replica);
+        (replica.archive(ARCHIVE_TIMEOUT).await || !is_patient).then_some(())?;
+        let lock = self.opener.lock(key).await;
+        is_idle()?;
+        let data = || {
+            database
+                .archiving()
+                .applied_state()
+                .ok()
+                .map(|applied| applied.data)
+        };
+        let last_commit = data();
+        let applied_index = database.group().applied_index();
+        let proposal = Proposal {
+            key,
+            idle_min,
+            applied_index,
+        };
+        let followers = self.ask_followers(replica, proposal, is_patient).await?;
+        (data() == last_commit)
+            .then_some(())
+            .and_then(|()| is_idle())?;
+        let have_all = followers
+            .iter()
+            .all(|follower| matches!(follower, Some((Answer::Ready, ..))));
+        if !replica.archive(ANSWER_TIMEOUT / 10).await {
+            let cause = "It was closed before its last commits were archived.";
+            let problem = Problem::warning(cause, "The cluster retries. Check the object store.");
+            self.inventory.add_problem(key, Check::ArchiveLag, problem);
         }
-    });
-    try_join_all(answers).await.ok()
-}
+        let decision = Decision {
+            is_settled: (have_all || mutants::is(Bug::LaggingReplicaForgotten))
+                && !self.inventory.has_problem(key),
+            archived: (database.monitor().status().archive)
+                .map(|archive| (archive.url, archive.index)),
+        };
+        database.admin().compact().await;
+        // On a slow disk the close outlasts the lease, and the followers would elect another leader.
+        let mut closing = pin!(maybe_done(self.opener.close(lock, decision.is_settled)));
+        let _ = timeout(database.config().election_timeout() / 2, &mut closing).await;
+        let mut replies = Vec::new();
+        for (_, mut writer, reader) in followers.into_iter().flatten() {
+            // A follower that misses this closes once it has had no leader for a while.
+            drop(writer.send(&encode(&decision), &[]).await);
+            writer.finish();
+            replies.push(reader);
+        }
+        closing.as_mut().await;
+        drop(closing.take_output());
+        for mut reader in replies {
+            // Dropping the stream earlier would cancel the follower's side.
+            drop(timeout(DECISION_TIMEOUT, reader.next()).await);
+        }
+        Some(())
+    }
 
-/// Serves the leader's stream. Returns `None` if the replica stays as it is.
-pub(crate) async fn follow(
-    context: &Arc<Context>,
-    proposal: Proposal,
-    mut frames: FrameReader,
-    mut replies: FrameWriter,
-) -> Option<()> {
-    let lock = context.replicas.lock(proposal.key).await;
-    let replica = context.replicas.get(proposal.key)?;
-    let database = &replica.database;
-    let has_clients = replica.state.lock().clients > 0 || database.group().has_transactions();
-    let answer = match replica.idle_for() {
-        None if has_clients => Answer::Used(Duration::ZERO),
-        None => Answer::Busy,
-        Some(idle) if idle < proposal.idle_min => Answer::Used(idle),
-        Some(_) if database.group().applied_index() >= proposal.applied_index => Answer::Ready,
-        Some(_) => database
-            .catch_up(ANSWER_TIMEOUT / 4)
+    /// Returns the answer of each follower that has one, or `None` as soon as one objects.
+    async fn ask_followers(
+        &self,
+        leader: &OpenReplica,
+        proposal: Proposal,
+        is_patient: bool,
+    ) -> Option<Vec<Option<(Answer, FrameWriter, FrameReader)>>> {
+        let members = leader.database().group().members();
+        let nodes = &self.nodes.list();
+        let others = members
+            .iter()
+            .filter(|member| member.name != *self.nodes.own());
+        let answers = others.map(|member| async move {
+            let exchange = async {
+                (member.reachable || nodes.is_reachable(&member.name)).then_some(())?;
+                let peer = self.nodes.peer(&member.name, HOSTS).ok()?;
+                let opened = peer
+                    .open_stream(0, Priority::Control, encode(&proposal))
+                    .await;
+                let (writer, mut reader) = opened.ok()?;
+                Some((decode(&reader.next().await.ok()??).ok()?, writer, reader))
+            };
+            match timeout(ANSWER_TIMEOUT, exchange).await.ok().flatten() {
+                Some((Answer::Used(ago), ..)) => {
+                    leader.set_used_at(Instant::now().checked_sub(ago));
+                    Err(())
+                }
+                Some((Answer::Busy, ..)) => Err(()),
+                Some((Answer::Behind, ..)) if is_patient && nodes.is_healthy(&member.name) => {
+                    Err(())
+                }
+                answer => Ok(answer),
+            }
+        });
+        try_join_all(answers).await.ok()
+    }
+
+    /// Serves the leader's stream. Returns `None` if the replica stays as it is.
+    pub(crate) async fn follow(
+        &self,
+        proposal: Proposal,
+        mut frames: FrameReader,
+        mut replies: FrameWriter,
+    ) -> Option<()> {
+        let lock = self.opener.lock(proposal.key).await;
+        let replica = self.registry.get(proposal.key)?;
+        let database = replica.database();
+        let has_clients = replica.has_clients() || database.group().has_transactions();
+        let answer = match replica.idle_for() {
+            None if has_clients => Answer::Used(Duration::ZERO),
+            None => Answer::Busy,
+            Some(idle) if idle < proposal.idle_min => Answer::Used(idle),
+            Some(_) if database.group().applied_index() >= proposal.applied_index => Answer::Ready,
+            Some(_) => database
+                .catch_up(ANSWER_TIMEOUT / 4)
+                .await
+                .map_or(Answer::Behind, |()| Answer::Ready),
+        };
+        let lock = matches!(answer, Answer::Behind | Answer::Ready).then_some(lock);
+        replies.send(&encode(&answer), &[]).await.ok()?;
+        let decision = timeout(DECISION_TIMEOUT, frames.next()).await;
+        let decision: Decision = decode(&decision.ok()?.ok()??).ok()?;
+        database.archiving().update_archive_status(|status| {
+            // While `-archive` is being changed, the leader's archive may not be this node's.
+            if let Some((_, index)) = decision.archived.filter(|(url, _)| *url == status.url) {
+                status.index = status.index.max(index);
+            }
+        });
+        database.admin().compact().await;
+        self.opener
+            .close(lock?, decision.is_settled)
             .await
-            .map_or(Answer::Behind, |()| Answer::Ready),
-    };
-    let lock = matches!(answer, Answer::Behind | Answer::Ready).then_some(lock);
-    replies.send(&encode(&answer), &[]).await.ok()?;
-    let decision = timeout(DECISION_TIMEOUT, frames.next()).await;
-    let decision: Decision = decode(&decision.ok()?.ok()??).ok()?;
-    database.archiving().update_archive_status(|status| {
-        // While `-archive` is being changed, the leader's archive may not be this node's.
-        if let Some((_, index)) = decision.archived.filter(|(url, _)| *url == status.url) {
-            status.index = status.index.max(index);
+            .ok()
+            .map(drop)
+    }
+
+    /// Tries to put a group to sleep because a follower needs its place. Serves `Evict`.
+    pub(crate) async fn evict(&self, key: GroupKey, idle_min: Duration) {
+        if let Some(replica) = self.registry.get(key) {
+            self.lead(&replica, Reason::Evicted(idle_min)).await;
         }
-    });
-    database.admin().compact().await;
-    context
-        .replicas
-        .close(lock?, decision.is_settled)
-        .await
-        .ok()
-        .map(drop)
+    }
 }
 
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(3);

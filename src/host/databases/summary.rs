@@ -7,11 +7,14 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::context::Context;
+use super::catalog_group::CatalogFounder;
+use super::catalog_store::CatalogStore;
 use super::messages::DatabaseProblem;
-use super::nodes::NodeList;
+use super::nodes::{NodeList, Nodes};
+use super::reporter::Reporter;
 use crate::catalog::CATALOG_NAME;
 use crate::record::{DatabaseRecord, DatabaseState};
+use replica::Database;
 use runtime::checks::{Check, Problem};
 
 /// The state of the named databases. Its size does not depend on their number.
@@ -52,66 +55,167 @@ pub struct NodeSummary {
     pub leaders: usize,
 }
 
-pub(crate) fn summarize(context: &Context) -> DatabasesSummary {
-    let nodes = context.nodes.update();
-    let mut summary = DatabasesSummary::default();
-    let mut problems = catalog_problems(context, &nodes);
-    problems.extend(differing_flag(&nodes));
-    let records = context.catalog.select(|record| !record.is_purged);
-    let mut replicas = BTreeMap::new();
-    let voters = nodes
-        .0
-        .values()
-        .filter(|node| node.member.voter && !nodes.is_draining(&node.member.name));
-    let voters: Vec<&String> = voters.map(|node| &node.member.name).collect();
-    let wanted = nodes.replicas().min(voters.len());
-    for record in &records {
-        let state = record.state();
-        summary.total += usize::from(state != DatabaseState::Deleted);
-        summary.deleted += usize::from(state == DatabaseState::Deleted);
-        summary.creating += usize::from(state == DatabaseState::Creating);
-        summary.restoring += usize::from(state == DatabaseState::Restoring);
-        let must_move = !record.target.is_empty()
-            || record.nodes.len() != wanted
-            || record.nodes.iter().any(|node| nodes.is_draining(node));
-        summary.moving += usize::from(must_move && record.key().is_some());
-        for name in &record.nodes {
-            *replicas.entry(name).or_default() += 1;
+/// Derives the state of all named databases, for the status and the health check.
+pub(crate) struct Summarizer {
+    default: Database,
+    catalog: Arc<CatalogStore>,
+    nodes: Arc<Nodes>,
+    reporter: Arc<Reporter>,
+    catalog_founder: Arc<CatalogFounder>,
+}
+
+impl Summarizer {
+    pub(crate) fn new(
+        default: &Database,
+        catalog: &Arc<CatalogStore>,
+        nodes: &Arc<Nodes>,
+        reporter: &Arc<Reporter>,
+        catalog_founder: &Arc<CatalogFounder>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            default: default.clone(),
+            catalog: Arc::clone(catalog),
+            nodes: Arc::clone(nodes),
+            reporter: Arc::clone(reporter),
+            catalog_founder: Arc::clone(catalog_founder),
+        })
+    }
+
+    pub(crate) fn summarize(&self) -> DatabasesSummary {
+        let nodes = self.nodes.update();
+        let mut summary = DatabasesSummary::default();
+        let mut problems = self.catalog_problems(&nodes);
+        problems.extend(differing_flag(&nodes));
+        let records = self.catalog.select(|record| !record.is_purged);
+        let mut replicas = BTreeMap::new();
+        let voters = nodes
+            .0
+            .values()
+            .filter(|node| node.member.voter && !nodes.is_draining(&node.member.name));
+        let voters: Vec<&String> = voters.map(|node| &node.member.name).collect();
+        let wanted = nodes.replicas().min(voters.len());
+        for record in &records {
+            let state = record.state();
+            summary.total += usize::from(state != DatabaseState::Deleted);
+            summary.deleted += usize::from(state == DatabaseState::Deleted);
+            summary.creating += usize::from(state == DatabaseState::Creating);
+            summary.restoring += usize::from(state == DatabaseState::Restoring);
+            let must_move = !record.target.is_empty()
+                || record.nodes.len() != wanted
+                || record.nodes.iter().any(|node| nodes.is_draining(node));
+            summary.moving += usize::from(must_move && record.key().is_some());
+            for name in &record.nodes {
+                *replicas.entry(name).or_default() += 1;
+            }
+            if state != DatabaseState::Deleted {
+                let problem = problem_of(record, &nodes, self.nodes.own());
+                problems
+                    .extend(problem.or_else(|| missing_replica(record, &nodes, &voters, wanted)));
+            }
         }
-        if state != DatabaseState::Deleted {
-            let problem = problem_of(record, &nodes, &context.nodes.own);
-            problems.extend(problem.or_else(|| missing_replica(record, &nodes, &voters, wanted)));
+        // The default database reports the disk of such a node.
+        let is_known = |problem: &DatabaseProblem| {
+            problem.check == Check::DiskHung.name() && !nodes.is_healthy(&problem.node)
+        };
+        for (name, node) in &nodes.0 {
+            problems.extend(
+                node.report
+                    .problems
+                    .iter()
+                    .filter(|problem| node.is_reachable && !is_known(problem))
+                    .cloned(),
+            );
+            summary.nodes.push(NodeSummary {
+                name: name.clone(),
+                zone: node.report.zone.clone(),
+                reachable: node.is_reachable,
+                replicas: replicas.get(name).copied().unwrap_or(0),
+                open: node.report.open,
+                leaders: node.report.leaders,
+            });
+        }
+        problems.sort_by_key(|finding| Reverse(finding.problem.severity));
+        let mut named = BTreeSet::new();
+        problems.retain(|finding| named.insert(finding.database.clone()));
+        problems.truncate(PROBLEMS_MAX);
+        DatabasesSummary {
+            with_problems: named.len(),
+            problems,
+            ..summary
         }
     }
-    // The default database reports the disk of such a node.
-    let is_known = |problem: &DatabaseProblem| {
-        problem.check == Check::DiskHung.name() && !nodes.is_healthy(&problem.node)
-    };
-    for (name, node) in &nodes.0 {
-        problems.extend(
-            node.report
-                .problems
+
+    /// A node is not known to have its replicas until it has the catalog.
+    fn catalog_problems(&self, nodes: &NodeList) -> Vec<DatabaseProblem> {
+        let of = |node: &String, problem| DatabaseProblem {
+            database: CATALOG_NAME.to_owned(),
+            node: node.clone(),
+            check: "replicas".to_owned(),
+            problem,
+        };
+        if self.catalog.key().is_none() {
+            let error = self.catalog_founder.last_error();
+            let error = error.map(|error| format!(": {error}")).unwrap_or_default();
+            let cause = format!("The catalog of databases is not restored yet{error}.");
+            let remedy =
+                "Start all voters, with -auto-restore if the cluster comes from an archive.";
+            return vec![of(self.nodes.own(), Problem::critical(cause, remedy))];
+        }
+        let voters = nodes
+            .0
+            .values()
+            .filter(|node| node.member.voter)
+            .map(|node| node.member.name.clone());
+        let has_leader = self
+            .catalog
+            .attached()
+            .is_some_and(|catalog| catalog.group().has_leader());
+        let voters: Vec<String> = voters.collect();
+        if !has_leader
+            && self
+                .catalog
+                .key()
+                .is_some_and(|key| !nodes.has_quorum(&voters, key.id))
+        {
+            let cause = "No majority of its replicas is reachable and intact.";
+            return vec![of(
+                self.nodes.own(),
+                Problem::critical(cause, QUORUM_REMEDY),
+            )];
+        }
+        let members = self
+            .catalog
+            .attached()
+            .map(|catalog| catalog.group().members())
+            .unwrap_or_default();
+        let incomplete = nodes.0.iter().filter(|(name, node)| {
+            let member = members
                 .iter()
-                .filter(|problem| node.is_reachable && !is_known(problem))
-                .cloned(),
-        );
-        summary.nodes.push(NodeSummary {
-            name: name.clone(),
-            zone: node.report.zone.clone(),
-            reachable: node.is_reachable,
-            replicas: replicas.get(name).copied().unwrap_or(0),
-            open: node.report.open,
-            leaders: node.report.leaders,
+                .find(|member| Some(member.raft_id) == node.report.catalog_raft_id);
+            let has_joined = member.is_some_and(|member| {
+                member.voter || !node.member.voter || nodes.is_draining(name)
+            });
+            node.is_reachable && !(has_joined && node.report.has_inventory)
         });
+        let problem =
+            |name| Problem::warning(format!("Node {name} has no copy of it yet."), REPAIR_REMEDY);
+        incomplete
+            .map(|(name, _)| of(name, problem(name)))
+            .collect()
     }
-    problems.sort_by_key(|finding| Reverse(finding.problem.severity));
-    let mut named = BTreeSet::new();
-    problems.retain(|finding| named.insert(finding.database.clone()));
-    problems.truncate(PROBLEMS_MAX);
-    DatabasesSummary {
-        with_problems: named.len(),
-        problems,
-        ..summary
+
+    /// Polls the nodes, and reports the check `databases`. Runs until the host closes.
+    pub(crate) async fn monitor(self: Arc<Self>) {
+        for round in 0_u64.. {
+            self.reporter.poll().await;
+            // Every node would report the same. The first rounds see only that this one is starting.
+            let problem =
+                (self.default.is_leader() && round > 1).then(|| health_of(&self.summarize()));
+            self.default
+                .monitor()
+                .report(Check::Databases, problem.flatten());
+            tokio::time::sleep(INTERVAL).await;
+        }
     }
 }
 
@@ -201,81 +305,6 @@ fn differing_flag(nodes: &NodeList) -> Option<DatabaseProblem> {
             problem: Problem::warning(cause, "Start all nodes with the same flag."),
         })
     })
-}
-
-/// A node is not known to have its replicas until it has the catalog.
-fn catalog_problems(context: &Context, nodes: &NodeList) -> Vec<DatabaseProblem> {
-    let of = |node: &String, problem| DatabaseProblem {
-        database: CATALOG_NAME.to_owned(),
-        node: node.clone(),
-        check: "replicas".to_owned(),
-        problem,
-    };
-    if context.catalog_key().is_none() {
-        let error = context
-            .catalog_founding
-            .try_lock()
-            .ok()
-            .and_then(|error| error.clone());
-        let error = error.map(|error| format!(": {error}")).unwrap_or_default();
-        let cause = format!("The catalog of databases is not restored yet{error}.");
-        let remedy = "Start all voters, with -auto-restore if the cluster comes from an archive.";
-        return vec![of(&context.nodes.own, Problem::critical(cause, remedy))];
-    }
-    let voters = nodes
-        .0
-        .values()
-        .filter(|node| node.member.voter)
-        .map(|node| node.member.name.clone());
-    let has_leader = context
-        .store
-        .attached()
-        .is_some_and(|catalog| catalog.group().has_leader());
-    let voters: Vec<String> = voters.collect();
-    if !has_leader
-        && context
-            .catalog_key()
-            .is_some_and(|key| !nodes.has_quorum(&voters, key.id))
-    {
-        let cause = "No majority of its replicas is reachable and intact.";
-        return vec![of(
-            &context.nodes.own,
-            Problem::critical(cause, QUORUM_REMEDY),
-        )];
-    }
-    let members = context
-        .store
-        .attached()
-        .map(|catalog| catalog.group().members())
-        .unwrap_or_default();
-    let incomplete = nodes.0.iter().filter(|(name, node)| {
-        let member = members
-            .iter()
-            .find(|member| Some(member.raft_id) == node.report.catalog_raft_id);
-        let has_joined = member
-            .is_some_and(|member| member.voter || !node.member.voter || nodes.is_draining(name));
-        node.is_reachable && !(has_joined && node.report.has_inventory)
-    });
-    let problem =
-        |name| Problem::warning(format!("Node {name} has no copy of it yet."), REPAIR_REMEDY);
-    incomplete
-        .map(|(name, _)| of(name, problem(name)))
-        .collect()
-}
-
-/// Polls the nodes, and reports the check `databases`. Runs until the host closes.
-pub(crate) async fn monitor(context: Arc<Context>) {
-    for round in 0_u64.. {
-        context.poll().await;
-        // Every node would report the same. The first rounds see only that this one is starting.
-        let problem =
-            (context.default.is_leader() && round > 1).then(|| health_of(&summarize(&context)));
-        context
-            .default
-            .monitor()
-            .report(Check::Databases, problem.flatten());
-        tokio::time::sleep(INTERVAL).await;
-    }
 }
 
 fn health_of(summary: &DatabasesSummary) -> Option<Problem> {

@@ -9,9 +9,10 @@ use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::context::Context;
-use super::messages::Request;
-use super::statistics::{Listing, StatisticsAction, StatisticsScope};
+use super::catalog_store::CatalogStore;
+use super::messages::Statistics;
+use super::nodes::Nodes;
+use super::statistics::{Listing, NodeStatistics, StatisticsAction, StatisticsScope};
 use crate::error::Result;
 use runtime::auth::UserDatabases;
 use runtime::blocking::blocking;
@@ -26,19 +27,87 @@ pub struct ClusterStatistics {
     pub missing_nodes: BTreeSet<String>,
 }
 
-/// Bounds the requests that run at once. Each scope has one place among them, so that the requests
-/// of one tenant cannot keep the others waiting.
-pub(crate) struct Gatherings {
+/// Collects the statistics of all nodes, for a bounded number of requests at once.
+pub(crate) struct Gatherer {
+    catalog: Arc<CatalogStore>,
+    nodes: Arc<Nodes>,
+    statistics: Arc<NodeStatistics>,
     running: Semaphore,
+    /// Each scope runs one request at a time, so that one tenant cannot keep the others waiting.
     queues: Mutex<BTreeMap<StatisticsScope, Weak<Semaphore>>>,
 }
 
-impl Gatherings {
-    pub(crate) fn new() -> Self {
-        Self {
+impl Gatherer {
+    pub(crate) fn new(
+        catalog: &Arc<CatalogStore>,
+        nodes: &Arc<Nodes>,
+        statistics: &Arc<NodeStatistics>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            catalog: Arc::clone(catalog),
+            nodes: Arc::clone(nodes),
+            statistics: Arc::clone(statistics),
             running: Semaphore::new(GATHERINGS_MAX),
             queues: Mutex::default(),
+        })
+    }
+
+    /// Serves the request `Statistics`.
+    pub(crate) async fn local(
+        &self,
+        scope: StatisticsScope,
+        action: StatisticsAction,
+    ) -> Result<Listing> {
+        let statistics = Arc::clone(&self.statistics);
+        Ok(blocking(move || statistics.apply(scope, action)).await)
+    }
+
+    pub(crate) async fn gather(
+        &self,
+        scope: StatisticsScope,
+        action: StatisticsAction,
+        timeout: Duration,
+    ) -> ClusterStatistics {
+        let queue = self.queue_of(scope);
+        let _turn = queue.acquire().await;
+        let _permit = self.running.acquire().await;
+        let nodes = &self.nodes;
+        let request = &Statistics(scope, action);
+        let mut names: BTreeSet<String> = nodes.update().0.keys().cloned().collect();
+        names.insert(nodes.own().clone());
+        let ask = |name: String| async move {
+            let local = Box::pin(self.local(scope, action));
+            let listing = nodes.call_or(&name, request, timeout, local).await;
+            (name, listing)
+        };
+        let mut responses: FuturesUnordered<_> = names.into_iter().map(ask).collect();
+        let mut result = ClusterStatistics::default();
+        let mut merged = BTreeMap::<_, StatementTotals>::new();
+        while let Some((name, listing)) = responses.next().await {
+            result
+                .missing_nodes
+                .extend(listing.is_err().then_some(name));
+            for (key, totals) in listing.unwrap_or_default() {
+                merged
+                    .entry(key)
+                    .and_modify(|sum| sum.merge(&totals))
+                    .or_insert(totals);
+            }
         }
+        for ((uuid, _), totals) in merged {
+            let name = match uuid.map(|uuid| self.catalog.by_uuid(uuid)) {
+                None => UserDatabases::DEFAULT_NAME.to_owned(),
+                Some(Some(record)) if record.deleted_at.is_none() => record.name.to_string(),
+                Some(_) => continue,
+            };
+            result.statements.push((name, totals));
+        }
+        if let StatisticsAction::List(order) = action {
+            result
+                .statements
+                .sort_by_cached_key(|(_, totals)| order.key(totals));
+        }
+        result
     }
 
     fn queue_of(&self, scope: StatisticsScope) -> Arc<Semaphore> {
@@ -49,64 +118,6 @@ impl Gatherings {
         queues.insert(scope, Arc::downgrade(&queue));
         queue
     }
-}
-
-/// Serves [`Request::Statistics`].
-pub(crate) async fn local(
-    context: &Context,
-    scope: StatisticsScope,
-    action: StatisticsAction,
-) -> Result<Listing> {
-    let replicas = Arc::clone(&context.replicas);
-    Ok(blocking(move || replicas.statistics.apply(scope, action)).await)
-}
-
-pub(crate) async fn gather(
-    context: &Context,
-    scope: StatisticsScope,
-    action: StatisticsAction,
-    timeout: Duration,
-) -> ClusterStatistics {
-    let queue = context.gatherings.queue_of(scope);
-    let _turn = queue.acquire().await;
-    let _permit = context.gatherings.running.acquire().await;
-    let nodes = &context.nodes;
-    let request = &Request::Statistics(scope, action);
-    let mut names: BTreeSet<String> = nodes.update().0.keys().cloned().collect();
-    names.insert(nodes.own.clone());
-    let ask = |name: String| async move {
-        let local = Box::pin(local(context, scope, action));
-        let listing = nodes.call_or(&name, request, timeout, local).await;
-        (name, listing)
-    };
-    let mut responses: FuturesUnordered<_> = names.into_iter().map(ask).collect();
-    let mut result = ClusterStatistics::default();
-    let mut merged = BTreeMap::<_, StatementTotals>::new();
-    while let Some((name, listing)) = responses.next().await {
-        result
-            .missing_nodes
-            .extend(listing.is_err().then_some(name));
-        for (key, totals) in listing.unwrap_or_default() {
-            merged
-                .entry(key)
-                .and_modify(|sum| sum.merge(&totals))
-                .or_insert(totals);
-        }
-    }
-    for ((uuid, _), totals) in merged {
-        let name = match uuid.map(|uuid| context.catalog.by_uuid(uuid)) {
-            None => UserDatabases::DEFAULT_NAME.to_owned(),
-            Some(Some(record)) if record.deleted_at.is_none() => record.name.to_string(),
-            Some(_) => continue,
-        };
-        result.statements.push((name, totals));
-    }
-    if let StatisticsAction::List(order) = action {
-        result
-            .statements
-            .sort_by_cached_key(|(_, totals)| order.key(totals));
-    }
-    result
 }
 
 /// Each holds up to a few megabytes.

@@ -133,6 +133,7 @@ impl Operation {
 impl Call<'_> {
     async fn run(&self, request: Request<Vec<u8>>) -> Result<Response<Body>, DatabaseError> {
         let databases = self.server.host.databases();
+        let admin = databases.admin();
         let name = self.name;
         let body = request.body();
         let parameter = |name| self.parameters.text(name);
@@ -149,13 +150,13 @@ impl Call<'_> {
             Operation::Timelines => self.timelines().await?,
             Operation::Delete => {
                 let purge = platform::switch("purge", parameter("purge"))?;
-                databases.delete(name, purge).await?;
+                admin.delete(name, purge).await?;
                 json!({ "database": name })
             }
             Operation::GetConfiguration => configuration(&*databases.find(name).await?),
             Operation::Configure => {
                 let Configuration { size_limit } = platform::parse(body)?;
-                configuration(&*databases.set_size_limit(name, size_limit).await?)
+                configuration(&*admin.set_size_limit(name, size_limit).await?)
             }
             Operation::IssueToken => {
                 let access = platform::token_access(parameter("authorization"), body)?;
@@ -164,12 +165,12 @@ impl Call<'_> {
                 let issuer = self.server.host.access();
                 json!({ "jwt": issuer.issue_token(name, access, level, lifetime).await? })
             }
-            Operation::RevokeTokens => databases.revoke_tokens(name).await.map(|()| json!({}))?,
+            Operation::RevokeTokens => admin.revoke_tokens(name).await.map(|()| json!({}))?,
             Operation::Undelete => {
-                json!({ "database": self.describe(&*databases.undelete(name).await?) })
+                json!({ "database": self.describe(&*admin.undelete(name).await?) })
             }
             Operation::Recover => {
-                json!({ "message": databases.recover(name, platform::recovery(body)?).await? })
+                json!({ "message": admin.recover(name, platform::recovery(body)?).await? })
             }
         }))
     }
@@ -193,7 +194,11 @@ impl Call<'_> {
         let name = creation.name.parse()?;
         let seed = creation.seed()?;
         let databases = self.server.host.databases();
-        let response = match databases.create(name, seed, creation.size_limit).await {
+        let response = match databases
+            .admin()
+            .create(name, seed, creation.size_limit)
+            .await
+        {
             Ok(record) => self.respond(json!({ "database": self.describe(&record) })),
             Err(error) => failure::of_database(self.route, &error),
         };
@@ -201,7 +206,7 @@ impl Call<'_> {
     }
 
     async fn timelines(&self) -> Result<Value, DatabaseError> {
-        let listing = self.server.host.databases().timelines(self.name);
+        let listing = self.server.host.databases().admin().timelines(self.name);
         let listed = tokio::time::timeout(self.parameters.timeout, listing).await;
         let late = "the archive was not listed within `timeout`; check the object store";
         let timelines = listed.map_err(|_| DatabaseError::Unavailable(late.to_owned()))??;

@@ -84,7 +84,12 @@ pub(crate) async fn handle(
     let envelope = envelope(parameters, started.elapsed());
     if let (Some(record), Ok(served)) = (awaiting, &served)
         && served.reply.errors().next().is_none()
-        && let Err(error) = server.host.databases().finish_upload(record.uuid).await
+        && let Err(error) = server
+            .host
+            .databases()
+            .admin()
+            .finish_upload(record.uuid)
+            .await
     {
         let reason = format!("the data was loaded, but the database may still await it: {error}");
         return respond::error(&RequestError::Unknown(reason), &envelope);

@@ -48,7 +48,7 @@ pub(crate) async fn handle(
         return redirect;
     }
     let databases = server.host.databases();
-    if !force && let Err(error) = databases.drain(&name, parameters.timeout).await {
+    if !force && let Err(error) = databases.admin().drain(&name, parameters.timeout).await {
         return audit::with_member(not_drained(&error), Some(name));
     }
     let removed =

@@ -336,8 +336,9 @@ impl Nemesis {
     /// Starts to move the replicas away from a node, which continues during the next faults.
     async fn drain(&self, node: usize, through: usize) {
         let (name, timeout) = (format!("node{}", node + 1), Duration::from_millis(200));
-        let drain =
-            move |host: host::Host| async move { host.databases().drain(&name, timeout).await };
+        let drain = move |host: host::Host| async move {
+            host.databases().admin().drain(&name, timeout).await
+        };
         drop(tokio::time::timeout(timeout, self.cluster.on_host(through, drain)).await);
     }
 

@@ -93,7 +93,11 @@ impl Tenant<'_> {
             let name = name.clone();
             cluster.on_host(node, |host: Host| async move {
                 let databases = host.databases();
-                let record = match databases.create(name.parse()?, Seed::Empty, None).await {
+                let record = match databases
+                    .admin()
+                    .create(name.parse()?, Seed::Empty, None)
+                    .await
+                {
                     Err(DatabaseError::Exists(_)) => {
                         databases.refresh().await?;
                         databases.find(&name).await?
@@ -119,7 +123,7 @@ impl Tenant<'_> {
         let delete = |node| {
             let name = name.clone();
             cluster.on_host(node, |host: Host| async move {
-                match host.databases().delete(&name, true).await {
+                match host.databases().admin().delete(&name, true).await {
                     Err(DatabaseError::NotFound(_)) => Ok(()),
                     deleted => deleted,
                 }

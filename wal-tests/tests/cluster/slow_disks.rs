@@ -266,6 +266,7 @@ fn create(cluster: &InProcessCluster) -> DatabaseId {
         for _ in 0..20 {
             let created = host
                 .databases()
+                .admin()
                 .create("a".parse().unwrap(), Seed::Empty, None)
                 .await;
             match host.databases().find("a").await {

@@ -1,56 +1,87 @@
-//! The databases of a host, by id.
+//! The one list of the replicas that are open on a host, including that of the default database.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::watch;
+use parking_lot::Mutex;
 
+use crate::databases::open_replica::OpenReplica;
+use crate::record::GroupKey;
 use replica::{ClaimedDirectory, Database, Resources, Slot};
 use runtime::blocking::blocking;
 use runtime::config::{DatabaseConfig, NodeConfig};
 use runtime::error::Error;
 use transport::GroupId;
 
-/// An id is listed from before its directory is claimed until that directory is unlocked again, so
-/// two replicas of one database never overlap.
+/// The replicas of this host, by group. A group is listed from before its directory is claimed
+/// until that directory is unlocked again, so two replicas of one group never overlap.
 #[derive(Default)]
-pub(crate) struct Slots(watch::Sender<List>);
+pub(crate) struct Registry(Mutex<List>);
 
 #[derive(Default)]
 struct List {
-    entries: HashMap<GroupId, Entry>,
+    entries: BTreeMap<GroupId, Entry>,
     /// Whether the host is closing, so that no slot may be added.
     is_sealed: bool,
 }
 
 #[derive(Default)]
 struct Entry {
-    /// `None` while the directory is claimed.
+    /// `None` while the directory is being claimed, and after the slot has closed.
     slot: Option<Arc<Slot>>,
+    /// Set once a replica that can sleep or move has opened. The default database does neither.
+    replica: Option<Arc<OpenReplica>>,
     /// Whether the database may be closed on its own: it is neither opening, nor closing, nor the
     /// default one.
     is_closable: bool,
 }
 
-impl Slots {
-    pub(crate) fn get(&self, id: GroupId) -> Option<Arc<Slot>> {
-        self.0.borrow().entries.get(&id)?.slot.clone()
+impl Registry {
+    pub(crate) fn slot(&self, id: GroupId) -> Option<Arc<Slot>> {
+        self.0.lock().entries.get(&id)?.slot.clone()
     }
 
-    pub(crate) fn all(&self) -> Vec<Arc<Slot>> {
-        let list = self.0.borrow();
+    /// The slots of all groups, including those that are still opening.
+    pub(crate) fn slots(&self) -> Vec<Arc<Slot>> {
+        let list = self.0.lock();
         list.entries
             .values()
             .filter_map(|entry| entry.slot.clone())
             .collect()
     }
 
+    /// The open replica of a named database or of the catalog.
+    pub(crate) fn get(&self, key: GroupKey) -> Option<Arc<OpenReplica>> {
+        let replica = self.0.lock().entries.get(&key.id)?.replica.clone();
+        replica.filter(|replica| replica.key() == key)
+    }
+
+    /// The open replicas of the named databases and of the catalog.
+    pub(crate) fn all(&self) -> Vec<Arc<OpenReplica>> {
+        let list = self.0.lock();
+        let entries = list.entries.values();
+        entries.filter_map(|entry| entry.replica.clone()).collect()
+    }
+
+    /// Lets requests find a replica whose slot [`Self::open`] has opened.
+    pub(crate) fn admit(&self, replica: &Arc<OpenReplica>) {
+        self.change(|list| {
+            let entry = list.entries.get_mut(&replica.key().id)?;
+            entry.replica.replace(Arc::clone(replica))
+        });
+    }
+
+    /// Hides the admitted replicas from new requests, and returns them. Their slots stay open.
+    pub(crate) fn withdraw_all(&self) -> Vec<Arc<OpenReplica>> {
+        let mut list = self.0.lock();
+        let entries = list.entries.values_mut();
+        entries.filter_map(|entry| entry.replica.take()).collect()
+    }
+
     /// Changes the list. The result is dropped after the lock, since a slot has files to close.
     fn change<T>(&self, change: impl FnOnce(&mut List) -> Option<T>) -> Option<T> {
-        let mut result = None;
-        self.0.send_modify(|list| result = change(list));
-        result
+        change(&mut self.0.lock())
     }
 
     /// Lists `id`, unless it is listed already.
@@ -101,14 +132,15 @@ impl Slots {
         slot.ok_or_else(|| rejection(id, "is not open, or is the default one"))
     }
 
-    fn remove(&self, id: GroupId) {
+    /// Unlists a group whose slot is closed, so that the group can be opened again.
+    pub(crate) fn remove(&self, id: GroupId) {
         self.change(|list| list.entries.remove(&id));
     }
 
     /// Admits no further slot, and returns all.
     pub(crate) fn seal(&self) -> Vec<Arc<Slot>> {
-        self.0.send_modify(|list| list.is_sealed = true);
-        self.all()
+        self.0.lock().is_sealed = true;
+        self.slots()
     }
 
     /// Opens a database other than the default one. The future must not be dropped.
@@ -131,14 +163,15 @@ impl Slots {
         opened
     }
 
-    /// Closes such a database, and unlocks its directory. The future must not be dropped.
+    /// Closes a slot from [`Self::open`], and unlocks its directory. The group stays listed until
+    /// [`Self::remove`]. The future must not be dropped.
     pub(crate) async fn close(&self, id: GroupId) -> Result<(), Error> {
         let slot = self.begin_closing(id)?;
         slot.close(Instant::now() + CLOSE_TIMEOUT)
             .await
             .release()
             .await;
-        self.remove(id);
+        self.change(|list| list.entries.get_mut(&id)?.slot.take());
         Ok(())
     }
 }

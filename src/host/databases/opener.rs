@@ -10,16 +10,17 @@ use tokio::sync::{Notify, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 use tracing::Instrument as _;
 
+use super::catalog_store::CatalogStore;
 use super::directory::Directory;
 use super::inventory::Inventory;
-use super::messages::{DatabaseProblem, Purpose};
+use super::messages::Purpose;
+use super::nodes::Nodes;
 use super::open_replica::{DatabaseGuard, OpenReplica};
 use super::statistics::NodeStatistics;
-use crate::catalog::Catalog;
 use crate::config::HostConfig;
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, GroupKey};
-use crate::slots::Slots;
+use crate::registry::Registry;
 use crate::{access, sizing};
 use mutants::Bug;
 use replica::{ClaimedDirectory, Database, Resources};
@@ -34,7 +35,7 @@ use transport::GroupId;
 
 /// The right to open or close the replica of a group, and to hand out its first guard.
 pub(crate) struct GroupLock {
-    pub(crate) key: GroupKey,
+    key: GroupKey,
     _held: OwnedMutexGuard<()>,
 }
 
@@ -46,35 +47,40 @@ pub(crate) enum IfBroken {
     Replace,
 }
 
-/// The replicas of this node, except that of the default database.
-pub(crate) struct Replicas {
+/// Opens and closes every replica except that of the default database. Each replica of a named
+/// database takes one of `-database-max-open` *places* while it is open.
+pub(crate) struct Opener {
     config: Arc<HostConfig>,
     node: NodeConfig,
     resources: Resources,
-    slots: Arc<Slots>,
-    catalog: Catalog,
+    catalog: Arc<CatalogStore>,
+    nodes: Arc<Nodes>,
+    registry: Arc<Registry>,
     /// Opening and closing run here, so that a caller who gives up leaves nothing half done.
     tasks: Tasks,
-    pub(crate) directory: Directory,
-    pub(crate) statistics: NodeStatistics,
-    pub(crate) inventory: Mutex<Inventory>,
-    open: Mutex<BTreeMap<GroupKey, Arc<OpenReplica>>>,
+    directory: Directory,
+    statistics: Arc<NodeStatistics>,
+    inventory: Arc<Inventory>,
     locks: Mutex<BTreeMap<GroupKey, Weak<tokio::sync::Mutex<()>>>>,
-    pub(crate) open_max: usize,
+    open_max: usize,
     places: Arc<Semaphore>,
     /// Has a clone for each replica that waits for a place, and is notified of each new one.
-    pub(crate) demand: Arc<Notify>,
+    demand: Arc<Notify>,
     /// When a replica last closed without its leader, or else when the process started.
     closed_alone_at: Mutex<Instant>,
 }
 
-impl Replicas {
+impl Opener {
+    #[expect(clippy::too_many_arguments, reason = "each has a type of its own")]
     pub(crate) fn new(
         config: &Arc<HostConfig>,
-        name: &str,
+
         resources: &Resources,
-        slots: &Arc<Slots>,
-        catalog: &Catalog,
+        catalog: &Arc<CatalogStore>,
+        nodes: &Arc<Nodes>,
+        registry: &Arc<Registry>,
+        inventory: &Arc<Inventory>,
+        statistics: &Arc<NodeStatistics>,
         tasks: &Tasks,
     ) -> Arc<Self> {
         let open_max = config.databases.open_max;
@@ -82,17 +88,17 @@ impl Replicas {
         Arc::new(Self {
             config: Arc::clone(config),
             node: NodeConfig {
-                name: Some(name.to_owned()),
+                name: Some(nodes.own().clone()),
                 ..config.node.clone()
             },
             resources: resources.clone(),
-            slots: Arc::clone(slots),
-            catalog: catalog.clone(),
+            catalog: Arc::clone(catalog),
+            nodes: Arc::clone(nodes),
+            registry: Arc::clone(registry),
             tasks: tasks.clone(),
             directory: Directory::within(&config.database.data_dir),
-            statistics: NodeStatistics::new(&resources.statistics, config.memory),
-            inventory: Mutex::default(),
-            open: Mutex::default(),
+            statistics: Arc::clone(statistics),
+            inventory: Arc::clone(inventory),
             locks: Mutex::default(),
             open_max,
             places: Arc::new(Semaphore::new(open_max)),
@@ -101,12 +107,17 @@ impl Replicas {
         })
     }
 
-    pub(crate) fn get(&self, key: GroupKey) -> Option<Arc<OpenReplica>> {
-        self.open.lock().get(&key).cloned()
+    pub(crate) const fn open_max(&self) -> usize {
+        self.open_max
     }
 
-    pub(crate) fn all(&self) -> Vec<Arc<OpenReplica>> {
-        self.open.lock().values().cloned().collect()
+    /// Waits until a replica asks for a place, or [`Self::signal_demand`] is called.
+    pub(crate) async fn wait_demand(&self) {
+        self.demand.notified().await;
+    }
+
+    pub(crate) fn signal_demand(&self) {
+        self.demand.notify_one();
     }
 
     /// The number of replicas that can still be opened.
@@ -136,18 +147,19 @@ impl Replicas {
         }
     }
 
-    /// Opens the replica unless it is open. Calls `on_open` if it has done so.
+    /// Returns a guard for this node's replica. A replica that was closed is opened first, and
+    /// stands for election. The other nodes of the group are not woken.
     pub(crate) async fn open(
         self: &Arc<Self>,
         lock: GroupLock,
-        (purpose, if_broken): (Purpose, IfBroken),
-        on_open: Box<dyn FnOnce(&OpenReplica) + Send>,
+        purpose: Purpose,
+        if_broken: IfBroken,
     ) -> Result<DatabaseGuard> {
         let key = lock.key;
-        if let Some(replica) = self.get(key) {
+        if let Some(replica) = self.registry.get(key) {
             return Ok(DatabaseGuard::new(&replica, purpose));
         }
-        if if_broken == IfBroken::Fail && self.is_broken(key) {
+        if if_broken == IfBroken::Fail && self.inventory.is_broken(key) {
             return Err(DatabaseError::unavailable(
                 "the replica on this node awaits its repair",
             ));
@@ -164,8 +176,10 @@ impl Replicas {
             }
             let replica = Arc::new(OpenReplica::new(key, database, permit));
             let guard = DatabaseGuard::new(&replica, purpose);
-            this.open.lock().insert(key, Arc::clone(&replica));
-            on_open(&replica);
+            this.registry.admit(&replica);
+            this.configure(&replica);
+            guard.group().follow_addresses(&this.nodes.list().members());
+            campaign(&this.nodes, &replica);
             drop(lock);
             Ok(guard)
         };
@@ -175,12 +189,19 @@ impl Replicas {
             .await?
     }
 
-    pub(crate) fn is_broken(&self, key: GroupKey) -> bool {
-        self.inventory.lock().broken.contains(&key) && !mutants::is(Bug::MissingReplicaRecreated)
-    }
-
-    pub(crate) fn has_problem(&self, key: GroupKey) -> bool {
-        self.inventory.lock().problems.contains_key(&key)
+    /// Applies the size limit, and starts the background jobs, once the group is published. The
+    /// limit must not apply earlier, or a database that exceeds its limit could not be restored.
+    pub(crate) fn configure(&self, replica: &OpenReplica) {
+        let key = replica.key();
+        let database = replica.database();
+        if !self.catalog.is_published(key) {
+            return;
+        }
+        let record = self.catalog.by_uuid(key.uuid);
+        database.set_size_limit(record.and_then(|record| record.size_limit_bytes));
+        if let Some(operations) = &self.config.databases.operations {
+            replica.start_jobs(|| operations.start(key.uuid, &self.catalog, database));
+        }
     }
 
     async fn take_place(&self) -> Result<OwnedSemaphorePermit> {
@@ -203,25 +224,21 @@ impl Replicas {
         if replaces && is_broken(&opened) {
             opened = self.open_slot(key, true).await;
         }
-        let mut inventory = self.inventory.lock();
+        let inventory = &self.inventory;
         match &opened {
-            Ok(_) => drop(inventory.broken.remove(&key)),
+            Ok(_) => inventory.clear_broken(key),
             Err(error) if is_broken(&opened) => {
                 tracing::info!(%error, "this node has no intact replica");
-                inventory.forget(key);
-                inventory.broken.insert(key);
+                inventory.mark_broken(key);
             }
             Err(error) => {
                 let cause = format!("The replica cannot be opened: {error}.");
                 let problem = Problem::warning(cause, FAILURE_REMEDY);
-                if inventory
-                    .problems
-                    .insert(key, self.problem(key, Check::Service, problem))
-                    .is_none()
-                {
+                let problem = inventory.problem(key, Check::Service, problem);
+                if inventory.set_problem(key, Some(problem)).is_none() {
                     tracing::warn!(%error, "cannot open the replica");
                 }
-                inventory.unsettled.entry(key).or_default().fail();
+                inventory.mark_unsettled(key);
             }
         }
         // A tenant may see this error, and the cause has the node's paths.
@@ -263,7 +280,7 @@ impl Replicas {
             statistics: self.statistics.of(key.uuid),
             ..self.resources.clone()
         };
-        self.slots
+        self.registry
             .open(key.id, &self.node, &self.config_of(key.id), &resources)
             .await
     }
@@ -300,6 +317,19 @@ impl Replicas {
         closed
     }
 
+    /// Like [`Self::close_alone`], if `replica` is still open and `may_close` holds under the lock.
+    pub(crate) async fn close_alone_if(
+        self: &Arc<Self>,
+        replica: &Arc<OpenReplica>,
+        may_close: impl FnOnce() -> bool,
+    ) {
+        let lock = self.lock(replica.key()).await;
+        let open = self.registry.get(replica.key());
+        if open.is_some_and(|open| Arc::ptr_eq(&open, replica)) && may_close() {
+            drop(self.close_alone(lock).await);
+        }
+    }
+
     /// Closes the replica if it is open. Unless it `is_settled`, it is woken again later.
     pub(crate) async fn close(
         self: &Arc<Self>,
@@ -308,26 +338,21 @@ impl Replicas {
     ) -> Result<GroupLock> {
         let this = Arc::clone(self);
         let key = lock.key;
-        let Some(replica) = self.get(key) else {
+        let Some(replica) = self.registry.get(key) else {
             return Ok(lock);
         };
         let closing = async move {
-            stop_jobs(&replica).await;
-            drop(this.slots.close(key.id).await);
+            replica.stop_jobs().await;
+            drop(this.registry.close(key.id).await);
             if is_settled {
                 let directory = this.directory.clone();
                 blocking(move || directory.mark_settled(key)).await;
-                this.inventory.lock().forget(key);
+                this.inventory.forget(key);
             } else {
-                this.inventory
-                    .lock()
-                    .unsettled
-                    .entry(key)
-                    .or_default()
-                    .fail();
+                this.inventory.mark_unsettled(key);
             }
-            this.open.lock().remove(&key);
-            replica.state.lock().permit = None;
+            this.registry.remove(key.id);
+            replica.release_place();
             lock
         };
         Ok(self.tasks.run("close a replica", Box::pin(closing)).await?)
@@ -344,41 +369,33 @@ impl Replicas {
             trashed.map_or(Ok(()), std::fs::remove_dir_all)
         });
         removed.await.map_err(DatabaseError::unavailable)?;
-        self.inventory.lock().forget(key);
+        self.inventory.forget(key);
         Ok(())
     }
 
     /// Prepares the open replicas for the shutdown of the host, which closes their slots.
     pub(crate) async fn hand_over(&self, deadline: Instant) {
-        let open = std::mem::take(&mut *self.open.lock());
-        let handovers = open.values().map(|replica| async {
-            stop_jobs(replica).await;
+        let open = self.registry.withdraw_all();
+        let handovers = open.iter().map(|replica| async {
+            replica.stop_jobs().await;
             if self.config.database.transfers_leadership_on_close {
-                replica.database.group().transfer_leadership(None).await;
+                replica.database().group().transfer_leadership(None).await;
             }
         });
         drop(tokio::time::timeout_at(deadline, join_all(handovers)).await);
     }
-
-    /// A problem of this node's replica.
-    pub(crate) fn problem(&self, key: GroupKey, check: Check, problem: Problem) -> DatabaseProblem {
-        DatabaseProblem {
-            database: self.catalog.describe(key.uuid),
-            node: self.node.name.clone().unwrap_or_default(),
-            check: check.name().to_owned(),
-            problem,
-        }
-    }
 }
 
-async fn stop_jobs(replica: &OpenReplica) {
-    let jobs = {
-        let mut state = replica.state.lock();
-        state.is_closed = true;
-        state.jobs.take()
-    };
-    if let Some(jobs) = jobs {
-        jobs.stop().await;
+/// The voters stand one after another, so that the vote is not split.
+fn campaign(nodes: &Nodes, replica: &OpenReplica) {
+    let group = replica.database().group();
+    let voters = group.members().into_iter().filter(|member| member.voter);
+    let mut voters: Vec<String> = voters.map(|member| member.name).collect();
+    nodes
+        .list()
+        .sort_by_preference(replica.key().uuid, &mut voters);
+    if let Some((turn, _)) = (0..).zip(voters).find(|(_, name)| name == nodes.own()) {
+        group.campaign(replica.database().config().heartbeat() * turn);
     }
 }
 

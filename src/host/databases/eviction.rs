@@ -1,0 +1,122 @@
+//! Decides which open replicas close: the idle ones, and the least recently used if places are few.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::messages::Evict;
+use super::nodes::Nodes;
+use super::open_replica::OpenReplica;
+use super::opener::Opener;
+use super::sleep::{Reason, Sleep};
+use super::waking::LEADER_TIMEOUT;
+use runtime::tasks::Tasks;
+
+/// Starts and paces the attempts to close replicas.
+pub(crate) struct Evictor {
+    nodes: Arc<Nodes>,
+    opener: Arc<Opener>,
+    sleep: Arc<Sleep>,
+    tasks: Tasks,
+    sleep_after: Duration,
+}
+
+impl Evictor {
+    pub(crate) fn new(
+        nodes: &Arc<Nodes>,
+        opener: &Arc<Opener>,
+        sleep: &Arc<Sleep>,
+        tasks: &Tasks,
+        sleep_after: Duration,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            nodes: Arc::clone(nodes),
+            opener: Arc::clone(opener),
+            sleep: Arc::clone(sleep),
+            tasks: tasks.clone(),
+            sleep_after,
+        })
+    }
+
+    /// Starts attempts to close the replicas that are idle, or least recently used if places are few.
+    pub(crate) fn close_idle(self: &Arc<Self>, mut open: Vec<Arc<OpenReplica>>) {
+        let running = open
+            .iter()
+            .filter(|replica| replica.is_trying_to_sleep())
+            .count();
+        let wanted = self.opener.open_max() / 8 + self.opener.waiting();
+        let mut shortage = wanted.saturating_sub(self.opener.free_places() + running);
+        let idle_min = if self.opener.waiting() > 0 {
+            INTERVAL / 2
+        } else {
+            INSPECTION_INTERVAL
+        };
+        open.retain(|replica| replica.may_try_to_sleep());
+        open.sort_by_cached_key(|replica| Reverse(replica.idle_for()));
+        let attempts = open.into_iter().filter_map(|replica| {
+            let idle = replica.idle_for()?;
+            let is_evicted = shortage > 0 && idle >= idle_min;
+            shortage -= usize::from(is_evicted);
+            let is_due = replica.database().is_leader() && idle >= self.sleep_after;
+            let reason = if is_evicted {
+                Reason::Evicted(idle_min)
+            } else {
+                Reason::Idle
+            };
+            (is_evicted || is_due || self.is_orphan(&replica)).then_some((replica, reason))
+        });
+        for (replica, reason) in attempts.take(CLOSES_MAX.saturating_sub(running)) {
+            replica.mark_trying_to_sleep();
+            let this = Arc::clone(self);
+            self.tasks.spawn("sleep", async move {
+                let started = Instant::now();
+                this.try_to_close(&replica, reason).await;
+                // An attempt holds up the database's clients, so a slow one is repeated rarely.
+                let pause = INTERVAL * 2 + started.elapsed() * 4;
+                replica.postpone_sleep(Instant::now() + pause);
+                this.opener.signal_demand();
+            });
+        }
+    }
+
+    async fn try_to_close(&self, replica: &Arc<OpenReplica>, reason: Reason) {
+        match (replica.database().monitor().leader_elsewhere(), reason) {
+            _ if self.is_orphan(replica) => {
+                self.opener
+                    .close_alone_if(replica, || self.is_orphan(replica))
+                    .await
+            }
+            (Ok(None), _) => drop(self.sleep.lead(replica, reason).await),
+            (Ok(Some(leader)), Reason::Evicted(idle_min)) => {
+                let request = Evict(replica.key(), idle_min);
+                drop(
+                    self.nodes
+                        .call(&leader.name, &request, LEADER_TIMEOUT)
+                        .await,
+                );
+                // If the replica is still open, its clients are on other nodes.
+                replica.set_used_at(Some(Instant::now()));
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether the replica is unused, and no leader will tell it to close.
+    fn is_orphan(&self, replica: &OpenReplica) -> bool {
+        // Closing a replica during a slow election would make the group start over.
+        let leaderless_max = self.nodes.list().allow_for_syncs(LEADER_TIMEOUT / 2);
+        replica.leaderless_for() > leaderless_max
+            && replica
+                .idle_for()
+                .is_some_and(|idle| idle > INSPECTION_INTERVAL)
+    }
+}
+
+/// How often the supervisor looks for replicas to close.
+pub(crate) const INTERVAL: Duration = Duration::from_millis(100);
+/// How often the supervisor checks the peers and the health of each open replica.
+pub(crate) const INSPECTION_INTERVAL: Duration = Duration::from_secs(1);
+/// Each close syncs several files on every replica.
+const CLOSES_MAX: usize = 8;
