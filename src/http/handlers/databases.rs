@@ -14,6 +14,7 @@ use crate::encoding::date::timestamp;
 use crate::encoding::json;
 use crate::encoding::platform::{self, Configuration, Creation};
 use crate::server::body::{self, Body};
+use crate::server::forward::Dispatched;
 use crate::server::parameters::Parameters;
 use crate::server::routes::Route;
 use crate::server::state::Server;
@@ -216,11 +217,12 @@ impl Call<'_> {
     /// Reports what only an open replica knows: the size or the leader.
     async fn inspect(&self, request: Request<Vec<u8>>) -> Result<Response<Body>, DatabaseError> {
         let uuid = self.server.host.databases().find(self.name).await?.uuid;
-        let target = (self.route, self.parameters);
         let request = request.map(body::full);
-        let database = match forward::unless_here(self.server, uuid, target, request).await {
-            Ok((database, _)) => database,
-            Err(response) => return Ok(response),
+        let dispatched =
+            forward::wake_or_forward(self.server, uuid, self.route, self.parameters, request);
+        let database = match dispatched.await {
+            Dispatched::Here(database, _) => database,
+            Dispatched::Responded(response) => return Ok(response),
         };
         if let Err(error) = database.catch_up(self.parameters.timeout).await {
             return Err(DatabaseError::Unavailable(error.to_string()));

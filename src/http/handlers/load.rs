@@ -40,7 +40,7 @@ pub(crate) async fn handle(
 ) -> Response<Body> {
     let started = Instant::now();
     let uri = request.uri().clone();
-    let record = server.named.as_ref().map(|named| &named.record);
+    let record = server.record.as_ref();
     let awaiting = record.filter(|record| record.state() == DatabaseState::AwaitingUpload);
     if uri.path() == routes::UPLOAD && awaiting.is_none() {
         body::ignore(request).await;

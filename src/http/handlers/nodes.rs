@@ -56,8 +56,8 @@ pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response
     }
     let mut response = respond::json(StatusCode::OK, body);
     // A client needs the name to reach the same database at the members' addresses.
-    if let Some(named) = &server.named
-        && let Ok(name) = named.record.name.as_str().parse()
+    if let Some(record) = &server.record
+        && let Ok(name) = record.name.as_str().parse()
     {
         response.headers_mut().insert("wallaby-database", name);
     }

@@ -78,10 +78,7 @@ pub(crate) async fn handle(
     let queue_timeout = parameters.timeout;
     // A client disconnect cannot cancel a queued write, so its statements need a timeout.
     request.statement_timeout.get_or_insert(queue_timeout);
-    let databases = server.host.databases();
-    let named = server.named.as_ref();
-    let guard = named.map(|named| databases.guard_queued_write(&named.guard));
-    let guard = match guard.transpose() {
+    let guard = match server.guard_queued_write() {
         Ok(guard) => guard,
         Err(moving) => return respond::text(StatusCode::SERVICE_UNAVAILABLE, &moving.to_string()),
     };

@@ -153,8 +153,8 @@ async fn prepare(
                 // All anonymous clients share the empty name.
                 let owner = client.user().unwrap_or_default();
                 let own = BatonKey::new(&secret, owner);
-                key = Some(match &server.named {
-                    Some(named) => own.for_database(named.record.uuid),
+                key = Some(match &server.record {
+                    Some(record) => own.for_database(record.uuid),
                     None => own,
                 });
             }

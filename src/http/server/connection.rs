@@ -19,12 +19,12 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use host::{DatabaseError, Location};
+use host::{DatabaseError, DatabaseGuard, DatabaseRecord, Location};
 
 use crate::server::activity::{Activity, ConnectionTimeout, ShutdownSignal, TrackedStream};
 use crate::server::budget::{Budget, ClientId, EvictionDelay, Lease, LeaseHolder, Resource};
 use crate::server::repoll::Repolled;
-use crate::server::state::{Named, Server};
+use crate::server::state::Server;
 use crate::server::tls::H2;
 use crate::server::tunnel::{Opening, Tunnel};
 use crate::server::{respond, router};
@@ -141,11 +141,11 @@ impl Connections {
             };
             match self.admit(ClientId::Database(record.uuid), &holder).await {
                 Some(_) if shutdown.borrow().is_some() => Err(refusal("it is shutting down")),
-                Some(slot) => Ok((slot, Named { record, guard })),
+                Some(slot) => Ok((slot, record, guard)),
                 None => Err(refusal("it has too many connections")),
             }
         };
-        let Some((tunnel, (slot, named))) = tunnel.accept(admission).await else {
+        let Some((tunnel, (slot, record, guard))) = tunnel.accept(admission).await else {
             return;
         };
         let activity = Activity::new(opening.client, holder, slot, shutdown);
@@ -153,7 +153,7 @@ impl Connections {
         tokio::pin!(relaying);
         tokio::select! {
             () = &mut relaying => {}
-            () = self.serve_stream(stream, &activity, Some(named)) => {
+            () = self.serve_stream(stream, &activity, Some((record, guard))) => {
                 // The end of the response may still be on its way.
                 drop(activity);
                 let _ = timeout(self.server.options.write_timeout, relaying).await;
@@ -185,12 +185,13 @@ impl Connections {
         }
     }
 
-    /// Serves requests on an established stream. `forwarded` is the database of a tunnel.
+    /// Serves requests on an established stream. `forwarded` is the database of a tunnel, whose
+    /// record and guard become extensions of the request.
     async fn serve_stream(
         &self,
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         activity: &Arc<Activity>,
-        forwarded: Option<Named>,
+        forwarded: Option<(Arc<DatabaseRecord>, DatabaseGuard)>,
     ) {
         let builder = if activity.is_h2() {
             &self.http2
@@ -199,8 +200,9 @@ impl Connections {
         };
         let stream = TokioIo::new(TrackedStream::new(stream, Arc::clone(activity)));
         let service = service_fn(|mut request: Request<Incoming>| {
-            if let Some(named) = &forwarded {
-                request.extensions_mut().insert(named.clone());
+            if let Some((record, guard)) = &forwarded {
+                request.extensions_mut().insert(Arc::clone(record));
+                request.extensions_mut().insert(guard.clone());
             }
             let server = Arc::clone(&self.server);
             let mut guard = activity.begin_request();

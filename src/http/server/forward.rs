@@ -3,6 +3,7 @@
 //! The other node serves the request like one of its own clients, so its limits and timeouts apply
 //! to both bodies. It never forwards the request again.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,7 +16,7 @@ use hyper_util::rt::TokioIo;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use host::{DatabaseError, DatabaseGuard, DatabaseId, Location};
+use host::{DatabaseError, DatabaseGuard, DatabaseId, DatabaseRecord, Location};
 use runtime::requests::RequestError;
 
 use crate::handlers::idempotency_key;
@@ -23,7 +24,7 @@ use crate::server::activity::RequestContext;
 use crate::server::body::{self, Body};
 use crate::server::parameters::Parameters;
 use crate::server::routes::{self, Endpoint, Route};
-use crate::server::state::{Named, Server};
+use crate::server::state::Server;
 use crate::server::tunnel::{Opening, Tunnel, TunnelError};
 use crate::server::{failure, respond};
 
@@ -40,16 +41,29 @@ enum Destination {
     Node(Box<Tunnel>),
 }
 
-/// Wakes the database of an authorized request. Returns the request if this node is to serve it,
-/// and otherwise its response.
-pub(crate) async fn unless_here(
+/// The result of [`wake_or_forward`].
+pub(crate) enum Dispatched {
+    /// The database is awake on this node, which must serve the request.
+    Here(DatabaseGuard, Request<Body>),
+    /// Another node has served the request, or no replica was available.
+    Responded(Response<Body>),
+}
+
+/// The database for which another node has forwarded `request`, if one has.
+pub(crate) fn forwarded_for<B>(request: &Request<B>) -> Option<&Arc<DatabaseRecord>> {
+    request.extensions().get()
+}
+
+/// Wakes the database of an authorized request on this node, or forwards the request.
+pub(crate) async fn wake_or_forward(
     server: &Server,
     database: DatabaseId,
-    (route, parameters): (&Route, &Parameters),
+    route: &Route,
+    parameters: &Parameters,
     mut request: Request<Body>,
-) -> Result<(DatabaseGuard, Request<Body>), Response<Body>> {
-    if let Some(named) = request.extensions_mut().remove::<Named>() {
-        return Ok((named.guard, request));
+) -> Dispatched {
+    if let Some(guard) = request.extensions_mut().remove::<DatabaseGuard>() {
+        return Dispatched::Here(guard, request);
     }
     let client = RequestContext::of(&request).address();
     let opening = Opening { database, client };
@@ -65,27 +79,32 @@ pub(crate) async fn unless_here(
         let timed_out = || unavailable("the database did not become available within `timeout`");
         let reached = timeout_at(deadline, reaching).await;
         let tunnel = match reached.unwrap_or_else(|_| Err(timed_out())) {
-            Ok(Destination::Here(guard)) => return Ok((guard, request)),
+            Ok(Destination::Here(guard)) => return Dispatched::Here(guard, request),
             Ok(Destination::Node(tunnel)) => *tunnel,
             Err(error) => {
                 server.history.record_error();
                 body::ignore(request).await;
-                return Err(failure::of_database(route, &error));
+                return Dispatched::Responded(failure::of_database(route, &error));
             }
         };
         let lost = lost_response(route, &request);
         let (sent, copy) = if routes::is_read_only(&request) {
-            duplicate(server, request).await?
+            match duplicate(server, request).await {
+                Ok(copies) => copies,
+                Err(rejection) => return Dispatched::Responded(rejection),
+            }
         } else {
             (request, None)
         };
         attempts += 1;
         match (exchange(tunnel, route, sent).await, copy) {
-            (Ok(response), _) => return Err(response.map(|content| body::holding(content, share))),
+            (Ok(response), _) => {
+                return Dispatched::Responded(response.map(|content| body::holding(content, share)));
+            }
             (Err(_), Some(copy)) if attempts < READ_ATTEMPTS => request = copy,
             (Err(error), _) => {
                 tracing::debug!(%error, "a forwarded HTTP request got no response");
-                return Err(failure::of_request(route, &lost));
+                return Dispatched::Responded(failure::of_request(route, &lost));
             }
         }
     }

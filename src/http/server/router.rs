@@ -37,11 +37,12 @@ use crate::handlers::{
 use crate::server::activity::RequestContext;
 use crate::server::audit::AuditedRequest;
 use crate::server::body::Body;
+use crate::server::forward::Dispatched;
 use crate::server::parameters::{self, ParameterError, Parameters};
 use crate::server::respond::{self, JSON};
 use crate::server::routes::{self, Endpoint, Route, Scope, is_read_only};
 use crate::server::selection::{self, Contradiction};
-use crate::server::state::{Named, Server};
+use crate::server::state::Server;
 use crate::server::{body, destructive, failure, forward};
 use crate::telemetry::counters::HttpCounter;
 use crate::telemetry::{events, health, history, metrics, status, variables};
@@ -168,7 +169,7 @@ async fn dispatch(
         Ok((routed, None)) => Box::pin(deny(routed, request)).await,
         Ok((routed, Some(name))) => {
             let serving = dispatch_named(server, &name, &identity, routed, request);
-            let (Ok(mut response) | Err(mut response)) = Box::pin(serving).await;
+            let mut response = Box::pin(serving).await;
             // The failures of a tenant say nothing about the health of the default database.
             response.extensions_mut().insert(health::CountedByNode);
             response
@@ -189,8 +190,8 @@ fn select_database(
     identity: &Identity,
 ) -> Result<Option<String>, Unrouted> {
     let has_prefix = prefix.is_some();
-    let name = match request.extensions().get::<Named>() {
-        Some(forwarded) => Some(forwarded.record.name.to_string()),
+    let name = match forward::forwarded_for(request) {
+        Some(forwarded) => Some(forwarded.name.to_string()),
         None => selection::name(request, prefix, &server.origins)?,
     };
     match (route.scope(), name) {
@@ -202,22 +203,22 @@ fn select_database(
     }
 }
 
-/// Serves a request for a named database. The error is a response that no handler here produced.
+/// Serves a request for a named database.
 async fn dispatch_named(
     server: &Arc<Server>,
     name: &str,
     identity: &Identity,
     mut routed: Routed,
     request: Request<Body>,
-) -> Result<Response<Body>, Response<Body>> {
+) -> Response<Body> {
     let route = routed.route;
     let context = RequestContext::of(&request);
     let is_visible = identity.may_see(name);
     if !is_visible && routed.client.user().is_none() {
-        return Err(deny(routed, request).await);
+        return deny(routed, request).await;
     }
     let found = if is_visible && name.parse::<DatabaseName>().is_ok() {
-        let forwarded = request.extensions().get::<Named>();
+        let forwarded = forward::forwarded_for(&request);
         find(server, name, route, forwarded).await
     } else {
         Err(DatabaseError::NotFound(name.to_owned()))
@@ -226,34 +227,34 @@ async fn dispatch_named(
         Ok(record) => record,
         Err(error) => {
             body::ignore(request).await;
-            return Err(failure::of_database(route, &error));
+            return failure::of_database(route, &error);
         }
     };
     routed.client = identity.client_for(&record);
     routed.database = Some(record.uuid);
     if !route.permits(&routed.client) {
-        return Err(deny(routed, request).await);
+        return deny(routed, request).await;
     }
     context.charge_connection_to_database(record.uuid);
     let Some(_share) = server.requests.take(record.uuid) else {
         body::ignore(request).await;
         server.history.record_error();
         let busy = "too many requests for the database are active; send the request again later";
-        return Err(failure::response(
-            route,
-            StatusCode::SERVICE_UNAVAILABLE,
-            busy,
-        ));
+        return failure::response(route, StatusCode::SERVICE_UNAVAILABLE, busy);
     };
     // The hosts keep the statistics, so the database can stay asleep.
     if route.endpoint == Endpoint::Statistics {
-        return Ok(serve_while_permitted(server, routed, &context, request).await);
+        return serve_while_permitted(server, routed, &context, request).await;
     }
-    let target = (route, &routed.parameters);
-    let (guard, request) = forward::unless_here(server, record.uuid, target, request).await?;
-    let server = Arc::new(server.for_database(Named { record, guard }));
+    let dispatched =
+        forward::wake_or_forward(server, record.uuid, route, &routed.parameters, request);
+    let (guard, request) = match dispatched.await {
+        Dispatched::Here(guard, request) => (guard, request),
+        Dispatched::Responded(response) => return response,
+    };
+    let server = Arc::new(server.for_database(record, guard));
     let response = serve_while_permitted(&server, routed, &context, request).await;
-    Ok(response.map(|body| body::holding(body, server)))
+    response.map(|body| body::holding(body, server))
 }
 
 /// Looks up a database. Until it has received its upload, it accepts nothing else.
@@ -261,11 +262,11 @@ async fn find(
     server: &Server,
     name: &str,
     route: &Route,
-    forwarded: Option<&Named>,
+    forwarded: Option<&Arc<DatabaseRecord>>,
 ) -> Result<Arc<DatabaseRecord>, DatabaseError> {
     let databases = server.host.databases();
     let mut record = match forwarded {
-        Some(named) => Arc::clone(&named.record),
+        Some(record) => Arc::clone(record),
         None => databases.find(name).await?,
     };
     if record.state() == DatabaseState::AwaitingUpload {
@@ -468,7 +469,7 @@ fn route_request(
     };
     let is_user = client.user().is_some();
     // The node that forwards a request has checked it against its own host names.
-    if request.extensions().get::<Named>().is_none() {
+    if forward::forwarded_for(request).is_none() {
         server
             .origins
             .check(request, is_page, is_user, is_open_read)?;

@@ -18,7 +18,7 @@ use crate::telemetry::counters::HttpCounter;
 use crate::telemetry::history::History;
 use crate::telemetry::latency::RequestLatency;
 use crate::telemetry::otlp::RequestTracer;
-use host::{DatabaseGuard, DatabaseId, DatabaseRecord, Host};
+use host::{DatabaseError, DatabaseGuard, DatabaseId, DatabaseRecord, Host};
 use replica::Database;
 use runtime::client::Client;
 use runtime::counters::{Count, Counters};
@@ -30,15 +30,10 @@ use runtime::status::NodeStatus;
 pub(crate) struct Server {
     resources: Arc<ServerResources>,
     pub(crate) database: Database,
-    /// `None` for the default database.
-    pub(crate) named: Option<Named>,
-}
-
-/// A named database that is awake on this node. As an extension, it marks a forwarded request.
-#[derive(Clone)]
-pub(crate) struct Named {
-    pub(crate) record: Arc<DatabaseRecord>,
-    pub(crate) guard: DatabaseGuard,
+    /// The catalog's record of the database. The default database has none.
+    pub(crate) record: Option<Arc<DatabaseRecord>>,
+    /// Keeps a named database awake for as long as a handler or a response uses this server.
+    guard: Option<DatabaseGuard>,
 }
 
 /// The state that does not depend on the database.
@@ -83,24 +78,26 @@ impl Server {
         Self {
             database: resources.host.database().clone(),
             resources: Arc::new(resources),
-            named: None,
+            record: None,
+            guard: None,
         }
     }
 
     /// Returns the server of a named database.
-    pub(crate) fn for_database(&self, named: Named) -> Self {
+    pub(crate) fn for_database(&self, record: Arc<DatabaseRecord>, guard: DatabaseGuard) -> Self {
         Self {
             resources: Arc::clone(&self.resources),
-            database: Database::clone(&named.guard),
-            named: Some(named),
+            database: Database::clone(&guard),
+            record: Some(record),
+            guard: Some(guard),
         }
     }
 
     /// The client to which a request's leases are charged: its named database, or else its user if
     /// authenticated, or else its address.
     pub(crate) fn client_id(&self, request: &Request<Body>) -> ClientId {
-        if let Some(named) = &self.named {
-            return ClientId::Database(named.record.uuid);
+        if let Some(record) = &self.record {
+            return ClientId::Database(record.uuid);
         }
         if let Some(user) = Client::current().as_ref().and_then(Client::user) {
             return ClientId::User(user.to_owned());
@@ -124,8 +121,8 @@ impl Server {
 
     /// The URL of this database on a node. Clients drop a last segment that no slash follows.
     pub(crate) fn database_url(&self, http_addr: &str) -> String {
-        match &self.named {
-            Some(named) => format!("{}/d/{}/", self.url(http_addr), named.record.name),
+        match &self.record {
+            Some(record) => format!("{}/d/{}/", self.url(http_addr), record.name),
             None => self.url(http_addr),
         }
     }
@@ -154,9 +151,18 @@ impl Server {
         counts
     }
 
+    /// Returns the guard that a queued write must hold, if the database can sleep or move.
+    pub(crate) fn guard_queued_write(&self) -> Result<Option<DatabaseGuard>, DatabaseError> {
+        let databases = self.host.databases();
+        let guard = self.guard.as_ref();
+        guard
+            .map(|guard| databases.guard_queued_write(guard))
+            .transpose()
+    }
+
     /// Returns the write queue of this database.
     pub(crate) fn queue(&self) -> Arc<QueuedWrites> {
         self.queues
-            .of(self.named.as_ref().map(|named| named.record.uuid))
+            .of(self.record.as_ref().map(|record| record.uuid))
     }
 }

@@ -111,10 +111,7 @@ pub(crate) fn log_with(
     let user = info.caller.as_ref().map_or("", |caller| &caller.username);
     // The JSON log format would write a `u128` as a string.
     let milliseconds = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
-    let database = server
-        .named
-        .as_ref()
-        .map(|named| named.record.name.as_str());
+    let database = server.record.as_ref().map(|record| record.name.as_str());
     // Strings without `%` are quoted, so a client cannot forge other fields.
     tracing::info!(
         milliseconds, rows, database, %client, user, statements, statement, sql, %outcome,

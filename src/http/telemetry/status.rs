@@ -68,7 +68,7 @@ pub(crate) async fn handle(
         "transactions": transactions(server),
         "wallaby": wallaby(server, &status),
     });
-    if server.named.is_none() {
+    if server.record.is_none() {
         for report in &server.options.reports {
             tree[report.key] = (report.value)();
         }
