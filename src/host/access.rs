@@ -203,7 +203,7 @@ impl DatabaseScope for Scope {
     }
 }
 
-/// Omits the catalog, which has the key for tokens.
+/// The debug output omits the catalog, because the catalog holds the key for tokens.
 impl std::fmt::Debug for Scope {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Scope({})", self.uuid)
@@ -226,7 +226,7 @@ fn check(catalog: &Catalog, text: &str) -> Result<Arc<Token>, Rejection> {
         return Err(Final(ExpiredToken));
     }
     match catalog.by_uuid(token.uuid) {
-        // A higher generation only shows that this copy lags.
+        // A token with a higher generation is valid: this node's copy of the catalog lags.
         Some(record) if token.generation < record.token_generation => Err(Final(RevokedToken)),
         Some(record) if record.deleted_at.is_none() => Ok(token),
         _ => Err(UnlessStale(RevokedToken)),

@@ -19,7 +19,7 @@ pub(crate) struct Records {
     by_name: BTreeMap<DatabaseName, Arc<DatabaseRecord>>,
     /// The number of planned replicas of each node.
     load: BTreeMap<String, usize>,
-    /// `None` until the catalog has been read.
+    /// The seed of the key that signs tokens, or `None` until the catalog has been read.
     pub(crate) token_secret: Option<[u8; 32]>,
 }
 
@@ -65,7 +65,8 @@ impl Catalog {
         self.token_secret().is_some()
     }
 
-    /// The records that `filter` accepts. It must not use the catalog.
+    /// The records that `filter` accepts. The filter runs under the catalog's lock, so it must not
+    /// call the catalog.
     pub(crate) fn select(
         &self,
         filter: impl Fn(&DatabaseRecord) -> bool,
@@ -128,5 +129,5 @@ impl Records {
     }
 }
 
-/// No database can have this name.
+/// The name of the catalog in logs, reports and commands. It is not a valid name for a database.
 pub(crate) const CATALOG_NAME: &str = "_catalog";

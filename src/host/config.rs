@@ -98,9 +98,11 @@ impl HostConfig {
     }
 }
 
-/// A third thread would mostly be woken to find no work, at each commit.
+/// The default number of Raft workers. Each commit would wake a third worker, mostly in vain.
 const RAFT_THREADS: usize = 2;
-/// A connection takes two or three round trips, and a lost packet adds about three.
+/// The default timeout for connecting to a peer. A handshake takes two or three round trips, and a
+/// lost packet adds about three.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Enough to sort the largest transaction of 4 GiB, and to keep its journal.
+/// The default disk space for spill files, which is enough to sort the largest transaction of 4 GiB
+/// and to keep its journal.
 const SPILL_BYTES_MAX: u64 = 16 << 30;

@@ -86,9 +86,9 @@ pub struct Databases {
 
 /// Where a request for a database is served.
 pub enum Location {
-    /// On this node.
+    /// This node serves the request, and the guard keeps its replica awake.
     Here(DatabaseGuard),
-    /// On one of these nodes, of which the first is the most promising.
+    /// One of these nodes serves the request. The caller should try them in order.
     Elsewhere(Vec<String>),
 }
 
@@ -176,9 +176,11 @@ impl Databases {
         })
     }
 
-    /// Returns a guard for a write that is acknowledged before it is sent. A move waits for it.
+    /// Returns a guard for a queued write, which is acknowledged before it is sent to the leader. A
+    /// move does not remove this node's replica until the guard is dropped or the wait times out.
     pub fn guard_queued_write(&self, guard: &DatabaseGuard) -> Result<DatabaseGuard> {
-        // A move refreshes the catalog before it counts these, so one side notices the other.
+        // The guard is taken before the record is read, and a move refreshes the record before it
+        // waits for the guards. Either the move sees this write, or this write sees the move.
         let guard = guard.for_queued_write();
         let record = self.catalog.by_uuid(guard.replica().key().uuid);
         if guard.is_leader()
@@ -191,7 +193,8 @@ impl Databases {
         ))
     }
 
-    /// A follower that is about to be removed takes no new requests, which it could not finish.
+    /// Whether this node should serve a new request from its own replica. A follower that a move is
+    /// about to remove should not, because it could not finish the request.
     fn should_serve(&self, record: &DatabaseRecord) -> bool {
         let own = self.nodes.own();
         let open = || {
@@ -205,7 +208,7 @@ impl Databases {
         }
         let nodes = self.nodes.list();
         let healthy = record.nodes.iter().filter(|node| nodes.is_healthy(node));
-        // It would wait for its disk, while the others can serve.
+        // The request would wait for this node's disk, although a healthy majority can serve it.
         if !nodes.is_healthy(own)
             && healthy.count() * 2 > record.nodes.len()
             && !open().is_some_and(|database| database.is_leader())
@@ -237,13 +240,13 @@ impl Databases {
         Box::pin(self.gatherer.gather(scope, action, timeout))
     }
 
-    /// A service on the host of the named member, which has a reserved database ID.
+    /// The peer for a service of the member `node`. Each service has a reserved group ID.
     #[must_use]
     pub fn peer(&self, node: &str, service: GroupId) -> Option<Peer> {
         self.nodes.peer(node, service).ok()
     }
 
-    /// The endpoint on which this host offers such a service.
+    /// The endpoint on which this host offers the service with the reserved group ID `service`.
     #[must_use]
     pub fn endpoint(&self, service: GroupId) -> Endpoint {
         self.nodes.endpoint(service)

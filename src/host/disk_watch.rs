@@ -1,6 +1,6 @@
 //! The thread that has each database look for calls to the disk that do not return.
 //!
-//! It reads memory only and uses no async runtime, so nothing that waits for the disk can delay it.
+//! The thread reads only memory and uses no async runtime, so a hung disk cannot delay it.
 
 use std::io;
 use std::sync::{Arc, mpsc};
@@ -30,7 +30,8 @@ impl DiskWatch {
             while stopped.recv_timeout(DISK_WATCH_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout)
             {
                 registry.slots().iter().for_each(|slot| slot.observe_disk());
-                // The other workers sleep on if the one that polled the sockets and timers blocks.
+                // A query may block the worker that polls the sockets and timers, while the other
+                // workers are parked. Spawning an empty task wakes one of them to take over.
                 if health.has_inline_reads() {
                     for runtime in &runtimes {
                         drop(runtime.spawn(async {}));
@@ -46,7 +47,7 @@ impl DiskWatch {
 
 impl Drop for DiskWatch {
     fn drop(&mut self) {
-        // Both fail only after a panic, which the panic hook has reported.
+        // Sending and joining fail only if the thread has panicked, which the panic hook reports.
         let _ = self.stop.send(());
         drop(self.thread.take().map(JoinHandle::join));
     }

@@ -28,7 +28,7 @@ pub enum DatabaseError {
     Draining {
         /// The name of the node.
         node: String,
-        /// The number of its replicas.
+        /// The number of replicas on the node.
         left: usize,
     },
     /// The request can be repeated later.

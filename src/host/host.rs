@@ -40,7 +40,7 @@ pub struct Host {
     threads: Arc<Mutex<Option<Threads>>>,
 }
 
-/// Stops the host's threads when dropped, which blocks.
+/// The host's own threads. Dropping this value stops them, and blocks until they have ended.
 struct Threads {
     runtime: Runtime,
     _disk_watch: DiskWatch,
@@ -84,7 +84,7 @@ impl Host {
                 threads: Arc::new(Mutex::new(Some(threads))),
             }),
             Err(error) => {
-                // The next attempt uses the same port.
+                // The runtime's tasks hold the socket, whose port the next attempt to start needs.
                 blocking(|| threads.runtime.shutdown_timeout(TASK_SHUTDOWN_TIMEOUT)).await;
                 Err(error)
             }
@@ -127,9 +127,11 @@ impl Host {
         &self.databases
     }
 
-    /// Opens a replica of a database that is not in the catalog. In an empty directory, the
-    /// replica joins the database's Raft group on the nodes in [`DatabaseConfig::join`]. If that is
-    /// empty it starts the group, which only one node of the cluster may ever do for an `id`.
+    /// Opens a replica of a database that is not in the catalog. Tests use this method to run a
+    /// second replica on a log with injected faults, and to close it at any moment. In an empty
+    /// directory, the replica joins the Raft group on the nodes in [`DatabaseConfig::join`]. If
+    /// that list is empty, the replica starts the group, which only one node may ever do for an
+    /// `id`.
     ///
     /// # Errors
     ///
@@ -191,7 +193,8 @@ impl Host {
         self.close_by(Instant::now() + CLOSE_TIMEOUT)
     }
 
-    /// Returns whether this node can leave the cluster without harm to a named database.
+    /// Moves this node's replicas to other nodes. Returns whether the node can now leave the
+    /// cluster without harm to a named database.
     async fn drain_self(&self, limit: Duration) -> bool {
         let name = self.default.monitor().status().name;
         let drained = tokio::time::timeout(limit, self.databases.admin().drain(&name, limit)).await;
@@ -285,8 +288,8 @@ fn configure_sqlite(config: &HostConfig) -> Result<(), Error> {
     Ok(())
 }
 
-/// Creates what the databases share, and opens the first. Runs on the Raft runtime, so that all
-/// tasks that it spawns run there too.
+/// Creates the resources that all databases share, and opens the default database. This function
+/// runs on the Raft runtime, so that the tasks that it spawns run there too.
 async fn open_default(
     config: Arc<HostConfig>,
     registry: Arc<Registry>,
@@ -294,7 +297,7 @@ async fn open_default(
 ) -> Result<(Resources, Database, Databases), Error> {
     let id = GroupId::DEFAULT;
     let claimed = ClaimedDirectory::claim(id, config.node.clone(), config.database.clone()).await?;
-    // A slot writes to the audit log, and must not keep itself alive through it.
+    // The default slot holds the audit log, so a strong reference from the log would be a cycle.
     let listed = Arc::downgrade(&registry);
     let applied_index = move || {
         let slot = listed.upgrade().and_then(|registry| registry.slot(id));
@@ -328,10 +331,12 @@ fn stopped(error: &tokio::task::JoinError) -> Error {
     Error::Raft(error.to_string())
 }
 
-/// Blocking threads take turns, so periodic work keeps as many alive as it has calls in this time.
-/// Tokio's default would keep dozens, and their memory, after many databases have gone to sleep.
+/// How long an idle thread of the blocking pool lives. The pool uses its threads in turn, so even
+/// light periodic work keeps many alive. With Tokio's default, dozens of threads would keep their
+/// memory after the databases have gone to sleep.
 const SPARE_THREAD_LIFETIME: Duration = Duration::from_millis(1500);
-/// Tasks stop at their next await. Only file I/O can take longer, and is not awaited beyond this.
+/// How long a failed start waits for its tasks. Only a task that is in file I/O needs any time.
 const TASK_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-/// A reachable quorum replies in milliseconds, and a leadership transfer takes one round of votes.
+/// How long a closing host waits for other nodes. A reachable quorum replies in milliseconds, and a
+/// leadership transfer takes one round of votes.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -139,8 +139,8 @@ pub(crate) enum Source {
     },
     /// The newest archived state of the same database.
     Archive,
-    /// The catalog was recovered from a state in which the group was being founded. It may have
-    /// been published since, so only an operator may replace it.
+    /// The catalog was recovered from a state in which the group was being founded. The group may
+    /// have been published and written to since, so only an operator may replace it.
     Undecided,
     /// This node's replica of an earlier group of the same database.
     Survivor {
@@ -149,7 +149,8 @@ pub(crate) enum Source {
     },
 }
 
-/// Permits a node to remove its replica of a group. Nothing else does.
+/// The permission for a node to remove its replica of a group. A node never removes an intact
+/// replica without a tombstone.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) struct Tombstone {
     pub(crate) group: GroupId,
@@ -179,15 +180,15 @@ pub struct DatabaseRecord {
     pub group: Option<GroupId>,
     /// A replica has the group's initial data once it has applied this index.
     pub(crate) seed_index: u64,
-    /// Set while the database waits for a new group.
+    /// Where the next group gets its data. It is set only while the database waits for that group.
     pub(crate) source: Option<Source>,
-    /// Whether a client waits for that group.
+    /// Whether a client waits for the new group, which is then founded before others.
     pub(crate) is_wanted: bool,
     /// The replicas of the group that is being founded. They are removed unless it is published.
     pub(crate) attempt: Vec<Tombstone>,
-    /// What `nodes` is being changed to, or empty.
+    /// The nodes that the current move or founding leads to. The list is otherwise empty.
     pub(crate) target: Vec<String>,
-    /// The other nodes that this or an interrupted move may have made members.
+    /// The nodes outside `nodes` that the current move, or an interrupted one, may have added.
     pub(crate) joining: Vec<String>,
     pub(crate) tombstones: Vec<Tombstone>,
     pub(crate) awaits_upload: bool,
@@ -203,17 +204,17 @@ pub struct DatabaseRecord {
 /// The stage of a database's life.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum DatabaseState {
-    /// Its first replicas are being created.
+    /// The first replicas of the database are being created.
     Creating,
-    /// It is being restored from the archive, or recovered from a surviving replica.
+    /// The database is being restored from the archive, or recovered from a surviving replica.
     Restoring,
-    /// It accepts only the file that it is to start with.
+    /// The database accepts only the upload of its initial data.
     AwaitingUpload,
-    /// It serves, or wakes to do so.
+    /// The database serves requests, and wakes for them if it sleeps.
     Ready,
-    /// It serves, while a replica is added, removed or replaced.
+    /// The database serves requests while a replica is added, removed or replaced.
     Moving,
-    /// It is deleted, but can still be brought back.
+    /// The database is deleted, but can still be brought back.
     Deleted,
 }
 
@@ -273,7 +274,7 @@ impl DatabaseRecord {
         }
     }
 
-    /// The group, unless it is being replaced.
+    /// The database's current group, or `None` while the database waits for a new one.
     pub(crate) fn key(&self) -> Option<GroupKey> {
         let id = self.group.filter(|_| self.source.is_none())?;
         Some(GroupKey {
@@ -292,7 +293,8 @@ impl DatabaseRecord {
         self.nodes.iter().chain(&self.joining)
     }
 
-    /// Whether the node may have a replica of `group`, and gets a tombstone when that ends.
+    /// Whether the record lists a replica of `group` on `node`. Only a listed replica eventually
+    /// gets a tombstone.
     pub(crate) fn lists_replica(&self, group: GroupId, node: &str) -> bool {
         let mut attempt = self.attempt.iter();
         attempt.any(|replica| replica.group == group && replica.node == node)
@@ -330,7 +332,8 @@ impl DatabaseRecord {
         (self.nodes, self.target, self.joining) = (nodes, Vec::new(), Vec::new());
     }
 
-    /// The generation follows the clock, so that a restored catalog does not use one twice.
+    /// Invalidates all tokens by raising their generation. The generation follows the clock, so
+    /// that a catalog which is restored to an older state does not use a generation twice.
     pub(crate) fn revoke_tokens(&mut self) {
         let now_ms = SystemTime::UNIX_EPOCH
             .elapsed()

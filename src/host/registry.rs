@@ -107,7 +107,8 @@ impl Registry {
         });
         listed.ok_or_else(|| rejection(id, "cannot be opened while the node shuts down"))?;
         if let Err(error) = slot.open().await {
-            // A hung disk must not hide the error. The lock then rejects another attempt.
+            // The wait is bounded, so that a hung disk does not hide the error. The directory then
+            // stays locked, which rejects the next attempt to open it.
             let lock = slot.close(Instant::now()).await;
             let _ = tokio::time::timeout(RELEASE_TIMEOUT, lock.release()).await;
             return Err(error);
@@ -137,7 +138,7 @@ impl Registry {
         self.change(|list| list.entries.remove(&id));
     }
 
-    /// Admits no further slot, and returns all.
+    /// Rejects all further attempts to open a slot, and returns the existing slots.
     pub(crate) fn seal(&self) -> Vec<Arc<Slot>> {
         self.0.lock().is_sealed = true;
         self.slots()
@@ -176,7 +177,8 @@ impl Registry {
     }
 }
 
-/// Calls `open`, and once more if it has found corrupt files that can be copied from the peers.
+/// Calls `open`. If that finds corrupt files that the peers can replace, sets the files aside and
+/// calls `open` once more.
 pub(crate) async fn open_or_rebuild<T, F: Future<Output = Result<T, Error>>>(
     node: &NodeConfig,
     config: &DatabaseConfig,

@@ -30,7 +30,7 @@ pub fn size_for_named(config: &mut DatabaseConfig) {
     config.entry_bytes_max = config.entry_bytes_max.min(memory::SMALL_ENTRY_BYTES);
     config.spool_bytes_max = config.spool_bytes_max.min(512 << 10);
     config.checkpoint_wal_bytes = config.checkpoint_wal_bytes.min(8 << 20);
-    // A follower that misses more gets only the pages that differ.
+    // A short log suffices, because a follower that falls behind it gets only the differing pages.
     config.log_tail_bytes = config.log_tail_bytes.min(2 << 20);
     // Opening the log reads a whole segment into memory.
     config.log_limits.segment_bytes = 8 << 20;

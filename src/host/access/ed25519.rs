@@ -15,7 +15,7 @@ static PROVIDER: CryptoProvider = CryptoProvider {
 };
 
 pub(super) fn keys(seed: &[u8; 32]) -> (EncodingKey, DecodingKey) {
-    // Fails harmlessly after the first call.
+    // Installing the provider a second time fails, which is harmless.
     let _ = PROVIDER.install_default();
     (
         EncodingKey::from_ed_der(seed),

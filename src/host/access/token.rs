@@ -51,7 +51,7 @@ pub(super) struct Token {
     pub(super) generation: u64,
     pub(super) access: TokenAccess,
     pub(super) level: SessionLevel,
-    /// In seconds since 1970.
+    /// When the token expires, in seconds since 1970.
     pub(super) expires_at: Option<u64>,
 }
 
@@ -111,7 +111,8 @@ impl Token {
 
     /// Returns the content of a token that `secret` has signed. It may be expired or revoked.
     pub(super) fn verify(text: &str, secret: &[u8; 32]) -> Option<Arc<Self>> {
-        /// By a hash of the secret and the token. Only valid signatures take up space.
+        /// The cache of verified tokens, keyed by a hash of the secret and the token. Forged tokens
+        /// never enter the cache.
         static VERIFIED: RwLock<BTreeMap<Vec<u8>, Arc<Token>>> = RwLock::new(BTreeMap::new());
         if text.len() > TOKEN_BYTES_MAX {
             return None;

@@ -26,15 +26,15 @@ use transport::BoxFuture;
 /// What a new database starts with.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Seed {
-    /// Nothing.
+    /// An empty database.
     Empty,
     /// A file that the client loads next; see [`DatabasesAdmin::finish_upload`].
     Upload,
     /// A copy of another database.
     Fork {
-        /// Its name, or `default`.
+        /// The name of the database to copy, which may be `default`.
         source: String,
-        /// A time in its recovery window. `None` copies its current state.
+        /// A time in the source's recovery window. `None` copies the current state.
         at: Option<SystemTime>,
     },
 }
@@ -426,7 +426,7 @@ impl DatabasesAdmin {
         })
     }
 
-    /// Has the reachable ones of these nodes refresh their catalog. Returns those that have not.
+    /// Has the reachable nodes among `names` refresh their catalog. Returns the nodes that failed.
     async fn announce(&self, mut names: Vec<String>) -> Vec<String> {
         let nodes = self.nodes.list();
         names.retain(|name| nodes.is_reachable(name));
@@ -465,7 +465,7 @@ impl DatabasesAdmin {
             let names: Vec<String> = self.nodes.list().0.keys().cloned().collect();
             let mut stale = self.announce(names.clone()).await;
             if !stale.is_empty() {
-                // They may have stopped a moment ago.
+                // A node that has just stopped still counts as reachable until the next poll.
                 self.reporter.poll().await;
                 stale = self.announce(stale).await;
             }
@@ -491,7 +491,7 @@ impl DatabasesAdmin {
 const CATALOG_RECOVERED: &str = "Recovered the catalog. Its last changes may be lost: check the \
                                  list of databases, and repeat recent revocations of tokens.";
 const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A copy that takes longer continues without its client.
+/// How long a client waits for a fork or a recovery. A slower one continues without the client.
 const COPY_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How far a client's clock may be ahead of this node's.

@@ -10,8 +10,8 @@ use crate::error::Result;
 use crate::record::GroupKey;
 use crate::registry::Registry;
 
-/// Gives the leader of an open group, which is one of `names`, a moment to upload its commits.
-/// Returns whether it has.
+/// Asks the nodes `names` to upload the commits of an open group. Returns whether the leader, which
+/// is one of them, has done so in time.
 pub(crate) async fn archive_now(
     nodes: &Nodes,
     registry: &Registry,
@@ -30,7 +30,7 @@ pub(crate) async fn archive_now(
     join_all(calls).await.contains(&Ok(true))
 }
 
-/// Serves the request `Archive`.
+/// Uploads the last commits of a group, if this node leads it. Serves [`Archive`].
 pub(crate) async fn archive_here(registry: &Registry, key: GroupKey) -> Result<bool> {
     match registry.get(key) {
         Some(replica) => Ok(replica.archive(ARCHIVE_TIMEOUT).await),

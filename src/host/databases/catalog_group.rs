@@ -63,7 +63,8 @@ impl CatalogFounder {
         })
     }
 
-    /// Serves the request `FoundCatalog` on the leader of the default database.
+    /// Founds the catalog, unless it exists and needs no recovery. This node must lead the default
+    /// database. Serves `FoundCatalog`.
     pub(crate) async fn found(self: &Arc<Self>, is_recovery: bool) -> Result<()> {
         let this = Arc::clone(self);
         let founding = async move {
@@ -72,7 +73,7 @@ impl CatalogFounder {
             *last_error = founded.clone().err();
             founded
         };
-        // A client that disconnects must not leave a group behind.
+        // The founding runs as a task, so that a client's disconnect leaves no half-founded group.
         self.tasks
             .run("found the catalog", Box::pin(founding))
             .await?
@@ -195,7 +196,7 @@ pub(crate) async fn follow(
                         read_changes(&catalog, &guard).await;
                     }
                 }
-                // The health check has the error.
+                // The error needs no logging, because the health check reports it.
                 None if default.is_leader() && founder.found(false).await.is_err() => {
                     sleep(INTERVAL * 3).await;
                 }
@@ -214,11 +215,12 @@ pub(crate) async fn follow(
     }
 }
 
-/// Returns when the replica has been closed.
+/// Applies each change of the catalog's replica to the copy in memory, until the replica closes.
 async fn read_changes(catalog: &CatalogStore, replica: &DatabaseGuard) {
     catalog.attach(Some(replica.replica().database().clone()));
     let is_open = || !replica.replica().is_closed();
-    // A new replica passes through states that are long gone. A voter is at most a little behind.
+    // A new replica replays states that are long gone, so the copy waits until the replica has
+    // caught up. A voter is at most a little behind, and is read even without a leader.
     while is_open() && catalog.refresh().await.is_err() && !replica.group().is_voter() {
         sleep(INTERVAL / 5).await;
     }

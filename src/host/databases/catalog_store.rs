@@ -15,7 +15,7 @@ use crate::record::{DatabaseId, DatabaseRecord, GroupKey};
 use replica::Database;
 use transport::{BoxFuture, Endpoint, GroupId};
 
-/// The only writer of the [`Catalog`] in memory.
+/// The only writer of the [`Catalog`] in memory, to which it dereferences for reading.
 pub(crate) struct CatalogStore {
     copy: Catalog,
     /// The default database, whose settings name the catalog's group.
@@ -23,7 +23,7 @@ pub(crate) struct CatalogStore {
     /// The endpoint knows the ID of the current cluster.
     endpoint: Endpoint,
     replica: watch::Sender<Option<Database>>,
-    /// Locked while the copy is brought up to date.
+    /// How far the copy has been read. The lock is held while the copy is brought up to date.
     read: tokio::sync::Mutex<ReadPosition>,
     /// When a refresh of a copy without a leader has last failed.
     failed_at: Mutex<Option<Instant>>,
@@ -191,7 +191,7 @@ impl CatalogStore {
         }
     }
 
-    /// Applies `change` to the current record atomically. It is called again after a conflict.
+    /// Applies `change` to the current record atomically. After a conflict, `change` runs again.
     pub(crate) async fn update(
         &self,
         uuid: DatabaseId,
@@ -230,7 +230,8 @@ impl CatalogStore {
             .ok_or_else(|| DatabaseError::NotFound(name.to_owned()))
     }
 
-    /// The record of a database that has a group. One that awaits its restore gets it now.
+    /// Returns the record of a database once it has a group. A database that still awaits its
+    /// restore is marked as wanted, so that the reconciler restores it first.
     pub(crate) async fn founded(&self, uuid: DatabaseId) -> Result<Arc<DatabaseRecord>> {
         let missing = || DatabaseError::NotFound(self.describe(uuid));
         let current = || {
@@ -283,7 +284,7 @@ impl CatalogStore {
     }
 }
 
-/// Covers an election.
+/// How long an operation waits for the catalog, which is long enough for an election.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a request waits for its database to be created or restored.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);

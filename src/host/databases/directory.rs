@@ -31,7 +31,8 @@ impl Directory {
         self.0.join(id.to_string())
     }
 
-    /// Without its log, a replica has forgotten its vote and must not use its Raft id again.
+    /// Whether the replica has both its identity and its log. Without the log, a replica has
+    /// forgotten its vote and must not use its Raft ID again.
     pub(crate) fn has_replica(&self, id: GroupId) -> io::Result<bool> {
         let has_log = names(&self.replica(id).join("log"))?
             .iter()
@@ -96,7 +97,8 @@ impl Directory {
         sync(&self.0.join(UNSETTLED))
     }
 
-    /// Marks all these groups if the node has had another archive, or none, since they settled.
+    /// Marks `groups` as unsettled if `-archive` has changed since they settled, so that each wakes
+    /// and uploads its data to the new archive.
     pub(crate) fn follow_archive(&self, archive: &str, groups: &[GroupKey]) -> io::Result<()> {
         let path = self.0.join("archive");
         if fs::read_to_string(&path).unwrap_or_default() == archive {
@@ -110,7 +112,8 @@ impl Directory {
         sync(&path).and_then(|()| sync(&self.0))
     }
 
-    /// A mark that remains costs only one wake, so this neither syncs nor fails.
+    /// Removes the mark of an unsettled group. A mark that remains costs only one needless wake, so
+    /// the removal is not synced and its errors are ignored.
     pub(crate) fn mark_settled(&self, key: GroupKey) {
         drop(disk_call(DiskTarget::Directory, || {
             fs::remove_file(self.marker(key))
@@ -171,5 +174,6 @@ fn sync(path: &Path) -> io::Result<()> {
 
 const TRASH: &str = "trash";
 const UNSETTLED: &str = "unsettled";
-/// Long enough for an operator to notice a mistake. A move frees its disk space only afterwards.
+/// How long a removed replica stays in the trash, so that an operator can notice a mistake. A move
+/// frees its disk space only afterwards.
 const GRACE_PERIOD: Duration = Duration::from_secs(60 * 60);

@@ -40,7 +40,8 @@ impl Evictor {
         })
     }
 
-    /// Starts attempts to close the replicas that are idle, or least recently used if places are few.
+    /// Starts attempts to close the replicas that are idle, or least recently used if places are
+    /// few.
     pub(crate) fn close_idle(self: &Arc<Self>, mut open: Vec<Arc<OpenReplica>>) {
         let running = open
             .iter()
@@ -118,5 +119,5 @@ impl Evictor {
 pub(crate) const INTERVAL: Duration = Duration::from_millis(100);
 /// How often the supervisor checks the peers and the health of each open replica.
 pub(crate) const INSPECTION_INTERVAL: Duration = Duration::from_secs(1);
-/// Each close syncs several files on every replica.
+/// The limit of concurrent attempts to close a group. Each syncs several files on every replica.
 const CLOSES_MAX: usize = 8;

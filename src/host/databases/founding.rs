@@ -29,7 +29,7 @@ struct Scratch(PathBuf, Handle);
 impl Drop for Scratch {
     fn drop(&mut self) {
         let dir = std::mem::take(&mut self.0);
-        // The next start deletes whatever remains.
+        // If the deletion fails, the next start of the host repeats it.
         self.1.spawn_blocking(|| std::fs::remove_dir_all(dir));
     }
 }
@@ -73,7 +73,8 @@ impl Founder {
             .await
     }
 
-    /// Serves the request `Founding`.
+    /// Fetches the initial data, creates the replicas, and loads the data as the group's first
+    /// leader. Returns the log index of the data. Serves [`Founding`].
     pub(crate) async fn found(&self, plan: Founding) -> Result<u64> {
         let key = plan.key;
         let is_catalog = plan.key.uuid == DatabaseId::CATALOG;
@@ -149,8 +150,9 @@ fn describe(source: &Source) -> Option<String> {
     })
 }
 
-/// For a request that copies a whole database. It fails much sooner if its node does.
+/// The timeout of a request that copies a whole database. If the peer stops, the request fails much
+/// sooner.
 pub(crate) const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
-/// In addition to the time that the size of the data requires.
+/// The timeout for loading the initial data, in addition to the time that its size requires.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 const PUBLICATION_TIME: Duration = Duration::from_secs(1);

@@ -1,7 +1,7 @@
 //! The requests between hosts, which concern replicas that may not be open or exist.
 //!
-//! They are addressed to the reserved database [`HOSTS`]. A request and its response, a `Result`
-//! with a [`DatabaseError`], are the JSON that their types derive.
+//! The requests are addressed to the reserved group [`HOSTS`]. A request and its response, a
+//! `Result` with a [`DatabaseError`], are the JSON that their types derive.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -131,7 +131,7 @@ pub(crate) struct Statistics(pub(crate) StatisticsScope, pub(crate) StatisticsAc
 /// For whom a replica is kept open.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) enum Purpose {
-    /// The database stays awake for a while afterwards.
+    /// A client's request, after which the database stays awake for a while.
     Client,
     /// The cluster's own work, which also reaches deleted databases.
     Maintenance,
@@ -150,7 +150,7 @@ pub(crate) struct Founding {
 /// An intact replica of a group that may have lost its quorum.
 #[derive(Deserialize, Serialize)]
 pub(crate) struct Survivor {
-    /// The term, leader and index of its last entry.
+    /// The term, leader and index of the last entry in the replica's log.
     pub(crate) last: (u64, u64, u64),
     pub(crate) has_quorum: bool,
 }
@@ -159,15 +159,15 @@ pub(crate) struct Survivor {
 #[derive(Clone, Default, Deserialize, PartialEq, Serialize)]
 pub(crate) struct Report {
     pub(crate) zone: Option<String>,
-    /// `-database-replicas`.
+    /// The node's value of `-database-replicas`.
     pub(crate) replicas: usize,
-    /// Whether it has `-auth`.
+    /// Whether the node runs with `-auth`.
     pub(crate) has_users: bool,
-    /// The Raft id of its replica of the catalog.
+    /// The Raft ID of the node's replica of the catalog.
     pub(crate) catalog_raft_id: Option<u64>,
-    /// Whether it has compared its directories with the catalog.
+    /// Whether the node has compared its directories with the catalog.
     pub(crate) has_inventory: bool,
-    /// Whether its disk is almost full, or hangs.
+    /// Whether the node's disk is almost full, or hangs.
     pub(crate) has_disk_problem: bool,
     pub(crate) open: usize,
     pub(crate) leaders: usize,

@@ -46,7 +46,7 @@ impl Mover {
         })
     }
 
-    /// Serves the request `Prepare`.
+    /// Opens or creates this node's replica, and returns its Raft ID. Serves [`Prepare`].
     pub(crate) async fn prepare(&self, key: GroupKey) -> Result<u64> {
         let is_planned = || {
             let record = self.catalog.by_uuid(key.uuid);
@@ -57,7 +57,8 @@ impl Mover {
             self.catalog.refresh().await?;
         }
         let lock = self.opener.lock(key).await;
-        // Nothing would remove a replica that a late request creates after its tombstone is cleared.
+        // Nothing would remove a replica that a late request creates after its tombstone is
+        // cleared.
         if !is_planned() {
             return Err(DatabaseError::unavailable(
                 "the replica is no longer wanted",
@@ -70,8 +71,8 @@ impl Mover {
         Ok(guard.group().raft_id())
     }
 
-    /// Has each node open or create its replica, and returns them as voters. An unreachable node keeps
-    /// its replica among the `current` members.
+    /// Has each node open or create its replica, and returns them as voters. An unreachable node
+    /// keeps its replica among the `current` members.
     pub(crate) async fn prepare_all(
         &self,
         key: GroupKey,
@@ -110,7 +111,8 @@ impl Mover {
         try_join_all(members).await
     }
 
-    /// Serves the request `Flush`.
+    /// Waits until this node has sent its queued writes. The refreshed record makes the node reject
+    /// new ones. Serves [`Flush`].
     pub(crate) async fn flush(&self, key: GroupKey) -> Result<()> {
         let refreshed = self.catalog.refresh().await;
         if let Some(replica) = self.registry.get(key) {
@@ -119,8 +121,9 @@ impl Mover {
         refreshed
     }
 
-    /// Waits for the queued writes of the followers that leave. A leader that leaves hands over first,
-    /// so its successor asks it. Failures are ignored, because a tenant must not prevent a move.
+    /// Waits for the queued writes of the followers that leave. A leader that leaves hands over
+    /// first, so its successor asks it. Failures are ignored, because a tenant must not prevent a
+    /// move.
     async fn flush_leaving(&self, key: GroupKey, record: &DatabaseRecord) {
         let nodes = self.nodes.list();
         let request = Flush(key);
@@ -132,7 +135,8 @@ impl Mover {
         join_all(asked.map(|holder| self.nodes.call(holder, &request, FLUSH_TIMEOUT))).await;
     }
 
-    /// Serves the request `Move`.
+    /// Gives the group the members that its record names as the target. Returns the name of the
+    /// leader if the request must be repeated there. Serves `Move`.
     pub(crate) async fn complete(&self, uuid: DatabaseId) -> Result<Option<String>> {
         let current = || async {
             self.catalog.refresh().await?;
@@ -209,6 +213,6 @@ impl Mover {
 }
 
 const REQUEST_GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// Exceeds the default time for which a transaction may keep writes waiting.
+/// How long a move waits for queued writes. By default, no transaction can delay them that long.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(20);

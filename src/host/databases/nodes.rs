@@ -18,9 +18,10 @@ use transport::{Endpoint, Peer};
 /// A member of the cluster.
 #[derive(Clone)]
 pub(crate) struct Node {
-    /// Its entry in the membership of the default database.
+    /// The node's entry in the membership of the default database.
     pub(crate) member: MemberStatus,
-    /// Whether it has replied to the last poll. It is presumed to until the first has ended.
+    /// Whether the node has replied to the last poll. A node counts as reachable until it is
+    /// polled.
     pub(crate) is_reachable: bool,
     pub(crate) has_slow_disk: bool,
     pub(crate) report: Arc<Report>,
@@ -59,7 +60,8 @@ impl NodeList {
         }
     }
 
-    /// The number of replicas of each database. One wrong flag must not remove any.
+    /// The number of replicas of each database: the highest `-database-replicas` of any member, so
+    /// that a wrong flag on one node removes no replica.
     pub(crate) fn replicas(&self) -> usize {
         self.0
             .values()
@@ -74,7 +76,7 @@ impl NodeList {
             .any(|draining| draining == name)
     }
 
-    /// Whether the replica on this node is gone for good.
+    /// Whether the replica on the node `name` is missing or corrupt, or the node has been removed.
     pub(crate) fn has_lost(&self, name: &str, group: GroupId) -> bool {
         self.0
             .get(name)
@@ -134,7 +136,8 @@ impl Nodes {
         Arc::clone(&self.list.lock())
     }
 
-    /// Reads the membership. The last one remains while the default database is reopened.
+    /// Updates the list from the membership of the default database. The previous list remains
+    /// while that database is being reopened.
     pub(crate) fn update(&self) -> Arc<NodeList> {
         let mut members = self.default.group().members();
         let mut list = self.list.lock();
@@ -237,5 +240,5 @@ impl Nodes {
 }
 
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Twenty syncs of three seconds.
+/// The time that a slow disk adds to opening a group: twenty syncs of three seconds.
 const SLOW_SYNCS_TIME: Duration = Duration::from_secs(60);

@@ -17,9 +17,9 @@ use replica::Database;
 pub(crate) struct OpenReplica {
     key: GroupKey,
     database: Database,
-    /// Held by the leader from reading the plan of a move until it has recorded the result.
+    /// The leader holds this lock from reading the plan of a move until it has recorded the result.
     moving: tokio::sync::Mutex<()>,
-    /// Has a receiver for each write that this node has accepted, and must still send.
+    /// Counts the writes that this node has accepted and must still send: each holds a receiver.
     queued_writes: watch::Sender<()>,
     state: Mutex<ReplicaState>,
 }
@@ -33,11 +33,11 @@ struct ReplicaState {
     used_at: Option<Instant>,
     /// When the replica opened, or last had a leader.
     led_at: Instant,
-    /// No attempt to sleep starts before this time. `None` while one is running.
+    /// The earliest time for the next attempt to sleep, or `None` while an attempt is running.
     next_attempt: Option<Instant>,
-    /// Started once the catalog has published the group.
+    /// The background jobs, which start once the catalog has published the group.
     jobs: Option<Arc<dyn Jobs>>,
-    /// Its place among the open replicas. The catalog needs none.
+    /// The replica's place under `-database-max-open`. The catalog needs none.
     permit: Option<OwnedSemaphorePermit>,
     is_closed: bool,
 }
@@ -176,7 +176,8 @@ impl OpenReplica {
         self.state.lock().jobs.clone()
     }
 
-    /// On the leader, returns whether all commits are archived within `limit`, if they must be.
+    /// Uploads the last commits, and returns whether the archive has them all within `limit`. Only
+    /// the leader uploads. A leader without an archive returns `true`.
     pub(crate) async fn archive(&self, limit: Duration) -> bool {
         match self.jobs() {
             Some(jobs) => {
@@ -187,7 +188,7 @@ impl OpenReplica {
     }
 }
 
-/// Keeps a database awake. It does not prevent its deletion, or a move to another node.
+/// Keeps a database awake. A guard prevents neither a deletion nor a move to another node.
 pub struct DatabaseGuard {
     replica: Arc<OpenReplica>,
     purpose: Purpose,
@@ -195,7 +196,8 @@ pub struct DatabaseGuard {
 }
 
 impl DatabaseGuard {
-    /// The caller must hold the lock of the group, or another guard.
+    /// Creates a guard. The caller must hold the group's lock or another guard, so that the replica
+    /// cannot be falling asleep.
     pub(crate) fn new(replica: &Arc<OpenReplica>, purpose: Purpose) -> Self {
         let mut state = replica.state.lock();
         state.guards += 1;

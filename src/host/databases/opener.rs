@@ -39,11 +39,11 @@ pub(crate) struct GroupLock {
     _held: OwnedMutexGuard<()>,
 }
 
-/// What to do if a replica is missing or corrupt.
+/// What [`Opener::open`] does if the replica is missing or corrupt.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum IfBroken {
     Fail,
-    /// Creates an empty one. It has a new Raft id, so it has no vote until a leader adds it.
+    /// Creates an empty replica. Its Raft ID is new, so it has no vote until a leader adds it.
     Replace,
 }
 
@@ -56,7 +56,7 @@ pub(crate) struct Opener {
     catalog: Arc<CatalogStore>,
     nodes: Arc<Nodes>,
     registry: Arc<Registry>,
-    /// Opening and closing run here, so that a caller who gives up leaves nothing half done.
+    /// Opening and closing run as tasks, so that a cancelled caller leaves nothing half done.
     tasks: Tasks,
     directory: Directory,
     statistics: Arc<NodeStatistics>,
@@ -64,9 +64,11 @@ pub(crate) struct Opener {
     locks: Mutex<BTreeMap<GroupKey, Weak<tokio::sync::Mutex<()>>>>,
     open_max: usize,
     places: Arc<Semaphore>,
-    /// Has a clone for each replica that waits for a place, and is notified of each new one.
+    /// Wakes the supervisor when a replica needs a place. Each waiting replica holds a clone, so
+    /// the reference count gives their number.
     demand: Arc<Notify>,
-    /// When a replica last closed without its leader, or else when the process started.
+    /// When a replica last closed without its leader, or else when the process started. That leader
+    /// may rely on its lease for an election timeout, so replicas that open sooner withhold votes.
     closed_alone_at: Mutex<Instant>,
 }
 
@@ -241,7 +243,7 @@ impl Opener {
                 inventory.mark_unsettled(key);
             }
         }
-        // A tenant may see this error, and the cause has the node's paths.
+        // The error omits its cause, which contains paths of the node that a tenant must not see.
         opened.map_err(|_| {
             DatabaseError::unavailable("a replica cannot be opened; see its node's log")
         })
@@ -254,7 +256,7 @@ impl Opener {
                 directory.create_replica(key.id)?;
             }
             let exists = is_new || directory.has_replica(key.id)?;
-            // A database on a full disk must still be readable.
+            // A failure to write the mark is tolerated, so that a full disk does not prevent reads.
             if exists && let Err(error) = directory.mark_unsettled(key) {
                 tracing::debug!(%error, "cannot record that a replica is open");
             }
@@ -271,7 +273,7 @@ impl Opener {
             });
         }
         let authorizer = match key.uuid {
-            // Only hosts can address the catalog.
+            // The catalog needs no users, because only hosts can address it.
             DatabaseId::CATALOG => Arc::new(Authorizer::new(None, self.config.memory, || 0)),
             uuid => access::authorizer(&self.resources.authorizer, &self.catalog, uuid),
         };
@@ -285,7 +287,8 @@ impl Opener {
             .await
     }
 
-    /// The flags of the default database, without those that concern the cluster.
+    /// The configuration of a replica: that of the default database, without the options that
+    /// concern the whole cluster.
     pub(crate) fn config_of(&self, id: GroupId) -> DatabaseConfig {
         let default = &self.config.database;
         let mut config = DatabaseConfig {
@@ -386,7 +389,8 @@ impl Opener {
     }
 }
 
-/// The voters stand one after another, so that the vote is not split.
+/// Schedules the replica's candidacy. The voters stand one heartbeat apart, in an order on which
+/// all nodes agree, so that the vote is not split.
 fn campaign(nodes: &Nodes, replica: &OpenReplica) {
     let group = replica.database().group();
     let voters = group.members().into_iter().filter(|member| member.voter);

@@ -10,10 +10,10 @@ pub(crate) const TOO_FEW_VOTERS: &str = "too few voters are reachable and have d
 
 /// A voter that is not being removed.
 struct Candidate<'a> {
-    /// The node's own name if it has no zone.
+    /// The node's zone, or the node's name if it has no zone.
     zone: &'a str,
     replicas: usize,
-    /// Whether it can take another replica now.
+    /// Whether the node can take another replica now.
     is_available: bool,
 }
 
@@ -173,7 +173,8 @@ impl<'a> Placement<'a> {
         }
     }
 
-    /// Orders the nodes by how little a replica on them adds to those on `chosen`.
+    /// The cost of a replica on the node `name`, beside those on `chosen`. The cheapest node is
+    /// reachable, shares its zone with the fewest others, and has the fewest replicas.
     fn cost(
         &self,
         record: &DatabaseRecord,

@@ -84,7 +84,7 @@ impl Reconciler {
         }
     }
 
-    /// Runs until the host closes.
+    /// Reconciles whenever this node leads the catalog. Runs until the host closes.
     pub(crate) async fn run(self) {
         loop {
             if self.catalog.is_leader() && self.catalog.refresh().await.is_ok() {
@@ -95,7 +95,7 @@ impl Reconciler {
         }
     }
 
-    /// Returns, and cancels its steps, when this node no longer leads the catalog.
+    /// Plans and performs steps until this node no longer leads the catalog, and then cancels them.
     async fn lead(&self) {
         let mut schedule = Schedule {
             deleted_retention: self.deleted_retention,
@@ -134,7 +134,8 @@ impl Reconciler {
         }
     }
 
-    /// Returns whether the step has succeeded. A lasting failure goes into the record.
+    /// Performs a step, and returns whether it has succeeded. A lasting failure is stored in the
+    /// database's record.
     async fn perform(&self, record: Arc<DatabaseRecord>, step: Step, failures: u32) -> bool {
         let mut next = DatabaseRecord::clone(&record);
         let result = match step {
@@ -260,7 +261,8 @@ impl Reconciler {
 }
 
 impl Schedule {
-    /// Starts the steps that clients wait for, and if it `searches`, those in the background.
+    /// Chooses the next steps, and records them as running: those that clients wait for, and with
+    /// `searches` also background steps.
     fn plan(
         &mut self,
         catalog: &Catalog,
@@ -280,7 +282,7 @@ impl Schedule {
         let mut records = catalog.select(|record| searches || is_urgent(record));
         let searched = records.partition_point(|record| Some(record.uuid) <= self.cursor);
         records.rotate_left(searched);
-        // Balancing comes after everything else.
+        // Moves that only balance the load get the capacity that all other steps leave.
         for balances in [false, true] {
             if balances && !(searches && placement.is_stable()) {
                 break;
@@ -375,7 +377,8 @@ fn next_step(
             .tombstones
             .iter()
             .any(|tombstone| nodes.0.contains_key(&tombstone.node));
-        // The client of a failed creation must find the reason, and that of a purge may repeat it.
+        // The record stays for a while. The client of a failed creation reads the reason from it,
+        // and a repeated purge must not hit an older database of the same name.
         let is_namesake = |other: &DatabaseRecord| {
             other.name == record.name && other.deleted_at.is_some() && !other.is_purged
         };
@@ -415,8 +418,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// How often all records are examined although nothing has changed.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 const URGENT_STEPS_MAX: usize = 8;
-/// Bounds the disk and network bandwidth that moves and restores take from clients.
+/// The limit of concurrent moves and restores, which take disk and network bandwidth from clients.
 const BACKGROUND_STEPS_MAX: usize = 3;
-/// A step fails routinely when a node restarts.
+/// How often a step may fail before it is reported. Steps fail routinely when a node restarts.
 const FAILURES_TOLERATED: u32 = 3;
 const REDIRECTS_MAX: usize = 3;

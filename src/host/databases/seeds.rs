@@ -100,7 +100,8 @@ impl Seeds {
         Ok(downloaded.map(|download| (path, download.settings)))
     }
 
-    /// This node has a replica of the parent, from which it takes the current state.
+    /// Fetches the data of a fork: the current state from this node's replica of the parent, or an
+    /// earlier state from the archive.
     async fn fork(&self, request: Download) -> Result<Option<Data>> {
         self.catalog.refresh().await?;
         let gone = || DatabaseError::Invalid("the source of the fork has been deleted".to_owned());
@@ -145,7 +146,8 @@ impl Seeds {
         Ok(data.map(|(file, settings)| (file, settings.map(inherited))))
     }
 
-    /// Works on a copy, so that the replica remains valid if the recovery is abandoned.
+    /// Extracts the database from this node's replica of a group without a quorum. The extraction
+    /// works on a copy, so that the replica remains valid if the recovery is abandoned.
     async fn salvage(&self, old: GroupKey, dir: &Path) -> Result<Data> {
         let lock = self.opener.close_alone(self.opener.lock(old).await).await?;
         let mut config = self.opener.config_of(old.id);
@@ -191,7 +193,7 @@ impl Seeds {
         if *source != Source::Archive {
             return Ok(());
         }
-        // These were created after the catalog's last upload.
+        // The archive may hold databases that were created after the catalog's last upload.
         let known = tables.uuids().await?;
         let operations = self.operations()?;
         let mut unknown = operations.list().await?;

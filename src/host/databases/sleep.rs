@@ -30,7 +30,7 @@ use mutants::Bug;
 use runtime::checks::{Check, Problem};
 use transport::{FrameReader, FrameWriter, Priority};
 
-/// Opens the stream.
+/// The leader's proposal that its group sleeps, which is the first message of the stream.
 #[derive(Clone, Copy, Deserialize, Serialize)]
 pub(crate) struct Proposal {
     key: GroupKey,
@@ -60,9 +60,10 @@ pub(super) struct Decision {
 /// Why the leader may close the group.
 #[derive(Clone, Copy)]
 pub(crate) enum Reason {
-    /// It has had no client for `sleep_after`. It waits for the archive and for lagging followers.
+    /// The group has had no client for `sleep_after`. The leader waits for the archive and for
+    /// lagging followers before it closes the group.
     Idle,
-    /// A node needs its place, and it has had no client for this time.
+    /// A node needs the replica's place, and the group has had no client for the given time.
     Evicted(Duration),
 }
 
@@ -148,12 +149,13 @@ impl Sleep {
                 .map(|archive| (archive.url, archive.index)),
         };
         database.admin().compact().await;
-        // On a slow disk the close outlasts the lease, and the followers would elect another leader.
+        // On a slow disk the close outlasts the lease, and the followers would elect another
+        // leader.
         let mut closing = pin!(maybe_done(self.opener.close(lock, decision.is_settled)));
         let _ = timeout(database.config().election_timeout() / 2, &mut closing).await;
         let mut replies = Vec::new();
         for (_, mut writer, reader) in followers.into_iter().flatten() {
-            // A follower that misses this closes once it has had no leader for a while.
+            // A follower that misses the decision closes once it has had no leader for a while.
             drop(writer.send(&encode(&decision), &[]).await);
             writer.finish();
             replies.push(reader);
@@ -204,7 +206,8 @@ impl Sleep {
         try_join_all(answers).await.ok()
     }
 
-    /// Serves the leader's stream. Returns `None` if the replica stays as it is.
+    /// On a follower, responds to a proposal and closes the replica if the leader so decides.
+    /// Returns `None` if the replica was not closed.
     pub(crate) async fn follow(
         &self,
         proposal: Proposal,
@@ -253,5 +256,5 @@ impl Sleep {
 
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(3);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Clients wait this long if the leader stops before it has decided.
+/// How long a follower awaits the decision. Its clients wait as long if the leader stops meanwhile.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(4);

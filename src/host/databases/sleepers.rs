@@ -156,11 +156,13 @@ impl Sleepers {
         self.catalog.update(uuid, &clear).await.map(drop)
     }
 
-    /// Wakes the groups that closed with work left, once it can be done. Runs until the host closes.
+    /// Wakes the groups that closed with work left, once it can be done. Runs until the host
+    /// closes.
     pub(crate) async fn settle(self: Arc<Self>) {
         loop {
             let nodes = self.nodes.list();
-            // Clients come first, and each of these groups stays open until its followers catch up.
+            // Only a few groups are awake for maintenance at once, and only in free places, because
+            // each stays open until its followers catch up and clients need the places more.
             let idle = self
                 .registry
                 .all()
@@ -216,13 +218,13 @@ impl Sleepers {
                         .is_ok_and(|age| age > VISIT_TIMEOUT)
             };
             for record in self.catalog.select(is_due) {
-                // A replica that cannot be opened has reported that.
+                // If the replica cannot be opened, the inventory has already recorded the problem.
                 if let Ok(guard) = self.waker.wake(&record, Purpose::Maintenance).await {
                     guard.group().scrub().await;
                     if let Some(jobs) = guard.replica().jobs() {
                         let _ = timeout(VISIT_TIMEOUT, jobs.maintain()).await;
                     }
-                    // Corrupt pages are repaired or reported meanwhile.
+                    // The replica stays open, so that it can repair or report corrupt pages.
                     sleep(INTERVAL * 3).await;
                 }
             }

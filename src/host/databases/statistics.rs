@@ -28,7 +28,7 @@ pub enum StatisticsScope {
 pub enum StatisticsAction {
     /// Lists the statements with the highest values.
     List(StatisticsOrder),
-    /// Discards them.
+    /// Discards the statistics.
     Reset,
 }
 
@@ -74,7 +74,7 @@ impl StatisticsOrder {
 pub(crate) type Listing = Vec<((Option<DatabaseId>, u64), StatementTotals)>;
 
 pub(crate) struct NodeStatistics {
-    /// It is outside the budget, so tenants cannot shrink it.
+    /// The default database's statistics are outside the budget, so tenants cannot displace them.
     default: Arc<Statistics>,
     named: Mutex<BTreeMap<DatabaseId, Arc<Statistics>>>,
     budget: Arc<StatisticsBudget>,
@@ -121,7 +121,8 @@ impl NodeStatistics {
         });
     }
 
-    /// Takes milliseconds if there are many databases.
+    /// Lists or resets the statistics in `scope`. With many databases, this blocks for
+    /// milliseconds.
     pub(crate) fn apply(&self, scope: StatisticsScope, action: StatisticsAction) -> Listing {
         let named = self.named.lock();
         let all = named
@@ -153,5 +154,6 @@ impl NodeStatistics {
     }
 }
 
-/// More than one database can have, so the sums for one database are exact.
+/// The limit of statements in a listing. No database keeps that many, so the sums for a single
+/// database are exact.
 const LISTED_MAX: usize = 1500;

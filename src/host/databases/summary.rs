@@ -41,17 +41,17 @@ pub struct DatabasesSummary {
 /// The replicas of named databases on one node.
 #[derive(Clone, Debug, Serialize)]
 pub struct NodeSummary {
-    /// `-node-id`.
+    /// The node's value of `-node-id`.
     pub name: String,
-    /// `-zone`.
+    /// The node's value of `-zone`.
     pub zone: Option<String>,
     /// Whether the node responds. Otherwise its numbers are the last known ones.
     pub reachable: bool,
-    /// The number of its replicas.
+    /// The number of replicas on the node.
     pub replicas: usize,
-    /// The number of those that are awake.
+    /// The number of the node's replicas that are awake.
     pub open: usize,
-    /// The number of those that lead their database.
+    /// The number of the node's replicas that lead their database.
     pub leaders: usize,
 }
 
@@ -113,7 +113,7 @@ impl Summarizer {
                     .extend(problem.or_else(|| missing_replica(record, &nodes, &voters, wanted)));
             }
         }
-        // The default database reports the disk of such a node.
+        // The default database already reports the hung disk of an unhealthy node.
         let is_known = |problem: &DatabaseProblem| {
             problem.check == Check::DiskHung.name() && !nodes.is_healthy(&problem.node)
         };
@@ -145,7 +145,8 @@ impl Summarizer {
         }
     }
 
-    /// A node is not known to have its replicas until it has the catalog.
+    /// The problems of the catalog itself. A node without a copy of the catalog is one of them,
+    /// because that node cannot tell whether it has all its replicas.
     fn catalog_problems(&self, nodes: &NodeList) -> Vec<DatabaseProblem> {
         let of = |node: &String, problem| DatabaseProblem {
             database: CATALOG_NAME.to_owned(),
@@ -208,7 +209,8 @@ impl Summarizer {
     pub(crate) async fn monitor(self: Arc<Self>) {
         for round in 0_u64.. {
             self.reporter.poll().await;
-            // Every node would report the same. The first rounds see only that this one is starting.
+            // Only the leader reports, because all nodes would report the same. The first rounds
+            // are skipped, because they would show only that this node is starting.
             let problem =
                 (self.default.is_leader() && round > 1).then(|| health_of(&self.summarize()));
             self.default

@@ -52,7 +52,8 @@ impl Supervisor {
         })
     }
 
-    /// Runs until the host closes.
+    /// Inspects the open replicas periodically, and has `evictor` close some. Runs until the host
+    /// closes.
     pub(crate) async fn run(
         self: Arc<Self>,
         evictor: Arc<Evictor>,
@@ -94,7 +95,8 @@ impl Supervisor {
             let key = replica.key();
             let database = replica.database();
             let has_leader = database.group().has_leader();
-            // Clients are counted first, because each has seen the database in the catalog before.
+            // The clients are counted before the record is read. In the other order, the first
+            // client of a group that has just been published would seem to use a withdrawn group.
             let has_clients = replica.has_clients();
             let is_withdrawn = self
                 .catalog
@@ -122,7 +124,7 @@ impl Supervisor {
         }
     }
 
-    /// A peer may have restarted, or have missed the first request to wake.
+    /// Wakes the silent members of an open group, which may have restarted or missed a request.
     fn wake_missing_peers(&self, replica: &OpenReplica, nodes: &NodeList) {
         let key = replica.key();
         let group = replica.database().group();
@@ -172,7 +174,8 @@ impl Supervisor {
         self.inventory.set_problem(key, problem);
     }
 
-    /// Gives one database to a node that leads clearly fewer, as one does after its restart.
+    /// Transfers the leadership of one database to a node that leads clearly fewer databases, as a
+    /// node does after its restart.
     fn spread_leaders(&self, open: &[Arc<OpenReplica>], nodes: &NodeList) {
         let led = open.iter().filter(|replica| {
             replica.key().uuid != DatabaseId::CATALOG && replica.database().is_leader()
@@ -217,7 +220,7 @@ impl Supervisor {
     }
 }
 
-/// These fail for a whole node, and the default database reports them.
+/// The checks that concern a whole node. The default database reports them, so named ones do not.
 const NODE_CHECKS: [Check; 10] = [
     Check::ArchiveConfig,
     Check::AutoBackupConfig,
@@ -233,5 +236,6 @@ const NODE_CHECKS: [Check; 10] = [
 const NO_LEADER_REMEDY: &str = "Check that a majority of its nodes is running, and that they have \
                                 not reached -database-max-open.";
 
-/// Reports are up to two seconds old, during which several nodes may choose the same successor.
+/// How many fewer databases a node must lead to be given another. Reports are up to two seconds
+/// old, and in that time several nodes may choose the same successor.
 const LEADERS_MARGIN: usize = 4;

@@ -36,7 +36,8 @@ impl Survivors {
         })
     }
 
-    /// Asks the reachable ones of these nodes. Prefers a replica with a quorum, then the longest log.
+    /// Returns the best replica on the reachable nodes among `names`, with the name of its node. A
+    /// replica with a quorum is preferred, and then the one with the longest log.
     pub(crate) async fn best(
         &self,
         key: GroupKey,
@@ -55,10 +56,10 @@ impl Survivors {
         Ok(found.max_by_key(|(_, survivor)| (survivor.has_quorum, survivor.last)))
     }
 
-    /// Serves the request `Inspect`.
+    /// Opens and describes this node's replica, if it is intact. Serves [`Inspect`].
     pub(crate) async fn inspect(&self, key: GroupKey) -> Result<Option<Survivor>> {
         let lock = self.opener.lock(key).await;
-        // An operator may have put the directory back.
+        // A broken replica is tried again, because an operator may have put its directory back.
         self.inventory.clear_broken(key);
         let unusable = || {
             DatabaseError::Unavailable(format!(

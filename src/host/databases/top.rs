@@ -52,7 +52,7 @@ impl Gatherer {
         })
     }
 
-    /// Serves the request `Statistics`.
+    /// Lists or resets the statistics of this node. Serves [`Statistics`].
     pub(crate) async fn local(
         &self,
         scope: StatisticsScope,
@@ -120,5 +120,5 @@ impl Gatherer {
     }
 }
 
-/// Each holds up to a few megabytes.
+/// The limit of concurrent requests for statistics, each of which holds up to a few megabytes.
 const GATHERINGS_MAX: usize = 4;

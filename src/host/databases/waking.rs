@@ -55,7 +55,8 @@ impl Waker {
         })
     }
 
-    /// Returns this node's replica once it has a leader, or once waiting for one is pointless.
+    /// Wakes the group if it sleeps, and returns a guard for this node's replica. Waits for a
+    /// leader, unless the group has no quorum or has had no leader for [`LEADER_TIMEOUT`].
     pub(crate) async fn wake(
         &self,
         record: &DatabaseRecord,
@@ -94,8 +95,9 @@ impl Waker {
         Ok(guard)
     }
 
-    /// Locks a group, and takes a permit if it sleeps. Neither is held while waiting for the other:
-    /// peers need the lock, and the clients of one slow database must not take all permits.
+    /// Locks a group, and takes a permit to wake it if the group sleeps. Neither is held while
+    /// waiting for the other: peers need the lock, and the clients of one slow database must not
+    /// take all permits.
     async fn take_turn(&self, key: GroupKey) -> (GroupLock, Option<SemaphorePermit<'_>>) {
         let mut permit = None;
         loop {
@@ -117,20 +119,21 @@ impl Waker {
         }
     }
 
-    /// Serves the request `Wake`.
+    /// Opens this node's replica because another node is waking the group. Serves `Wake`.
     pub(crate) async fn wake_for_peer(&self, key: GroupKey, purpose: Purpose) -> Result<()> {
         let is_withdrawn = || {
             let record = self.catalog.by_uuid(key.uuid);
             purpose == Purpose::Client && record.is_none_or(|record| !record.is_served_by(key))
         };
-        // The copy of the catalog is out of date on one of the two nodes.
+        // If only the peer lists the database as served, this node's copy may be the stale one.
         if is_withdrawn() && self.catalog.refresh().await.map(|()| is_withdrawn())? {
             return Err(DatabaseError::NotFound(self.catalog.describe(key.uuid)));
         }
         let lock = self.opener.lock(key).await;
         let guard = self.opener.open(lock, purpose, IfBroken::Fail).await?;
-        // The peer does not know of the problem, and would let the group close at once. That postpones
-        // this node's own wake, so the peer could come first every time.
+        // Only a health check of the open replica clears its problem. The peer does not know of the
+        // problem, and would let the group close before that check. Each close postpones this
+        // node's own wake, so the problem could stay for ever.
         if purpose == Purpose::Maintenance && self.inventory.has_problem(key) {
             self.tasks.spawn("await a health check", async move {
                 sleep(HEALTH_CHECK_WAIT).await;
@@ -163,7 +166,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A replica that has had no leader for this long serves what it can without one.
 pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// A problem is confirmed or cleared only by a health check of the open replica, within this time.
+/// How long a replica must stay open for a health check to confirm or clear its problem.
 pub(crate) const HEALTH_CHECK_WAIT: Duration = Duration::from_secs(3);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const WAKES_MAX: usize = 16;
