@@ -99,7 +99,9 @@ pub(crate) async fn wake_or_forward(
         attempts += 1;
         match (exchange(tunnel, route, sent).await, copy) {
             (Ok(response), _) => {
-                return Dispatched::Responded(response.map(|content| body::holding(content, share)));
+                return Dispatched::Responded(
+                    response.map(|content| body::holding(content, share)),
+                );
             }
             (Err(_), Some(copy)) if attempts < READ_ATTEMPTS => request = copy,
             (Err(error), _) => {
