@@ -5,17 +5,23 @@
 //! forwarded requests, transactions and feeds.
 
 mod ed25519;
+pub(crate) mod scope;
 mod token;
 
 use std::net::IpAddr;
 use std::sync::{Arc, Once};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
-use crate::{Catalog, DatabaseError, DatabaseId, DatabaseRecord, Databases, Host};
-use runtime::auth::{Credentials, DatabaseScope, Permission, SessionLevel, UserDatabases};
+use crate::catalog::Catalog;
+use crate::databases::Databases;
+use crate::error::DatabaseError;
+use crate::host::Host;
+use crate::record::DatabaseRecord;
+use runtime::auth::{Credentials, SessionLevel, UserDatabases};
 use runtime::authorizer::Authorizer;
 use runtime::client::Client;
 use runtime::logins::LoginError;
+use scope::{Rejection, authorizer, check, now};
 use token::Token;
 pub use token::{TokenAccess, is_token};
 
@@ -32,11 +38,6 @@ pub struct Identity {
     client: Client,
     users: Arc<Authorizer>,
     catalog: Catalog,
-}
-
-struct Scope {
-    catalog: Catalog,
-    uuid: DatabaseId,
 }
 
 impl Host {
@@ -167,72 +168,4 @@ impl Identity {
         let mut users = [self.client.user(), None].into_iter();
         users.any(|user| self.users.databases(user).contains(name))
     }
-}
-
-/// The authorizer of a named database.
-pub(crate) fn authorizer(
-    users: &Arc<Authorizer>,
-    catalog: &Catalog,
-    uuid: DatabaseId,
-) -> Arc<Authorizer> {
-    let catalog = catalog.clone();
-    Arc::new(users.scoped(Box::new(Scope { catalog, uuid })))
-}
-
-impl DatabaseScope for Scope {
-    fn name(&self) -> String {
-        let record = self.catalog.by_uuid(self.uuid);
-        record
-            .map(|record| record.name.to_string())
-            .unwrap_or_default()
-    }
-
-    fn uuid(&self) -> u128 {
-        self.uuid.into()
-    }
-
-    fn token_permissions(&self, token: &str) -> &'static [Permission] {
-        match check(&self.catalog, token) {
-            Ok(token) if token.uuid == self.uuid => token.access.permissions(),
-            _ => &[],
-        }
-    }
-
-    fn token_level(&self, token: &str) -> SessionLevel {
-        check(&self.catalog, token).map_or(SessionLevel::default(), |token| token.level)
-    }
-}
-
-/// The debug output omits the catalog, because the catalog holds the key for tokens.
-impl std::fmt::Debug for Scope {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Scope({})", self.uuid)
-    }
-}
-
-enum Rejection {
-    Final(LoginError),
-    /// A newer copy of the catalog may accept the token.
-    UnlessStale(LoginError),
-}
-
-/// Checks a token against this node's copy of the catalog.
-fn check(catalog: &Catalog, text: &str) -> Result<Arc<Token>, Rejection> {
-    use LoginError::{ExpiredToken, InvalidToken, RevokedToken};
-    use Rejection::{Final, UnlessStale};
-    let secret = catalog.token_secret().ok_or(UnlessStale(InvalidToken))?;
-    let token = Token::verify(text, &secret).ok_or(Final(InvalidToken))?;
-    if token.expires_at.is_some_and(|at| at <= now().as_secs()) {
-        return Err(Final(ExpiredToken));
-    }
-    match catalog.by_uuid(token.uuid) {
-        // A token with a higher generation is valid: this node's copy of the catalog lags.
-        Some(record) if token.generation < record.token_generation => Err(Final(RevokedToken)),
-        Some(record) if record.deleted_at.is_none() => Ok(token),
-        _ => Err(UnlessStale(RevokedToken)),
-    }
-}
-
-fn now() -> Duration {
-    UNIX_EPOCH.elapsed().unwrap_or_default()
 }

@@ -19,7 +19,7 @@ use ring::digest;
 use serde::{Deserialize, Serialize};
 
 use super::ed25519;
-use crate::DatabaseId;
+use crate::record::DatabaseId;
 use runtime::auth::{Permission, SessionLevel};
 
 /// What a token allows on its database.

@@ -17,11 +17,12 @@ use super::messages::Purpose;
 use super::nodes::Nodes;
 use super::open_replica::{DatabaseGuard, OpenReplica};
 use super::statistics::NodeStatistics;
+use crate::access::scope;
 use crate::config::HostConfig;
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, GroupKey};
 use crate::registry::Registry;
-use crate::{access, sizing};
+use crate::sizing;
 use mutants::Bug;
 use replica::{ClaimedDirectory, Database, Resources};
 use runtime::authorizer::Authorizer;
@@ -275,7 +276,7 @@ impl Opener {
         let authorizer = match key.uuid {
             // The catalog needs no users, because only hosts can address it.
             DatabaseId::CATALOG => Arc::new(Authorizer::new(None, self.config.memory, || 0)),
-            uuid => access::authorizer(&self.resources.authorizer, &self.catalog, uuid),
+            uuid => scope::authorizer(&self.resources.authorizer, &self.catalog, uuid),
         };
         let resources = Resources {
             authorizer,
