@@ -53,9 +53,11 @@ pub(crate) fn open_max(memory: MemoryLimit) -> usize {
 
 /// The budgets of all databases of a host.
 pub(crate) struct HostBudgets {
-    /// Has a reservation in each pool and turns of its own, so no named database can starve it.
+    /// The default database has a reservation in each pool and turns of its own, so that no named
+    /// database can starve it.
     pub(crate) default: Arc<Budgets>,
-    /// The guarantees of the pools keep the catalog writable, whatever the others hold.
+    /// The named databases and the catalog share these budgets. The guarantees of the pools keep
+    /// the catalog writable, whatever the named databases hold.
     pub(crate) named: Arc<Budgets>,
 }
 
@@ -109,11 +111,12 @@ impl HostBudgets {
 
 const COMMON_BACKUPS: usize = 6;
 const RESERVED_BACKUPS: usize = 1;
-/// A node that returns may need hundreds. Each has up to 8 MiB in flight.
+/// The limit of snapshots that the named databases send at once. A node that returns may need
+/// hundreds, and each has up to 8 MiB in flight.
 const SENT_SNAPSHOTS_MAX: usize = 4;
-/// Enough for an ordinary reader.
+/// The heap that each database may keep in idle connections: enough for one ordinary reader.
 const GUARANTEED_IDLE_BYTES: usize = 512 << 10;
-/// Enough for a few hundred small writes.
+/// The size of waiting writes that each database may always have: a few hundred small writes.
 const GUARANTEED_WRITE_BYTES: usize = 256 << 10;
 
 #[cfg(test)]
