@@ -312,6 +312,7 @@ async fn open_default(
     let readers = ReaderThreads::start(config.readers, move || attaching.attach_thread());
     let budgets = HostBudgets::new(&config);
     let mut resources = Resources {
+        on_open: replica::Slot::start_cluster_tasks,
         endpoint: listen(&config, &claimed)?,
         authorizer: Arc::new(users),
         readers: readers.map_err(Error::io("start the reader threads"))?,

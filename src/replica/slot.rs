@@ -65,6 +65,8 @@ pub struct Resources {
     pub traced: Arc<TracedStages>,
     /// The state of the host's threads.
     pub health: Arc<HostHealth>,
+    /// Called after each opening of the replica, including a reopening.
+    pub on_open: fn(&Slot),
 }
 
 /// What a database keeps on a host while its replica is opened, reopened and closed. The host owns
@@ -150,6 +152,16 @@ impl Slot {
     pub fn applied_index(&self) -> u64 {
         let replica = self.cell.get();
         replica.map_or(0, |replica| replica.store.applied_state.positions().index())
+    }
+
+    /// Starts the tasks that a node runs for its whole cluster, such as joining, reaping and
+    /// exchanging events. They end with the replica, so call this from [`Resources::on_open`].
+    pub fn start_cluster_tasks(&self) {
+        if let Some(replica) = self.cell.get() {
+            replica
+                .group
+                .start_cluster_tasks(&replica.env, &replica.store);
+        }
     }
 
     /// Looks for calls to the disk that do not return. Call this once per

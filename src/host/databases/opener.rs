@@ -279,6 +279,8 @@ impl Opener {
             uuid => scope::authorizer(&self.resources.authorizer, &self.catalog, uuid),
         };
         let resources = Resources {
+            // The default database runs the tasks that concern the whole cluster.
+            on_open: |_| {},
             authorizer,
             statistics: self.statistics.of(key.uuid),
             ..self.resources.clone()

@@ -12,7 +12,6 @@ use crate::replica::Replica;
 use consensus::membership::BootstrapAction;
 use consensus::relocation;
 use runtime::blocking::blocking;
-use runtime::config::MembershipPolicy;
 use runtime::error::Error;
 use store::disk_space::BlockedOperation;
 use store::recovery::{Recovered, recover};
@@ -120,11 +119,7 @@ pub(super) async fn open_replica(
                 .await;
         });
     }
-    if options.membership == MembershipPolicy::SelfManaged {
-        replica
-            .group
-            .start_cluster_tasks(&replica.env, &replica.store);
-    }
+    (slot.resources.on_open)(slot);
     Ok(replica)
 }
 
