@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::Consensus;
+use crate::consensus::Consensus;
 use crate::error::StepDownError;
 use crate::leadership_transfer::LeadershipTransfer;
 use crate::progress::MembersProgress;

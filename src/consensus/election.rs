@@ -17,7 +17,7 @@ use openraft::raft::TransferLeaderRequest;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::Consensus;
+use crate::consensus::Consensus;
 use raft_log::Vote;
 use raft_log::log::Log;
 use runtime::environment::Environment;

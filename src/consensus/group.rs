@@ -10,6 +10,7 @@ use openraft::errors::Fatal;
 use openraft::raft::ClientWriteResult;
 
 use crate::add_member::MemberChanges;
+use crate::consensus::Consensus;
 use crate::disk_monitor::DiskMonitor;
 use crate::election::Elections;
 use crate::handler::RaftHandler;
@@ -32,7 +33,7 @@ use crate::raft_config::raft_config;
 use crate::resignation::Resignation;
 use crate::slow_disk::SlowLeader;
 use crate::validation::MessageValidator;
-use crate::{Consensus, lost_quorum, monitor, reaping, rebuild_tasks, recent, slow_disk};
+use crate::{lost_quorum, monitor, reaping, rebuild_tasks, recent, slow_disk};
 use raft_log::log::Log;
 use raft_log::{LeaderId, Payload, ProposalResponder, TypeConfig};
 use runtime::environment::Environment;

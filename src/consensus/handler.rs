@@ -8,7 +8,7 @@ use futures_util::{StreamExt as _, pin_mut, stream};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use tokio::sync::mpsc;
 
-use crate::Consensus;
+use crate::consensus::Consensus;
 use crate::election::Elections;
 use crate::install_snapshot::install;
 use crate::peers::snapshot_error::SnapshotReceiveError;

@@ -24,6 +24,7 @@ use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::WatchReceiver as _;
 
 use crate::add_member::MemberChanges;
+use crate::consensus::Consensus;
 use crate::election::Elections;
 use crate::membership::Membership;
 use crate::peers::addresses::Addresses;
@@ -31,7 +32,7 @@ use crate::peers::wire::{JoinReply, JoinRequest};
 use crate::raft::membership;
 use crate::relocation::duplicate_message;
 use crate::search::ClusterSearch;
-use crate::{Consensus, lost_quorum, split_brain};
+use crate::{lost_quorum, split_brain};
 use raft_log::Role;
 use runtime::bootstrap::DiscoveryResult;
 use runtime::call::{CallError, call};

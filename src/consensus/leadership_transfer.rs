@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver as _;
 
-use crate::Consensus;
 use crate::add_member::MemberChanges;
+use crate::consensus::Consensus;
 use crate::election::Elections;
 use crate::error::StepDownError;
 use crate::progress::MembersProgress;

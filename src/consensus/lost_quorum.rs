@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use crate::Consensus;
+use crate::consensus::Consensus;
 use crate::peers::wire::Greeting;
 use crate::progress::{MembersProgress, ProgressRequest};
 use runtime::call::call;

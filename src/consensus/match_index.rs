@@ -5,7 +5,7 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver as _;
 use serde::{Deserialize, Serialize};
 
-use crate::Consensus;
+use crate::consensus::Consensus;
 use crate::raft::Raft;
 use runtime::call::call;
 use runtime::request;

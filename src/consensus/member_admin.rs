@@ -7,8 +7,8 @@ mod set;
 
 use std::sync::Arc;
 
-use crate::Consensus;
 use crate::add_member::MemberChanges;
+use crate::consensus::Consensus;
 use crate::leadership_transfer::LeadershipTransfer;
 use crate::peers::transfers::Transfers;
 use crate::progress::MembersProgress;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 
-use crate::Consensus;
+use crate::consensus::Consensus;
 use runtime::authorizer::Authorizer;
 use runtime::events::EventKind;
 use runtime::health::Health;

@@ -13,7 +13,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::Consensus;
+use crate::consensus::Consensus;
 use crate::peers::transfers::Transfers;
 use crate::peers::wire::Greeting;
 use pages::SyncLatency;

@@ -18,7 +18,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 
-use crate::Consensus;
+use crate::consensus::Consensus;
 use crate::progress::MembersProgress;
 use runtime::environment::Environment;
 use runtime::tasks::Tasks;

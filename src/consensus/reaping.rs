@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 
-use crate::Consensus;
+use crate::consensus::Consensus;
 use crate::member_admin::MemberAdmin;
 use crate::raft::Raft;
 use raft_log::Role;

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use openraft::async_runtime::WatchReceiver as _;
 
+use crate::consensus::Consensus;
 use crate::join::Joiner;
-use crate::{Consensus, match_index};
+use crate::match_index;
 use raft_log::log::Log;
 use runtime::blocking::blocking;
 use runtime::config::DatabaseConfig;

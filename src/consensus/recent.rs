@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use crate::Consensus;
+use crate::consensus::Consensus;
 use runtime::call::{Call, call};
 use runtime::events::{Event, Events};
 use runtime::request;

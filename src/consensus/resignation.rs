@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver as _;
 
-use crate::Consensus;
+use crate::consensus::Consensus;
 use crate::error::StepDownError;
 use crate::progress::MembersProgress;
 use crate::raft::membership;

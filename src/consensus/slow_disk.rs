@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::Consensus;
+use crate::consensus::Consensus;
 use crate::error::StepDownError;
 use crate::leadership_transfer::LeadershipTransfer;
 use crate::progress::MembersProgress;

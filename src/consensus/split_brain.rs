@@ -11,7 +11,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::Consensus;
+use crate::consensus::Consensus;
 use crate::membership::Membership;
 use runtime::checks::{Check, Problem};
 use runtime::health::Health;

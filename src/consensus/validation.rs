@@ -34,7 +34,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 
-use crate::Consensus;
+use crate::consensus::Consensus;
 use crate::peers::append_frame;
 use crate::peers::invalid_message::{InvalidMessage, Violation};
 use crate::peers::network::ReplyValidator;

@@ -16,7 +16,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::archiver::limits::{Limit, Limits, SMALL_BYTES};
 use crate::archiver::policy::{Policy, Schedule};
-use crate::{ArchiveOptions, Archiver, MaintenanceOptions};
+use crate::archiver::{ArchiveOptions, Archiver};
+use crate::maintenance::MaintenanceOptions;
 use archives::Archives;
 pub use archives::SourceArchive;
 use jobs::ReplicaJobs;

@@ -44,7 +44,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use tokio::sync::watch;
 use wal::{ClusterId, CommitTime, Position};
 
-use crate::{Entry, Vote, log_id_of, position_of};
+use crate::types::{Entry, Vote, log_id_of, position_of};
 use queue::LogQueue;
 use writer::WriterHandle;
 

@@ -3,7 +3,7 @@
 use openraft::raft::responder::Responder;
 use tokio::sync::oneshot;
 
-use super::TypeConfig;
+use super::types::TypeConfig;
 
 /// An openraft responder that passes the result of one proposal to a callback.
 ///

@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use wal::Position;
 
-use super::ProposalResponder;
+use super::responder::ProposalResponder;
 
 /// Type parameters for openraft: `u64` node ids, opaque payloads, and leader ids made of term and
 /// node (`leader_id_adv`), so a log id identifies its entry even if two leaders share a term.

@@ -15,7 +15,7 @@ use rcgen::{
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-use super::ClusterKey;
+use super::key::ClusterKey;
 
 /// The name in every node's certificate.
 pub(super) const ANY_NODE: &str = "node.wallaby";

@@ -11,7 +11,7 @@
 //!      the next request finds it closed, or the node is assigned to a cluster
 //! ```
 
-use super::frame::Priority;
+use super::frame::{Priority, Role};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,15 +27,14 @@ use super::dial::{
     Dialed, HANDSHAKE_INTERVAL, UDP_ADVICE, dial_any, no_handshake, resolve, unreachable,
 };
 use super::endpoint::EndpointState;
-use super::error::CloseCode;
-use super::frame::Role;
+use super::error::{CloseCode, TransportError};
 use super::hello::{self, Hello};
 use super::limits::{DATA_REQUESTS_MAX, LONG_STREAMS_MAX, NAMED_REQUESTS_MAX, NAMED_STREAMS_MAX};
+use super::peer_identity::PeerIdentity;
 use super::stream::{FrameReader, FrameWriter};
 use super::stream_header::{GroupId, StreamHeader};
 use super::trust::Side;
 use super::version::ProtocolVersion;
-use super::{PeerIdentity, TransportError};
 
 /// A cheap handle to a replica on a peer. Handles with the same address and node id share one
 /// connection.

@@ -11,8 +11,9 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::error::TransportError;
+use super::peer_identity::PeerIdentity;
 use super::sockets::Resolver;
-use super::{PeerIdentity, TransportError};
 
 /// A connection whose hello was accepted.
 pub(super) type Dialed = (quinn::Connection, PeerIdentity);

@@ -16,9 +16,12 @@ use wal::ClusterId;
 
 use super::certificate::{self, ANY_NODE};
 use super::client::{Link, Peer};
-use super::error::CloseCode;
+use super::error::{CloseCode, TransportError};
 use super::hello::DialerRole;
+use super::key::ClusterKey;
+use super::limits;
 use super::misdirected::MisdirectedDial;
+use super::peer_identity::PeerIdentity;
 use super::pem::Validity;
 use super::pki::CertificateOptions;
 use super::rejection_log::RejectionLog;
@@ -26,10 +29,9 @@ use super::reload::CertificateReloader;
 use super::server::{self, Handler};
 use super::sockets::{Resolver, Sockets, SystemSockets};
 use super::stream_header::{GroupId, StreamHeader};
-use super::tls::{BoxError, Tls};
+use super::tls::{BoxError, Security, Tls};
 use super::trust::{Side, Trust, chain_of};
 use super::version::{ProtocolVersion, VersionRange};
-use super::{ClusterKey, TransportError, limits};
 
 /// Options for [`Endpoint::bind`].
 #[derive(Clone, Debug)]
@@ -50,33 +52,6 @@ pub struct EndpointOptions {
     pub idle_timeout: Duration,
     /// Timeout of the handshake and the hello. It starts when the name has been resolved.
     pub connect_timeout: Duration,
-}
-
-/// How peers are authenticated.
-#[derive(Clone, Debug)]
-pub enum Security {
-    /// Certificates supplied by the operator, verified as the options specify.
-    Certificates(CertificateOptions),
-    /// No authentication, on any address. The operator must request this explicitly.
-    Insecure,
-    /// Mutual TLS with the CA derived from this cluster key.
-    Key(ClusterKey),
-    /// No authentication. Only a loopback address can be bound.
-    Loopback,
-}
-
-/// The identity of a peer, as established by TLS and the hello.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct PeerIdentity {
-    /// The peer's node id.
-    pub node: u64,
-    /// The cluster of both nodes. `None` marks the connection as *unassigned*: at least one node
-    /// had no cluster yet, so the connection may be used only for discovery and joining.
-    pub cluster: Option<ClusterId>,
-    /// The source address of the peer's packets.
-    pub addr: SocketAddr,
-    /// The protocol version of the connection.
-    pub version: ProtocolVersion,
 }
 
 /// A node's QUIC endpoint, as one of the node's replicas uses it. Clones are cheap and refer to the

@@ -23,7 +23,7 @@
 use bytes::{Bytes, BytesMut};
 use mutants::Bug;
 
-use super::TransportError;
+use super::error::TransportError;
 use super::limits::{
     FRAME_BYTES_MAX, FRAME_HEADER_BYTES, HELLO_BYTES_MAX, READ_BYTES_MAX, STREAM_HEADER_BYTES,
 };

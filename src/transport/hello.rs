@@ -36,11 +36,11 @@ use std::sync::Arc;
 
 use wal::ClusterId;
 
-use super::frame::Priority;
-use super::frame::Role;
+use super::error::TransportError;
+use super::frame::{Priority, Role};
+use super::peer_identity::PeerIdentity;
 use super::stream::{FrameReader, FrameWriter};
 use super::version::{ProtocolVersion, VersionRange};
-use super::{PeerIdentity, TransportError};
 
 /// The dialer's handshake message.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

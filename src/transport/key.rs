@@ -21,7 +21,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hkdf;
 
-use super::TransportError;
+use super::error::TransportError;
 
 /// The reason a cluster key cannot be generated or parsed. Messages never include the key.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]

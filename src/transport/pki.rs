@@ -16,12 +16,13 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
+use super::error::TransportError;
 use super::file_watcher::FileWatcher;
+use super::pem;
 use super::pem::Validity;
 use super::tls::TLS_VERSIONS;
 use super::trust::Trust;
 use super::verifiers::{CommonNameClientVerifier, CommonNameServerVerifier, NoServerVerification};
-use super::{TransportError, pem};
 
 /// Certificate files and peer verification settings.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]

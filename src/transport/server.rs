@@ -10,20 +10,18 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::endpoint::{EndpointState, Registration};
-use super::error::CloseCode;
+use super::error::{CloseCode, TransportError};
 use super::frame::{Header, Role};
 use super::hello::{self, HelloReply, HelloVerdict};
 use super::limits::{
     CONNECTIONS_ACCEPTED_MAX, CONNECTIONS_BEFORE_RETRY, LINGER, LONG_STREAMS_ACCEPTED_MAX,
 };
 use super::misdirected::MisdirectedDial;
+use super::peer_identity::PeerIdentity;
+use super::sockets::BoxFuture;
 use super::stream::{FrameReader, FrameWriter};
 use super::stream_header::{GroupId, PeerReplica, StreamHeader, StreamRejection};
 use super::trust::Side;
-use super::{PeerIdentity, TransportError};
-
-/// A boxed future, which trait objects need as a return type.
-pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Handles incoming requests and streams. Each runs in its own task and is cancelled at its next
 /// `await` if the peer cancels or the connection closes.
@@ -253,7 +251,13 @@ impl Exchange {
             () = abandoned => return,
         };
         let sent = writer
-            .send_as(Role::Reply, 0, super::Priority::Control, &[], &[reply])
+            .send_as(
+                Role::Reply,
+                0,
+                super::frame::Priority::Control,
+                &[],
+                &[reply],
+            )
             .await;
         match sent {
             Ok(()) => writer.finish(),

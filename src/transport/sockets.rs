@@ -7,7 +7,10 @@ use std::sync::Arc;
 
 use quinn::{AsyncUdpSocket, Runtime as _};
 
-use super::{BoxFuture, limits};
+use super::limits;
+
+/// A boxed future, which trait objects need as a return type.
+pub type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Looks up the addresses of `host:port`.
 pub type Resolver =

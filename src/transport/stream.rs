@@ -8,10 +8,8 @@ use bytes::{Bytes, BytesMut};
 use quinn::{RecvStream, SendStream};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::TransportError;
-use super::error::CloseCode;
-use super::frame::Priority;
-use super::frame::{Decoder, Frame, Header, Progress, Role, encode_header};
+use super::error::{CloseCode, TransportError};
+use super::frame::{Decoder, Frame, Header, Priority, Progress, Role, encode_header};
 use super::limits::{FRAME_HEADER_BYTES, READ_BYTES_MAX};
 
 /// The sending half of a long-lived stream.

@@ -17,8 +17,9 @@ use std::fmt;
 use bytes::{Buf as _, Bytes};
 use serde::{Deserialize, Serialize};
 
+use super::error::TransportError;
 use super::limits::STREAM_HEADER_BYTES;
-use super::{PeerIdentity, TransportError};
+use super::peer_identity::PeerIdentity;
 
 /// Identifies a database, and its Raft group, within a cluster.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]

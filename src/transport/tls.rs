@@ -8,10 +8,25 @@ use rustls::client::Resumption;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 
 use super::certificate::{ClusterCa, Identity};
+
+use super::key;
+use super::key::ClusterKey;
 use super::pki::CertificateOptions;
 use super::trust::Trust;
 use super::verifiers::NoServerVerification;
-use super::{Security, key};
+
+/// How peers are authenticated.
+#[derive(Clone, Debug)]
+pub enum Security {
+    /// Certificates supplied by the operator, verified as the options specify.
+    Certificates(CertificateOptions),
+    /// No authentication, on any address. The operator must request this explicitly.
+    Insecure,
+    /// Mutual TLS with the CA derived from this cluster key.
+    Key(ClusterKey),
+    /// No authentication. Only a loopback address can be bound.
+    Loopback,
+}
 
 /// The TLS settings of an endpoint.
 pub(super) struct Tls {

@@ -11,7 +11,7 @@ use host::{DatabaseId, DatabaseName, Download, Downloaded};
 use serde_json::{Value, json};
 use wal::{ClusterId, CommitTime};
 
-use crate::ArchiveOptions;
+use crate::archiver::ArchiveOptions;
 use replica::AppliedState;
 use transport::GroupId;
 

@@ -4,7 +4,9 @@ use futures_util::future::BoxFuture;
 use host::Jobs;
 use parking_lot::Mutex;
 
-use crate::{Archiver, Maintenance, MaintenanceOptions, maintenance};
+use crate::archiver::Archiver;
+use crate::maintenance;
+use crate::maintenance::{Maintenance, MaintenanceOptions};
 use replica::Database;
 
 /// Owns the replica's archiver and maintenance timers. Dropping it ends their tasks.

@@ -16,7 +16,7 @@ use super::queue::LogQueue;
 use super::recover::directory;
 use super::segment::{Segment, SegmentFile, SegmentName};
 use super::{Corruption, Files, Log, LogError};
-use crate::{LogId, position_of};
+use crate::types::{LogId, position_of};
 
 /// The segments that recovery has skipped, up to the last one that is corrupt or missing.
 pub struct CorruptPrefix {

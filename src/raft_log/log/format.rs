@@ -61,7 +61,7 @@ use crate::codec::{
     self, CodecError, EncodedEntry, encode_log_id, encode_log_id_option, encode_vote,
 };
 use crate::fields::FieldReader;
-use crate::{LogId, Vote};
+use crate::types::{LogId, Vote};
 
 pub(super) const HEADER_BYTES: usize = 512;
 pub(super) const BATCH_HEADER_BYTES: usize = 32;

@@ -15,7 +15,7 @@ use super::segment::Segment;
 use super::sync_times::SyncTimes;
 use super::table::Table;
 use super::{DurableWatermark, LogError, LogOptions};
-use crate::{LogId, TypeConfig, position_of};
+use crate::types::{LogId, TypeConfig, position_of};
 
 /// Maximum submissions per batch. Bounds how long one batch can delay a vote.
 const BATCH_RECORDS_MAX: usize = 1024;

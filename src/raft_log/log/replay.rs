@@ -14,8 +14,8 @@ use super::recover::{Content, Durability, NextSegment, RecoveryAction, recovery_
 use super::segment::{Segment, SegmentFile, SegmentName};
 use super::table::{Location, Table};
 use super::{Corruption, LogError, LogIdentity, LogOptions};
-use crate::LogId;
 use crate::codec::ENTRY_HEADER_BYTES;
+use crate::types::LogId;
 
 /// An open segment file whose header has been validated.
 pub(super) struct OpenedSegment {

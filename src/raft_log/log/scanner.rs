@@ -15,7 +15,7 @@ use super::format::{
 use super::recover::{Content, Durability, NextSegment, RecoveryAction, recovery_action};
 use super::replay::{check_next_segment, read_batch};
 use crate::codec::{CodecError, decode_entry};
-use crate::{StoredMembership, Vote, position_of};
+use crate::types::{StoredMembership, Vote, position_of};
 
 /// The contents of a segment header.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -15,7 +15,7 @@ use super::files::{File, Files};
 use super::format::{HEADER_BYTES, RECORD_HEADER_BYTES, RawRecord, SegmentHeader, SegmentId};
 use super::{Corruption, LogError, LogIdentity};
 use crate::codec::decode_entry;
-use crate::{Entry, LogId};
+use crate::types::{Entry, LogId};
 
 /// The largest preallocation step. Small enough that the extra sync is barely noticeable, and large
 /// enough that it happens only once in hundreds of batches.

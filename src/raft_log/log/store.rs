@@ -17,7 +17,7 @@ use super::format::Record;
 use super::queue::{Completion, QueueState};
 use super::{ENTRY_BYTES_MAX, Log, LogError};
 use crate::codec::{CodecError, EncodedEntry, encode_entry_parts};
-use crate::{Entry, LogId, TypeConfig, Vote};
+use crate::types::{Entry, LogId, TypeConfig, Vote};
 
 /// Maximum bytes of entries per read for replication or apply.
 const READ_BYTES_MAX: usize = 2 << 20;

@@ -14,7 +14,7 @@ use super::LogError;
 use super::format::LogMetadata;
 use super::queue::LogQueue;
 use super::segment::SegmentFile;
-use crate::{Entry, LeaderId, LogId, position_of};
+use crate::types::{Entry, LeaderId, LogId, position_of};
 
 /// The approximate memory use of a cached entry in addition to its encoded size. A log of small or
 /// empty entries would otherwise take several times the limit of the cache.

@@ -20,8 +20,8 @@ use super::recover::Recovered;
 use super::segment::{Segment, remove_purged};
 use super::table::Location;
 use super::{LogError, LogOptions};
-use crate::LogId;
 use crate::codec::decode_entry_log_id;
+use crate::types::LogId;
 
 /// State owned by the writer thread, which is the only thread that modifies segments.
 struct Writer {
