@@ -318,9 +318,16 @@ impl Opener {
 
     /// Closes the replica while its leader may still be running.
     pub(crate) async fn close_alone(self: &Arc<Self>, lock: GroupLock) -> Result<GroupLock> {
-        let closed = self.close(lock, false).await;
-        *self.closed_alone_at.lock() = Instant::now();
-        closed
+        // The time must be recorded even if the caller stops waiting, because the close continues.
+        let this = Arc::clone(self);
+        let closing = async move {
+            let closed = this.close(lock, false).await;
+            *this.closed_alone_at.lock() = Instant::now();
+            closed
+        };
+        self.tasks
+            .run("close a replica alone", Box::pin(closing))
+            .await?
     }
 
     /// Like [`Self::close_alone`], if `replica` is still open and `may_close` holds under the lock.
