@@ -153,7 +153,8 @@ pub fn windows_json(catalog: &Catalog, windows: &[Window]) -> Value {
             "default": default == Some(window.timeline),
             "parent": timeline.and_then(Timeline::parent).map(|parent| parent.timeline.0),
             "reason": timeline.and_then(Timeline::reason),
-            "follows_gap": timeline.is_some_and(|timeline| timeline.parent().is_some() && follows_gap(timeline)),
+            "follows_gap": timeline
+                .is_some_and(|timeline| timeline.parent().is_some() && follows_gap(timeline)),
             "snapshot_index": window.snapshot,
             "restorable": spans.collect::<Value>(),
             "defects": defects.collect::<Value>(),

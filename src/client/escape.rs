@@ -12,9 +12,9 @@ pub(crate) fn escape(text: &str) -> Cow<'_, str> {
     let mut escaped = String::new();
     for c in text.chars() {
         if is_unsafe(c) {
-            escaped.extend(c.escape_default())
+            escaped.extend(c.escape_default());
         } else {
-            escaped.push(c)
+            escaped.push(c);
         }
     }
     escaped.into()

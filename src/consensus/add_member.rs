@@ -33,7 +33,7 @@ pub struct MemberChanges {
     raft_id: u64,
     counters: Arc<Counters<NodeCounter>>,
     /// Held during a membership change or a leadership transfer.
-    pub change_lock: tokio::sync::Mutex<()>,
+    pub(crate) change_lock: tokio::sync::Mutex<()>,
 }
 
 impl MemberChanges {
@@ -291,7 +291,7 @@ impl MemberChanges {
 
     /// Completes interrupted membership changes whenever this node is the leader: leaves a joint
     /// configuration, and removes members that are marked as leaving. Runs until Raft stops.
-    pub async fn finish_changes(self: Arc<Self>) {
+    pub(crate) async fn finish_changes(self: Arc<Self>) {
         let raft = &self.raft;
         let mut metrics = raft.server_metrics();
         loop {
@@ -351,7 +351,7 @@ async fn confirm_removed(
 }
 
 /// Waits until a learner's log is close to the leader's. Returns `false` on timeout.
-pub async fn wait_until_caught_up(raft: &Raft, id: u64) -> bool {
+pub(crate) async fn wait_until_caught_up(raft: &Raft, id: u64) -> bool {
     let mut metrics = raft.metrics();
     let near = metrics.wait_until(|metrics| {
         let matched = metrics
@@ -366,7 +366,7 @@ pub async fn wait_until_caught_up(raft: &Raft, id: u64) -> bool {
 }
 
 /// Changes the membership. With `retain`, removed voters remain as learners.
-pub async fn change(
+pub(crate) async fn change(
     raft: &Raft,
     change: ChangeMembers<u64, Member>,
     retain: bool,

@@ -33,6 +33,7 @@ use wal::{ClusterId, Position};
 /// This node's current view of the leader.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct LeaderView {
+    /// The Raft ID of the leader, if one is known.
     pub leader: Option<u64>,
     /// The term and node id of this node's current vote.
     pub vote: (u64, u64),
@@ -302,7 +303,8 @@ impl Consensus {
                 *known = view;
                 is_new
             });
-            // The leader can be known shortly before the vote for it, and thus its term, is durable.
+            // The leader can be known shortly before the vote for it, and thus its term, is
+            // durable.
             let is_durable = leader.is_none_or(|leader| leader == vote.1);
             let seen = leader.map(|leader| (leader, term));
             if is_durable && seen != known {
@@ -328,7 +330,7 @@ impl Consensus {
     }
 
     /// The leader that has replaced this node's leadership in `term`, if there is one.
-    pub fn next_leader(&self, term: u64) -> Option<u64> {
+    pub(crate) fn next_leader(&self, term: u64) -> Option<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let is_next = |leader: &u64| *leader != metrics.id || metrics.vote.leader_id.term > term;
@@ -434,7 +436,7 @@ impl Consensus {
     }
 
     /// Returns the name of a member, or the Raft id as text if the node is not a member.
-    pub fn name_of(&self, id: u64) -> String {
+    pub(crate) fn name_of(&self, id: u64) -> String {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let member = metrics.membership_config.membership().get_node(&id);

@@ -20,7 +20,7 @@ use store::disk_space::{BlockedOperation, DiskSpace, reserve};
 use store::open::Store;
 
 /// Keeps leadership away from a full disk.
-pub struct DiskMonitor {
+pub(crate) struct DiskMonitor {
     consensus: Arc<Consensus>,
     progress: Arc<MembersProgress>,
     leadership_transfer: Arc<LeadershipTransfer>,
@@ -50,7 +50,7 @@ impl DiskMonitor {
     }
 
     /// Checks the free disk space periodically until the node fails.
-    pub async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         while self.health.failure().is_none() {
             if self.consensus.raft().is_leader() {
                 // No former leader will resend the entries that did not fit.
@@ -64,9 +64,9 @@ impl DiskMonitor {
             }
             let is_ample = self.disk_space.limits().free_bytes > AMPLE_BYTES;
             if is_ample {
-                wait_for_multiple(self.options.disk_poll_interval).await
+                wait_for_multiple(self.options.disk_poll_interval).await;
             } else {
-                Timer::DiskSpace.wait().await
+                Timer::DiskSpace.wait().await;
             }
         }
     }

@@ -144,15 +144,16 @@ impl Elections {
         let left = |limit: Duration, elapsed: Option<Duration>| {
             elapsed.map_or(Duration::ZERO, |elapsed| limit.saturating_sub(elapsed))
         };
-        // The voter with the fastest disk stands first, but each one within the two leases for which
-        // a leader without a quorum is silent.
+        // The voter with the fastest disk stands first, but each one within the two leases for
+        // which a leader without a quorum is silent.
         let silence_max = lease + self.health.disk.sync_time().min(lease / 2);
         let transfer_left = left(self.step_time(), self.consensus.contact().since_transfer());
         left(silence_max, self.leader_silence()).max(transfer_left)
     }
 
     /// Runs openraft's timer while a transfer is overdue. Nothing else makes a leader stand again.
-    /// The leader wants to leave, so the other voters first get the time for an election of their own.
+    /// The leader wants to leave, so the other voters first get the time for an election of their
+    /// own.
     fn watch_transfer(&self) {
         let transfer_term = self.consensus.paused_term();
         let is_overdue = self.consensus.raft().is_leader()
@@ -200,7 +201,7 @@ impl Elections {
     }
 
     /// Keeps the replica from standing again. It still votes.
-    pub fn withdraw(&self) {
+    pub(crate) fn withdraw(&self) {
         self.stands_from.send_replace(None);
     }
 
@@ -217,7 +218,7 @@ impl Elections {
         let request = TransferLeaderRequest::new(vote, vote.leader_id.node_id, None);
         let raft = self.consensus.raft().clone();
         self.tasks.spawn("end the lease", async move {
-            drop(raft.handle_transfer_leader(request).await)
+            drop(raft.handle_transfer_leader(request).await);
         });
     }
 }

@@ -8,7 +8,7 @@ use runtime::requests::{LeaderError, RequestError};
 use runtime::tasks::TaskStopped;
 
 /// Why openraft did not commit a membership entry.
-pub type ProposeError = Box<RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
+pub(crate) type ProposeError = Box<RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
 
 /// Why the leader could not add, promote or remove a member.
 #[derive(Debug, thiserror::Error)]

@@ -162,7 +162,8 @@ impl RaftHandler {
         mut replies: FrameWriter,
     ) -> Result<(), TransportError> {
         let arriving = Arc::clone(self);
-        // The reply to a rejected frame. It ends the stream, after the replies to all earlier frames.
+        // The reply to a rejected frame. It ends the stream, after the replies to all earlier
+        // frames.
         let rejected = Arc::<OnceLock<AppendReply>>::default();
         let rejecting = Arc::clone(&rejected);
         // Holds one item per outstanding request. Raft replies in request order.
@@ -289,8 +290,8 @@ impl RaftHandler {
         let health = &self.health;
         let was_serving = health.failure().is_none();
         match install(self.consensus.raft(), vote, received).await {
-            // This snapshot is durable, and Raft has stopped for its installation. After an error, the
-            // leader would send another one instead of the log.
+            // This snapshot is durable, and Raft has stopped for its installation. After an error,
+            // the leader would send another one instead of the log.
             Err(_) if was_serving && health.is_reopening_planned() => Ok(vote.into()),
             result => result,
         }

@@ -85,7 +85,7 @@ struct Attempts {
 }
 
 /// Asks the leader to admit this node, and later whether it is still a member.
-pub struct Joiner {
+pub(crate) struct Joiner {
     consensus: Arc<Consensus>,
     elections: Arc<Elections>,
     member_changes: Arc<MemberChanges>,
@@ -117,8 +117,9 @@ impl Joiner {
         })
     }
 
-    /// Joins the cluster if necessary and monitors the membership until this node fails or is removed.
-    pub async fn maintain_membership(self: Arc<Self>) {
+    /// Joins the cluster if necessary and monitors the membership until this node fails or is
+    /// removed.
+    pub(crate) async fn maintain_membership(self: Arc<Self>) {
         let mut attempts = Attempts {
             may_join: !self.membership.search.is_unconfigured(),
             was_removed: false,
@@ -294,7 +295,7 @@ impl Joiner {
     }
 
     /// Asks the leader whether another process runs as this member, and returns the error if so.
-    pub async fn check_duplicate(&self) -> Option<String> {
+    pub(crate) async fn check_duplicate(&self) -> Option<String> {
         match self.send_join_request(true).await {
             Ok(JoinReply::Duplicate(addr)) => Some(duplicate_message(&self.options, &addr)),
             _ => None,

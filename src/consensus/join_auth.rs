@@ -17,27 +17,47 @@ use runtime::authorizer::Authorizer;
 /// Why a node is not authorized to join. `required` names the permissions that would allow it.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinAuthError {
+    /// The user may add only a non-voter.
     #[error(
         "not authorized: user {user:?} has the permission join-read-only, which allows only \
          non-voters to join; start the node with -raft-non-voter, or as a user with the \
          permission {required}"
     )]
-    UserNonVoterOnly { user: String, required: String },
+    UserNonVoterOnly {
+        /// The name given with `-join-as`.
+        user: String,
+        /// The permissions of which one is needed.
+        required: String,
+    },
+    /// A node without credentials may join only as a non-voter.
     #[error(
         "not authorized: only non-voters may join without credentials; start the node with \
          -raft-non-voter, or with -join-as a user with the permission {required}"
     )]
-    AnonymousNonVoterOnly { required: String },
+    AnonymousNonVoterOnly {
+        /// The permissions of which one is needed.
+        required: String,
+    },
+    /// The node sent no credentials.
     #[error(
         "not authorized: joining this cluster requires a user with the permission {required}; \
          start the node with -join-as USER"
     )]
-    MissingCredentials { required: String },
+    MissingCredentials {
+        /// The permissions of which one is needed.
+        required: String,
+    },
+    /// The password is wrong, or the user may not add nodes.
     #[error(
         "not authorized: user {user:?} is unknown, has a different password, or lacks the \
          permission {required}; check the users file (-auth) on both nodes"
     )]
-    Denied { user: String, required: String },
+    Denied {
+        /// The name given with `-join-as`.
+        user: String,
+        /// The permissions of which one is needed.
+        required: String,
+    },
 }
 
 /// Checks the credentials of joining nodes and logs rejections.
@@ -48,6 +68,7 @@ pub struct JoinAuthorizer {
 }
 
 impl JoinAuthorizer {
+    /// Checks joining nodes against these users.
     pub fn new(authorizer: Arc<Authorizer>) -> Self {
         Self {
             authorizer,

@@ -36,7 +36,7 @@ struct ContactState {
 impl LeaderContact {
     /// Records an accepted message from the leader that arrived at `at` with the commit index
     /// `committed`. A leader without a quorum sends none.
-    pub fn record_accepted(&self, at: Instant, committed: Option<u64>, applied: u64) {
+    pub(crate) fn record_accepted(&self, at: Instant, committed: Option<u64>, applied: u64) {
         let mut state = self.0.lock();
         state.last = state.last.max(Some(at));
         let Some(committed) = committed else { return };
@@ -58,7 +58,7 @@ impl LeaderContact {
 
     /// Records the arrival of a message from a node that claims to be the leader. Called before the
     /// message is processed, because processing waits for the disk.
-    pub fn record_contact(&self, at: Instant, from: LeaderId) {
+    pub(crate) fn record_contact(&self, at: Instant, from: LeaderId) {
         let mut state = self.0.lock();
         // A deposed leader must not hide the messages of its successor.
         if state.arrived.is_none_or(|(_, last)| last <= from) {
@@ -89,7 +89,7 @@ impl LeaderContact {
     }
 
     /// Records that the leader has announced a leadership transfer.
-    pub fn record_transfer(&self) {
+    pub(crate) fn record_transfer(&self) {
         self.0.lock().transfer = Some(Instant::now());
     }
 

@@ -288,7 +288,8 @@ impl LeadershipTransfer {
     }
 
     /// Waits while a reader of this leader's log needs commits that members have received only in a
-    /// snapshot. As the leader, such a member would leave the reader a gap. Writes continue meanwhile.
+    /// snapshot. As the leader, such a member would leave the reader a gap. Writes continue
+    /// meanwhile.
     ///
     /// Gives up after `timeout`, because availability matters more than the gap.
     pub(crate) async fn wait_for_log_readers(&self, timeout: Duration) {

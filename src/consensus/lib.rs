@@ -24,38 +24,38 @@
 //! | `recent` | the recent events and metrics of each member |
 //! | `disk_monitor`, `quorum_space` | disk space on this node and on a quorum |
 
-pub mod add_member;
+mod add_member;
 mod consensus;
-pub mod disk_monitor;
-pub mod election;
-pub mod error;
+mod disk_monitor;
+mod election;
+mod error;
 pub mod group;
-pub mod handler;
+mod handler;
 mod install_snapshot;
-pub mod join;
+mod join;
 pub mod join_auth;
-pub mod leader_contact;
+mod leader_contact;
 pub mod leadership_transfer;
 pub mod lost_quorum;
 pub mod match_index;
-pub mod member_admin;
+mod member_admin;
 pub mod membership;
-pub mod monitor;
+mod monitor;
 pub mod peers;
 pub mod progress;
-pub mod quorum_space;
+mod quorum_space;
 pub mod raft;
-pub mod raft_config;
-pub mod reaping;
-pub mod rebuild_tasks;
+mod raft_config;
+mod reaping;
+mod rebuild_tasks;
 pub mod recent;
 pub mod recover_cluster;
 pub mod relocation;
-pub mod resignation;
+mod resignation;
 pub mod rounds;
 pub mod search;
 pub mod slow_disk;
 mod split_brain;
-pub mod validation;
+mod validation;
 
 pub use consensus::{Consensus, LeaderView};

@@ -27,7 +27,7 @@ pub fn note_node(consensus: &Consensus, progress: &MembersProgress, raft_id: u64
 }
 
 /// Looks for wiped members in the results of the polls, and reports the verdict. Never returns.
-pub async fn watch(
+pub(crate) async fn watch(
     consensus: Arc<Consensus>,
     progress: Arc<MembersProgress>,
     endpoint: Endpoint,
@@ -105,7 +105,7 @@ pub fn problem(consensus: &Consensus, progress: &MembersProgress) -> Option<Prob
 }
 
 /// Repeats the verdict of a peer that has no leader, if this node cannot form its own.
-pub async fn ask(consensus: &Consensus, health: &Health, peer: &Peer) {
+pub(crate) async fn ask(consensus: &Consensus, health: &Health, peer: &Peer) {
     if consensus.known_members().is_empty()
         && let Ok((_, report)) = call(peer, &ProgressRequest { purge_bytes: None }, TIMEOUT).await
     {

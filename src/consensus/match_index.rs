@@ -18,7 +18,7 @@ request!(MatchIndex, Data, MatchIndexRequest => Option<MatchIndex>);
 /// The last index that a member has acknowledged to the leader of `term`.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct MatchIndex {
-    pub index: u64,
+    pub(crate) index: u64,
     term: u64,
 }
 
@@ -35,7 +35,7 @@ pub fn serve(raft: &Raft, MatchIndexRequest(node): MatchIndexRequest) -> Option<
 
 /// Asks the leader for this node's match index. Returns `None` unless the leader replies in
 /// this node's current term.
-pub async fn acknowledged(consensus: &Consensus) -> Option<u64> {
+pub(crate) async fn acknowledged(consensus: &Consensus) -> Option<u64> {
     let raft = consensus.raft();
     let (leader, term) = {
         let metrics = raft.metrics();

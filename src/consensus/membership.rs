@@ -33,8 +33,10 @@ use wal::ClusterId;
 /// Why this node cannot adopt a cluster id.
 #[derive(Debug, thiserror::Error)]
 pub enum AdoptError {
+    /// Zero stands for no cluster in the identity file.
     #[error("cluster id must not be zero")]
     ZeroId,
+    /// The node has already adopted this other ID.
     #[error("this node belongs to cluster {0}")]
     OtherCluster(ClusterId),
     /// The identity file could not be written.
@@ -52,7 +54,9 @@ impl From<AdoptError> for Error {
 pub struct Membership {
     dir: PathBuf,
     identity: Mutex<Identity>,
+    /// The name, addresses and role that this node advertises.
     pub member: Member,
+    /// How this node looks for its cluster.
     pub search: ClusterSearch,
     /// The reasons for which peers rejected this node, by Raft address. Each is logged once.
     rejections: Mutex<BTreeMap<String, String>>,
@@ -76,6 +80,7 @@ pub enum BootstrapAction {
 }
 
 impl Membership {
+    /// Takes over the identity that was loaded from `dir`.
     pub fn new(
         dir: PathBuf,
         identity: Identity,
@@ -97,12 +102,12 @@ impl Membership {
     }
 
     /// Returns the flag that the state machine sets when this node becomes a full member.
-    pub fn admitted_flag(&self) -> Arc<AtomicBool> {
+    pub(crate) fn admitted_flag(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.admitted_flag)
     }
 
     /// Returns whether this node has become a full member since the process started.
-    pub fn was_admitted(&self) -> bool {
+    pub(crate) fn was_admitted(&self) -> bool {
         self.admitted_flag.load(Ordering::Acquire)
     }
 
@@ -414,12 +419,12 @@ impl Membership {
     }
 
     /// Clears the recorded rejections after the leader has replied.
-    pub fn clear_rejections(&self) {
+    pub(crate) fn clear_rejections(&self) {
         self.rejections.lock().clear();
     }
 
     /// Records or clears a peer's reason for rejecting this node. Logs each new reason once.
-    pub fn record_rejection(&self, addr: &str, reason: Option<&str>) {
+    pub(crate) fn record_rejection(&self, addr: &str, reason: Option<&str>) {
         let mut rejections = self.rejections.lock();
         match reason {
             None => drop(rejections.remove(addr)),
@@ -510,6 +515,7 @@ impl Membership {
         self.identity.lock().cluster
     }
 
+    /// The Raft ID of this replica.
     pub fn raft_id(&self) -> u64 {
         self.identity.lock().raft_id
     }

@@ -13,7 +13,7 @@ use runtime::health::Health;
 use runtime::timers::Timer;
 
 /// While this node is the leader, logs the peers that do not acknowledge heartbeats.
-pub async fn watch_peers(
+pub(crate) async fn watch_peers(
     consensus: Arc<Consensus>,
     health: Arc<Health>,
     authorizer: Arc<Authorizer>,

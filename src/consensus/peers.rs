@@ -12,18 +12,18 @@
 //! | `invalid_message` | the error for a Raft message that fails validation |
 //! | `addresses` | the current Raft address of each member |
 
-pub mod addresses;
-pub mod append_feed;
+pub(crate) mod addresses;
+pub(crate) mod append_feed;
 pub mod append_frame;
-pub mod commit_notice;
+pub(crate) mod commit_notice;
 mod heartbeats;
-pub mod invalid_message;
-pub mod network;
-pub mod probe;
-pub mod quorum;
-pub mod snapshot_error;
+pub(crate) mod invalid_message;
+pub(crate) mod network;
+pub(crate) mod probe;
+pub(crate) mod quorum;
+pub(crate) mod snapshot_error;
 pub mod snapshot_frame;
 pub mod snapshot_receiver;
-pub mod snapshot_sender;
+pub(crate) mod snapshot_sender;
 pub mod transfers;
 pub mod wire;

@@ -158,7 +158,7 @@ impl MembersProgress {
     }
 
     /// Records that another node has the name of a member, unless that member responds.
-    pub fn record_wiped(&self, id: u64) {
+    pub(crate) fn record_wiped(&self, id: u64) {
         if let Some(peer) = self.reports.lock().get_mut(&id) {
             peer.is_wiped = peer.is_unreachable;
         }
@@ -181,13 +181,13 @@ impl MembersProgress {
     }
 
     /// Returns whether a member has reported, and its disk is not almost full.
-    pub fn has_disk_space(&self, id: u64) -> bool {
+    pub(crate) fn has_disk_space(&self, id: u64) -> bool {
         self.of(id)
             .is_some_and(|polled| !polled.progress.is_low_on_disk)
     }
 
     /// Returns whether a member last reported a stalled disk.
-    pub fn is_disk_stalled(&self, id: u64) -> bool {
+    pub(crate) fn is_disk_stalled(&self, id: u64) -> bool {
         self.of(id)
             .is_some_and(|polled| polled.progress.is_disk_stalled)
     }
@@ -214,7 +214,7 @@ impl MembersProgress {
     }
 
     /// Returns whether no member has reported an almost full disk.
-    pub fn all_have_disk_space(&self) -> bool {
+    pub(crate) fn all_have_disk_space(&self) -> bool {
         let polled = self.polled.lock();
         polled
             .values()
@@ -223,14 +223,14 @@ impl MembersProgress {
 
     /// Returns a member's reported disk space minus what was proposed since the report, or `None`
     /// if the member is not responding.
-    pub fn offered(&self, id: u64) -> Option<Offer> {
+    pub(crate) fn offered(&self, id: u64) -> Option<Offer> {
         let polled = self.of(id)?;
         let is_responding = polled.unreachable_since.is_none();
         is_responding.then_some(polled.progress.offered)
     }
 
     /// Deducts the disk space of a new proposal from every member's last report.
-    pub fn spend(&self, required: Reservation) {
+    pub(crate) fn spend(&self, required: Reservation) {
         for polled in self.polled.lock().values_mut() {
             let space = &mut polled.progress.offered.space;
             *space = space.without(required);
@@ -245,7 +245,7 @@ impl MembersProgress {
     }
 
     /// Polls the other members periodically until the node fails.
-    pub async fn poll_members(self: Arc<Self>) {
+    pub(crate) async fn poll_members(self: Arc<Self>) {
         while self.health.failure().is_none() {
             self.retain(&self.consensus.known_members());
             // Concurrently, so that a dead member does not delay the reports of the others.
@@ -268,7 +268,7 @@ impl MembersProgress {
     }
 
     /// Returns the disk space that this node has available for further transactions.
-    pub fn own_offer(&self) -> Offer {
+    pub(crate) fn own_offer(&self) -> Offer {
         let limits = self.disk_space.limits();
         Offer {
             space: self.disk_space.advertised(self.watches.database_bytes()),
@@ -289,14 +289,14 @@ impl MembersProgress {
     }
 
     /// Polls one member and records its report or its failure to reply.
-    pub async fn poll_progress(&self, member: &MemberStatus, timeout: Duration) {
+    async fn poll_progress(&self, member: &MemberStatus, timeout: Duration) {
         if member.raft_id != self.consensus.raft_id() {
             self.poll_with(member, None, timeout).await;
         }
     }
 
     /// Has a member purge its log for a transaction of `needed_bytes`, and then polls it.
-    pub async fn purge_member(&self, member: &MemberStatus, needed_bytes: u64) {
+    pub(crate) async fn purge_member(&self, member: &MemberStatus, needed_bytes: u64) {
         if member.raft_id == self.consensus.raft_id() {
             return self.disk_space.purge_for(needed_bytes).await;
         }
@@ -424,7 +424,7 @@ impl MembersProgress {
     }
 
     /// Whether `peer` stores entries in less than half of the time that this node's syncs take.
-    pub fn is_clearly_faster(&self, peer: u64) -> bool {
+    pub(crate) fn is_clearly_faster(&self, peer: u64) -> bool {
         self.consensus.append_time(peer).is_some_and(|time| {
             let is_outdated = time < SyncLatency::SLOW && self.is_disk_slow(peer);
             !is_outdated && time * 2 < self.health.disk.sync_time()

@@ -29,7 +29,7 @@ use store::watches::Watches;
 
 /// A transaction was rejected because too few voters have the disk space for it.
 #[derive(Debug, thiserror::Error)]
-pub enum QuorumSpaceError {
+pub(crate) enum QuorumSpaceError {
     #[error(
         "no space for this transaction: it needs up to {required_mib} MiB of disk space on each \
          node, and a quorum cannot be reached because too little is free on {nodes}. Nothing was \
@@ -53,7 +53,7 @@ struct Demand {
 }
 
 /// Admits the leader's transactions by the disk space of the voters.
-pub struct QuorumSpace {
+pub(crate) struct QuorumSpace {
     consensus: Arc<Consensus>,
     progress: Arc<MembersProgress>,
     tasks: Tasks,
@@ -79,7 +79,7 @@ impl QuorumSpace {
 
     /// Deducts the space for a transaction from the voters' estimates, or rejects the transaction.
     /// Blocks while voters are polled.
-    pub fn deduct(
+    pub(crate) fn deduct(
         &self,
         required: Reservation,
         database_bytes: u64,

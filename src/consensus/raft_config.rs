@@ -8,7 +8,7 @@ use runtime::config::DatabaseConfig;
 use runtime::error::Error;
 
 /// Builds openraft's configuration from the node options.
-pub fn raft_config(options: &DatabaseConfig) -> Result<Config, Error> {
+pub(crate) fn raft_config(options: &DatabaseConfig) -> Result<Config, Error> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let config = Config {
         cluster_name: "wallaby".to_owned(),

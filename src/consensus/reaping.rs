@@ -21,7 +21,7 @@ use runtime::counters::{Counters, NodeCounter};
 
 /// Reaps unresponsive members whenever this node is the leader. Returns at once if reaping is
 /// disabled.
-pub async fn reap(
+pub(crate) async fn reap(
     consensus: Arc<Consensus>,
     admin: Arc<MemberAdmin>,
     options: Arc<DatabaseConfig>,

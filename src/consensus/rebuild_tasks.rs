@@ -19,7 +19,7 @@ use store::rebuild::{finish, schedule};
 
 /// Keeps the `members` file in sync with the membership, so that a node with corrupt data can still
 /// find its peers.
-pub async fn persist_members(
+pub(crate) async fn persist_members(
     consensus: Arc<Consensus>,
     options: Arc<DatabaseConfig>,
     health: Arc<Health>,
@@ -59,7 +59,7 @@ pub async fn persist_members(
 /// An acknowledged batch that was corrupted later looks the same on disk. Only the leader can tell
 /// the difference, because it knows what this node has acknowledged. If that exceeds the local log,
 /// the node must not vote with the shortened log, so it schedules a rebuild and stops.
-pub async fn detect_lost_log_tail(
+pub(crate) async fn detect_lost_log_tail(
     consensus: Arc<Consensus>,
     joiner: Arc<Joiner>,
     log: Log,

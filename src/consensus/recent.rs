@@ -20,7 +20,9 @@ request!(Samples, Data, SamplesRequest => Vec<String>);
 /// Delivers events to a peer, or asks for those that it knows.
 #[derive(Debug, Deserialize, Serialize)]
 pub enum EventsRequest {
+    /// Asks for all events that the peer knows.
     List,
+    /// Delivers new events. The response is empty.
     Add(Vec<Event>),
 }
 
@@ -28,6 +30,7 @@ pub enum EventsRequest {
 #[derive(Debug, Deserialize, Serialize)]
 pub struct SamplesRequest;
 
+/// Serves a peer's request from this node's `events`.
 pub fn serve_events(events: &Events, request: EventsRequest) -> Vec<Event> {
     match request {
         EventsRequest::List => events.list(),
@@ -39,7 +42,7 @@ pub fn serve_events(events: &Events, request: EventsRequest) -> Vec<Event> {
 }
 
 /// Sends this node's events to the other members, so that they outlive it.
-pub async fn publish_events(consensus: Arc<Consensus>, tasks: Tasks, events: Arc<Events>) {
+pub(crate) async fn publish_events(consensus: Arc<Consensus>, tasks: Tasks, events: Arc<Events>) {
     loop {
         let request = EventsRequest::Add(events.take_unsent().await);
         let sender = Arc::clone(&consensus);
@@ -51,7 +54,7 @@ pub async fn publish_events(consensus: Arc<Consensus>, tasks: Tasks, events: Arc
 }
 
 /// Fetches the events from before this node started, so that they survive a rolling restart.
-pub async fn inherit_events(
+pub(crate) async fn inherit_events(
     consensus: Arc<Consensus>,
     applied_state: Arc<AppliedStateTracker>,
     events: Arc<Events>,

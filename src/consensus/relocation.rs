@@ -102,7 +102,7 @@ pub async fn check_up_to_date(
 }
 
 /// The error of a node whose Raft id is in use at `addr`.
-pub fn duplicate_message(options: &DatabaseConfig, addr: &str) -> String {
+pub(crate) fn duplicate_message(options: &DatabaseConfig, addr: &str) -> String {
     format!(
         "{} belongs to a member that is already running at {addr}; a copy of a data directory \
          cannot run beside the original. {ADVICE}",

@@ -24,7 +24,7 @@ use runtime::health::Health;
 use store::members::is_quorum;
 
 /// Gives up the leadership of one replica without using its disk.
-pub struct Resignation {
+pub(crate) struct Resignation {
     consensus: Arc<Consensus>,
     progress: Arc<MembersProgress>,
     health: Arc<Health>,
@@ -44,7 +44,7 @@ impl Resignation {
     }
 
     /// Resigns whenever this node leads with a hung disk or a late writer. Never returns.
-    pub async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         loop {
             self.health.disk.wait_stuck().await;
             let pause = match self.resign().await {
@@ -62,7 +62,7 @@ impl Resignation {
     ///
     /// `NotLeader` if this node does not lead or its disk has recovered, `NoHealthySuccessor`, or
     /// `ElectionTimeout`. The node then remains what it was.
-    pub async fn resign(&self) -> Result<u64, StepDownError> {
+    pub(crate) async fn resign(&self) -> Result<u64, StepDownError> {
         let disk = &self.health.disk;
         let term = {
             let metrics = self.consensus.raft().metrics();

@@ -30,10 +30,13 @@ use wal::Position;
 /// Why this node could not confirm that it is the leader.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfirmError {
+    /// No quorum responded within this time.
     #[error("timed out after {0:?} waiting for a quorum")]
     Timeout(Duration),
+    /// A quorum did not acknowledge this leadership.
     #[error(transparent)]
     Quorum(#[from] QuorumError),
+    /// Raft gave no read index.
     #[error(transparent)]
     ReadIndex(#[from] Box<RaftError<TypeConfig, LinearizableReadError<TypeConfig>>>),
 }
@@ -181,11 +184,11 @@ const OVERLAP_MAX: usize = 32;
 const PROBE_MARGIN: Duration = Duration::from_millis(5);
 
 /// The ReadIndex rounds in which a quorum confirms that this node is the leader.
-pub type Confirmations = Rounds<(), Option<Position>>;
+pub(crate) type Confirmations = Rounds<(), Option<Position>>;
 
 impl Confirmations {
     /// Starts the ReadIndex rounds, each with the given timeout.
-    pub fn of(
+    pub(crate) fn of(
         tasks: &Tasks,
         raft: Raft,
         prober: Prober,
@@ -212,7 +215,7 @@ impl Confirmations {
 
     /// Returns the read index and the confirmed leadership for a linearizable read that starts now,
     /// or `None` if leadership could not be confirmed in time.
-    pub async fn confirm(&self, timeout: Duration) -> Option<Position> {
+    pub(crate) async fn confirm(&self, timeout: Duration) -> Option<Position> {
         self.submit((), timeout).await?
     }
 }
@@ -242,7 +245,7 @@ async fn probed(raft: &Raft, prober: &Prober, timeout: Duration) -> Result<Posit
 
 /// Runs one ReadIndex round. Returns the position that must be applied before a read that starts
 /// now is linearizable, which also identifies the confirmed leadership.
-pub async fn confirmed(
+pub(crate) async fn confirmed(
     raft: &Raft,
     quorum: &Quorum,
     timeout: Duration,

@@ -11,6 +11,7 @@ use runtime::config::DatabaseConfig;
 pub struct ClusterSearch {
     /// How long the node searches before it fails.
     pub timeout: Duration,
+    /// When the search began.
     pub started: Instant,
     /// The Raft addresses from `-join`.
     pub join: Vec<String>,
@@ -19,13 +20,13 @@ pub struct ClusterSearch {
     /// The number of nodes that bootstrap a cluster together, or 0 if not set.
     pub bootstrap_expect: u64,
     /// The maximum number of join attempts, which are `interval` apart.
-    pub attempts: u32,
-    pub interval: Duration,
+    pub(crate) attempts: u32,
+    pub(crate) interval: Duration,
     /// The credentials to join with, for peers that have authentication enabled.
     pub caller: Option<Credentials>,
     /// Whether a new cluster would start with a restored database.
     pub awaits_restore: bool,
-    pub election_timeout: Duration,
+    pub(crate) election_timeout: Duration,
 }
 
 impl ClusterSearch {
@@ -46,7 +47,7 @@ impl ClusterSearch {
     }
 
     /// Returns whether neither join addresses nor service discovery are configured.
-    pub fn is_unconfigured(&self) -> bool {
+    pub(crate) fn is_unconfigured(&self) -> bool {
         self.join.is_empty() && self.discovery.is_none()
     }
 
@@ -57,12 +58,12 @@ impl ClusterSearch {
     }
 
     /// Why service discovery has found no nodes, if it gives a reason.
-    pub fn discovery_failure(&self) -> Option<String> {
+    pub(crate) fn discovery_failure(&self) -> Option<String> {
         self.discovery.as_ref()?.failure()
     }
 
     /// Runs one discovery lookup, and adds the `-join` addresses to any nodes found.
-    pub async fn look(&self, may_bootstrap: bool) -> DiscoveryResult {
+    pub(crate) async fn look(&self, may_bootstrap: bool) -> DiscoveryResult {
         match &self.discovery {
             None => DiscoveryResult::Nodes(self.join.clone()),
             Some(discovery) => match discovery.discover(may_bootstrap).await {

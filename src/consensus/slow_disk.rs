@@ -26,7 +26,7 @@ use store::members::is_quorum;
 use store::open::Store;
 
 /// Logs and measures a slow disk for the whole host. Runs until the log closes or fails.
-pub async fn report(health: Arc<Health>, log: Log, disk_space: Arc<DiskSpace>) {
+pub(crate) async fn report(health: Arc<Health>, log: Log, disk_space: Arc<DiskSpace>) {
     loop {
         let latency = health.disk.calls.sync_latency();
         health.reported.set(Check::DiskSlow, problem(latency));
@@ -64,7 +64,7 @@ pub fn problem(latency: SyncLatency) -> Option<Problem> {
 }
 
 /// Compares a leader's disk with those of its followers.
-pub struct SlowLeader {
+pub(crate) struct SlowLeader {
     consensus: Arc<Consensus>,
     progress: Arc<MembersProgress>,
     leadership_transfer: Arc<LeadershipTransfer>,
@@ -90,7 +90,7 @@ impl SlowLeader {
     }
 
     /// Transfers leadership whenever successive commits show that a majority is clearly faster.
-    pub async fn hand_over(self: Arc<Self>) {
+    pub(crate) async fn hand_over(self: Arc<Self>) {
         let mut applied = self.applied_state.watch();
         let mut slow_commits = 0;
         while applied.changed().await.is_ok() {

@@ -19,7 +19,7 @@ use runtime::status::MemberRole;
 use transport::{DialerRole, Endpoint, MisdirectedDial};
 
 /// Listens for the voters of a cluster that has a member at this node's address.
-pub async fn listen_for_old_peers(
+pub(crate) async fn listen_for_old_peers(
     endpoint: &Endpoint,
     awaits_restore: bool,
     election_timeout: Duration,
@@ -45,7 +45,7 @@ pub async fn listen_for_old_peers(
 }
 
 /// The error of a node without data whose former cluster is running.
-pub fn replacement_message(dial: &MisdirectedDial) -> String {
+pub(crate) fn replacement_message(dial: &MisdirectedDial) -> String {
     let MisdirectedDial { cluster, addr, .. } = dial;
     format!(
         "this node has no data, but the running cluster {cluster} has a member at its address, so \
@@ -57,7 +57,12 @@ pub fn replacement_message(dial: &MisdirectedDial) -> String {
 }
 
 /// Publishes this node's role to the nodes that it dials, and reacts to misdirected dials.
-pub fn check(consensus: &Consensus, membership: &Membership, endpoint: &Endpoint, health: &Health) {
+pub(crate) fn check(
+    consensus: &Consensus,
+    membership: &Membership,
+    endpoint: &Endpoint,
+    health: &Health,
+) {
     let members = consensus.known_members();
     let own = members
         .iter()

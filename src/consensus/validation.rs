@@ -47,7 +47,7 @@ use transport::PeerReplica;
 use wal::{ClusterId, Delta};
 
 /// Validates incoming Raft requests and replies.
-pub struct MessageValidator {
+pub(crate) struct MessageValidator {
     raft_id: u64,
     view: MembershipView,
     /// The term in the last reply from each member.
@@ -78,7 +78,7 @@ struct LocalState {
 }
 
 impl MessageValidator {
-    pub fn new(raft_id: u64, view: &MembershipView) -> Arc<Self> {
+    pub(crate) fn new(raft_id: u64, view: &MembershipView) -> Arc<Self> {
         Arc::new(Self {
             raft_id,
             view: view.clone(),
@@ -93,7 +93,7 @@ impl MessageValidator {
     /// # Errors
     ///
     /// Returns the violated rule and logs it, as do the other validation methods.
-    pub fn candidate(
+    pub(crate) fn candidate(
         &self,
         consensus: &Consensus,
         peer: &PeerReplica,
@@ -112,7 +112,7 @@ impl MessageValidator {
     }
 
     /// Validates the vote of a peer that claims to be the leader.
-    pub fn leader(
+    pub(crate) fn leader(
         &self,
         consensus: &Consensus,
         peer: &PeerReplica,
@@ -127,7 +127,7 @@ impl MessageValidator {
     /// Validates an append request or heartbeat. A request from a stale leader is stripped of its
     /// entries and commit index, and openraft replies to it with the higher vote.
     /// `page_bytes` is the page size of the database, or 0 if there is none yet.
-    pub fn append(
+    pub(crate) fn append(
         &self,
         consensus: &Consensus,
         peer: &PeerReplica,
@@ -167,7 +167,7 @@ impl MessageValidator {
     }
 
     /// Validates the manifest of an incoming snapshot.
-    pub fn snapshot(
+    pub(crate) fn snapshot(
         &self,
         peer: &PeerReplica,
         vote: &Vote,
@@ -389,7 +389,7 @@ impl LeaderLog {
 }
 
 /// Returns whether the two log ids can belong to the same log.
-pub fn agree(one: &LogId, other: &LogId) -> bool {
+pub(crate) fn agree(one: &LogId, other: &LogId) -> bool {
     let leaders = one.leader_id.cmp(&other.leader_id);
     match one.index.cmp(&other.index) {
         Ordering::Less => leaders != Ordering::Greater,

@@ -153,7 +153,7 @@ impl LocalCopy {
         // The hashes are read in bulk. A commit may truncate millions of pages, too many to look up
         // one by one between two heartbeats.
         cache.for_each_main_hash(count.0..page_count.0, |page_hash| {
-            hash = hash.without(page_hash)
+            hash = hash.without(page_hash);
         })?;
         for (page, frame) in self.last_frames(self.header.frame_max) {
             if page_count.contains(page) && !count.contains(page) {

@@ -191,9 +191,9 @@ impl MountedDatabase {
             _ => locks.lock().lock(holder, bytes, is_exclusive),
         };
         if is_granted {
-            request.reply.ok()
+            request.reply.ok();
         } else {
-            request.reply.error(Errno::EAGAIN)
+            request.reply.error(Errno::EAGAIN);
         }
     }
 

@@ -125,11 +125,11 @@ impl Task {
             probes.finish(problem.is_none());
             let problem = problem.or_else(|| self.uncovered().filter(|_| is_leader));
             if is_leader {
-                self.database.monitor().report(Check::AutoBackup, problem)
+                self.database.monitor().report(Check::AutoBackup, problem);
             } else {
                 self.database
                     .monitor()
-                    .report_as_follower(Check::AutoBackup, problem)
+                    .report_as_follower(Check::AutoBackup, problem);
             }
         }
     }

@@ -34,8 +34,8 @@ impl Genesis {
         })
     }
 
-    /// Proposes the genesis entry, which creates the empty database, whenever this node leads a cluster
-    /// without one. The fence rejects all but the first such entry.
+    /// Proposes the genesis entry, which creates the empty database, whenever this node leads a
+    /// cluster without one. The fence rejects all but the first such entry.
     pub(crate) async fn create_database(self: Arc<Self>, restore: Arc<Restore>, origin: Origin) {
         let mut reached = self.applied_state.watch();
         let mut metrics = self.consensus.raft().metrics();

@@ -116,6 +116,10 @@ impl HealthMonitor {
         observed::has_quorum(&self.consensus.known_members(), is_unreachable)
     }
 
+    #[expect(
+        clippy::too_many_lines,
+        reason = "the order of the findings decides which one is shown"
+    )]
     pub(crate) fn cluster_health(&self) -> ClusterHealth {
         let waiting_since = self.writes.activity().waiting_since;
         let mut health = ClusterHealth {

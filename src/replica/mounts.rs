@@ -6,7 +6,7 @@
 //! | `follow` | sends commits and snapshots |
 //! | `write` | lends the write lock, and commits submitted pages |
 //! | `lease` | decides which mount runs its command |
-//! | `connection` | accepts a mount, and runs the exchanges until the connection or the leadership ends |
+//! | `connection` | accepts a mount, and runs the three exchanges while this node leads |
 
 mod connection;
 mod follow;

@@ -98,7 +98,7 @@ enum RequestStage {
 }
 
 /// What a request is spending its time on.
-pub enum Execution {
+pub(crate) enum Execution {
     /// Its own statements.
     Running,
     /// A leader, a queue or the quorum.
@@ -225,7 +225,8 @@ impl ActiveRequests {
     /// The id and the client of the request that runs on this node with `cancel_token`.
     pub fn find_local(&self, cancel_token: &CancelToken) -> Option<(String, String)> {
         let (number, active) = self.all().find(|(_, active)| {
-            matches!(&*active.stage.lock(), RequestStage::Local(token) if token.is_same(cancel_token))
+            let stage = active.stage.lock();
+            matches!(&*stage, RequestStage::Local(token) if token.is_same(cancel_token))
         })?;
         Some((self.id(number), active.client()))
     }
@@ -318,12 +319,12 @@ pub fn set_forwarded(key: Option<IdempotencyKey>) {
 }
 
 /// Records that the current request is waiting for a write, or no longer is.
-pub fn set_writing_since(since: Option<Instant>) {
+pub(crate) fn set_writing_since(since: Option<Instant>) {
     let _ = CURRENT.try_with(|active| *active.writing_since.lock() = since);
 }
 
 /// What the current request is spending its time on.
-pub fn execution() -> Execution {
+pub(crate) fn execution() -> Execution {
     let execution = CURRENT.try_with(|active| match &*active.stage.lock() {
         // A request that someone has cancelled did not fail through the server's fault.
         _ if active.cancel.is_aborted() => Execution::Running,

@@ -90,7 +90,7 @@ struct Line {
 }
 
 impl AuditLog {
-    pub fn new(applied_index: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
+    pub(crate) fn new(applied_index: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
         Self {
             applied_index: Box::new(applied_index),
             state: Mutex::new(State {

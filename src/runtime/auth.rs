@@ -232,7 +232,8 @@ pub trait CredentialStore: fmt::Debug + Send + Sync {
         SessionLevel::default()
     }
 
-    /// The user's own [`hold_timeout`](crate::session::TransactionLimits::hold_timeout), if it has one.
+    /// The user's own [`hold_timeout`](crate::session::TransactionLimits::hold_timeout), if it has
+    /// one.
     fn hold_limit(&self, _username: Option<&str>) -> Option<Duration> {
         None
     }

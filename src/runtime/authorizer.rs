@@ -16,7 +16,9 @@ use sql::Access;
 pub struct Authorizer {
     /// `None` without a credential store.
     pub logins: Option<Arc<Logins>>,
+    /// The host's audit log.
     pub audit: Arc<AuditLog>,
+    /// The host's recent events.
     pub events: Arc<Events>,
     /// `None` for the cluster and its default database, where a token grants nothing.
     pub scope: Option<Box<dyn DatabaseScope>>,
@@ -79,7 +81,7 @@ impl Authorizer {
         self.logins.is_some()
     }
 
-    pub fn store(&self) -> Option<&dyn CredentialStore> {
+    pub(crate) fn store(&self) -> Option<&dyn CredentialStore> {
         self.logins.as_deref().map(Logins::store)
     }
 

@@ -4,9 +4,8 @@ use std::fmt;
 use std::path::PathBuf;
 use std::pin::Pin;
 
-/// A source of peer addresses in addition to [`DatabaseConfig::join`](crate::config::DatabaseConfig::join),
-/// such
-/// as DNS or a key-value store.
+/// A source of peer addresses in addition to
+/// [`DatabaseConfig::join`](crate::config::DatabaseConfig::join), such as DNS or a key-value store.
 pub trait Discovery: fmt::Debug + Send + Sync {
     /// Performs one lookup. The node calls this in every round of its search, because peers may
     /// appear late, and stops once it is a cluster member.

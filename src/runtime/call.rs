@@ -21,32 +21,56 @@ use transport::{FrameReader, FrameWriter, Peer, Priority, ProtocolVersion, Trans
 /// Identifies the type of a request on the wire. New kinds go last.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq)]
 pub enum Kind {
+    /// Introduces a node, and asks for the peer's cluster and version.
     Greeting,
+    /// Raft's request for a vote.
     Vote,
+    /// Asks whether the peer would grant a vote.
     PreVote,
+    /// Announces a leadership transfer.
     Transfer,
+    /// Renews the leader's lease.
     Heartbeat,
+    /// Opens a stream of log entries.
     Append,
+    /// Opens the transfer of a snapshot.
     Snapshot,
+    /// Opens the stream of a forwarded upload.
     Load,
+    /// One request that only the leader can serve.
     Forward,
+    /// Opens a stream of many such requests.
     ForwardStream,
+    /// Fetches a chunk of a large forwarded result.
     ResultRows,
+    /// Gives a node the ID of the cluster that is being bootstrapped.
     Adopt,
+    /// Asks to become a member, or whether the sender still is one.
     Join,
+    /// Polls a member's progress and health.
     Progress,
+    /// Asks how far the peer has applied the log.
     AppliedIndex,
+    /// Asks the leader what a member has acknowledged.
     MatchIndex,
+    /// Asks which of some pages the peer lacks.
     MissingPages,
+    /// Fetches intact copies of corrupt pages.
     Pages,
+    /// Fetches log entries for a change feed.
     LogPage,
+    /// Lists or cancels the requests that the peer is serving.
     ActiveRequests,
+    /// Asks for the peer's vote, which confirms a leader for a read.
     CurrentVote,
+    /// Exchanges recent events.
     Events,
+    /// Fetches recent metrics.
     Samples,
 }
 
 impl Kind {
+    /// Returns `None` for a kind that this release does not know.
     pub fn from_byte(byte: u8) -> Option<Self> {
         message::decode(&[byte]).ok()
     }
@@ -59,13 +83,17 @@ impl Kind {
 
 /// The first message of an exchange between two nodes.
 pub trait Request: DeserializeOwned + Serialize {
+    /// Identifies the request on the wire.
     const KIND: Kind;
+    /// The priority of its stream.
     const PRIORITY: Priority;
 
+    /// Encodes the request for a peer with this protocol version.
     fn encode(&self, _: ProtocolVersion) -> Vec<u8> {
         message::encode(self)
     }
 
+    /// Decodes a request that must use all of `bytes`.
     fn decode(bytes: &[u8], _: ProtocolVersion) -> Result<Self, DecodeError> {
         message::decode(bytes)
     }
@@ -73,12 +101,15 @@ pub trait Request: DeserializeOwned + Serialize {
 
 /// A request that has one response. On the wire, that is a `Result` whose error is a [`Rejection`].
 pub trait Call: Request {
+    /// What the peer returns unless it rejects the request.
     type Response: DeserializeOwned + Serialize + Send + 'static;
 
+    /// Encodes a successful response.
     fn encode_response(response: &Self::Response, _: ProtocolVersion) -> Vec<u8> {
         message::encode(&Ok::<_, Rejection>(response))
     }
 
+    /// Decodes a response, and turns a rejection into an error.
     fn decode_response(bytes: &[u8], _: ProtocolVersion) -> Result<Self::Response, CallError> {
         Ok(message::decode::<Result<_, Rejection>>(bytes)??)
     }
@@ -101,14 +132,19 @@ macro_rules! request {
 /// Why a node did not serve a request.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, thiserror::Error)]
 pub enum Rejection {
+    /// The node's release does not know this kind of request.
     #[error("unknown kind of request")]
     UnknownKind,
+    /// The request cannot be decoded, for this reason.
     #[error("{0}")]
     Malformed(String),
+    /// Both nodes must first belong to the cluster.
     #[error("one of the two nodes does not belong to a cluster yet")]
     NoCluster,
+    /// The node's replica is not open.
     #[error("Raft is not running on the node")]
     NotRunning,
+    /// The request speaks for another replica than its sender.
     #[error("the Raft id in the request is not that of its sender")]
     WrongSender,
     /// The reason is for operators, and the node has logged it if necessary.
@@ -117,6 +153,7 @@ pub enum Rejection {
 }
 
 impl Rejection {
+    /// A [`Self::Declined`] with the text of `reason`.
     pub fn declined(reason: impl fmt::Display) -> Self {
         Self::Declined(reason.to_string())
     }
@@ -130,11 +167,13 @@ impl Rejection {
 /// Why a call has no response.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
+    /// The request or its response was not delivered.
     #[error(transparent)]
     Transport(#[from] TransportError),
     /// The response is malformed. The peer may have acted on the request.
     #[error(transparent)]
     Decode(#[from] DecodeError),
+    /// The peer did not serve the request.
     #[error("the peer rejected the request: {0}")]
     Rejected(#[from] Rejection),
 }
@@ -175,8 +214,11 @@ pub async fn open<R: Request>(
 
 /// A peer's request that is not decoded yet.
 pub struct Incoming {
+    /// The type of the request.
     pub kind: Kind,
+    /// The protocol version of its connection.
     pub version: ProtocolVersion,
+    /// The encoded request.
     pub body: Bytes,
 }
 

@@ -77,8 +77,11 @@ impl fmt::Display for LogSize {
 /// hashes the cluster id and the database at `INDEX`, and so identifies the timeline.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct FeedPosition {
+    /// The log index of a commit.
     pub index: u64,
+    /// The number of further events that have been consumed.
     pub events: u64,
+    /// Ties the position to one cluster and one state of its database.
     pub check: Option<u64>,
 }
 

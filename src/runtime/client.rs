@@ -21,19 +21,20 @@ tokio::task_local! {
 pub struct Client(Arc<Login>);
 
 #[derive(Clone, Debug)]
-pub struct Login {
-    pub authorizer: Arc<Authorizer>,
-    pub address: Option<IpAddr>,
-    pub credentials: Option<Credentials>,
-    pub error: Option<LoginError>,
+pub(crate) struct Login {
+    pub(crate) authorizer: Arc<Authorizer>,
+    pub(crate) address: Option<IpAddr>,
+    pub(crate) credentials: Option<Credentials>,
+    pub(crate) error: Option<LoginError>,
     /// The time limit on the node that forwarded the request.
-    pub forwarded_time_limit: Option<Duration>,
+    pub(crate) forwarded_time_limit: Option<Duration>,
 }
 
 /// Identifies the clients between which resources are shared fairly. The default is that of the
 /// node's own work.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub struct ClientKey {
+    /// The user, who may have clients at several addresses.
     pub user: UserKey,
     address: Option<IpAddr>,
 }
@@ -43,6 +44,7 @@ pub struct ClientKey {
 pub struct UserKey(Option<u64>);
 
 impl ClientKey {
+    /// The key of the requests of `user` from `address`.
     pub fn new(user: Option<&str>, address: Option<IpAddr>) -> Self {
         Self {
             user: UserKey(user.map(|name| xxhash_rust::xxh3::xxh3_64(name.as_bytes()))),
@@ -57,7 +59,7 @@ impl ClientKey {
 }
 
 impl Client {
-    pub fn new(login: Login) -> Self {
+    pub(crate) fn new(login: Login) -> Self {
         Self(Arc::new(login))
     }
 
@@ -123,6 +125,7 @@ impl Client {
         Some(&caller.username)
     }
 
+    /// Identifies this client wherever clients share a resource.
     pub fn key(&self) -> ClientKey {
         ClientKey::new(self.user(), self.address())
     }

@@ -298,14 +298,14 @@ impl DatabaseConfig {
 
 /// 8 MiB/s is about 0.1% of memory bandwidth and 1% of disk bandwidth, and covers 100 GiB in less
 /// than four hours.
-pub const SCRUB_RATE: u64 = 8 << 20;
+const SCRUB_RATE: u64 = 8 << 20;
 
 /// Once a day.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// A checkpoint has several fsyncs and writes each changed page once, so a longer WAL makes random
 /// writes cheaper. It also makes each page lookup slower, and the final step longer.
-pub const CHECKPOINT_WAL_BYTES: u64 = 32 << 20;
+const CHECKPOINT_WAL_BYTES: u64 = 32 << 20;
 
 /// rqlite's defaults for the snapshot threshold and interval.
 const CHECKPOINT_ENTRIES: u64 = 8192;
@@ -316,13 +316,13 @@ const JOIN_ATTEMPTS: u32 = 5;
 const JOIN_INTERVAL: Duration = Duration::from_secs(3);
 
 /// 2 MiB bounds the log flush that a heartbeat acknowledgement may have to wait for.
-pub const ENTRY_BYTES_MAX: usize = 2 << 20;
+pub(crate) const ENTRY_BYTES_MAX: usize = 2 << 20;
 
 /// Covers the bandwidth-delay product of 1 Gbit/s at 100 ms, which is 12.5 MB.
 const REPLICATION_WINDOW_BYTES: usize = 16 << 20;
 
 /// 4 GiB for one transaction.
-pub const TRANSACTION_BYTES_MAX: u64 = 4 << 30;
+const TRANSACTION_BYTES_MAX: u64 = 4 << 30;
 
 /// 1 GiB: about what a busy cluster writes in the minute that a node needs to install a snapshot.
 const LOG_CATCH_UP_BYTES: u64 = 1 << 30;
@@ -331,7 +331,7 @@ const LOG_CATCH_UP_BYTES: u64 = 1 << 30;
 const SNAPSHOT_WAL_BYTES_MAX: u64 = 1 << 30;
 
 /// 256 MiB: four segments.
-pub const LOG_TAIL_BYTES: u64 = 256 << 20;
+const LOG_TAIL_BYTES: u64 = 256 << 20;
 
 const HEARTBEAT: Duration = Duration::from_millis(90);
 /// Twice the round trip between distant continents, and short enough for a failover within 1 s.

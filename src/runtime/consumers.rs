@@ -18,12 +18,14 @@ pub struct Consumers {
 pub struct Registration(Arc<AtomicU64>);
 
 impl Registration {
+    /// Records that the feed has reached this log index.
     pub fn advance(&self, index: u64) {
         self.0.store(index, Ordering::Relaxed);
     }
 }
 
 impl Consumers {
+    /// An empty list, whose feeds take a permit of `reading` to read the log.
     pub fn new(reading: Arc<Semaphore>) -> Self {
         Self {
             open: Mutex::default(),
@@ -37,6 +39,7 @@ impl Consumers {
         self.reading.acquire().await.ok()
     }
 
+    /// Lists a feed until the result is dropped. Fails with `Overloaded` if too many are open.
     pub fn register(&self) -> Result<Registration, RequestError> {
         let mut open = self.open.lock();
         open.retain(|feed| feed.strong_count() > 0);

@@ -39,6 +39,7 @@ pub struct DiskHealth {
 pub struct Verdict {
     /// What the hung call works on, if there is one. The log takes precedence.
     pub hung: Option<DiskTarget>,
+    /// Whether slow calls have together kept the writer waiting for too long.
     pub is_writer_late: bool,
 }
 
@@ -52,7 +53,7 @@ impl Drop for LogWait<'_> {
 }
 
 impl DiskHealth {
-    pub fn new(calls: DiskCalls) -> Self {
+    pub(crate) fn new(calls: DiskCalls) -> Self {
         Self {
             calls,
             ..Self::default()

@@ -58,7 +58,7 @@ impl EventKind {
 }
 
 impl Events {
-    pub fn record(&self, database: Option<u128>, kind: EventKind, text: &str) {
+    pub(crate) fn record(&self, database: Option<u128>, kind: EventKind, text: &str) {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
         let event = Event {
             at_ns: u64::try_from(now.as_nanos()).unwrap_or(u64::MAX),

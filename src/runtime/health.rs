@@ -24,13 +24,16 @@ pub struct Health {
     is_planned: AtomicBool,
     /// `None` for the slot itself.
     slot: Option<Arc<Self>>,
+    /// The state of the threads that all databases share.
     pub host: Arc<HostHealth>,
     removal_reason: watch::Sender<Option<String>>,
     /// Problems that leave the node in service.
     pub reported: Arc<Reported>,
     /// Whether the disk responds. A hung disk takes the node out of service only temporarily.
     pub disk: Arc<DiskHealth>,
+    /// How the recent requests of clients have ended.
     pub outcomes: Arc<Outcomes>,
+    /// The failures that the database has survived.
     pub incidents: Arc<Incidents>,
     /// Has the name of a named database.
     span: Option<Span>,

@@ -63,6 +63,7 @@ pub struct ArchiveSummary {
 pub struct HealthReport {
     /// The failing checks, by name, so that an older node can show the checks of a newer one.
     pub problems: Vec<(String, Problem)>,
+    /// The node's flags for archiving and automatic backups.
     pub backups: BackupSettings,
     /// Set on a leader that archives.
     pub archive: Option<ArchiveSummary>,

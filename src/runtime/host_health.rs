@@ -11,7 +11,7 @@ use pages::DiskCalls;
 /// What a host observes about its threads. It affects the health of each of its databases.
 #[derive(Default)]
 pub struct HostHealth {
-    pub disk_calls: DiskCalls,
+    pub(crate) disk_calls: DiskCalls,
     /// The first panic.
     panic: Mutex<Option<String>>,
     /// Until when a large transaction explains a disk that responds late.

@@ -14,10 +14,12 @@ pub struct Incidents {
 }
 
 impl Incidents {
+    /// Starts the warning about a reopening after a failure.
     pub fn record_reopening(&self, cause: String) {
         *self.reopening.lock() = Some((Instant::now(), cause));
     }
 
+    /// Starts the warning about corruption that was discarded from the log.
     pub fn record_log_discard(&self, finding: String) {
         *self.log_discard.lock() = Some((Instant::now(), finding));
     }

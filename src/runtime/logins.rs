@@ -133,12 +133,12 @@ impl Logins {
         })
     }
 
-    pub fn store(&self) -> &dyn CredentialStore {
+    pub(crate) fn store(&self) -> &dyn CredentialStore {
         &*self.store
     }
 
     /// Checks the password of a client. After a success, the store knows it without a hash.
-    pub async fn authenticate(
+    pub(crate) async fn authenticate(
         self: &Arc<Self>,
         caller: &Credentials,
         address: Option<IpAddr>,

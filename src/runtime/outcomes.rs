@@ -48,7 +48,9 @@ pub struct Outcomes {
 /// The numbers of requests of one class.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tally {
+    /// The number of requests that the node has served.
     pub served: u64,
+    /// The number of requests that failed through no fault of their client.
     pub failed: u64,
 }
 
@@ -74,6 +76,7 @@ impl Outcomes {
         }
     }
 
+    /// The message of the latest failure in `class`.
     pub fn last_error(&self, class: RequestClass) -> String {
         self.errors[class as usize].lock().clone()
     }
@@ -116,11 +119,13 @@ pub struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
+    /// Counts the request as a write.
     pub fn mark_as_write(&mut self) {
         self.class = RequestClass::Write;
         active_requests::set_writing_since(Some(self.started));
     }
 
+    /// Whether the request counts as a read or as a write.
     pub const fn class(&self) -> RequestClass {
         self.class
     }

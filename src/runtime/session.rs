@@ -18,15 +18,19 @@ use sql::{ErrorCode, Segment, SessionState, Step};
 /// wire format, because a session can outlive an upgrade.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
 pub struct Session {
+    /// The pragmas and counters of the session's connection.
     pub state: SessionState,
+    /// Whether the session is in a transaction.
     pub transaction: TransactionState,
 }
 
 /// Whether a session is inside a transaction.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
 pub enum TransactionState {
+    /// Each statement commits by itself.
     #[default]
     Autocommit,
+    /// A node holds this transaction for the session.
     Open(TransactionHandle),
     /// The server has ended the transaction. Statements fail with this code until the client ends
     /// it too; running them in autocommit mode would commit half of the client's work.
@@ -37,6 +41,7 @@ pub enum TransactionState {
 }
 
 impl TransactionState {
+    /// Whether the client is outside a transaction.
     pub const fn is_autocommit(self) -> bool {
         matches!(self, Self::Autocommit | Self::Unusable)
     }
@@ -68,6 +73,7 @@ impl TransactionId {
 /// Entitles its holder to run the next steps of a transaction.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub struct TransactionHandle {
+    /// Stays the same for all requests of the transaction.
     pub id: TransactionId,
     /// The Raft ID of the node that holds a read-only transaction. The leader holds any other.
     pub reader: Option<u64>,
@@ -102,7 +108,9 @@ fn now_s() -> u64 {
 /// The client that began a transaction.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct TransactionOwner {
+    /// The address of the client.
     pub client: IpAddr,
+    /// The client's credentials, if it has sent any.
     pub caller: Option<Credentials>,
 }
 

@@ -29,7 +29,7 @@ pub struct TaskStopped;
 
 /// Keeps [`Tasks::close`] waiting for work that a task has handed to another thread.
 #[derive(Clone)]
-pub struct TaskGuard(watch::Receiver<bool>);
+pub(crate) struct TaskGuard(watch::Receiver<bool>);
 
 tokio::task_local! {
     static CURRENT: TaskGuard;
@@ -37,7 +37,7 @@ tokio::task_local! {
 
 impl TaskGuard {
     /// The guard of the calling task, if that has an owner.
-    pub fn current() -> Option<Self> {
+    pub(crate) fn current() -> Option<Self> {
         CURRENT.try_with(Self::clone).ok()
     }
 }

@@ -114,9 +114,9 @@ impl Reader {
     /// Adds the last program to the statement statistics, unless it will run again.
     pub(crate) fn end_program(&mut self, will_rerun: bool) {
         if will_rerun {
-            self.executor.meter.rewind(0)
+            self.executor.meter.rewind(0);
         } else {
-            self.executor.meter.publish()
+            self.executor.meter.publish();
         }
     }
 

@@ -323,9 +323,9 @@ impl Executor {
             let result =
                 self.run_metered(connection, &mut prepared, single, (statement, scope), space);
             if prepared.is_suspended() {
-                self.suspended = Some(prepared)
+                self.suspended = Some(prepared);
             } else {
-                self.cache.put(sql, (keyword, prepared, shape))
+                self.cache.put(sql, (keyword, prepared, shape));
             }
             result
         } else {

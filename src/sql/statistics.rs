@@ -193,7 +193,7 @@ impl Statistics {
             let bytes_max = table.bytes.saturating_add(free).min(TABLE_BYTES_MAX);
             for sample in samples {
                 table.update(sample.shape.id, &sample.shape.sql, |totals| {
-                    totals.record(sample)
+                    totals.record(sample);
                 });
                 if table.bytes > bytes_max {
                     // Evicting many at once spreads the cost of sorting.
@@ -259,7 +259,7 @@ impl Table {
             {
                 self.bytes -= evicted.bytes();
                 self.update(OTHERS_ID, "(other statements)", |totals| {
-                    totals.merge(&evicted)
+                    totals.merge(&evicted);
                 });
             }
         }

@@ -56,7 +56,7 @@ pub struct AppliedLogState {
 }
 
 impl AppliedLogState {
-    pub fn new(fence: Fence, membership: StoredMembership) -> Self {
+    pub(crate) fn new(fence: Fence, membership: StoredMembership) -> Self {
         Self {
             fence,
             membership,
@@ -66,7 +66,7 @@ impl AppliedLogState {
 
     /// The membership at [`Fence::materialized`]. Checkpoint records and snapshots must store the
     /// membership of the same entry as their pages.
-    pub fn materialized_membership(&self) -> &StoredMembership {
+    pub(crate) fn materialized_membership(&self) -> &StoredMembership {
         self.floor
             .as_ref()
             .map_or(&self.membership, |(_, membership)| membership)
@@ -86,7 +86,7 @@ impl AppliedLogState {
 }
 
 impl AppliedStateTracker {
-    pub fn new(fence: Fence, membership: StoredMembership, clock: Arc<CommitClock>) -> Self {
+    pub(crate) fn new(fence: Fence, membership: StoredMembership, clock: Arc<CommitClock>) -> Self {
         let positions = AppliedPositions {
             applied: fence.last_applied,
             data: fence.last_data,
@@ -145,7 +145,7 @@ impl AppliedStateTracker {
     }
 
     /// Signals that this process will apply no more entries.
-    pub fn mark_stopped(&self) {
+    pub(crate) fn mark_stopped(&self) {
         self.is_stopped.send_replace(true);
     }
 

@@ -61,7 +61,7 @@ impl StagedChunks {
     }
 
     /// The uncompressed size of the whole transaction, rounded up to whole chunks.
-    pub fn expected_bytes(&self) -> u64 {
+    pub(crate) fn expected_bytes(&self) -> u64 {
         self.expected_bytes
     }
 
@@ -115,7 +115,7 @@ impl Drop for StagedChunks {
 }
 
 /// The database hash that a transaction requires, which is stored in its first chunk.
-pub fn first_hash(
+pub(crate) fn first_hash(
     earlier: Option<&StagedChunks>,
     last: &Delta,
 ) -> Result<DatabaseHash, pages::Error> {
@@ -129,7 +129,7 @@ pub fn first_hash(
 ///
 /// `old` reads the previous version of a page. It is called before this function returns, because
 /// the pages may be overwritten during iteration.
-pub fn all_pages<'a>(
+pub(crate) fn all_pages<'a>(
     earlier: Option<&'a StagedChunks>,
     last: &'a Delta,
     old: impl FnMut(PageNumber, &mut [u8]) -> Result<(), pages::Error>,
@@ -181,7 +181,7 @@ fn patch_flags(chunk: &Delta) -> impl Iterator<Item = bool> + '_ {
 }
 
 /// Whether applying a transaction requires the previous versions of its pages.
-pub fn has_patches(earlier: Option<&StagedChunks>, last: &Delta) -> bool {
+pub(crate) fn has_patches(earlier: Option<&StagedChunks>, last: &Delta) -> bool {
     earlier.is_some_and(|earlier| earlier.has_patches) || !last.is_self_contained()
 }
 

@@ -48,6 +48,7 @@ pub struct DiskSpace {
     limits: Mutex<Limits>,
     /// The size of the database's free pages.
     reusable_bytes: AtomicU64,
+    /// Asks the purge task for space.
     pub purge_requests: PurgeRequests,
     /// The current low-space warning, or `None` if there is enough space.
     low_space_warning: Mutex<Option<String>>,
@@ -103,7 +104,7 @@ impl Limits {
 
     /// By how much the WAL may grow while a snapshot is pinned. The log and the next checkpoint
     /// each need as much again, and writes must still fit.
-    pub const fn pinned_wal_bytes_max(self) -> u64 {
+    pub(crate) const fn pinned_wal_bytes_max(self) -> u64 {
         self.wal_bytes_max.saturating_mul(2)
     }
 
@@ -139,6 +140,7 @@ pub enum BlockedOperation {
 }
 
 impl DiskSpace {
+    /// Measures the disks of a database, which shares them with others through `claims`. Blocks.
     pub fn new(options: &DatabaseConfig, claims: &DiskClaims) -> Self {
         let disk = |dir: &Path| dir.metadata().map(|found| found.dev()).ok();
         let data_dir = options.data_dir.clone();
@@ -450,7 +452,7 @@ impl DiskSpace {
     }
 
     /// Whether there is enough space for the main file to grow to `page_count` pages. Blocks.
-    pub fn can_grow_to(&self, page_count: PageCount, page_size: PageSize) -> bool {
+    pub(crate) fn can_grow_to(&self, page_count: PageCount, page_size: PageSize) -> bool {
         self.measure();
         let growth = self.growth(u64::from(page_count.0) * u64::from(page_size.bytes()));
         growth == 0 || growth <= self.data_free_bytes()
@@ -517,7 +519,7 @@ impl DiskSpace {
     }
 
     /// Waits until there is enough space to apply a committed transaction.
-    pub async fn wait_to_apply(self: &Arc<Self>, reservation: Reservation) {
+    pub(crate) async fn wait_to_apply(self: &Arc<Self>, reservation: Reservation) {
         // Each page is written twice: to the WAL, and then to the main file.
         let bytes = 2 * reservation.log;
         self.refresh().await;
@@ -539,7 +541,7 @@ impl DiskSpace {
     }
 
     /// Keeps other databases from using the space that the main file needs for `page_count` pages.
-    pub fn claim_growth(&self, page_count: PageCount, page_size: PageSize) {
+    pub(crate) fn claim_growth(&self, page_count: PageCount, page_size: PageSize) {
         let bytes = u64::from(page_count.0) * u64::from(page_size.bytes());
         self.claimed.set(self.growth(bytes));
     }

@@ -37,6 +37,7 @@ impl CallAges {
         }
     }
 
+    /// Starts to observe, with the limit that the election timeout in `options` implies.
     pub fn of(options: &DatabaseConfig) -> Self {
         Self::new(HUNG_AFTER_MIN.max(options.election_timeout() * 4))
     }
@@ -113,7 +114,7 @@ fn sync_time(bytes: u64) -> Duration {
 
 /// How long a transaction of `bytes` may occupy the disk, which writes it four times: to a spool,
 /// the log, the WAL and the main file. Zero below 32 MiB.
-pub fn write_back_time(bytes: u64) -> Duration {
+pub(crate) fn write_back_time(bytes: u64) -> Duration {
     WRITE_BACK_TIME_MAX.min(sync_time(bytes) * 4)
 }
 

@@ -11,7 +11,7 @@ use runtime::client::{ClientKey, UserKey};
 
 /// How long each client has recently occupied the writer.
 #[derive(Default)]
-pub struct Usage {
+pub(crate) struct Usage {
     users: BTreeMap<UserKey, Duration>,
     clients: BTreeMap<ClientKey, Duration>,
     decayed_at: Option<Instant>,
@@ -19,7 +19,7 @@ pub struct Usage {
 
 impl Usage {
     /// Records that `client` has occupied the writer for `time`, until `now`.
-    pub fn charge(&mut self, client: ClientKey, time: Duration, now: Instant) {
+    pub(crate) fn charge(&mut self, client: ClientKey, time: Duration, now: Instant) {
         self.decay(now);
         let user = self.users.entry(client.user).or_default();
         for used in [user, self.clients.entry(client).or_default()] {
@@ -28,7 +28,7 @@ impl Usage {
     }
 
     /// The client with the lowest rank is served first.
-    pub fn rank(&self, client: ClientKey) -> [Duration; 2] {
+    pub(crate) fn rank(&self, client: ClientKey) -> [Duration; 2] {
         [self.users.get(&client.user), self.clients.get(&client)]
             .map(|used| used.copied().unwrap_or_default())
     }
@@ -52,7 +52,7 @@ impl Usage {
 
 /// Chooses the client that must give up a part of an exhausted resource, so that `newcomer` can
 /// have `amount` of it. There is none if `newcomer` would then hold as much as any other.
-pub fn largest_holder(
+pub(crate) fn largest_holder(
     holdings: impl Iterator<Item = (ClientKey, usize)>,
     newcomer: ClientKey,
     amount: usize,

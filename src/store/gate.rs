@@ -33,24 +33,26 @@ use wal::{Chunk, ClusterId, DeltaHeader, Fence, PageCount, PageSize, Position};
 
 /// The combined outcome of the proposals of one batch.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct BatchOutcome {
+pub(crate) struct BatchOutcome {
     /// Position of the last committed proposal.
-    pub committed: Option<Position>,
+    pub(crate) committed: Option<Position>,
     /// Why a proposal was discarded. A batch stops at its first discarded proposal.
-    pub discarded: Option<Discard>,
+    pub(crate) discarded: Option<Discard>,
 }
 
 /// Identifies the process that proposes a delta.
 #[derive(Clone, Copy, Debug)]
 pub struct Origin {
+    /// The ID that every delta of the group carries.
     pub cluster: ClusterId,
+    /// The Raft ID of this replica.
     pub node: u64,
     /// Random per opening. Distinguishes this replica's entries from those of an earlier one.
     pub epoch: u64,
 }
 
 /// State shared by the writer thread's job loop and the gate, which runs on the same thread.
-pub struct GateState {
+pub(crate) struct GateState {
     origin: Origin,
     in_flight: Arc<InFlight>,
     applied_state: Arc<AppliedStateTracker>,
@@ -85,7 +87,7 @@ struct BatchState {
 type Decided = (ProposalOutcome, Option<ProposalTimes>);
 
 impl GateState {
-    pub fn new(
+    pub(crate) fn new(
         origin: Origin,
         applied_state: Arc<AppliedStateTracker>,
         proposer: Arc<Proposer>,
@@ -111,7 +113,7 @@ impl GateState {
 
     /// Starts a batch whose commits are proposed with `ticket`. Commits outside a batch are
     /// rejected.
-    pub fn open(&self, ticket: Ticket) {
+    pub(crate) fn open(&self, ticket: Ticket) {
         let mut state = self.state.lock();
         state.ticket = Some(ticket);
         state.started = self.stages.traced.as_ref().map(|_| Instant::now());
@@ -120,17 +122,17 @@ impl GateState {
     }
 
     /// Sets the metadata that the next commit carries.
-    pub fn annotate(&self, metadata: Vec<u8>) {
+    pub(crate) fn annotate(&self, metadata: Vec<u8>) {
         self.state.lock().metadata = metadata;
     }
 
     /// Whether metadata is still pending because no commit has carried it.
-    pub fn has_metadata(&self) -> bool {
+    pub(crate) fn has_metadata(&self) -> bool {
         !self.state.lock().metadata.is_empty()
     }
 
     /// Ends the batch. SQLite must be back in autocommit mode.
-    pub fn close(&self) -> BatchOutcome {
+    pub(crate) fn close(&self) -> BatchOutcome {
         self.settle();
         let mut state = self.state.lock();
         state.ticket = None;
@@ -141,7 +143,7 @@ impl GateState {
     /// open batch is unknown, whatever SQLite reports, and the applied state does not advance.
     ///
     /// A failure must be published first, or the state machine would take the batch as applied.
-    pub fn stop(&self, cause: &str) {
+    pub(crate) fn stop(&self, cause: &str) {
         let mut state = self.state.lock();
         state.is_stopped = true;
         state.decided = None;
@@ -193,7 +195,7 @@ impl GateState {
 }
 
 /// The [`Gate`] of the replicated database.
-pub struct QuorumGate(pub Arc<GateState>, pub Arc<Health>, pub Arc<DiskSpace>);
+pub(crate) struct QuorumGate(pub Arc<GateState>, pub Arc<Health>, pub Arc<DiskSpace>);
 
 impl Gate for QuorumGate {
     fn check_space(
@@ -375,7 +377,7 @@ impl GateState {
     }
 
     /// Queues a snapshot request. The caller must wake the writer thread.
-    pub fn request_snapshot(&self, done: oneshot::Sender<Option<PinnedSnapshot>>) {
+    pub(crate) fn request_snapshot(&self, done: oneshot::Sender<Option<PinnedSnapshot>>) {
         let mut state = self.state.lock();
         if !state.is_stopped {
             state.snapshot_requests.push(done);
@@ -383,7 +385,7 @@ impl GateState {
     }
 
     /// Serves all queued snapshot requests with the currently published database state.
-    pub fn serve_snapshot_requests(
+    pub(crate) fn serve_snapshot_requests(
         &self,
         image: impl Fn() -> Result<DatabaseSnapshot, pages::Error>,
     ) {
@@ -406,7 +408,7 @@ impl GateState {
     }
 
     /// Replies `None` to all queued snapshot requests, because the database does not exist yet.
-    pub fn reject_snapshot_requests(&self) {
+    pub(crate) fn reject_snapshot_requests(&self) {
         for done in std::mem::take(&mut self.state.lock().snapshot_requests) {
             let _ = done.send(None);
         }

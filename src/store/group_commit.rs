@@ -20,7 +20,7 @@ use std::time::Duration;
 
 /// Statistics of recent batches, from which the next delay is chosen.
 #[derive(Debug, Default)]
-pub struct GroupCommitDelay {
+pub(crate) struct GroupCommitDelay {
     /// Writes completed or queued when the last batch ended: the size of the next batch if every
     /// client writes again.
     expected: usize,
@@ -39,7 +39,7 @@ pub struct GroupCommitDelay {
 impl GroupCommitDelay {
     /// Records that a batch of `completed` writes ended after `latency`, with `waiting` writes
     /// queued behind it.
-    pub fn record_batch(&mut self, completed: usize, waiting: usize, latency: Duration) {
+    pub(crate) fn record_batch(&mut self, completed: usize, waiting: usize, latency: Duration) {
         self.expected = completed + waiting;
         self.latency = latency;
         if let Some(delayed) = self.delayed.take() {
@@ -60,7 +60,7 @@ impl GroupCommitDelay {
 
     /// Returns the maximum delay for the next batch, given `waiting` queued writes, or `None` for
     /// no delay. Call once per batch, and call [`Self::record_delay`] after a delay.
-    pub fn begin(&mut self, waiting: usize) -> Option<Duration> {
+    pub(crate) fn begin(&mut self, waiting: usize) -> Option<Duration> {
         if waiting >= self.expected {
             return None;
         }
@@ -73,18 +73,18 @@ impl GroupCommitDelay {
     }
 
     /// Whether a delay is active and `waiting` writes are fewer than its target.
-    pub fn is_incomplete(&self, waiting: usize) -> bool {
+    pub(crate) fn is_incomplete(&self, waiting: usize) -> bool {
         waiting < self.target
     }
 
     /// Whether a delay is active and `waiting` writes reach its target.
-    pub fn is_complete(&self, waiting: usize) -> bool {
+    pub(crate) fn is_complete(&self, waiting: usize) -> bool {
         self.target > 0 && waiting >= self.target
     }
 
     /// Ends a delay of length `delayed`. `waiting` writes were queued before it, and `arrived`
     /// writes joined during it.
-    pub fn record_delay(&mut self, waiting: usize, arrived: usize, delayed: Duration) {
+    pub(crate) fn record_delay(&mut self, waiting: usize, arrived: usize, delayed: Duration) {
         self.target = 0;
         let total = |each: Duration, count: usize| each.as_nanos() * count as u128;
         let saved = total(self.latency, arrived);

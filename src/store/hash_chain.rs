@@ -79,14 +79,14 @@ pub struct HashConflict {
     "this node's database has diverged from its log: after entry {base} the database hash is \
      {found}, but the log has {expected}"
 )]
-pub struct Diverged {
+pub(crate) struct Diverged {
     base: Position,
     found: DatabaseHash,
     expected: DatabaseHash,
 }
 
 impl HashChain {
-    pub fn new(dir: &Path, health: &Arc<Health>, view: &MembershipView) -> Arc<Self> {
+    pub(crate) fn new(dir: &Path, health: &Arc<Health>, view: &MembershipView) -> Arc<Self> {
         Arc::new(Self {
             known: Mutex::default(),
             peer_conflicts: Mutex::default(),
@@ -114,7 +114,11 @@ impl HashChain {
     ///
     /// [`Diverged`] if the hashes differ. The node is then taken out of service; the next start
     /// determines whether only its in-memory state was wrong.
-    pub fn check_own(&self, base: Option<Position>, before: DatabaseHash) -> Result<(), Diverged> {
+    pub(crate) fn check_own(
+        &self,
+        base: Option<Position>,
+        before: DatabaseHash,
+    ) -> Result<(), Diverged> {
         let Some(base) = base else { return Ok(()) };
         let Some(after) = self.known.lock().contradicts(base, before) else {
             return Ok(());
@@ -211,7 +215,7 @@ impl HashChain {
     }
 
     /// Takes this node out of service and schedules a rebuild for its next start.
-    pub fn stop_and_rebuild(&self, reason: &str) {
+    fn stop_and_rebuild(&self, reason: &str) {
         if self.health.failure().is_some() {
             return;
         }

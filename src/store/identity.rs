@@ -227,7 +227,7 @@ const VERSION: u32 = 2;
 const HEAD_BYTES: usize = 44;
 
 /// Maximum length of a node name in bytes.
-pub const NAME_BYTES_MAX: usize = 1024;
+const NAME_BYTES_MAX: usize = 1024;
 
 #[cfg(test)]
 mod tests {

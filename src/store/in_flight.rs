@@ -97,7 +97,7 @@ impl InFlight {
     }
 
     /// Records that the proposal has several chunks. Must precede the first of them.
-    pub fn mark_chunked(&self) {
+    pub(crate) fn mark_chunked(&self) {
         if let Some(proposal) = self.current.lock().as_mut() {
             proposal.is_chunked = true;
         }
@@ -117,7 +117,7 @@ impl InFlight {
     }
 
     /// Sends [`Signal::Wake`] to the writer thread if a proposal is in flight.
-    pub fn wake(&self) {
+    pub(crate) fn wake(&self) {
         if let Some(proposal) = self.current.lock().as_ref() {
             // The gate keeps the receiver until the proposal is settled.
             let _ = proposal.signals.send(Signal::Wake);
@@ -130,7 +130,7 @@ impl InFlight {
     }
 
     /// Whether the proposal with this sequence number is in flight and undecided.
-    pub fn is_waiting(&self, sequence: u64) -> bool {
+    pub(crate) fn is_waiting(&self, sequence: u64) -> bool {
         self.current
             .lock()
             .as_ref()
@@ -162,7 +162,11 @@ impl InFlight {
     }
 
     /// Discards the current proposal if `leader` was elected later, which may be in the same term.
-    pub fn discard_before(&self, leader: LeaderId, reason: &str) -> Option<oneshot::Receiver<()>> {
+    pub(crate) fn discard_before(
+        &self,
+        leader: LeaderId,
+        reason: &str,
+    ) -> Option<oneshot::Receiver<()>> {
         self.decide(
             ProposalOutcome::Discard(Discard::Unknown(reason.to_owned())),
             |proposal| proposal.leader < leader,
@@ -170,7 +174,7 @@ impl InFlight {
     }
 
     /// Clears the slot. Called by the writer thread once SQLite is back in autocommit mode.
-    pub fn settle(&self) {
+    pub(crate) fn settle(&self) {
         if let Some(proposal) = self.current.lock().take() {
             for waiter in proposal.settled {
                 // The waiter may have been dropped.

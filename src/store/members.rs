@@ -15,12 +15,16 @@ pub struct MembershipView(Arc<Mutex<KnownMembership>>);
 /// The content of a [`MembershipView`].
 #[derive(Clone, Default)]
 pub struct KnownMembership {
+    /// The effective membership.
     pub config: Arc<StoredMembership>,
+    /// The Raft ID of the leader, if one is known.
     pub leader: Option<u64>,
+    /// The term and the candidate of this node's vote, or `None` before Raft has started.
     pub vote: Option<LeaderId>,
 }
 
 impl MembershipView {
+    /// Returns the current copy.
     pub fn get(&self) -> KnownMembership {
         self.0.lock().clone()
     }
@@ -38,7 +42,7 @@ pub fn is_quorum(config: &Membership, nodes: &BTreeSet<u64>) -> bool {
 }
 
 /// The voters, or an empty set while a joint configuration is in effect.
-pub fn stable_voters(config: &Membership) -> BTreeSet<u64> {
+fn stable_voters(config: &Membership) -> BTreeSet<u64> {
     match &config.get_joint_config()[..] {
         [voters] => voters.clone(),
         _ => BTreeSet::new(),
@@ -52,7 +56,7 @@ pub fn active_member(config: &Membership, id: u64) -> Option<&Member> {
 }
 
 /// Describes a change of the membership for operators, without its intermediate steps.
-pub fn describe_changes(old: &Membership, new: &Membership) -> Vec<String> {
+pub(crate) fn describe_changes(old: &Membership, new: &Membership) -> Vec<String> {
     let role = |config: &Membership, id: u64| match config.get_node(&id)?.role {
         _ if config.voter_ids().any(|voter| voter == id) => Some("voter"),
         Role::Replica => Some("read replica"),

@@ -10,10 +10,10 @@ use raft_log::log::Log;
 use wal::{DatabaseHash, Delta, DeltaError, PageCount, PageHash, PageNumber};
 
 /// Page images keyed by page number and hash.
-pub type Images = BTreeMap<(PageNumber, u128), Vec<u8>>;
+pub(crate) type Images = BTreeMap<(PageNumber, u128), Vec<u8>>;
 
 /// Replays the log and returns the page images that have the expected hashes of `wanted`.
-pub fn logged_images(log: &Log, wanted: &[CorruptPage]) -> Images {
+pub(crate) fn logged_images(log: &Log, wanted: &[CorruptPage]) -> Images {
     let wanted: BTreeMap<PageNumber, PageHash> = wanted
         .iter()
         .map(|corruption| (corruption.location.page(), corruption.expected))

@@ -53,7 +53,7 @@ pub trait Leadership: Send + Sync {
 /// The leadership under which a batch is executed and proposed, and the batch's waiters.
 #[derive(Clone)]
 pub struct Ticket {
-    pub leadership: Arc<dyn Leadership>,
+    pub(crate) leadership: Arc<dyn Leadership>,
     /// Raft rejects the proposal unless this is still the current leader.
     pub leader: LeaderId,
     /// Notified if the outcome becomes unknown while the proposal is still in flight.
@@ -61,14 +61,14 @@ pub struct Ticket {
 }
 
 /// Submits proposals on behalf of the writer thread.
-pub struct Proposer {
+pub(crate) struct Proposer {
     tasks: Tasks,
-    pub in_flight: Arc<InFlight>,
-    pub stages: Arc<Stages>,
+    pub(crate) in_flight: Arc<InFlight>,
+    pub(crate) stages: Arc<Stages>,
 }
 
 impl Proposer {
-    pub fn new(tasks: Tasks, in_flight: Arc<InFlight>, stages: Arc<Stages>) -> Arc<Self> {
+    pub(crate) fn new(tasks: Tasks, in_flight: Arc<InFlight>, stages: Arc<Stages>) -> Arc<Self> {
         Arc::new(Self {
             tasks,
             in_flight,
@@ -78,7 +78,7 @@ impl Proposer {
 
     /// Proposes a single-chunk transaction directly from the writer thread. An intermediate task
     /// would cost two more wake-ups: one for the proposal and one for the outcome.
-    pub fn propose_whole(self: &Arc<Self>, sequence: u64, ticket: Ticket, chunk: Bytes) {
+    pub(crate) fn propose_whole(self: &Arc<Self>, sequence: u64, ticket: Ticket, chunk: Bytes) {
         let leadership = Arc::clone(&ticket.leadership);
         let proposer = Arc::clone(self);
         let leader = ticket.leader;
@@ -95,7 +95,7 @@ impl Proposer {
 
     /// Starts a chunked proposal. The caller sends the encoded chunks in order on the returned
     /// channel.
-    pub fn begin(self: &Arc<Self>, sequence: u64, ticket: Ticket) -> mpsc::Sender<Bytes> {
+    pub(crate) fn begin(self: &Arc<Self>, sequence: u64, ticket: Ticket) -> mpsc::Sender<Bytes> {
         self.in_flight.mark_chunked();
         let (chunks, queue) = mpsc::channel(1);
         self.tasks.spawn(

@@ -264,13 +264,13 @@ impl RebuildPlan {
 }
 
 /// Atomically writes `text` and its checksum to the `members` or `rebuild` file.
-pub fn save(dir: &Path, name: &str, mut text: String) -> Result<(), Error> {
+pub(crate) fn save(dir: &Path, name: &str, mut text: String) -> Result<(), Error> {
     text += &format!("{:08x}\n", crc32fast::hash(text.as_bytes()));
     write_durably(dir, name, text.as_bytes())
 }
 
 /// Reads and verifies a file written by [`save`]. Returns `None` if it does not exist.
-pub fn load(dir: &Path, name: &str) -> Result<Option<String>, Error> {
+pub(crate) fn load(dir: &Path, name: &str) -> Result<Option<String>, Error> {
     let path = dir.join(name);
     let corrupt = |what: &str| Error::Corrupt {
         what: what.to_owned(),
@@ -301,7 +301,7 @@ pub fn load(dir: &Path, name: &str) -> Result<Option<String>, Error> {
     Ok(Some(lines))
 }
 
-pub const PLAN_FILE: &str = "rebuild";
+pub(crate) const PLAN_FILE: &str = "rebuild";
 /// The durable state that a rebuild moves aside.
 const QUARANTINED_FILES: [&str; 9] = [
     "log",

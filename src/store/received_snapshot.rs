@@ -18,8 +18,11 @@ pub type SuspectPages = BTreeSet<PageNumber>;
 /// A complete, verified snapshot: the received pages, plus a pinned local snapshot that supplies
 /// the pages that were not sent.
 pub struct ReceivedSnapshot {
+    /// Describes the database that the snapshot produces.
     pub manifest: Manifest,
+    /// The pages that the leader has sent.
     pub pages: IncomingPages,
+    /// The local state that supplies the other pages, if there is a database.
     pub base: Option<PinnedSnapshot>,
     /// Grants exclusive access to the spool file.
     pub suspect_pages: OwnedMutexGuard<SuspectPages>,
@@ -30,7 +33,11 @@ impl ReceivedSnapshot {
     ///
     /// First adds the pages of `base` that recovery would not find in the main file. `current` is
     /// the current database, which must not change any more. Blocks.
-    pub fn persist(self, dir: &Path, current: Option<&DatabaseSnapshot>) -> Result<Spool, Error> {
+    pub(crate) fn persist(
+        self,
+        dir: &Path,
+        current: Option<&DatabaseSnapshot>,
+    ) -> Result<Spool, Error> {
         let Self {
             manifest,
             mut pages,

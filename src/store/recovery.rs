@@ -34,16 +34,21 @@ use wal::{ClusterId, DatabaseHash, DeltaHeader, Fence, PageNumber, Position};
 
 /// The state from which a node starts.
 pub struct Recovered {
+    /// The open Raft log.
     pub log: Log,
     /// The log's directory, which stays locked for as long as a handle to it exists.
     pub log_files: Arc<dyn Files>,
+    /// The cached replies, including those of the replayed entries.
     pub reply_cache: Arc<ReplyCache>,
+    /// The settings after the last replayed entry.
     pub settings: Arc<SettingsStore>,
     /// Held until the database is opened.
     pub lock: StartLock,
     /// `None` if the database does not exist yet.
     pub hashes: Option<PageHashes>,
+    /// The positions of the last applied entry and of the last commit.
     pub fence: Fence,
+    /// The membership as of the last applied entry.
     pub membership: StoredMembership,
     /// Applied position of the durable checkpoint record.
     pub recorded: Option<Position>,

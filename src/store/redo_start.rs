@@ -13,19 +13,19 @@ use runtime::error::{Error, REBUILD};
 use wal::{Delta, DeltaHeader, PageNumber};
 
 /// A database whose main file matches a known log position.
-pub struct RedoStart {
-    pub redo: Redo,
+pub(crate) struct RedoStart {
+    pub(crate) redo: Redo,
     /// Index of the last entry that the main file contains.
-    pub covered: u64,
+    pub(crate) covered: u64,
     /// Pages of the main file that failed their hash check.
-    pub corrupted: Vec<PageNumber>,
+    pub(crate) corrupted: Vec<PageNumber>,
 }
 
 impl RedoStart {
     /// Restores the main file to the state of `record`, or finds the log entry that it matches.
     ///
     /// Reads the whole file if it was modified externally or if `force_verify` is set.
-    pub fn find(
+    pub(crate) fn find(
         lock: StartLock,
         record: &CheckpointRecord,
         log: &Log,

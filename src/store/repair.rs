@@ -33,23 +33,25 @@ use wal::{PageHash, PageNumber, PageSize};
 
 /// Fetches and serves copies of corrupt pages. Usable before the database is open.
 pub struct Repairs {
-    pub endpoint: Endpoint,
-    pub raft_id: u64,
+    pub(crate) endpoint: Endpoint,
+    pub(crate) raft_id: u64,
     view: MembershipView,
-    pub applied_state: Arc<AppliedStateTracker>,
-    pub log: Log,
+    pub(crate) applied_state: Arc<AppliedStateTracker>,
+    pub(crate) log: Log,
     runtime: tokio::runtime::Handle,
     /// Set once the database is open.
     page_check: OnceLock<Arc<PageCheck>>,
     /// Notified when a corrupt page is found, and when the database has been opened.
-    pub corruption_found: Arc<Notify>,
+    pub(crate) corruption_found: Arc<Notify>,
     scrub: Mutex<ScrubState>,
 }
 
 /// The progress of the background scrub, which periodically verifies every page.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ScrubState {
+    /// How far the current pass has come.
     pub at: ScrubProgress,
+    /// When the last pass ended.
     pub completed: Option<SystemTime>,
 }
 
@@ -69,7 +71,7 @@ pub struct PagesRequest(Vec<(u32, u128)>);
 request!(Pages, Data, PagesRequest => Vec<(u32, Blob)>);
 
 impl Repairs {
-    pub fn new(
+    pub(crate) fn new(
         endpoint: Endpoint,
         raft_id: u64,
         view: MembershipView,
@@ -91,7 +93,7 @@ impl Repairs {
 
     /// Creates the page check for a database that is about to be opened, and marks the pages in
     /// `corrupted` as corrupt.
-    pub fn page_check_of(
+    pub(crate) fn page_check_of(
         &self,
         path: &Path,
         hashes: &PageHashes,
@@ -110,21 +112,24 @@ impl Repairs {
     }
 
     /// Stores the page check of the opened database and wakes the repair task.
-    pub fn set_page_check(&self, page_check: Arc<PageCheck>) {
+    pub(crate) fn set_page_check(&self, page_check: Arc<PageCheck>) {
         if self.page_check.set(page_check).is_err() {
             unreachable!("the database is opened once");
         }
         self.corruption_found.notify_one();
     }
 
+    /// Verifies the pages and lists the corrupt ones. `None` until the database is open.
     pub fn page_check(&self) -> Option<&Arc<PageCheck>> {
         self.page_check.get()
     }
 
+    /// The progress of the scrub.
     pub fn scrub_state(&self) -> ScrubState {
         *self.scrub.lock()
     }
 
+    /// Publishes the progress of the scrub.
     pub fn set_scrub_state(&self, state: ScrubState) {
         *self.scrub.lock() = state;
     }
@@ -172,7 +177,7 @@ impl Repairs {
     }
 
     /// The error message for a client whose statement needs a corrupt page.
-    pub fn explain(&self, corruption: CorruptPage) -> String {
+    pub(crate) fn explain(&self, corruption: CorruptPage) -> String {
         let what = self.page_check.get().map_or_else(
             || format!("page {}", corruption.location.page()),
             |page_check| page_check.describe(corruption.location),
@@ -181,7 +186,7 @@ impl Repairs {
         format!("{what} is corrupt on this node and is not served; {advice}")
     }
 
-    pub fn advice(&self) -> &'static str {
+    pub(crate) fn advice(&self) -> &'static str {
         if self.is_alone() {
             SINGLE_NODE_ADVICE
         } else {
@@ -192,7 +197,7 @@ impl Repairs {
 
     /// Finds valid images for up to `PAGES_PER_REQUEST_MAX` corrupt pages. Tries the local
     /// database, then the peers, then the local log.
-    pub async fn images(
+    pub(crate) async fn images(
         &self,
         corrupted: &[CorruptPage],
         size: PageSize,
@@ -293,7 +298,7 @@ impl Repairs {
     ///
     /// Returns `true` if a node other than the entry's `origin` has applied it, which makes two
     /// nodes against one. Otherwise the origin may be the node that diverged.
-    pub async fn has_diverged(&self, index: u64, origin: u64) -> bool {
+    pub(crate) async fn has_diverged(&self, index: u64, origin: u64) -> bool {
         let started = Instant::now();
         while started.elapsed() < REPAIR_REQUEST_TIMEOUT {
             for (id, addr) in self.peers().into_iter().filter(|(id, _)| *id != origin) {
@@ -336,7 +341,7 @@ impl Repairs {
 
     /// Repairs the corrupt pages that prevent the database from opening. Returns whether all were
     /// repaired. Blocks, and must not be called from async code.
-    pub fn repair_before_open(
+    pub(crate) fn repair_before_open(
         &self,
         lock: &StartLock,
         hashes: &PageHashes,
@@ -388,7 +393,7 @@ impl Repairs {
 
 /// The blocking version of [`Repairs::wait_repaired`], for the writer thread. Returns whether the
 /// page was repaired.
-pub fn wait_for_repair(repairs: &Repairs, corruption: CorruptPage) -> bool {
+pub(crate) fn wait_for_repair(repairs: &Repairs, corruption: CorruptPage) -> bool {
     let started = Instant::now();
     let Some(page_check) = repairs.page_check() else {
         return false;
@@ -410,9 +415,9 @@ const SINGLE_NODE_ADVICE: &str =
 
 /// Maximum number of pages listed in `/status` or in a log message.
 const LISTED_PAGES_MAX: usize = 100;
-pub const PAGES_PER_REQUEST_MAX: usize = 1024;
+pub(crate) const PAGES_PER_REQUEST_MAX: usize = 1024;
 const HASHES_PER_REQUEST_MAX: usize = 64 << 10;
 /// Well below the maximum size of a transport frame.
 const REPLY_BYTES_MAX: usize = 4 << 20;
-pub const REPAIR_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-pub const BACKOFF_MIN: Duration = Duration::from_millis(100);
+pub(crate) const REPAIR_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(100);

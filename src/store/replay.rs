@@ -14,19 +14,19 @@ use runtime::error::{Error, REBUILD};
 use wal::{Delta, FenceDecision, Position};
 
 /// The state of a log replay.
-pub struct Replay<'a> {
+pub(crate) struct Replay<'a> {
     /// The applied state reached so far.
-    pub state: AppliedLogState,
-    pub chunks: Option<StagedChunks>,
+    pub(crate) state: AppliedLogState,
+    pub(crate) chunks: Option<StagedChunks>,
     /// Index of the last entry that the main file already contains.
-    pub covered: u64,
-    pub reply_cache: &'a ReplyCache,
-    pub settings: &'a SettingsStore,
+    pub(crate) covered: u64,
+    pub(crate) reply_cache: &'a ReplyCache,
+    pub(crate) settings: &'a SettingsStore,
 }
 
 impl Replay<'_> {
     /// Replays every entry after the checkpoint record, up to the durable commit index.
-    pub fn run(
+    pub(crate) fn run(
         &mut self,
         log: &Log,
         redo: &mut Redo,

@@ -22,7 +22,7 @@
 //! of the write could change something.
 
 mod journal;
-pub mod legacy_settings;
+pub(crate) mod legacy_settings;
 mod stored_reply;
 mod ttl_cache;
 
@@ -96,7 +96,7 @@ impl ReplyCache {
     }
 
     /// Whether optional replies should be omitted, to leave capacity for those of forwarded writes.
-    pub fn is_half_full(&self) -> bool {
+    pub(crate) fn is_half_full(&self) -> bool {
         self.generated.bytes() > self.generated.limit() / 2
     }
 
@@ -218,7 +218,7 @@ pub fn is_valid_metadata(bytes: &[u8]) -> bool {
 }
 
 /// Whether any write in the batch with this metadata is traced.
-pub fn is_traced(metadata: &[u8]) -> bool {
+pub(crate) fn is_traced(metadata: &[u8]) -> bool {
     MetadataReader(metadata).any(|cached| cached.key.is_traced())
 }
 
@@ -228,7 +228,7 @@ pub fn is_traced(metadata: &[u8]) -> bool {
 /// A request that was rejected as a whole is omitted, because nothing of it ran. A failed
 /// transaction is omitted if its reply is too long, because an entry without a reply implies that
 /// the write took effect.
-pub fn batch_metadata<'a>(
+pub(crate) fn batch_metadata<'a>(
     writes: impl IntoIterator<Item = (Option<IdempotencyKey>, bool, &'a Reply)>,
 ) -> Vec<u8> {
     let mut metadata = Vec::new();
@@ -257,12 +257,12 @@ fn put(metadata: &mut Vec<u8>, key: IdempotencyKey, encoded: Option<&[u8]>) {
 }
 
 /// The cache's subdirectory in the data directory.
-pub const DIRECTORY: &str = "receipts";
+pub(crate) const DIRECTORY: &str = "receipts";
 /// The size of the ID, content and length fields.
 const HEAD_BYTES: usize = 26;
 const TOO_LONG: u16 = u16::MAX;
 /// Retried requests are writes, which typically return at most one row.
-pub const REPLY_BYTES_MAX: usize = 4096;
+pub(crate) const REPLY_BYTES_MAX: usize = 4096;
 const CLIENT_KEY_TTL: Duration = Duration::from_secs(600);
 /// Short, because a forwarding node retries as soon as there is a new leader.
 const GENERATED_KEY_TTL: Duration = Duration::from_secs(60);

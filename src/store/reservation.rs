@@ -18,7 +18,9 @@ use wal::{Delta, DeltaHeader, PageSize};
 /// Bytes needed on the log disk and on the data disk.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Reservation {
+    /// The bytes on the disk of the log.
     pub log: u64,
+    /// The bytes on the disk of the data directory.
     pub data: u64,
 }
 
@@ -32,6 +34,7 @@ impl Reservation {
         }
     }
 
+    /// The bytes on both disks together.
     pub const fn all(self) -> u64 {
         self.log.saturating_add(self.data)
     }
@@ -54,12 +57,14 @@ impl SubAssign for Reservation {
 /// Bytes that a node has available for transactions.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct FreeSpace {
+    /// The bytes on the disk of the data directory.
     pub data: u64,
     /// `None` if the log is on the data disk.
     pub log: Option<u64>,
 }
 
 impl FreeSpace {
+    /// Whether each disk has the space for its part of `required`.
     pub fn holds(self, required: Reservation) -> bool {
         match self.log {
             Some(log) => required.log <= log && required.data <= self.data,
@@ -67,13 +72,14 @@ impl FreeSpace {
         }
     }
 
-    pub fn at_most(self, bytes: u64) -> Self {
+    pub(crate) fn at_most(self, bytes: u64) -> Self {
         Self {
             data: self.data.min(bytes),
             log: self.log.map(|log| log.min(bytes)),
         }
     }
 
+    /// The space that `taken` leaves, down to zero.
     pub fn without(self, taken: Reservation) -> Self {
         match self.log {
             Some(log) => Self {
@@ -91,6 +97,7 @@ impl FreeSpace {
 /// What a node tells the leader about its disk space. This is a wire format.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub struct Offer {
+    /// The space for new transactions.
     pub space: FreeSpace,
     /// The size to which the database may grow.
     pub database_bytes_max: u64,
@@ -100,14 +107,14 @@ pub struct Offer {
 
 /// The reservations of the entries that this node has accepted but not yet applied.
 #[derive(Debug, Default)]
-pub struct Reservations {
+pub(crate) struct Reservations {
     /// Reservations up to and including this index have been released.
     released: u64,
     entries: BTreeMap<u64, (LogId, Reservation)>,
-    pub sum: Reservation,
+    pub(crate) sum: Reservation,
     /// The bytes that other databases have claimed. They delay only the start of a transaction, or
     /// two incomplete ones could wait for each other.
-    pub others_bytes: u64,
+    pub(crate) others_bytes: u64,
 }
 
 impl Reservations {
@@ -120,7 +127,7 @@ impl Reservations {
     ///
     /// Returns the space that the first entry that does not fit needs, together with the earlier
     /// reservations. Nothing is reserved then.
-    pub fn reserve(
+    pub(crate) fn reserve(
         &mut self,
         entries: &[Entry],
         free: FreeSpace,
@@ -171,7 +178,7 @@ impl Reservations {
     }
 
     /// Releases the reservations of all entries up to and including `index`.
-    pub fn release(&mut self, index: u64) {
+    pub(crate) fn release(&mut self, index: u64) {
         self.released = self.released.max(index);
         while let Some(first) = self.entries.first_entry()
             && *first.key() <= index

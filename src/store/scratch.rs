@@ -59,13 +59,21 @@ pub enum SpaceError {
         .spare_bytes >> 20
     )]
     Insufficient {
+        /// What the disk has left.
         free_bytes: u64,
+        /// What the operation would write.
         needed_bytes: u64,
+        /// What must remain free besides.
         spare_bytes: u64,
     },
     /// `statvfs` failed.
     #[error("failed to determine the free disk space in {}: {source}", .dir.display())]
-    Stat { dir: PathBuf, source: io::Error },
+    Stat {
+        /// A directory on the disk.
+        dir: PathBuf,
+        /// The error of the file system.
+        source: io::Error,
+    },
 }
 
 impl From<SpaceError> for RequestError {
@@ -121,7 +129,7 @@ pub fn free_bytes(dir: &Path) -> Result<u64, SpaceError> {
 }
 
 /// Whether `name` is the name of a scratch file.
-pub fn is_scratch_file(name: &str) -> bool {
+pub(crate) fn is_scratch_file(name: &str) -> bool {
     name.starts_with(PREFIX)
 }
 

@@ -39,6 +39,7 @@ pub enum Change {
     ForeignKeys(bool, CommitTime),
     /// Restores `-fk`, unless a client has set the pragma again since this time.
     RestoreForeignKeys(CommitTime),
+    /// Starts change data capture, unless it is running.
     EnableCapture,
     /// Also forgets the webhook.
     DisableCapture,
@@ -52,14 +53,20 @@ pub enum Change {
     MountLease(MountLease),
     /// Has no effect unless the location is `from`.
     Catalog {
+        /// The location that the change expects to replace.
         from: Option<CatalogLocation>,
+        /// The new location.
         to: CatalogLocation,
     },
     /// Data is loaded. What was on in its archive is turned on, and nothing is turned off.
     Load {
+        /// Whether to turn foreign key enforcement on.
         foreign_keys: bool,
+        /// Whether to start change data capture.
         capture: bool,
+        /// The catalog to adopt, unless the database has one.
         catalog: Option<CatalogLocation>,
+        /// The archived state that the data comes from, if any.
         restored_from: Option<RestoredFrom>,
     },
 }
@@ -91,10 +98,10 @@ impl Change {
                 settings.webhook_index = start(settings.webhook_index);
             }
             Self::Acknowledge(index) => {
-                settings.webhook_index = settings.webhook_index.map(|known| known.max(index))
+                settings.webhook_index = settings.webhook_index.map(|known| known.max(index));
             }
             Self::CreateSecret(secret) => {
-                settings.session_secret = settings.session_secret.or(Some(secret))
+                settings.session_secret = settings.session_secret.or(Some(secret));
             }
             Self::MountLease(next) => {
                 if next.epoch == settings.mount_lease.epoch.wrapping_add(1) {
@@ -127,7 +134,7 @@ pub struct SettingsStore {
     /// The timestamp of the last commit.
     pub clock: Arc<CommitClock>,
     /// The capture of the write connection.
-    pub capture: Arc<Capture>,
+    pub(crate) capture: Arc<Capture>,
     /// Whether the SQL connections enforce foreign keys.
     pub foreign_keys: Arc<AtomicBool>,
     committed: watch::Sender<Settings>,
@@ -243,7 +250,7 @@ impl SettingsStore {
 
     /// Adds the settings to a commit's metadata if the proposed changes, or the commit's `own`,
     /// have an effect. Returns whether they have. Runs on the writer thread.
-    pub fn annotate(&self, metadata: &mut Vec<u8>, own: Option<Change>) -> bool {
+    pub(crate) fn annotate(&self, metadata: &mut Vec<u8>, own: Option<Change>) -> bool {
         let committed = self.get();
         let proposed = self.proposed.lock();
         let changes = proposed.iter().chain(&own);
@@ -264,7 +271,7 @@ impl SettingsStore {
 
     /// The change for a `PRAGMA foreign_keys` that this node has executed. A pragma that changes
     /// nothing is replicated once per process, for [`Self::has_seen_pragma`].
-    pub fn pragma(&self, is_on: bool) -> Option<Change> {
+    pub(crate) fn pragma(&self, is_on: bool) -> Option<Change> {
         self.history.lock().has_turned_off |= !is_on;
         let is_known = self.get().foreign_keys == Some(is_on) && self.is_pragma_recent();
         (!is_known).then(|| Change::ForeignKeys(is_on, self.clock.now()))
@@ -320,7 +327,7 @@ impl SettingsStore {
     }
 
     /// The settings after the applied entry at `index`, for use without the log.
-    pub fn export(&self, index: u64) -> Settings {
+    pub(crate) fn export(&self, index: u64) -> Settings {
         // Only the entry that is being applied can be ahead.
         let replaced = self.replaced.lock();
         let is_ahead = replaced.0 > index;

@@ -74,7 +74,7 @@ impl SnapshotRegistry {
     }
 
     /// Revokes all pinned snapshots, after waiting for reads in progress.
-    pub fn revoke(&self) {
+    pub(crate) fn revoke(&self) {
         let mut images = self.images.lock();
         for image in std::mem::take(&mut *images) {
             if let Some(image) = image.upgrade() {
@@ -84,7 +84,7 @@ impl SnapshotRegistry {
     }
 
     /// Records the duration of one checkpoint step.
-    pub fn record_checkpoint_time(&self, elapsed: Duration) {
+    pub(crate) fn record_checkpoint_time(&self, elapsed: Duration) {
         record_max(&self.longest_checkpoint_ns, elapsed);
     }
 
@@ -118,10 +118,12 @@ impl PinnedSnapshot {
         })
     }
 
+    /// The size of the snapshot's pages.
     pub fn page_size(&self) -> PageSize {
         self.page_size
     }
 
+    /// The number of pages of the database at the snapshot.
     pub fn page_count(&self) -> PageCount {
         self.page_count
     }
@@ -223,7 +225,7 @@ impl PinnedSnapshot {
     }
 
     /// The number of pages in `run`.
-    pub fn pages_in(&self, run: &Bytes) -> u64 {
+    fn pages_in(&self, run: &Bytes) -> u64 {
         (run.len() / self.page_size.len()) as u64
     }
 
@@ -251,6 +253,7 @@ pub struct SnapshotReader {
 }
 
 impl SnapshotReader {
+    /// Reads `pinned` from its first page. Returns `None` if it has no log position yet.
     pub fn new(pinned: PinnedSnapshot) -> Option<Self> {
         let manifest = pinned.manifest()?;
         Some(Self {
@@ -374,5 +377,5 @@ impl SnapshotReader {
 const RUN_BYTES: usize = 1 << 20;
 
 /// How long a request waits for a page repair. A peer normally supplies the page in milliseconds.
-pub const REPAIR_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
-pub const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(5);
+pub(crate) const REPAIR_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(5);

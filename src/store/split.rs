@@ -17,27 +17,27 @@ use wal::{Chunk, DatabaseHash, DeltaHeader, DeltaWriter, Encoding, PageSize};
 const ENCODERS: usize = 3;
 
 /// A transaction and its division into chunks.
-pub struct Split<'a> {
+pub(crate) struct Split<'a> {
     images: CapturedImages<'a>,
     pages: usize,
     /// The header for the whole transaction.
-    pub header: DeltaHeader,
+    pub(crate) header: DeltaHeader,
     metadata: Vec<u8>,
     /// `None` unless change data capture is enabled.
     rows: Option<RowSpool>,
     row_units: usize,
     units_per_chunk: usize,
     /// The number of chunks.
-    pub of: u32,
+    pub(crate) of: u32,
 }
 
 /// The number of units that `bytes` of captured rows occupy.
-pub fn row_units(bytes: u64, page_size: PageSize) -> u64 {
+pub(crate) fn row_units(bytes: u64, page_size: PageSize) -> u64 {
     bytes.div_ceil(page_size.bytes().into())
 }
 
 impl<'a> Split<'a> {
-    pub fn new(
+    pub(crate) fn new(
         transaction: &'a Captured<'a>,
         header: DeltaHeader,
         metadata: Vec<u8>,
@@ -64,14 +64,14 @@ impl<'a> Split<'a> {
     }
 
     /// Encodes a transaction that has a single chunk.
-    pub fn encode_whole(&self, transaction: &Captured<'_>) -> io::Result<Bytes> {
+    pub(crate) fn encode_whole(&self, transaction: &Captured<'_>) -> io::Result<Bytes> {
         transaction.patches_into(self.writer(1)?)
     }
 
     /// Passes the encoded chunks to `consume` in order. Other threads encode them ahead of time,
     /// because compression takes longer than executing the transaction. The chunks have patches
     /// only if `base`, the database before the transaction, is given.
-    pub fn with_chunks<T>(
+    pub(crate) fn with_chunks<T>(
         &self,
         base: Option<&DatabaseSnapshot>,
         consume: impl FnOnce(&mut dyn Iterator<Item = io::Result<Bytes>>) -> T,

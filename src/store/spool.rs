@@ -156,6 +156,7 @@ impl IncomingPages {
     }
 
     /// The number of spooled pages.
+    #[expect(clippy::len_without_is_empty, reason = "no caller asks that")]
     pub fn len(&self) -> usize {
         self.slots.len()
     }
@@ -225,7 +226,7 @@ impl IncomingPages {
     ///
     /// Applied to the database as of the last checkpoint record, the pages must produce the
     /// database that `manifest` describes.
-    pub fn finalize(self, dir: &Path, manifest: Manifest) -> Result<Spool, Error> {
+    pub(crate) fn finalize(self, dir: &Path, manifest: Manifest) -> Result<Spool, Error> {
         let installing = dir.join(INSTALLING);
         let encoded = manifest.encode();
         let mut trailer = vec![0; 4];
@@ -307,11 +308,12 @@ pub struct Spool {
 }
 
 impl Spool {
+    /// Describes the database that the pages produce.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.pages.path
     }
 
@@ -399,14 +401,19 @@ impl IncomingPages {
 /// Why the header of a spool file is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum HeaderError {
+    /// The file does not begin like a spool.
     #[error("not a snapshot spool file")]
     BadMagic,
+    /// SQLite has no such page size.
     #[error("invalid page size")]
     InvalidPageSize,
+    /// The header differs from the one that this transfer wrote.
     #[error("the page size in the header has changed")]
     PageSizeChanged,
+    /// The header cannot be read in full.
     #[error("truncated header: {0}")]
     Truncated(#[source] io::Error),
+    /// The file has this other format version.
     #[error("unsupported version {0}; expected {VERSION}")]
     UnsupportedVersion(u32),
 }
@@ -473,7 +480,7 @@ fn parse_head(record: &[u8]) -> (Option<PageNumber>, u32) {
 }
 
 /// Deletes the scratch files that a crash left behind.
-pub fn remove_scratch_files(dir: &Path) -> Result<(), Error> {
+pub(crate) fn remove_scratch_files(dir: &Path) -> Result<(), Error> {
     let context = || format!("clean {}", dir.display());
     for entry in fs::read_dir(dir).map_err(Error::io(context()))? {
         let entry = entry.map_err(Error::io(context()))?;

@@ -47,20 +47,21 @@ impl Stages {
         }
     }
 
-    pub fn count(&self, stage: Stage) {
+    pub(crate) fn count(&self, stage: Stage) {
         self.counts.count(stage);
     }
 
-    pub fn add(&self, stage: Stage, times: u64) {
+    pub(crate) fn add(&self, stage: Stage, times: u64) {
         self.counts.add(stage, times);
     }
 
+    /// The count of each stage of the write path.
     pub fn all(&self) -> Vec<Count> {
         self.counts.all()
     }
 
     /// Records the size and duration of a finished batch.
-    pub fn record_batch(&self, requests: usize, elapsed: Duration) {
+    pub(crate) fn record_batch(&self, requests: usize, elapsed: Duration) {
         if requests > 0 {
             self.batch_requests.observe(requests as f64);
             self.batch_seconds.observe(elapsed.as_secs_f64());

@@ -35,16 +35,18 @@ pub struct TracedStages(pub BoundedQueue<TracedStage>);
 /// Records the spans of one database.
 #[derive(Debug, Clone)]
 pub struct TracedBatches {
+    /// The group whose batches these are.
     pub database: GroupId,
+    /// The host's queue of spans.
     pub stages: Arc<TracedStages>,
 }
 
 /// Timestamps of a batch on the leader's writer thread.
 #[derive(Clone, Copy, Debug)]
-pub struct ProposalTimes {
-    pub started: Instant,
-    pub executed: Instant,
-    pub decided: Instant,
+pub(crate) struct ProposalTimes {
+    pub(crate) started: Instant,
+    pub(crate) executed: Instant,
+    pub(crate) decided: Instant,
 }
 
 impl TracedBatches {
@@ -60,7 +62,7 @@ impl TracedBatches {
     }
 
     /// Records the leader's spans for a batch that has just committed.
-    pub fn record_commit(&self, position: Position, times: ProposalTimes) {
+    pub(crate) fn record_commit(&self, position: Position, times: ProposalTimes) {
         let ProposalTimes {
             started,
             executed,

@@ -27,10 +27,13 @@ use wal::Position;
 
 /// An interactive transaction, or the implicit read transaction of a streamed cursor.
 pub struct Transaction {
+    /// Identifies the transaction on all nodes.
     pub id: TransactionId,
+    /// The client that began it.
     pub owner: TransactionOwner,
     /// The owner as this node has authenticated it.
     pub client: Option<Client>,
+    /// When it began.
     pub since: Instant,
     /// The number of segments that have run. It is locked while one runs.
     pub sequence: Arc<tokio::sync::Mutex<u64>>,
@@ -53,8 +56,11 @@ struct State {
 pub enum Location {
     /// None yet: the transaction waits for the write lock.
     Queued,
+    /// It holds the write lock.
     Writer,
+    /// It holds a read connection.
     Reader(ReadTransaction),
+    /// It holds nothing any more.
     Ended(Ending),
 }
 
@@ -73,6 +79,7 @@ pub struct ReadTransaction {
 /// How a transaction ended.
 #[derive(Clone, Debug)]
 pub enum Ending {
+    /// The client's COMMIT took effect.
     Committed,
     /// The client's own statement rolled it back.
     RolledBack,
@@ -83,7 +90,7 @@ pub enum Ending {
 }
 
 impl Transaction {
-    pub fn new(
+    pub(crate) fn new(
         id: TransactionId,
         owner: TransactionOwner,
         location: Location,
@@ -107,7 +114,7 @@ impl Transaction {
         }
     }
 
-    pub fn client_key(&self) -> ClientKey {
+    pub(crate) fn client_key(&self) -> ClientKey {
         self.client.as_ref().map(Client::key).unwrap_or_default()
     }
 
@@ -125,7 +132,7 @@ impl Transaction {
     }
 
     /// Whether the owner still has the permission for a transaction of this kind.
-    pub fn is_permitted(&self) -> bool {
+    pub(crate) fn is_permitted(&self) -> bool {
         let permission = self.with_location(|location| match location {
             Location::Reader(ReadTransaction { base: None, .. }) => Permission::Query,
             _ => Permission::Execute,
@@ -135,13 +142,13 @@ impl Transaction {
     }
 
     /// How long the transaction has run no segment, or `None` if one is running.
-    pub fn idle(&self) -> Option<Duration> {
+    pub(crate) fn idle(&self) -> Option<Duration> {
         let state = self.state.lock();
         state.running.is_none().then(|| state.idle_since.elapsed())
     }
 
     /// Gives the write lock to the transaction. Returns `false` if it has ended.
-    pub fn take_write_lock(&self) -> bool {
+    pub(crate) fn take_write_lock(&self) -> bool {
         self.with_location(|location| {
             let is_open = !matches!(location, Location::Ended(_));
             if is_open {
@@ -153,7 +160,7 @@ impl Transaction {
 
     /// Moves the transaction from the writer to a reader. Returns `false` if a request has arrived,
     /// the transaction has ended, or there are too many readers.
-    pub fn demote(&self, open: impl FnOnce(ReaderSlot) -> Option<ReadTransaction>) -> bool {
+    pub(crate) fn demote(&self, open: impl FnOnce(ReaderSlot) -> Option<ReadTransaction>) -> bool {
         let slot = |registry: Arc<Transactions>| {
             let free = registry.free_reader_slot();
             free.or_else(|| registry.evict_reader(self.client_key()))
@@ -243,12 +250,15 @@ impl Transaction {
 /// The exclusive right to run one segment of a transaction. It stays with the thread that does the
 /// work, so the next request waits for that thread even if this request's client has disconnected.
 pub struct SegmentGuard {
+    /// The transaction that the segment belongs to.
     pub transaction: Arc<Transaction>,
+    /// Interrupts the segment's statements.
     pub cancel_token: CancelToken,
     _sequence: OwnedMutexGuard<u64>,
 }
 
 impl SegmentGuard {
+    /// Marks the transaction as busy, and holds its `sequence` so that no other segment starts.
     pub fn new(transaction: &Arc<Transaction>, sequence: OwnedMutexGuard<u64>) -> Self {
         let cancel_token = client::cancel_token();
         let mut state = transaction.state.lock();
@@ -284,7 +294,9 @@ impl Drop for SegmentGuard {
 
 /// A segment of a transaction on its way to a connection.
 pub struct TransactionJob {
+    /// Keeps the transaction busy until the job ends.
     pub guard: SegmentGuard,
+    /// The steps to run.
     pub segment: Segment,
     /// The sequence number of the request's handle.
     pub sequence: u64,
@@ -318,13 +330,13 @@ pub fn cancelled() -> StepError {
 }
 
 /// The error for a transaction whose owner may no longer continue it.
-pub fn revoked() -> StepError {
+pub(crate) fn revoked() -> StepError {
     let message = "the transaction was rolled back because its user has lost the permission for it";
     StepError::new(ErrorCode::DENIED, message)
 }
 
 /// The error for a transaction that has exceeded a time limit.
-pub fn timed_out(reason: &str) -> StepError {
+pub(crate) fn timed_out(reason: &str) -> StepError {
     let message = format!("the transaction was rolled back because {reason}");
     StepError::new(ErrorCode::TransactionTimeout, message)
 }

@@ -19,6 +19,7 @@ use sql::{ErrorCode, HeldReader};
 
 /// The transactions of one node.
 pub struct Transactions {
+    /// The limits on their number, age and idle time.
     pub limits: TransactionLimits,
     counters: Arc<Counters<NodeCounter>>,
     state: Mutex<State>,
@@ -41,7 +42,7 @@ struct State {
 }
 
 impl Transactions {
-    pub fn new(
+    pub(crate) fn new(
         limits: TransactionLimits,
         counters: &Arc<Counters<NodeCounter>>,
         idle_heap: Share,
@@ -69,7 +70,7 @@ impl Transactions {
         transaction
     }
 
-    pub fn remove(&self, id: TransactionId, ending: Ending) {
+    pub(crate) fn remove(&self, id: TransactionId, ending: Ending) {
         self.counters.count(match &ending {
             Ending::Committed => NodeCounter::TransactionsCommitted,
             Ending::RolledBack => NodeCounter::TransactionsRolledBack,
@@ -160,7 +161,7 @@ impl Transactions {
 
     /// Takes the slot of a reader that has exceeded the idle timeout, or else of the client that
     /// has the most. Neither abandoned readers nor one client can therefore block new readers.
-    pub fn evict_reader(&self, newcomer: ClientKey) -> Option<ReaderSlot> {
+    pub(crate) fn evict_reader(&self, newcomer: ClientKey) -> Option<ReaderSlot> {
         let evict = |reader: &Transaction, error| {
             let slot = reader.with_location(|location| match location {
                 Location::Reader(reader) => reader.slot.take(),

@@ -53,6 +53,7 @@ struct Limits {
 }
 
 impl Upload {
+    /// Creates the file in the data directory. Fails with `Busy` if disk space is insufficient.
     pub async fn begin(options: &DatabaseConfig) -> Result<Self, RequestError> {
         let dir = options.data_dir.clone();
         let limits = Limits {
@@ -199,14 +200,17 @@ impl Upload {
         Ok(head)
     }
 
+    /// The size of the stored data in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
+    /// The directory of the file, where a load may put its own scratch files.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
+    /// The file with the data.
     pub fn path(&self) -> &Path {
         self.scratch.path()
     }
@@ -227,6 +231,7 @@ fn too_large(bytes_max: u64) -> RequestError {
     ))
 }
 
+/// The client's error for an upload that could not be stored.
 pub fn failed(error: &dyn std::fmt::Display) -> RequestError {
     RequestError::Failed(format!("failed to store the uploaded data: {error}"))
 }

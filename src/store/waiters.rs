@@ -13,7 +13,7 @@ use runtime::requests::{LeaderError, RequestError};
 use sql::{CancelToken, Reply};
 
 /// The reply to a write, with the index of its log entry if it has one.
-pub type WriteResult = Result<(Reply, Option<u64>), LeaderError>;
+pub(crate) type WriteResult = Result<(Reply, Option<u64>), LeaderError>;
 
 /// The client's side of one write.
 pub struct Waiter {
@@ -22,7 +22,7 @@ pub struct Waiter {
     pub cancel_token: CancelToken,
     pub client: Option<Client>,
     /// The runtime on which the client awaits the result.
-    pub runtime: Handle,
+    pub(crate) runtime: Handle,
     /// The first result is the one that counts. It comes from the writer thread, or from the
     /// proposer if the outcome becomes unknown while the proposal is still in flight.
     done: Mutex<Option<oneshot::Sender<WriteResult>>>,
@@ -45,16 +45,16 @@ impl Waiter {
         (Arc::new(waiter), receiver)
     }
 
-    pub fn has_result(&self) -> bool {
+    pub(crate) fn has_result(&self) -> bool {
         self.done.lock().is_none()
     }
 
     /// Whether both belong to one pipeline.
-    pub fn is_pipelined_with(&self, other: &Self) -> bool {
+    pub(crate) fn is_pipelined_with(&self, other: &Self) -> bool {
         self.cancel_token.is_same(&other.cancel_token)
     }
 
-    pub fn respond(&self, result: WriteResult) {
+    pub(crate) fn respond(&self, result: WriteResult) {
         if let Some(done) = self.done.lock().take() {
             // The client may have disconnected.
             let _ = done.send(result);
@@ -69,7 +69,7 @@ pub struct Waiters(pub Arc<[Arc<Waiter>]>);
 impl Waiters {
     /// Sends each waiter its reply, with one task per runtime. Sent from outside a runtime, every
     /// reply would wake a runtime thread, which costs more than the delivery itself.
-    pub fn deliver(&self, replies: Vec<Reply>, raft_index: Option<u64>) {
+    pub(crate) fn deliver(&self, replies: Vec<Reply>, raft_index: Option<u64>) {
         let send = move |results: Vec<(Arc<Waiter>, Reply)>| {
             for (waiter, reply) in results {
                 waiter.respond(Ok((reply, raft_index)));
@@ -95,7 +95,7 @@ impl Waiters {
     }
 
     /// Tells all waiters that the transaction may or may not have committed.
-    pub fn report_unknown(&self, reason: &str) {
+    pub(crate) fn report_unknown(&self, reason: &str) {
         self.fail(&if mutants::is(Bug::UnknownReportedAsRejected) {
             RequestError::NotCommitted(reason.to_owned()).into()
         } else {

@@ -8,14 +8,14 @@ use pages::{DiskCalls, DiskTarget, disk_sync};
 use raft_log::log::{File, Files};
 
 /// A directory or a file of the log.
-pub struct Watched<T: ?Sized> {
+pub(crate) struct Watched<T: ?Sized> {
     calls: DiskCalls,
     watched: Arc<T>,
 }
 
 impl Watched<dyn Files> {
     /// Records the calls of any thread in the set of the calling thread.
-    pub fn files(watched: Arc<dyn Files>) -> Arc<dyn Files> {
+    pub(crate) fn files(watched: Arc<dyn Files>) -> Arc<dyn Files> {
         let calls = DiskCalls::of_this_thread();
         Arc::new(Self { calls, watched })
     }

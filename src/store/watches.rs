@@ -13,9 +13,13 @@ use wal::Position;
 /// The size and hash of the database, as shown in `/status`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DatabaseStats {
+    /// The part of the WAL that is in use.
     pub wal_bytes: u64,
+    /// The number of pages, or 0 before the database exists.
     pub page_count: u32,
+    /// The size of a page in bytes, or 0 before the database exists.
     pub page_size: u32,
+    /// The hash of all pages.
     pub hash: u128,
     /// Index of the entry that produced this hash.
     pub data_index: u64,
@@ -24,31 +28,38 @@ pub struct DatabaseStats {
 /// The fields of the last durable checkpoint record that Raft needs for its snapshot metadata.
 #[derive(Clone, Debug)]
 pub struct DurableCheckpoint {
+    /// The last entry that the record covers.
     pub applied: Position,
+    /// The membership as of that entry.
     pub membership: StoredMembership,
 }
 
 /// The publishing side, owned by the writer thread.
-pub struct WatchSenders {
+pub(crate) struct WatchSenders {
     /// Set once the database exists.
-    pub readers: Arc<OnceLock<Readers>>,
+    pub(crate) readers: Arc<OnceLock<Readers>>,
     /// The pragma values of the write connection. Set once the database exists.
-    pub pragmas: Arc<OnceLock<Vec<(String, String)>>>,
+    pub(crate) pragmas: Arc<OnceLock<Vec<(String, String)>>>,
     /// The last durable checkpoint record.
-    pub recorded: watch::Sender<Option<DurableCheckpoint>>,
+    pub(crate) recorded: watch::Sender<Option<DurableCheckpoint>>,
     /// Describes why checkpoints cannot complete, if they are blocked.
-    pub blocked: watch::Sender<Option<String>>,
+    pub(crate) blocked: watch::Sender<Option<String>>,
     /// The size and hash of the database after the last job.
-    pub db_stats: watch::Sender<DatabaseStats>,
+    pub(crate) db_stats: watch::Sender<DatabaseStats>,
 }
 
 /// The receiving side of [`WatchSenders`].
 #[derive(Clone)]
 pub struct Watches {
+    /// The pool of read connections. Set once the database exists.
     pub readers: Arc<OnceLock<Readers>>,
+    /// The names and values of the write connection's pragmas. Set before `readers`.
     pub pragmas: Arc<OnceLock<Vec<(String, String)>>>,
+    /// The last durable checkpoint record.
     pub recorded: watch::Receiver<Option<DurableCheckpoint>>,
+    /// Why checkpoints cannot complete, if they are blocked.
     pub blocked: watch::Receiver<Option<String>>,
+    /// The size and hash of the database after the writer's last job.
     pub db_stats: watch::Receiver<DatabaseStats>,
 }
 
@@ -67,7 +78,7 @@ impl Watches {
 }
 
 impl WatchSenders {
-    pub fn new(recorded: Option<DurableCheckpoint>) -> (Self, Watches) {
+    pub(crate) fn new(recorded: Option<DurableCheckpoint>) -> (Self, Watches) {
         let readers = Arc::new(OnceLock::new());
         let pragmas = Arc::new(OnceLock::new());
         let (recorded, recorded_watch) = watch::channel(recorded);

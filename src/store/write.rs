@@ -48,7 +48,7 @@ pub struct WriteQueue {
     /// The bytes that are queued. Beyond its limit, writes are rejected.
     capacity: Share,
     writer_thread: Arc<WriterHandle>,
-    pub leadership: Arc<dyn Leadership>,
+    pub(crate) leadership: Arc<dyn Leadership>,
     election_timeout: Duration,
     stages: Arc<Stages>,
     health: Arc<Health>,
@@ -78,6 +78,7 @@ pub struct Activity {
     pub has_batch: bool,
     /// Whether a large write waits for a checkpoint.
     pub has_deferred: bool,
+    /// The request whose statements are running, if any.
     pub executing: Option<Executing>,
 }
 
@@ -85,12 +86,15 @@ pub struct Activity {
 pub struct Executing {
     /// When its batch started.
     pub since: Instant,
+    /// Identifies the request on the node that runs it.
     pub cancel_token: CancelToken,
+    /// Identifies it on the node that forwarded it.
     pub key: Option<IdempotencyKey>,
 }
 
 /// The clients' side of the queue.
 impl WriteQueue {
+    /// An empty queue for `writer_thread`, whose waiting bytes count against `capacity`.
     pub fn new(
         writer_thread: &Arc<WriterHandle>,
         leadership: Arc<dyn Leadership>,
@@ -243,6 +247,7 @@ impl WriteQueue {
         self.state.lock().lanes.waiting()
     }
 
+    /// What the writer is doing, and since when writes have been waiting.
     pub fn activity(&self) -> Activity {
         let state = self.state.lock();
         let oldest = state.lanes.oldest();
@@ -398,7 +403,7 @@ impl WriteQueue {
 /// The writer thread's side of the queue.
 impl WriteQueue {
     /// Takes the next transaction or batch. A batch must be ended with [`Self::end_batch`].
-    pub fn next_turn(self: &Arc<Self>) -> Option<Turn> {
+    pub(crate) fn next_turn(self: &Arc<Self>) -> Option<Turn> {
         let mut state = self.state.lock();
         if let Some(request) = state.lanes.take_begin() {
             drop(state);
@@ -441,7 +446,7 @@ impl WriteQueue {
     }
 
     /// The ticket with which the gate proposes the commits of one transaction.
-    pub fn ticket(&self, leader: LeaderId, waiters: Waiters) -> Ticket {
+    pub(crate) fn ticket(&self, leader: LeaderId, waiters: Waiters) -> Ticket {
         Ticket {
             leadership: Arc::clone(&self.leadership) as _,
             leader,
@@ -451,7 +456,7 @@ impl WriteQueue {
 
     /// Responds to the requests of `batch` that were executed, and charges their clients. Only the
     /// requests that have started and were preempted stay in the batch, or they would never finish.
-    pub fn conclude(&self, batch: &mut WriteBatch, executed: Executed) {
+    pub(crate) fn conclude(&self, batch: &mut WriteBatch, executed: Executed) {
         let count = executed.replies.len();
         let now = Instant::now();
         let (ran, rest) = batch.requests.split_at(count);
@@ -492,7 +497,7 @@ impl WriteQueue {
     }
 
     /// Ends the turn of a batch whose requests all have an outcome, or have returned to the queue.
-    pub fn end_batch(self: &Arc<Self>, batch: &WriteBatch) {
+    pub(crate) fn end_batch(self: &Arc<Self>, batch: &WriteBatch) {
         let completed = batch.completed;
         let elapsed = batch.since.elapsed();
         self.stages.record_batch(completed, elapsed);
@@ -503,7 +508,7 @@ impl WriteQueue {
     }
 
     /// Sets requests aside until [`Self::resume`].
-    pub fn defer(&self, requests: Vec<Pending>) {
+    pub(crate) fn defer(&self, requests: Vec<Pending>) {
         let mut state = self.state.lock();
         if !state.is_closed {
             state.deferred.extend(requests);
@@ -528,7 +533,7 @@ impl WriteQueue {
     /// Without a log entry, nothing proves that this node is still the leader, and the replies may
     /// be stale. They wait until a new ReadIndex round confirms the leadership. The same applies to
     /// a request that `is_stepwise`, which may end with reads after a committed write.
-    pub fn respond(
+    pub(crate) fn respond(
         &self,
         leader: LeaderId,
         waiters: Waiters,
@@ -590,7 +595,7 @@ impl WriteQueue {
 }
 
 /// The error for a write that definitely did not commit.
-pub fn not_committed(reason: impl Into<String>) -> LeaderError {
+pub(crate) fn not_committed(reason: impl Into<String>) -> LeaderError {
     RequestError::NotCommitted(reason.into()).into()
 }
 

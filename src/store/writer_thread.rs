@@ -59,7 +59,10 @@ pub use load::{Load, LoadKind};
 /// A job for the writer thread. The result, if any, is sent to `done`.
 pub enum Job {
     /// Checkpoint as far as possible, unless the replica has failed. Then stop.
-    Close { done: oneshot::Sender<()> },
+    Close {
+        /// Notified when the files are closed.
+        done: oneshot::Sender<()>,
+    },
     /// Run the next batch of queued writes, or begin the next interactive transaction.
     Writes(Arc<WriteQueue>),
     /// Return large writes to their queue.
@@ -68,17 +71,23 @@ pub enum Job {
     Steps(Box<TransactionJob>),
     /// Checkpoint as far as possible now.
     Checkpoint {
+        /// Receives the result.
         done: oneshot::Sender<Result<CheckpointResult, CheckpointError>>,
     },
     /// Run a load as a batch of its own.
     Load {
+        /// The validated data.
         load: Load,
+        /// The leadership to commit under, and the client that waits.
         ticket: Ticket,
+        /// Sends the reply.
         queue: Arc<WriteQueue>,
     },
     /// Commit the pages of a mount.
     Submit {
+        /// The mount's transaction.
         submit: Box<Submit>,
+        /// Receives the outcome.
         done: oneshot::Sender<SubmitResult>,
     },
     /// Serve the queued snapshot requests.
@@ -86,14 +95,20 @@ pub enum Job {
     /// Inject an accepted delta. For the last chunk of a transaction, `earlier` has the other
     /// chunks.
     Inject {
+        /// The whole delta, or its last chunk.
         delta: Box<Delta>,
+        /// The chunks before it.
         earlier: Option<StagedChunks>,
+        /// The position of its log entry.
         position: Position,
+        /// Notified when readers can see the pages.
         done: oneshot::Sender<Result<(), Error>>,
     },
     /// Replace the database with a received snapshot.
     Install {
+        /// The verified snapshot.
         received: Box<ReceivedSnapshot>,
+        /// Receives the result.
         done: oneshot::Sender<Result<(), Error>>,
     },
 }

@@ -18,12 +18,9 @@ use super::certificate::{self, ANY_NODE};
 use super::client::{Link, Peer};
 use super::error::{CloseCode, TransportError};
 use super::hello::DialerRole;
-use super::key::ClusterKey;
 use super::limits;
 use super::misdirected::MisdirectedDial;
-use super::peer_identity::PeerIdentity;
 use super::pem::Validity;
-use super::pki::CertificateOptions;
 use super::rejection_log::RejectionLog;
 use super::reload::CertificateReloader;
 use super::server::{self, Handler};
@@ -31,7 +28,7 @@ use super::sockets::{Resolver, Sockets, SystemSockets};
 use super::stream_header::{GroupId, StreamHeader};
 use super::tls::{BoxError, Security, Tls};
 use super::trust::{Side, Trust, chain_of};
-use super::version::{ProtocolVersion, VersionRange};
+use super::version::VersionRange;
 
 /// Options for [`Endpoint::bind`].
 #[derive(Clone, Debug)]

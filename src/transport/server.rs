@@ -1,7 +1,6 @@
 //! The server side of the transport: accepts connections, performs the hello handshake and
 //! dispatches requests to the handler.
 
-use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;

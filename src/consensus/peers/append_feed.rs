@@ -37,32 +37,32 @@ impl AwaitedIndex {
 }
 
 /// An unacknowledged append request. It holds its share of the window until it is dropped.
-pub struct InFlight {
-    pub bytes: usize,
-    pub has_entries: bool,
-    pub leader: LeaderId,
+pub(crate) struct InFlight {
+    pub(crate) bytes: usize,
+    pub(crate) has_entries: bool,
+    pub(crate) leader: LeaderId,
     /// The highest log id that the reply may acknowledge.
-    pub last: Option<LogId>,
-    pub sent: Instant,
+    pub(crate) last: Option<LogId>,
+    pub(crate) sent: Instant,
     _permits: [OwnedSemaphorePermit; 2],
 }
 
 /// Writes append requests to one peer's stream.
-pub struct AppendFeed {
-    pub writer: FrameWriter,
+pub(crate) struct AppendFeed {
+    pub(crate) writer: FrameWriter,
     /// The limit for unacknowledged entries.
-    pub window_bytes: usize,
+    pub(crate) window_bytes: usize,
     /// Passes one item per sent request, in order, to the receiving half.
-    pub sent: mpsc::UnboundedSender<InFlight>,
-    pub counters: Arc<Counters<NodeCounter>>,
-    pub awaited: AwaitedIndex,
-    pub health: Arc<Health>,
-    pub log: Log,
+    pub(crate) sent: mpsc::UnboundedSender<InFlight>,
+    pub(crate) counters: Arc<Counters<NodeCounter>>,
+    pub(crate) awaited: AwaitedIndex,
+    pub(crate) health: Arc<Health>,
+    pub(crate) log: Log,
 }
 
 impl AppendFeed {
     /// Sends the requests from `input` until either side closes the stream, or the leader resigns.
-    pub async fn run<S>(mut self, input: S)
+    pub(crate) async fn run<S>(mut self, input: S)
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
     {

@@ -25,22 +25,31 @@ use raft_log::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote};
 /// Why an append frame could not be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum AppendFrameError {
+    /// The frame ends before its header begins.
     #[error("append frame is too short")]
     TooShort,
+    /// The stated length of the header does not fit the frame.
     #[error("append frame has an invalid header length")]
     InvalidHeaderLength,
+    /// The header ends within a field.
     #[error("append frame has a truncated header")]
     TruncatedHeader(#[from] TryGetError),
+    /// An entry's payload extends beyond the frame.
     #[error("append frame has a truncated payload")]
     TruncatedPayload,
+    /// An entry within the header exceeds the size limit.
     #[error("append frame has an oversized inline entry")]
     EntryTooLarge,
+    /// This byte names no kind of entry.
     #[error("append frame has an entry of unknown kind {0}")]
     UnknownEntryKind(u8),
+    /// Bytes follow the last entry.
     #[error("append frame has trailing bytes")]
     TrailingBytes,
+    /// The indexes of the entries have a gap.
     #[error("append frame has non-consecutive entries")]
     NonConsecutiveEntries,
+    /// An entry cannot be decoded.
     #[error(transparent)]
     Entry(#[from] CodecError),
 }
@@ -144,13 +153,13 @@ pub fn decode(frame: &Bytes) -> Result<AppendEntriesRequest<TypeConfig>, AppendF
 }
 
 /// Returns the last log id that the receiver has after accepting `request`.
-pub fn last(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
+pub(crate) fn last(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
     let last = request.entries.last().map(|entry| entry.log_id);
     last.or(request.prev_log_id)
 }
 
 /// Returns the approximate size of `request` in bytes, for flow control.
-pub fn weight(request: &AppendEntriesRequest<TypeConfig>) -> usize {
+pub(crate) fn weight(request: &AppendEntriesRequest<TypeConfig>) -> usize {
     request
         .entries
         .iter()

@@ -17,7 +17,7 @@ use store::in_flight::InFlight;
 use store::members::MembershipView;
 
 /// Applies those rules to outgoing heartbeats and appends.
-pub struct CommitNotices {
+pub(crate) struct CommitNotices {
     in_flight: Arc<InFlight>,
     applied_state: Arc<AppliedStateTracker>,
     quorum: Quorum,
@@ -26,7 +26,7 @@ pub struct CommitNotices {
 }
 
 impl CommitNotices {
-    pub fn new(
+    pub(crate) fn new(
         in_flight: &Arc<InFlight>,
         applied_state: &Arc<AppliedStateTracker>,
         quorum: &Quorum,

@@ -7,14 +7,14 @@
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]
 #[error("{violation}: {found}")]
 pub struct InvalidMessage {
-    pub violation: Violation,
+    pub(crate) violation: Violation,
     /// The offending value, formatted for the log.
-    pub found: String,
+    pub(crate) found: String,
 }
 
 /// The validation rule that a message violates.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd, thiserror::Error)]
-pub enum Violation {
+pub(crate) enum Violation {
     #[error("vote request carries a committed vote")]
     CommittedCandidate,
     #[error("leader message carries an uncommitted vote")]

@@ -47,7 +47,7 @@ use store::hash_chain::{HashChain, HashConflict};
 use transport::{Endpoint, FrameReader, Peer, TransportError};
 
 /// Validates Raft replies from peers before openraft sees them.
-pub trait ReplyValidator: Send + Sync {
+pub(crate) trait ReplyValidator: Send + Sync {
     /// Validates the vote in a reply from member `from` to a request sent under the vote `sent`.
     ///
     /// # Errors
@@ -59,25 +59,25 @@ pub trait ReplyValidator: Send + Sync {
 
 /// Creates a [`Link`] to each member of the cluster.
 #[derive(Clone)]
-pub struct Network {
-    pub endpoint: Endpoint,
-    pub snapshots: SnapshotSender,
-    pub addresses: Arc<Addresses>,
+pub(crate) struct Network {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) snapshots: SnapshotSender,
+    pub(crate) addresses: Arc<Addresses>,
     /// Records the entries that peers reject because of a database hash mismatch.
-    pub hash_chain: Arc<HashChain>,
-    pub validator: Arc<dyn ReplyValidator>,
-    pub heartbeat_interval: Duration,
+    pub(crate) hash_chain: Arc<HashChain>,
+    pub(crate) validator: Arc<dyn ReplyValidator>,
+    pub(crate) heartbeat_interval: Duration,
     /// The duration of the leader's lease.
-    pub lease: Duration,
-    pub commit_notices: Arc<CommitNotices>,
-    pub window_bytes: usize,
-    pub log: Log,
+    pub(crate) lease: Duration,
+    pub(crate) commit_notices: Arc<CommitNotices>,
+    pub(crate) window_bytes: usize,
+    pub(crate) log: Log,
     /// The highest index that a follower is waiting for.
-    pub awaited: AwaitedIndex,
+    pub(crate) awaited: AwaitedIndex,
     /// The latest acknowledgement from each peer.
-    pub quorum: Quorum,
-    pub health: Arc<Health>,
-    pub tasks: Tasks,
+    pub(crate) quorum: Quorum,
+    pub(crate) health: Arc<Health>,
+    pub(crate) tasks: Tasks,
 }
 
 impl Network {
@@ -125,7 +125,7 @@ enum Lane {
 
 /// A cheap handle to one peer. Raft keeps it while the peer is a member, even if the peer's address
 /// changes.
-pub struct Link {
+pub(crate) struct Link {
     endpoint: Endpoint,
     addresses: Arc<Addresses>,
     hash_chain: Arc<HashChain>,

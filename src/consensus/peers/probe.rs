@@ -19,24 +19,24 @@ use runtime::call::call;
 use transport::{Endpoint, Peer};
 
 /// Chooses the peers of each [`Probe`].
-pub struct Prober {
-    pub endpoint: Endpoint,
-    pub addresses: Arc<Addresses>,
-    pub quorum: Quorum,
-    pub heartbeat_interval: Duration,
+pub(crate) struct Prober {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) addresses: Arc<Addresses>,
+    pub(crate) quorum: Quorum,
+    pub(crate) heartbeat_interval: Duration,
 }
 
 /// Requests to just enough peers to form a quorum with the leader.
-pub struct Probe {
+pub(crate) struct Probe {
     leader: LeaderId,
     peers: Vec<Peer>,
     /// The round trip to the most distant of them.
-    pub round_trip: Duration,
+    pub(crate) round_trip: Duration,
 }
 
 impl Prober {
     /// Returns `None` while the voters change, or if too few reply to heartbeats.
-    pub fn prepare(&self, leader: LeaderId, config: &Membership) -> Option<Probe> {
+    pub(crate) fn prepare(&self, leader: LeaderId, config: &Membership) -> Option<Probe> {
         let [voters] = config.get_joint_config().as_slice() else {
             return None;
         };
@@ -62,7 +62,7 @@ impl Prober {
 
 impl Probe {
     /// Whether all peers reply in time, and still follow the leader.
-    pub async fn confirms(&self, timeout: Duration) -> bool {
+    pub(crate) async fn confirms(&self, timeout: Duration) -> bool {
         let votes = try_join_all(
             self.peers
                 .iter()

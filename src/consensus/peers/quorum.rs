@@ -41,7 +41,7 @@ struct Acknowledged {
 
 impl Quorum {
     /// Records that `peer` accepted a request that this node sent at `sent` as `leader`.
-    pub fn acknowledged(&self, peer: u64, leader: LeaderId, sent: Instant) {
+    pub(crate) fn acknowledged(&self, peer: u64, leader: LeaderId, sent: Instant) {
         self.0.send_modify(|acknowledged| {
             let last = acknowledged.requests.entry(peer).or_insert((leader, sent));
             // Heartbeats and appends use different lanes, so replies can arrive out of order.
@@ -50,7 +50,7 @@ impl Quorum {
     }
 
     /// Records that `peer` has acknowledged entries `time` after they were sent.
-    pub fn record_append_time(&self, peer: u64, time: Duration) {
+    pub(crate) fn record_append_time(&self, peer: u64, time: Duration) {
         self.0.send_if_modified(|acknowledged| {
             acknowledged.append_times.insert(peer, time);
             false
@@ -58,17 +58,21 @@ impl Quorum {
     }
 
     /// Returns how long `peer` last took to acknowledge entries, which includes its sync.
-    pub fn append_time(&self, peer: u64) -> Option<Duration> {
+    pub(crate) fn append_time(&self, peer: u64) -> Option<Duration> {
         self.0.borrow().append_times.get(&peer).copied()
     }
 
     /// Returns the last time at which a quorum is known to have accepted `leader`, if any.
-    pub fn last_acknowledged(&self, leader: LeaderId, config: &Membership) -> Option<Instant> {
+    pub(crate) fn last_acknowledged(
+        &self,
+        leader: LeaderId,
+        config: &Membership,
+    ) -> Option<Instant> {
         self.0.borrow().last_acknowledged(leader, config)
     }
 
     /// Returns when `leader` sent the last request that `peer` has accepted.
-    pub fn last_acknowledged_by(&self, peer: u64, leader: LeaderId) -> Option<Instant> {
+    pub(crate) fn last_acknowledged_by(&self, peer: u64, leader: LeaderId) -> Option<Instant> {
         let (of, sent) = *self.0.borrow().requests.get(&peer)?;
         (of == leader).then_some(sent)
     }
@@ -78,7 +82,7 @@ impl Quorum {
     /// # Errors
     ///
     /// Fails if a new term starts or Raft stops first.
-    pub async fn wait_acknowledged(
+    pub(crate) async fn wait_acknowledged(
         &self,
         raft: &Raft,
         leader: LeaderId,

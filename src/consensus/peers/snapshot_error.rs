@@ -17,7 +17,7 @@ use wal::PageNumber;
 
 /// Why the leader could not send a snapshot. Raft retries the transfer.
 #[derive(Debug, thiserror::Error)]
-pub enum SnapshotSendError {
+pub(crate) enum SnapshotSendError {
     #[error("no database to send yet")]
     NoDatabase,
     #[error("no log entry has been applied yet")]

@@ -47,24 +47,34 @@ use wal::{PageHash, PageNumber, PageSize};
 /// Why a frame of a snapshot stream could not be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotFrameError {
+    /// The frame has no tag.
     #[error("empty snapshot frame")]
     Empty,
+    /// No frame in this direction has this tag.
     #[error("unknown snapshot frame with tag {0}")]
     UnknownTag(u8),
+    /// The length does not suit a frame with this tag.
     #[error("snapshot frame with tag {0} has an invalid length")]
     InvalidLength(u8),
+    /// The peer uses this other version of the protocol.
     #[error("peer uses snapshot protocol version {0}, but this node supports version {VERSION}")]
     UnsupportedVersion(u32),
+    /// A reserved field is not zero.
     #[error("reserved field of a pages frame is not zero")]
     ReservedField,
+    /// A frame cannot hold this number of pages.
     #[error("invalid page count {0} in a pages frame")]
     InvalidPageCount(usize),
+    /// This byte names no encoding of pages.
     #[error("unknown encoding {0} in a pages frame")]
     UnknownEncoding(u8),
+    /// The compressed pages are malformed.
     #[error("failed to decompress a pages frame: {0}")]
     Decompress(#[source] io::Error),
+    /// The pages do not match their checksum.
     #[error("checksum mismatch in a pages frame")]
     ChecksumMismatch,
+    /// The result in the frame cannot be decoded.
     #[error(transparent)]
     Message(#[from] DecodeError),
 }
@@ -72,20 +82,26 @@ pub enum SnapshotFrameError {
 /// A frame sent by the receiver of a snapshot.
 #[derive(Debug)]
 pub enum ReceiverFrame {
+    /// The receiver accepts the transfer.
     Ready {
+        /// The number of pages that it has kept from an interrupted transfer.
         kept: u32,
     },
+    /// The hashes of consecutive pages that the receiver has.
     Hashes {
+        /// The number of the first page.
         first: u32,
         /// An empty run marks the end of the hashes.
         hashes: Vec<PageHash>,
     },
     /// The total frame bytes that the receiver has stored and does not need again.
     Acknowledged(u64),
+    /// The outcome of the installation, which ends the transfer.
     Result(SnapshotReply),
 }
 
 impl ReceiverFrame {
+    /// Encodes the frame, beginning with its tag.
     pub fn encode(&self) -> Vec<u8> {
         match self {
             Self::Ready { kept } => {
@@ -116,6 +132,7 @@ impl ReceiverFrame {
         }
     }
 
+    /// Decodes a whole frame, or says why it is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, SnapshotFrameError> {
         let (tag, body) = bytes.split_first().ok_or(SnapshotFrameError::Empty)?;
         let invalid_length = || SnapshotFrameError::InvalidLength(*tag);
@@ -169,6 +186,7 @@ pub enum SenderFrame {
 }
 
 impl SenderFrame {
+    /// Decodes a whole frame, or says why it is malformed.
     pub fn decode(bytes: &Bytes) -> Result<Self, SnapshotFrameError> {
         match bytes.first() {
             Some(&MANIFEST) => Ok(Self::Manifest(bytes.slice(1..))),
@@ -182,22 +200,25 @@ impl SenderFrame {
     }
 }
 
+/// Encodes a [`SenderFrame::Manifest`].
 pub fn manifest(manifest: &[u8]) -> Vec<u8> {
     let mut bytes = vec![MANIFEST];
     bytes.extend_from_slice(manifest);
     bytes
 }
 
+/// Encodes a [`SenderFrame::CachedReplies`].
 pub fn cached_replies(chunk: &[u8]) -> Vec<u8> {
     [&[CACHED_REPLIES], chunk].concat()
 }
 
+/// Encodes a [`SenderFrame::End`].
 pub fn end() -> Vec<u8> {
     vec![END]
 }
 
 /// Returns the maximum number of pages of this size in one frame.
-pub fn pages_max(size: PageSize) -> usize {
+pub(crate) fn pages_max(size: PageSize) -> usize {
     (PAGES_BYTES / size.len()).max(1)
 }
 
@@ -292,7 +313,7 @@ const ENCODING_ZSTD: u8 = 1;
 const PAGES_HEAD_BYTES: usize = 12;
 const HASH_BYTES: usize = 16;
 /// The maximum number of hashes in one run (256 KiB).
-pub const HASHES_MAX: usize = 16 << 10;
+pub(crate) const HASHES_MAX: usize = 16 << 10;
 /// The page bytes per frame: large enough for efficient disk I/O, and within the frame limit.
 const PAGES_BYTES: usize = 512 << 10;
 /// Even the fastest level compresses pages of text and records to about a third.

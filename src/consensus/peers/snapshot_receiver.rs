@@ -40,6 +40,7 @@ use wal::{DatabaseHash, PageHash, PageNumber};
 pub struct SnapshotReceiver {
     dir: PathBuf,
     disk_space: Arc<DiskSpace>,
+    /// The progress of the snapshots that this node sends and receives.
     pub transfers: Arc<Transfers>,
     counters: Arc<Counters<NodeCounter>>,
     /// Guards the spool. Holds the local pages that an earlier attempt found to be corrupt.
@@ -60,6 +61,7 @@ struct ReceiveState {
 }
 
 impl SnapshotReceiver {
+    /// A receiver that keeps its spool in the data directory `dir`.
     pub fn new(
         dir: PathBuf,
         disk_space: Arc<DiskSpace>,

@@ -27,20 +27,20 @@ use wal::{PageHash, PageNumber};
 
 /// Sends snapshots to peers.
 #[derive(Clone)]
-pub struct SnapshotSender {
+pub(crate) struct SnapshotSender {
     /// Limits the concurrent transfers, together with those of other databases.
-    pub turns: Arc<Semaphore>,
-    pub writer_thread: Arc<WriterHandle>,
-    pub reply_cache: Arc<ReplyCache>,
-    pub transfers: Arc<Transfers>,
-    pub counters: Arc<Counters<NodeCounter>>,
+    pub(crate) turns: Arc<Semaphore>,
+    pub(crate) writer_thread: Arc<WriterHandle>,
+    pub(crate) reply_cache: Arc<ReplyCache>,
+    pub(crate) transfers: Arc<Transfers>,
+    pub(crate) counters: Arc<Counters<NodeCounter>>,
 }
 
 impl SnapshotSender {
     /// Sends a snapshot of the current database and returns the peer's vote.
     ///
     /// `needed` is the index from which Raft resumes replication. The snapshot may be newer.
-    pub async fn send(
+    pub(crate) async fn send(
         &self,
         peer: &Peer,
         target: u64,

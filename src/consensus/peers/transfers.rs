@@ -41,7 +41,7 @@ pub struct Transfer {
 }
 
 impl Transfers {
-    pub fn begin(self: &Arc<Self>, peer: u64, is_sending: bool) -> Transfer {
+    pub(crate) fn begin(self: &Arc<Self>, peer: u64, is_sending: bool) -> Transfer {
         let now = Instant::now();
         let mut state = self.state.lock();
         state.last += 1;
@@ -65,6 +65,7 @@ impl Transfers {
         }
     }
 
+    /// The transfers in progress.
     pub fn all(&self) -> Vec<TransferStatus> {
         let state = self.state.lock();
         let running = state.running.values();
@@ -82,7 +83,7 @@ impl Transfers {
     }
 
     /// Returns the index of the newest snapshot that this node has begun to send, or 0.
-    pub fn newest_sent_index(&self) -> u64 {
+    pub(crate) fn newest_sent_index(&self) -> u64 {
         self.state.lock().newest_sent_index
     }
 
@@ -116,7 +117,7 @@ impl Transfer {
         }
     }
 
-    pub fn phase(&self, phase: &'static str) {
+    pub(crate) fn phase(&self, phase: &'static str) {
         self.change(|status| {
             status.phase = phase;
             status.percent = 0;
@@ -132,7 +133,7 @@ impl Transfer {
         });
     }
 
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         let state = self.transfers.state.lock();
         let running = state.running.get(&self.number);
         running.map_or(0, |running| running.status.bytes)

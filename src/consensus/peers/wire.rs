@@ -99,9 +99,9 @@ impl From<WireVote> for Vote {
 /// A request for a vote.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct VoteMessage {
-    pub vote: WireVote,
-    pub last_log_id: Option<WireLogId>,
-    pub leadership_transfer: bool,
+    pub(crate) vote: WireVote,
+    pub(crate) last_log_id: Option<WireLogId>,
+    pub(crate) leadership_transfer: bool,
 }
 
 /// Asks whether the peer would grant this vote.
@@ -111,17 +111,17 @@ pub struct PreVote(pub VoteMessage);
 /// Whether a vote was granted, with the voter's own vote and last log id.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct VoteResult {
-    pub vote: WireVote,
-    pub granted: bool,
-    pub last_log_id: Option<WireLogId>,
+    pub(crate) vote: WireVote,
+    pub(crate) granted: bool,
+    pub(crate) last_log_id: Option<WireLogId>,
 }
 
 /// The leader's request that voter `to` take over leadership.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct TransferMessage {
-    pub from: WireVote,
-    pub to: u64,
-    pub last_log_id: Option<WireLogId>,
+    pub(crate) from: WireVote,
+    pub(crate) to: u64,
+    pub(crate) last_log_id: Option<WireLogId>,
 }
 
 /// An append frame without entries.
@@ -148,7 +148,12 @@ pub enum AppendReply {
     /// Raft is not running on the peer.
     Stopped,
     /// The delta in `entry` was not executed on the database state that the peer has after `base`.
-    BaseMismatch { entry: WireLogId, base: WireLogId },
+    BaseMismatch {
+        /// The entry that was rejected.
+        entry: WireLogId,
+        /// The commit on which the entry was executed.
+        base: WireLogId,
+    },
     /// The message failed validation (see [`crate::validation`]), or the peer lacks the
     /// disk space for its entries. The leader retries after a backoff.
     Rejected,
@@ -170,7 +175,9 @@ pub type SnapshotReply = Result<WireVote, String>;
 /// A request for a peer's identity and cluster, used for discovery and as a liveness probe.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct Greeting {
+    /// The sender's Raft ID.
     pub raft_id: u64,
+    /// What the sender advertises.
     pub member: WireMember,
     /// The number of nodes that the sender expects for bootstrap, or 0 if it is not bootstrapping.
     pub bootstrap_expect: u64,
@@ -181,7 +188,9 @@ pub struct Greeting {
 /// The reply to [`Greeting`].
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct GreetingReply {
+    /// The Raft ID of the node that replies.
     pub raft_id: u64,
+    /// What that node advertises.
     pub member: WireMember,
     /// The peer's cluster id, if it has one.
     pub cluster: Option<u128>,
@@ -189,6 +198,7 @@ pub struct GreetingReply {
     pub leader: Option<String>,
     /// The number of nodes that the peer expects for bootstrap, or 0 if it is not bootstrapping.
     pub bootstrap_expect: u64,
+    /// Its release of Wallaby.
     pub version: String,
     /// The reason the peer will not bootstrap a cluster with the sender.
     pub rejection: Option<String>,
@@ -199,7 +209,9 @@ pub struct GreetingReply {
 /// A request to join the cluster, or a member's report of its current address.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct JoinRequest {
+    /// The Raft ID of the node that joins.
     pub raft_id: u64,
+    /// What that node advertises.
     pub member: WireMember,
     /// Set if the sender considers itself a member already. The leader then never adds it.
     pub is_returning: bool,
@@ -229,6 +241,7 @@ pub enum JoinReply {
 /// A request to durably adopt the id of the cluster that the sender is about to bootstrap.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct AdoptRequest {
+    /// The new cluster's ID, which is not zero.
     pub cluster: u128,
     /// The sender's credentials. Required if the peer has authentication enabled.
     pub caller: Option<Credentials>,
@@ -237,9 +250,13 @@ pub struct AdoptRequest {
 /// The wire form of a member: its name, its addresses, and whether it is a non-voter.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub struct WireMember {
+    /// The value of `-node-id`.
     pub name: String,
+    /// The host and port for peers.
     pub raft_addr: String,
+    /// The address for clients.
     pub http_addr: String,
+    /// Whether the node is a non-voter.
     pub replica: bool,
 }
 

@@ -247,7 +247,7 @@ impl DatabasesAdmin {
             return Err(DatabaseError::Exists(name.to_owned()));
         }
         let undelete = |record: &mut DatabaseRecord| {
-            record.deleted_at = record.deleted_at.filter(|_| record.is_purged)
+            record.deleted_at = record.deleted_at.filter(|_| record.is_purged);
         };
         let record = self
             .change(self.last_deleted(name)?.uuid, &undelete)

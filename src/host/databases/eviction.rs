@@ -87,7 +87,7 @@ impl Evictor {
             _ if self.is_orphan(replica) => {
                 self.opener
                     .close_alone_if(replica, || self.is_orphan(replica))
-                    .await
+                    .await;
             }
             (Ok(None), _) => drop(self.sleep.lead(replica, reason).await),
             (Ok(Some(leader)), Reason::Evicted(idle_min)) => {

@@ -91,7 +91,7 @@ impl Sleepers {
                         .record_scan(keys.filter(is_missing), unsettled, is_expected);
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "cannot list the directories of the databases")
+                    tracing::warn!(%error, "cannot list the directories of the databases");
                 }
             }
             sleep(INVENTORY_INTERVAL).await;
@@ -151,7 +151,7 @@ impl Sleepers {
         let clear = |record: &mut DatabaseRecord| {
             record
                 .tombstones
-                .retain(|tombstone| !own.contains(tombstone))
+                .retain(|tombstone| !own.contains(tombstone));
         };
         self.catalog.update(uuid, &clear).await.map(drop)
     }

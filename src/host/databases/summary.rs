@@ -328,8 +328,8 @@ fn health_of(summary: &DatabasesSummary) -> Option<Problem> {
     })
 }
 
-const QUORUM_REMEDY: &str = "Start those nodes. If their data is lost for good, use `wallaby \
-                             database recover`; see `wallaby help recovery`.";
+const QUORUM_REMEDY: &str = "Start those nodes, or solve their other problems. Only if their data \
+    is lost for good, use `wallaby database recover`; see `wallaby help recovery`.";
 const REPAIR_REMEDY: &str = "The cluster repairs this. Stop no other node until it has.";
 const PROBLEMS_MAX: usize = 20;
 const INTERVAL: Duration = Duration::from_secs(1);

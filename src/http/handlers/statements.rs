@@ -43,6 +43,10 @@ pub(crate) const RAFT_INDEX: HeaderName = HeaderName::from_static("x-wallaby-raf
 /// this runtime worker for milliseconds.
 const INLINE_BODY_BYTES_MAX: usize = 256 * 1024;
 
+#[expect(
+    clippy::too_many_lines,
+    reason = "the steps of one request read best in sequence"
+)]
 pub(crate) async fn handle(
     server: &Arc<Server>,
     kind: RequestKind,

@@ -207,7 +207,7 @@ impl<'a> Group<'a> {
                         .group
                         .leadership_transfer
                         .step_down_for_shutdown()
-                        .await
+                        .await;
                 }
                 (Some(replica), to) => drop(
                     replica

@@ -34,9 +34,9 @@ impl Database {
             };
             let mut attempt = self.outcomes().begin(RequestClass::Read, request.timeout);
             if is_write {
-                attempt.mark_as_write()
+                attempt.mark_as_write();
             } else {
-                attempt.may_wait = request.index_min > 0
+                attempt.may_wait = request.index_min > 0;
             }
             let is_local = match request.level {
                 Level::None => true,

@@ -125,7 +125,7 @@ fn read_intact(log: &Log, mut first: u64, upto: u64) -> Result<Vec<Entry>, LogEr
         let read = log.read_blocking(first, upto, PAGE_BYTES);
         match log.corrupt_segment() {
             Some(segment) if read.is_err() && first <= segment.last_index => {
-                first = segment.last_index + 1
+                first = segment.last_index + 1;
             }
             _ => return read,
         }

@@ -19,8 +19,8 @@ use runtime::status::{ArchiveStatus, MemberRole};
 use runtime::timers::Timer;
 
 impl HealthMonitor {
-    /// Evaluates the checks that need file access or several samples. It also makes sure that changes
-    /// are logged when no client or peer asks.
+    /// Evaluates the checks that need file access or several samples. It also makes sure that
+    /// changes are logged when no client or peer asks.
     pub(crate) async fn run(self: Arc<Self>) {
         // Separate loops, because a hung disk must not stop the one that needs only memory.
         tokio::join!(

@@ -62,9 +62,9 @@ pub(super) async fn monitor(
             }
         }
         if failures == 0 {
-            wait_for_multiple(options.schema_read_interval).await
+            wait_for_multiple(options.schema_read_interval).await;
         } else {
-            Timer::Health.wait().await
+            Timer::Health.wait().await;
         }
     }
 }

@@ -68,8 +68,8 @@ impl HealthMonitor {
         activity.has_deferred || starts.any(|since| since.elapsed() >= BUSY_AFTER)
     }
 
-    /// Says what the writer is doing, and what to do about it. It omits SQL, because reading the status
-    /// does not need the permission to see the statements of other users.
+    /// Says what the writer is doing, and what to do about it. It omits SQL, because reading the
+    /// status does not need the permission to see the statements of other users.
     fn holder(&self) -> (String, String) {
         let activity = self.writes.activity();
         let cancel = |id: &str| format!("Wait for it, or cancel it with DELETE /statements/{id}");

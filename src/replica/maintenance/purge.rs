@@ -49,13 +49,14 @@ impl Maintenance {
                 changed = recorded.changed() => if changed.is_err() { return },
                 () = requests.arrived() => {}
                 () = Timer::Purge.wait() => {}
-                () = tokio::time::sleep(SNAPSHOT_DELAY), if mutants::is(Bug::PurgedBeforeRecord) => {}
+                () = tokio::time::sleep(SNAPSHOT_DELAY),
+                    if mutants::is(Bug::PurgedBeforeRecord) => {}
             }
         }
     }
 
-    /// Gives a follower time to apply and checkpoint the previous transaction, which frees its space.
-    /// The leader has done that before it executed the next one.
+    /// Gives a follower time to apply and checkpoint the previous transaction, which frees its
+    /// space. The leader has done that before it executed the next one.
     async fn await_checkpoint(&self) {
         let started = Instant::now();
         let is_busy = || {
@@ -71,8 +72,8 @@ impl Maintenance {
         }
     }
 
-    /// The highest index that can be purged if the tail and the change feed may each take `bytes_max`.
-    /// A restart needs no entry below the checkpoint record at index `recorded`.
+    /// The highest index that can be purged if the tail and the change feed may each take
+    /// `bytes_max`. A restart needs no entry below the checkpoint record at index `recorded`.
     fn purgeable(&self, recorded: u64, bytes_max: u64) -> u64 {
         let tail_bytes = self.options.log_tail_bytes.min(bytes_max);
         let keep = self.log.index_of_tail(tail_bytes);
@@ -123,8 +124,9 @@ impl Maintenance {
         }
     }
 
-    /// Purges the log without keeping a tail, if the database is going to sleep. Raft and the writer
-    /// thread must have stopped: Raft would postpone the purge while it replicates to a closed peer.
+    /// Purges the log without keeping a tail, if the database is going to sleep. Raft and the
+    /// writer thread must have stopped: Raft would postpone the purge while it replicates to a
+    /// closed peer.
     pub(crate) async fn compact(&self) -> io::Result<()> {
         let mut log = self.log.clone();
         let is_wanted = self.compacts_on_close.load(Ordering::Relaxed)
@@ -159,7 +161,8 @@ impl Maintenance {
             .log_tail_bytes
             .saturating_add(options.log_catch_up_bytes);
         let bytes_max = bytes_max.min(space_bytes);
-        // A reader that is too far behind loses its entries, unless they are retained for the others.
+        // A reader that is too far behind loses its entries, unless they are retained for the
+        // others.
         let is_served = |index: &u64| log.bytes_between(*index, u64::MAX) <= bytes_max;
         let needed = self.needed_indexes().into_iter().filter(is_served);
         needed.fold(

@@ -58,9 +58,9 @@ fn record(link: &Link<'_>, rejection: &Rejection) -> String {
 async fn acquire(link: &Link<'_>, reclaims: bool) -> Result<MountLock, Disconnect> {
     let mounts = link.mounts;
     if reclaims {
-        mounts.settings_leader.apply_flags().await?
+        mounts.settings_leader.apply_flags().await?;
     } else {
-        mounts.settings_leader.check_writable().await?
+        mounts.settings_leader.check_writable().await?;
     }
     let (grantee, granted) = oneshot::channel();
     if mounts.writes.lock_for_mount(link.client.key(), grantee)

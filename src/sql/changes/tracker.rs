@@ -137,7 +137,7 @@ impl Tracker {
             let tables = self.catalog.renumbered_by_vacuum(connection)?;
             if !tables.is_empty() {
                 self.with(|transaction| {
-                    RecordWriter::reset(transaction.output(), ResetReason::Vacuum, &tables)
+                    RecordWriter::reset(transaction.output(), ResetReason::Vacuum, &tables);
                 });
             }
         }

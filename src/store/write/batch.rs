@@ -17,17 +17,17 @@ use sql::{Program, Reply, Savepoints};
 use wal::Position;
 
 /// The next use of the writer.
-pub enum Turn {
+pub(crate) enum Turn {
     Batch(WriteBatch),
     Begin(LeaderId, Box<Begin>),
 }
 
 /// A write request, with all that is needed to run it and to respond to it.
-pub struct Pending {
-    pub program: Program,
+pub(crate) struct Pending {
+    pub(crate) program: Program,
     /// [`Program::runs_alone`], which is too slow to call while the queue is locked.
-    pub runs_alone: bool,
-    pub waiter: Arc<Waiter>,
+    pub(crate) runs_alone: bool,
+    pub(crate) waiter: Arc<Waiter>,
     pub(super) client: ClientKey,
     pub(super) since: Instant,
     /// Its share of the queue's capacity, in bytes.
@@ -36,7 +36,9 @@ pub struct Pending {
 
 /// A request to have the writer for longer than one batch.
 pub enum LockRequest {
+    /// A session begins an interactive transaction.
     Transaction(Box<Begin>),
+    /// A mount of this client wants to write.
     Mount(ClientKey, Grantee),
 }
 
@@ -73,6 +75,7 @@ impl LockRequest {
 
 /// A transaction that waits for the write lock, with the steps to run once it has the lock.
 pub struct Begin {
+    /// The transaction's first steps under the lock.
     pub job: TransactionJob,
     /// For a demoted transaction, its levels and the last data entry in its snapshot.
     pub resumed: Option<(Savepoints, Position)>,
@@ -81,11 +84,11 @@ pub struct Begin {
 }
 
 /// Requests that share one SQLite transaction, as far as its time budget allows.
-pub struct WriteBatch {
+pub(crate) struct WriteBatch {
     /// The only leadership under which they can commit.
-    pub leader: LeaderId,
+    pub(crate) leader: LeaderId,
     /// The requests that have no outcome yet.
-    pub requests: Vec<Pending>,
+    pub(crate) requests: Vec<Pending>,
     pub(super) since: Instant,
     /// Until when its time has been charged to clients.
     pub(super) charged_until: Instant,
@@ -95,7 +98,7 @@ pub struct WriteBatch {
 
 /// What became of a transaction.
 #[derive(Debug)]
-pub enum Outcome {
+pub(crate) enum Outcome {
     /// A quorum has committed it at this log index.
     Committed(u64),
     /// It ran and changed nothing, so it has no log entry.
@@ -107,15 +110,15 @@ pub enum Outcome {
 }
 
 /// The result of running the first requests of a batch, or a load.
-pub struct Executed {
+pub(crate) struct Executed {
     /// One for each request that `outcome` applies to. They are valid only if it succeeded.
-    pub replies: Vec<Reply>,
-    pub outcome: Outcome,
+    pub(crate) replies: Vec<Reply>,
+    pub(crate) outcome: Outcome,
 }
 
 impl Executed {
     /// The result if `count` requests are not committed.
-    pub fn rejected(count: usize, error: impl Into<LeaderError>) -> Self {
+    pub(crate) fn rejected(count: usize, error: impl Into<LeaderError>) -> Self {
         Self {
             replies: vec![Reply::default(); count],
             outcome: Outcome::NotCommitted(error.into()),
@@ -127,7 +130,7 @@ impl WriteBatch {
     /// Responds to the requests whose idempotency key is in the reply cache, and removes them.
     /// Returns how many of the others can run now: the second request with some key, and all after
     /// it, must wait until the first one is decided.
-    pub fn reply_from_cache(&mut self, reply_cache: &ReplyCache) -> usize {
+    pub(crate) fn reply_from_cache(&mut self, reply_cache: &ReplyCache) -> usize {
         let mut ready = 0;
         let mut is_repeated = false;
         let mut seen_keys = HashSet::new();
@@ -136,7 +139,7 @@ impl WriteBatch {
                 match reply_cache.lookup_request(key, request.runs_alone) {
                     CacheLookup::Miss => is_repeated = !seen_keys.insert(key.id),
                     CacheLookup::Hit(reply, index) => {
-                        request.waiter.respond(Ok((reply, Some(index))))
+                        request.waiter.respond(Ok((reply, Some(index))));
                     }
                     CacheLookup::Rejected(error) => request.waiter.respond(Err(error.into())),
                 }
@@ -150,7 +153,7 @@ impl WriteBatch {
     }
 
     /// Removes the first request and those that must commit after it.
-    pub fn take_pipeline(&mut self) -> Vec<Pending> {
+    pub(crate) fn take_pipeline(&mut self) -> Vec<Pending> {
         let mut pipelines = self
             .requests
             .chunk_by(|a, b| a.waiter.is_pipelined_with(&b.waiter));
@@ -170,7 +173,7 @@ impl WriteBatch {
 }
 
 /// The waiters of `requests`.
-pub fn waiters_of(requests: &[Pending]) -> Waiters {
+pub(crate) fn waiters_of(requests: &[Pending]) -> Waiters {
     Waiters(
         requests
             .iter()

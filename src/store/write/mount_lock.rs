@@ -17,7 +17,7 @@ use runtime::requests::LeaderError;
 
 /// Keeps all other writes out until it is dropped.
 pub struct MountLock {
-    pub queue: Arc<WriteQueue>,
+    pub(crate) queue: Arc<WriteQueue>,
     /// The only leadership under which the mount can commit.
     pub leader: LeaderId,
     /// Notified once another writer waits.

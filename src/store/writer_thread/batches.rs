@@ -44,8 +44,9 @@ impl<'a> BatchRunner<'a> {
         }
     }
 
-    /// Runs a batch that was taken from `queue`. While the WAL `is_flooded`, a request that turns out
-    /// to be large is rolled back. Such requests are returned, to run again after the checkpoint.
+    /// Runs a batch that was taken from `queue`. While the WAL `is_flooded`, a request that turns
+    /// out to be large is rolled back. Such requests are returned, to run again after the
+    /// checkpoint.
     pub(super) fn run_batch(
         &self,
         storage: &mut Storage<'_>,

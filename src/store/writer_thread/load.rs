@@ -12,6 +12,7 @@ use wal::Settings;
 
 /// A load that is ready to be applied.
 pub struct Load {
+    /// How the data changes the database.
     pub kind: LoadKind,
     /// The settings of the archive that the data comes from.
     pub archived: Option<Settings>,
@@ -24,7 +25,12 @@ pub struct Load {
 /// How a load changes the database.
 pub enum LoadKind {
     /// A validated SQLite file replaces the database.
-    Database { path: PathBuf, only_if_empty: bool },
+    Database {
+        /// The validated file.
+        path: PathBuf,
+        /// Whether to leave a database that is not empty as it is.
+        only_if_empty: bool,
+    },
     /// SQL or tables are added, unless the load is cancelled first.
     Import(Import, CancelToken),
 }

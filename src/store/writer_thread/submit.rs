@@ -23,7 +23,9 @@ use wal::{DatabaseHash, MountLease, PageCount};
 
 /// A transaction of a mount.
 pub struct Submit {
+    /// The mount that sent the transaction.
     pub mount: MountId,
+    /// Its sequence number, its base and its expected result.
     pub submission: Submission,
     /// Even after an error, only the writer thread can tell that no earlier attempt has committed.
     pub pages: Result<SubmittedPages, Rejection>,
@@ -37,23 +39,28 @@ pub type SubmitResult = Result<Option<u64>, Rejection>;
 /// Why a mount's transaction will never commit. The mount logs the message.
 #[derive(Debug, thiserror::Error)]
 pub enum Rejection {
+    /// The mount's user may only read.
     #[error(
         "the mount's user lacks the permission `mount`, which no token has; grant it to a user in \
          the -auth file of every node"
     )]
     NotPermitted,
+    /// The commit would be missing from the change feed.
     #[error(
         "change data capture is enabled, and the rows that a mount changes cannot be captured; \
          write through HTTP, or disable capture with POST /db/changes/disable"
     )]
     Capture,
+    /// The transaction was made under an earlier epoch of the lease.
     #[error("this mount has lost the lease to another; write on the host that holds the lease")]
     LeaseLost,
+    /// The database has changed since the transaction's base.
     #[error(
         "another client committed after this transaction had lost the write lock, through a leader \
          change or by being idle; run the transaction again"
     )]
     Conflict,
+    /// The pages are invalid, or could not be stored.
     #[error(transparent)]
     Pages(#[from] SubmitError),
 }

@@ -194,7 +194,7 @@ impl<'a> Run<'a> {
                 match &writes[number] {
                     Program::Session(_) => self.oracle.run(&texts[..steps_run(reply)]),
                     Program::Rqlite(write) if write.transaction => {
-                        self.oracle.run_atomically(texts)
+                        self.oracle.run_atomically(texts);
                     }
                     Program::Rqlite(_) => self.oracle.run(texts),
                 }
