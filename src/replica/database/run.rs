@@ -121,7 +121,9 @@ impl Database {
                 if matches!(route, Route::Local) {
                     // Errors quote the timeout, in whole milliseconds.
                     let fraction = Duration::from_nanos((left.subsec_nanos() % 1_000_000).into());
-                    return replica.serve(run, left.saturating_sub(fraction)).await;
+                    return replica
+                        .run_as_leader(run, left.saturating_sub(fraction))
+                        .await;
                 }
                 let work = Operation::Run(Box::new(run));
                 let forwarded = ForwardedRequest::new(work, left, request.caller.clone());

@@ -35,7 +35,7 @@ pub(crate) async fn send_requests(replica: Arc<Replica>, runner: ReadIndexRunner
 
 impl Replica {
     /// Runs a program on the leader.
-    pub(crate) async fn serve(
+    pub(crate) async fn run_as_leader(
         &self,
         run: Run,
         mut timeout: Duration,
@@ -139,7 +139,10 @@ impl Replica {
     async fn lead(self: &Arc<Self>, work: Operation, timeout: Duration) -> ForwardedReply {
         // Rare operations are boxed, to keep the future of every write small.
         match work {
-            Operation::Run(run) => self.serve(*run, timeout).await.map(OperationResult::Sql),
+            Operation::Run(run) => self
+                .run_as_leader(*run, timeout)
+                .await
+                .map(OperationResult::Sql),
             Operation::ReadIndex(purpose) => {
                 self.restore.check_readable()?;
                 let position = self.reads.read_index(purpose, ReadAt::Follower).await?;
