@@ -88,7 +88,14 @@ impl Archiver {
         let finish = async {
             is_drained = driver.drain().await;
             driver.save().await;
-            drop(driver.audit.lock().await);
+            // A failed step must not cost the timeline a snapshot that is almost stored.
+            while driver.writer.lock().await.has_upload_thread() {
+                sleep(DRAIN_PAUSE_MIN).await;
+            }
+            // A database that sleeps may reopen at once, and its audits must not overlap.
+            if driver.is_on_demand() {
+                drop(driver.audit.lock().await);
+            }
         };
         let _ = timeout(SHUTDOWN_TIMEOUT, finish).await;
         if !is_drained && driver.context.is_active() {

@@ -108,6 +108,12 @@ impl PageUploads {
         self.running.is_some()
     }
 
+    pub(super) fn has_thread(&self) -> bool {
+        self.running
+            .as_ref()
+            .is_some_and(|thread| !thread.is_finished())
+    }
+
     /// Forgets finished uploads, on a node that no longer leads.
     pub(super) fn discard(&mut self) {
         self.running.take_if(|thread| thread.is_finished());

@@ -78,6 +78,11 @@ impl Writer {
         has_succeeded
     }
 
+    /// Whether a page file is being uploaded at this moment.
+    pub(super) fn has_upload_thread(&self) -> bool {
+        self.pages.has_thread()
+    }
+
     /// Whether the upload of a page file has started, and no step has seen its end.
     pub(super) const fn is_uploading(&self) -> bool {
         self.pages.is_running()

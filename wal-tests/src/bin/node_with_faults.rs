@@ -88,12 +88,15 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
     node.watch_panics();
     let archive = std::env::var("WAL_ARCHIVE").ok();
     let store = archive.map(|url| Store::create(&url)).transpose()?;
-    let _archiver = store.map(|store| ops::archive(node.database(), store, ARCHIVE_OPTIONS));
+    let archiver = store.map(|store| ops::archive(node.database(), store, ARCHIVE_OPTIONS));
     let mut terminate = signal(SignalKind::terminate())?;
     let stop = async move {
         terminate.recv().await;
     };
     wallaby_http::serve(node.clone(), listener, HttpOptions::default(), stop).await?;
+    if let Some(archiver) = archiver {
+        archiver.stop().await;
+    }
     node.close().await;
     Ok(())
 }
