@@ -58,4 +58,4 @@ impl Limit {
 }
 
 /// The approximate limit of a small upload.
-pub(crate) const SMALL_BYTES: usize = 1 << 20;
+pub(crate) const SMALL_BYTES: usize = runtime::memory::SMALL_ENTRY_BYTES;
