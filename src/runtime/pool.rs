@@ -135,14 +135,16 @@ impl Share {
     }
 
     /// Takes `amount` if it is within the limit. So that an item of any size can pass, a database
-    /// that holds nothing needs only a limit above zero, and pays at most its highest limit.
+    /// pays at most its highest limit, and one that holds nothing may exceed its limit by half.
+    /// That still leaves the others a quarter of what was free.
     #[must_use]
     pub fn try_take(&self, amount: usize) -> Option<Permit> {
         let pool = &self.0.pool;
         let amount = amount.min(pool.limit(0));
         self.0.update(|used, others| {
             let limit = pool.limit(others);
-            let fits = limit > 0 && (*used == 0 || *used + amount <= limit);
+            let excess = if *used == 0 { limit / 2 } else { 0 };
+            let fits = limit > 0 && *used + amount <= limit + excess;
             fits.then(|| {
                 *used += amount;
                 let account = Arc::clone(&self.0);
@@ -256,6 +258,13 @@ mod tests {
         assert_eq!(reserving.limit(), 7);
         reserving.set(3);
         assert_eq!(take_all(5).len(), 4);
+    }
+
+    #[test]
+    fn oversized_items_cannot_exhaust_the_pool() {
+        let pool = Pool::new(1000);
+        let _held = [500, 500, 499, 300, 199].map(|amount| pool.share().try_take(amount));
+        assert!(pool.share().try_take(50).is_some());
     }
 
     #[test]

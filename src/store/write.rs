@@ -332,7 +332,8 @@ impl WriteQueue {
             return Ok(permit);
         }
         let bytes_max = self.capacity.limit();
-        let full = overloaded(format!("more than {} MiB are queued", bytes_max >> 20));
+        let mib = bytes_max as f64 / f64::from(1 << 20);
+        let full = overloaded(format!("more than {mib:.1} MiB are queued"));
         state.lanes.remove_cancelled();
         loop {
             match self.capacity.try_take(bytes) {
