@@ -71,8 +71,11 @@ impl Scrubber {
         {
             self.pass(page_check, rate).await;
             log_pass(&self.log, rate).await;
+            // On a full disk, which the health checks report, the next pass tries again.
             let membership = Arc::clone(&self.membership);
-            if let Err(error) = blocking(move || membership.repair_identity()).await {
+            if let Err(error) = blocking(move || membership.repair_identity()).await
+                && !error.is_disk_full()
+            {
                 self.health
                     .fail(format!("cannot repair the identity: {error}"));
             }
