@@ -7,6 +7,7 @@ pub(crate) mod active_requests;
 pub(crate) mod close;
 pub(crate) mod flags;
 pub(crate) mod requests;
+mod sessions;
 mod status;
 
 use std::sync::{Arc, OnceLock};

@@ -12,10 +12,12 @@ use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request as HttpRequest, Response, StatusCode,
 };
 
+use replica::Database;
 use runtime::active_requests::RequestInfo;
 use runtime::auth::Credentials;
 use runtime::blocking::blocking;
 use runtime::client::Client;
+use runtime::counters::Counters;
 use runtime::idempotency_key::IdempotencyKey;
 use runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
 use sql::{ErrorCode, RequestKind, RqliteProgram, Statement};
@@ -71,7 +73,7 @@ pub(crate) async fn handle(
         Ok(received) => received,
         Err(response) => return response,
     };
-    count(server, kind, statements.len());
+    count(&server.counters, kind, statements.len());
     let mut envelope = envelope(kind, &parameters);
     let request = RqliteProgram {
         transaction: parameters.flag("transaction"),
@@ -91,7 +93,7 @@ pub(crate) async fn handle(
     let first = request.statements.first().map_or("", |first| &first.sql);
     let summary = (first, request.statements.len());
     let info = active_requests::describe(summary, caller.as_ref(), &context, name);
-    let level = level(server, &parameters);
+    let level = level(&server.database, &parameters);
     // A request that can be served from the local database is never redirected.
     let is_local = kind != RequestKind::Execute && level == Level::None;
     if parameters.flag("redirect")
@@ -106,18 +108,25 @@ pub(crate) async fn handle(
         .iter()
         .map(|statement| statement.sql.as_str());
     let info = (info, Excerpts::new(texts.filter(|sql| !sql.is_empty())));
-    let serving = run_program(server, &context, level, &parameters, (request, key), caller);
+    let serving = run_program(
+        &server.database,
+        &context,
+        level,
+        &parameters,
+        (request, key),
+        caller,
+    );
     // Each layer that receives the future by value would otherwise store and copy it.
     let served = run_cancellable(server, info, (kind, started), Box::pin(serving)).await;
     envelope.elapsed = started.elapsed();
     if let Some(trace) = &context.traced {
         // A client-supplied idempotency key cannot mark its batch for tracing.
         let marks_batch = kind != RequestKind::Query && key.is_none();
-        record_trace(server, trace, served.as_ref(), marks_batch);
+        record_trace(&server.database, trace, served.as_ref(), marks_batch);
     }
     let served = match served {
         Ok(served) => served,
-        Err(error) => return failure(server, &error, &envelope),
+        Err(error) => return failure(&server.counters, &error, &envelope),
     };
     envelope.raft_index = served.raft_index.filter(|_| parameters.flag("raft_index"));
     let served_by = HeaderValue::from_str(&served.served_by);
@@ -134,7 +143,7 @@ pub(crate) async fn handle(
 }
 
 fn record_trace(
-    server: &Server,
+    database: &Database,
     trace: &TracedRequest,
     served: Result<&SqlResponse, &RequestError>,
     marks_batch: bool,
@@ -142,7 +151,7 @@ fn record_trace(
     match served {
         Ok(served) => {
             let batch = served.raft_index.filter(|_| marks_batch);
-            trace.wrote(server.database.monitor().database_id(), batch.as_slice());
+            trace.wrote(database.monitor().database_id(), batch.as_slice());
             if let Some(error) = served.reply.errors().next() {
                 trace.failed(code_name(error.code));
             }
@@ -153,9 +162,13 @@ fn record_trace(
 }
 
 /// The response to a request that the node has failed.
-fn failure(server: &Server, error: &RequestError, envelope: &Envelope) -> Response<Body> {
+fn failure(
+    counters: &Counters<HttpCounter>,
+    error: &RequestError,
+    envelope: &Envelope,
+) -> Response<Body> {
     if *error == RequestError::LeaderNotFound {
-        server.counters.count(HttpCounter::LeaderNotFound);
+        counters.count(HttpCounter::LeaderNotFound);
     }
     let mut response = respond::error(error, envelope);
     response.extensions_mut().insert(CountedByNode);
@@ -204,14 +217,14 @@ fn raft_index_header(headers: &HeaderMap) -> Result<u64, ParameterError> {
     parameters::index(value.to_str().unwrap_or_default(), "X-Wallaby-Raft-Index")
 }
 
-fn count(server: &Server, kind: RequestKind, statements: usize) {
+fn count(counters: &Counters<HttpCounter>, kind: RequestKind, statements: usize) {
     let (requests, each) = match kind {
         RequestKind::Execute => (HttpCounter::Executions, HttpCounter::ExecuteStatements),
         RequestKind::Query => (HttpCounter::Queries, HttpCounter::QueryStatements),
         RequestKind::Unified => (HttpCounter::Requests, HttpCounter::RequestStatements),
     };
-    server.counters.count(requests);
-    server.counters.add(each, statements as u64);
+    counters.count(requests);
+    counters.add(each, statements as u64);
 }
 
 /// Reads the statements of a request, with its idempotency key and its lease on the body budget.
@@ -277,10 +290,10 @@ fn is_queued(kind: RequestKind, parameters: &Parameters) -> bool {
 }
 
 /// The read consistency level of a request.
-fn level(server: &Server, parameters: &Parameters) -> Level {
+fn level(database: &Database, parameters: &Parameters) -> Level {
     match parameters.level() {
         RequestedLevel::Fixed(level) => level,
-        RequestedLevel::Auto if !server.database.monitor().is_non_voter() => Level::Weak,
+        RequestedLevel::Auto if !database.monitor().is_non_voter() => Level::Weak,
         RequestedLevel::Auto => Level::None,
     }
 }
@@ -299,7 +312,7 @@ pub(crate) async fn offload<T: Send + 'static>(
 }
 
 async fn run_program(
-    server: &Server,
+    database: &Database,
     context: &RequestContext,
     level: Level,
     parameters: &Parameters,
@@ -316,7 +329,7 @@ async fn run_program(
         confirm_timeout: (level == Level::Linearizable).then_some(parameters.linearizable_timeout),
         ..SqlRequest::read(request.into(), level, timeout)
     };
-    let serving = server.database.run(request);
+    let serving = database.run(request);
     if kind == RequestKind::Query {
         let served = context.unless_evicted(serving).await;
         return served.unwrap_or_else(|| Err(RequestError::Busy(respond::EVICTED.to_owned())));

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::routing::{NoLeaderPolicy, RequestKey, route_to_leader};
+use super::routing::{NoLeaderPolicy, route_to_leader};
 use crate::forwarding::messages::{ForwardedRequest, Operation};
+use crate::forwarding::request_key::RequestKey;
 use crate::forwarding::router::Route;
 use crate::slot::Slot;
 use runtime::auth::Credentials;

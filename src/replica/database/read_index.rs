@@ -8,8 +8,9 @@
 
 use std::time::{Duration, Instant};
 
-use super::routing::{NoLeaderPolicy, RequestKey, route_to_leader};
+use super::routing::{NoLeaderPolicy, route_to_leader};
 use crate::forwarding::messages::ReadPurpose;
+use crate::forwarding::request_key::RequestKey;
 use crate::forwarding::router::Route;
 use crate::reads::{ReadAt, ReadIndexKey};
 use crate::slot::Slot;

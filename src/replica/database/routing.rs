@@ -1,16 +1,15 @@
 //! Routes a request to the leader, and retries it while that is safe: if the request is known to
 //! have had no effect, or has an idempotency key.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::forwarding::messages::{ForwardedRequest, Operation, OperationResult};
+use crate::forwarding::request_key::RequestKey;
 use crate::forwarding::router::Route;
 use crate::replica::Replica;
 use crate::slot::Slot;
-use runtime::active_requests;
 use runtime::auth::Credentials;
-use runtime::idempotency_key::{IdempotencyKey, KeyGenerator};
 use runtime::requests::{LeaderError, RequestError};
 
 /// How a request behaves while no leader is known.
@@ -25,43 +24,6 @@ pub(crate) enum NoLeaderPolicy {
     /// committed just before it failed; holding it until the next election would execute it twice.
     /// A request that the previous leader had already accepted waits instead.
     Reject,
-}
-
-/// The idempotency key of a write that is being routed. It is stable across retries.
-#[derive(Debug)]
-pub(crate) struct RequestKey(OnceLock<IdempotencyKey>);
-
-impl RequestKey {
-    /// Starts with the client's key, if there is one.
-    pub(crate) fn new(key: Option<IdempotencyKey>) -> Self {
-        Self(key.map_or_else(OnceLock::new, OnceLock::from))
-    }
-
-    /// The key, if the client supplied one or one has been generated.
-    pub(crate) fn known(&self) -> Option<IdempotencyKey> {
-        self.0.get().copied()
-    }
-
-    /// Chooses the error for the client. An unknown outcome of an earlier attempt takes precedence
-    /// over the last error. A client that supplied its own key is told to retry with it.
-    fn end(&self, unknown_outcome: Option<&RequestError>, error: RequestError) -> RequestError {
-        match unknown_outcome {
-            None => error,
-            Some(unknown_outcome) if self.known().is_some_and(|key| !key.is_generated()) => {
-                let what =
-                    format!("{unknown_outcome}; send it again with the same Idempotency-Key");
-                RequestError::TimedOut(what)
-            }
-            Some(unknown_outcome) => unknown_outcome.clone(),
-        }
-    }
-
-    /// Returns the key, generating one if necessary.
-    pub(crate) fn get_or_generate(&self, keys: &KeyGenerator) -> IdempotencyKey {
-        *self
-            .0
-            .get_or_init(|| keys.generate(active_requests::is_traced()))
-    }
 }
 
 /// Calls `attempt` with the route to the leader. Retries on [`LeaderError::NotLeader`] until

@@ -4,11 +4,10 @@ use std::time::{Duration, Instant};
 
 use super::Database;
 use super::read_index::catch_up_with_leader;
-use super::routing::{NoLeaderPolicy, RequestKey, route_to_leader, run_on_leader};
-use crate::forwarding::messages::{ForwardedRequest, Operation, OperationResult, ReadPurpose, Run};
-use crate::forwarding::router::Route;
+use super::routing::{NoLeaderPolicy, route_to_leader, run_on_leader};
+use crate::forwarding::messages::{Operation, OperationResult, ReadPurpose};
+use crate::forwarding::request_key::RequestKey;
 use crate::reads::ReadIndexKey;
-use runtime::active_requests;
 use runtime::auth::Credentials;
 use runtime::idempotency_key::IdempotencyKey;
 use runtime::outcomes::RequestClass;
@@ -102,35 +101,7 @@ impl Database {
             deadline,
             policy,
             key,
-            |replica, route, left| async move {
-                replica.restore.check_readable()?;
-                let key = match route {
-                    Route::Local if !active_requests::is_traced() => key.known(),
-                    _ if program.kind() == RequestKind::Query => None,
-                    _ if program.runs_alone() || replica.store.reply_cache.is_crowded() => {
-                        key.known()
-                    }
-                    _ => Some(key.get_or_generate(&replica.router.keys)),
-                };
-                let run = Run {
-                    program: program.clone(),
-                    key,
-                    level: request.level,
-                    index_min: request.index_min,
-                };
-                if matches!(route, Route::Local) {
-                    // Errors quote the timeout, in whole milliseconds.
-                    let fraction = Duration::from_nanos((left.subsec_nanos() % 1_000_000).into());
-                    return replica
-                        .run_as_leader(run, left.saturating_sub(fraction))
-                        .await;
-                }
-                let work = Operation::Run(Box::new(run));
-                let forwarded = ForwardedRequest::new(work, left, request.caller.clone());
-                Box::pin(replica.dispatch(route, forwarded))
-                    .await?
-                    .into_sql_response()
-            },
+            |replica, route, left| async move { replica.attempt(route, request, key, left).await },
         )
         .await
     }

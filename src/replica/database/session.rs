@@ -5,7 +5,6 @@
 //! connection pools cannot replace a connection that the server has closed.
 
 mod dispatch;
-mod remote;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -178,7 +177,11 @@ impl Database {
             {
                 // The caller repeats the request while its writes are still waiting.
                 let work = SessionOperation::Preempt;
-                drop(remote::send(Arc::clone(&replica), route, work, timeout, None).await);
+                drop(
+                    Arc::clone(&replica)
+                        .send_session(route, work, timeout, None)
+                        .await,
+                );
             }
         })
     }

@@ -13,16 +13,18 @@ use crate::forwarding::messages::{
     ForwardedReply, ForwardedRequest, Operation, OperationResult, Run,
 };
 use crate::forwarding::peer_error::PeerError;
+use crate::forwarding::request_key::RequestKey;
 use crate::forwarding::router::Route;
 use crate::reads::{ReadAt, ReadIndexKey, ReadIndexRunner};
 use crate::replica::Replica;
 use raft_log::{log_id_of, position_of};
+use runtime::active_requests;
 use runtime::auth::Permission;
 use runtime::client::Client;
 use runtime::counters::NodeCounter;
 use runtime::idempotency_key::IdempotencyKey;
 use runtime::logins::LoginError;
-use runtime::requests::{LeaderError, Level, RequestError, SqlResponse, WriteSummary};
+use runtime::requests::{LeaderError, Level, RequestError, SqlRequest, SqlResponse, WriteSummary};
 use sql::{Program, Reply, RequestKind};
 use store::write::served;
 use transport::FrameReader;
@@ -34,8 +36,43 @@ pub(crate) async fn send_requests(replica: Arc<Replica>, runner: ReadIndexRunner
 }
 
 impl Replica {
+    /// Makes one attempt to have the leader at `route` run a program within the time that is
+    /// `left`.
+    pub(crate) async fn attempt(
+        self: &Arc<Self>,
+        route: Route,
+        request: &SqlRequest,
+        key: &RequestKey,
+        left: Duration,
+    ) -> Result<SqlResponse, LeaderError> {
+        let program = &request.program;
+        self.restore.check_readable()?;
+        let key = match route {
+            Route::Local if !active_requests::is_traced() => key.known(),
+            _ if program.kind() == RequestKind::Query => None,
+            _ if program.runs_alone() || self.store.reply_cache.is_crowded() => key.known(),
+            _ => Some(key.get_or_generate(&self.router.keys)),
+        };
+        let run = Run {
+            program: program.clone(),
+            key,
+            level: request.level,
+            index_min: request.index_min,
+        };
+        if matches!(route, Route::Local) {
+            // Errors quote the timeout, in whole milliseconds.
+            let fraction = Duration::from_nanos((left.subsec_nanos() % 1_000_000).into());
+            return self.run_as_leader(run, left.saturating_sub(fraction)).await;
+        }
+        let work = Operation::Run(Box::new(run));
+        let forwarded = ForwardedRequest::new(work, left, request.caller.clone());
+        Box::pin(self.dispatch(route, forwarded))
+            .await?
+            .into_sql_response()
+    }
+
     /// Runs a program on the leader.
-    pub(crate) async fn run_as_leader(
+    async fn run_as_leader(
         &self,
         run: Run,
         mut timeout: Duration,

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use super::Runner;
-use super::remote::{send, send_to_member};
 use crate::database::read_index::catch_up_with_leader;
-use crate::database::routing::{NoLeaderPolicy, RequestKey, route_to_leader};
+use crate::database::routing::{NoLeaderPolicy, route_to_leader};
 use crate::forwarding::messages::ReadPurpose;
+use crate::forwarding::request_key::RequestKey;
 use crate::forwarding::session::{Continuation, SessionOperation, SessionReply};
 use crate::reads::ReadIndexKey;
 use crate::replica::Replica;
@@ -20,11 +20,10 @@ use runtime::outcomes::{Attempt, RequestClass, first_fault};
 use runtime::requests::{RequestError, SqlRequest, SqlResponse};
 use runtime::session::{TransactionHandle, TransactionId, TransactionState};
 use sql::{
-    ErrorCode, Execution, HeldReader, Plan, Program, Progress, RequestKind, Segment, StepError,
-    StepOutcome, StepResult, Stop,
+    ErrorCode, Execution, Plan, Program, Progress, RequestKind, Segment, StepError, StepOutcome,
+    StepResult, Stop,
 };
-use store::transaction::{Location, ReadTransaction, lost};
-use store::transactions::ReaderSlot;
+use store::transaction::lost;
 
 /// The reply to a segment, with the handle of the connection that the session may now hold.
 type Dispatched = Result<(SessionReply, Option<TransactionHandle>), RequestError>;
@@ -140,36 +139,16 @@ impl Runner {
             };
             let transactions = &replica.store.transactions;
             if let Some(slot) = slot.take().or_else(|| transactions.free_reader_slot()) {
-                return Ok((reply, Some(self.hold(replica, held, slot))));
+                return Ok((
+                    reply,
+                    Some(replica.hold_reader(self.owner.clone(), &self.segment, held, slot)),
+                ));
             }
             // A waiting request holds no connection. Its steps have only read, and run again.
             drop((reply, held));
             slot =
                 Some(Box::pin(transactions.wait_reader_slot(self.client.key(), deadline)).await?);
         }
-    }
-
-    /// Registers the connection that a read-only transaction or a suspended query keeps.
-    fn hold(&self, replica: &Replica, held: HeldReader, slot: ReaderSlot) -> TransactionHandle {
-        let reader = Location::Reader(ReadTransaction {
-            held: Some(held),
-            slot: Some(slot),
-            base: None,
-            wal_bytes: replica.store.watches.db_stats.borrow().wal_bytes,
-        });
-        let id = TransactionId(replica.router.keys.generate(false).id);
-        let transaction = replica
-            .store
-            .transactions
-            .insert(id, self.owner.clone(), reader);
-        replica.store.transactions.limit_memory();
-        transaction.show(
-            self.segment
-                .steps
-                .last()
-                .map_or("", |step| &step.statement.sql),
-        );
-        TransactionHandle::new(id, Some(replica.group.consensus.raft_id()), 0)
     }
 
     /// Runs steps in a batch on the leader.
@@ -213,13 +192,8 @@ impl Runner {
                 wait,
                 is_traced: active_requests::is_traced(),
             };
-            let reply = send(
-                replica,
-                route,
-                work,
-                self.reply_timeout(),
-                self.owner.caller.clone(),
-            );
+            let reply =
+                replica.send_session(route, work, self.reply_timeout(), self.owner.caller.clone());
             Ok((reply.await?, Some(TransactionHandle::new(id, None, 1))))
         };
         route_to_leader(
@@ -254,21 +228,16 @@ impl Runner {
         let caller = || self.owner.caller.clone();
         let replica = &self.database.slot.replica()?;
         let reply = if let Some(node) = handle.reader {
-            let reply = send_to_member(
-                replica,
-                node,
-                work(self.timeout),
-                self.reply_timeout(),
-                caller(),
-            );
+            let reply =
+                replica.send_to_member(node, work(self.timeout), self.reply_timeout(), caller());
             let unavailable =
                 || SessionReply::Failed(lost("the node that holds it is unavailable"));
             reply.await.unwrap_or_else(unavailable)
         } else {
             // A repeated page would be skipped silently; anything else is detected or resolved.
             let key = (!self.is_fetching).then(|| handle.id.commit_key());
-            let attempt = |replica, route, wait| {
-                send(replica, route, work(wait), self.reply_timeout(), caller())
+            let attempt = |replica: Arc<Replica>, route, wait| {
+                replica.send_session(route, work(wait), self.reply_timeout(), caller())
             };
             let key = RequestKey::new(key);
             route_to_leader(
@@ -309,9 +278,9 @@ impl Runner {
         replica.env.tasks.clone().spawn("roll back", async move {
             match (handle.reader, replica.router.route()) {
                 (Some(node), _) => {
-                    drop(send_to_member(&replica, node, work, timeout, None).await);
+                    drop(replica.send_to_member(node, work, timeout, None).await);
                 }
-                (None, Some(route)) => drop(send(replica, route, work, timeout, None).await),
+                (None, Some(route)) => drop(replica.send_session(route, work, timeout, None).await),
                 (None, None) => {}
             }
         });

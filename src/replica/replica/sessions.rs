@@ -1,0 +1,83 @@
+//! Has an operation of a session performed on the node that is responsible for it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::forwarding::messages::{ForwardedRequest, Operation, OperationResult};
+use crate::forwarding::router::Route;
+use crate::forwarding::session::{SessionOperation, SessionReply};
+use crate::replica::Replica;
+use runtime::auth::Credentials;
+use runtime::call::call;
+use runtime::requests::LeaderError;
+use runtime::session::{TransactionHandle, TransactionId, TransactionOwner};
+use sql::{HeldReader, Segment};
+use store::transaction::{Location, ReadTransaction};
+use store::transactions::ReaderSlot;
+
+impl Replica {
+    /// Performs `work` on the leader.
+    pub(crate) async fn send_session(
+        self: Arc<Self>,
+        route: Route,
+        work: SessionOperation,
+        timeout: Duration,
+        caller: Option<Credentials>,
+    ) -> Result<SessionReply, LeaderError> {
+        self.restore.check_readable()?;
+        if matches!(route, Route::Local) {
+            return self.transactions.serve_session(work, timeout).await;
+        }
+        let forwarded = ForwardedRequest::new(Operation::Session(Box::new(work)), timeout, caller);
+        match self.dispatch(route, forwarded).await? {
+            OperationResult::Session(reply) => Ok(reply),
+            other => Err(other.unexpected().into()),
+        }
+    }
+
+    /// Performs `work` on the member with the Raft ID `node`. Returns `None` after any failure.
+    pub(crate) async fn send_to_member(
+        &self,
+        node: u64,
+        work: SessionOperation,
+        timeout: Duration,
+        caller: Option<Credentials>,
+    ) -> Option<SessionReply> {
+        if node == self.group.consensus.raft_id() {
+            return self.transactions.serve_session(work, timeout).await.ok();
+        }
+        let mut members = self.group.consensus.known_members().into_iter();
+        let member = members.find(|member| member.raft_id == node)?;
+        let peer = self.group.consensus.peer(&member);
+        let forwarded = ForwardedRequest::new(Operation::Session(Box::new(work)), timeout, caller);
+        let result = call(&peer, &forwarded, timeout).await.ok()?.ok()?;
+        match result
+            .attach(&self.router.large_results, &peer, false)
+            .await
+        {
+            Ok(OperationResult::Session(reply)) => Some(reply),
+            _ => None,
+        }
+    }
+
+    /// Registers the connection that a read-only transaction or a suspended query keeps.
+    pub(crate) fn hold_reader(
+        &self,
+        owner: TransactionOwner,
+        segment: &Segment,
+        held: HeldReader,
+        slot: ReaderSlot,
+    ) -> TransactionHandle {
+        let reader = Location::Reader(ReadTransaction {
+            held: Some(held),
+            slot: Some(slot),
+            base: None,
+            wal_bytes: self.store.watches.db_stats.borrow().wal_bytes,
+        });
+        let id = TransactionId(self.router.keys.generate(false).id);
+        let transaction = self.store.transactions.insert(id, owner, reader);
+        self.store.transactions.limit_memory();
+        transaction.show(segment.steps.last().map_or("", |step| &step.statement.sql));
+        TransactionHandle::new(id, Some(self.group.consensus.raft_id()), 0)
+    }
+}
