@@ -47,7 +47,7 @@ use store::reservation::Reservation;
 use transport::BoxFuture;
 
 /// The handles to the parts of one replica's consensus, each of which uses only those before it.
-/// It has no state of its own, and other parts take it only in their constructors.
+/// It has no state of its own, and other parts take it only when they start.
 pub struct RaftGroup {
     /// The addresses at which the members were last seen.
     pub addresses: Arc<Addresses>,

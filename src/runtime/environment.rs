@@ -10,7 +10,7 @@ use crate::health::Health;
 use crate::tasks::Tasks;
 use transport::Endpoint;
 
-/// The configuration and the services for one opening of a database. Only constructors take it.
+/// The configuration and the services for one opening of a database. Parts take it when they start.
 /// Each keeps the handles that its type uses, so that the type's fields show its dependencies.
 pub struct Environment {
     /// The configuration of the database.

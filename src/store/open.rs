@@ -41,7 +41,7 @@ pub struct StoreResources {
 }
 
 /// The handles to the parts of an open store. It has no state of its own, and other parts take it
-/// only in their constructors.
+/// only when they start.
 pub struct Store {
     /// Identifies the deltas of this opening.
     pub origin: Origin,

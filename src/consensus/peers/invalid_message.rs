@@ -1,6 +1,6 @@
 //! The error for a Raft message that fails validation.
 //!
-//! The checks are in `cluster::validation`. The error is defined here because the network layer,
+//! The checks are in `validation`. The error is defined here because the network layer,
 //! which `cluster` depends on, also receives it.
 
 /// A Raft message that a correct peer could not have sent.
