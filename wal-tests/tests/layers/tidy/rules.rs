@@ -109,8 +109,11 @@ pub(crate) fn cycles(sources: &[Source]) -> Vec<String> {
             let child = [&module[..], &path[..]].concat();
             let path = if modules.contains(&child[..=module.len()]) {
                 child
-            } else {
+            } else if ["crate", "self", "super"].contains(&path[0].as_str()) {
                 source.resolve(&path)
+            } else {
+                // The compiler rules out cycles between crates.
+                continue;
             };
             // Find the innermost module that is a prefix of the path.
             let used = (1..=path.len())
