@@ -131,9 +131,9 @@ impl Writer {
         let (session, catalog) = match (&mut self.session, &mut self.catalog) {
             (Some(session), Some(catalog)) => (session, catalog),
             (session, catalog) => {
-                let is_named = context.check_name()?;
+                let has_cluster_name = context.check_name()?;
                 let catalog = catalog.insert(Catalog::load(&context.store)?);
-                if !is_named && catalog.is_empty() {
+                if !has_cluster_name && catalog.is_empty() {
                     context.claim_name()?;
                 }
                 let (attached, first_state) = attach(context, catalog, self.previous)?;
@@ -151,11 +151,11 @@ impl Writer {
         session.append(context, None, watchdog)?;
         let id = session.store.timeline();
         if self.leader_probes.is_due(&context.database) {
-            let is_named = context.check_name()?;
+            let has_cluster_name = context.check_name()?;
             probe(catalog, session)?;
             let problem = timeline_problem(catalog, catalog.choose(Some(id))?);
             // An archive with data is named only by the cluster whose data a restore would return.
-            if !is_named && problem.is_none() {
+            if !has_cluster_name && problem.is_none() {
                 context.claim_name()?;
             }
             self.has_conflict = problem.is_some();

@@ -75,7 +75,9 @@ fn hanging_store_is_reported() {
     });
     wait_problem(&mut archiving, "archive_lag", "");
     wait_problem(&mut archiving, "databases", "");
-    wait_problem(&mut archiving, "archive", "no progress");
+    // Of several requests that time out together, all but the first fail before the watchdog does.
+    wait_problem(&mut archiving, "archive", "");
+    wait_problem(&mut restoring, "archive", "no progress");
     wait_problem(&mut restoring, "auto_restore", "no progress");
 }
 
