@@ -108,7 +108,8 @@ impl ServeConfig {
             connect_timeout: flags.cluster_connect_timeout,
             ..HostConfig::new(data_dir.clone(), flags.raft_addr, http_adv_addr)
         };
-        (host.node.name, host.node.raft_adv_addr) = (flags.node_id, flags.raft_adv_addr);
+        host.node.name = flags.node_id;
+        host.node.raft_adv_addr = flags.raft_adv_addr;
         flags.member.apply(&mut host);
         flags.databases.apply(&mut host.databases);
         flags.memory.apply(&mut host, &mut http.options)?;

@@ -56,7 +56,8 @@ impl MemoryFlags {
         http: &mut HttpOptions,
     ) -> Result<(), ConfigError> {
         let memory = self.limit()?.unwrap_or(host.memory);
-        (host.memory, host.database.memory) = (memory, memory);
+        host.memory = memory;
+        host.database.memory = memory;
         host.readers = match self.db_max_ro_conns {
             Some(0) => READERS_MAX,
             readers => readers.unwrap_or(memory.readers()),

@@ -59,7 +59,8 @@ impl Election {
             .zip(self.vote)
             .is_some_and(|(id, vote)| id.leader_id == vote.leader_id)
         {
-            (self.deadline, self.backoff) = (Instant::now(), Duration::ZERO);
+            self.deadline = Instant::now();
+            self.backoff = Duration::ZERO;
         }
         self.deadline.saturating_duration_since(Instant::now())
     }

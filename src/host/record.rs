@@ -329,7 +329,9 @@ impl DatabaseRecord {
         });
         let tombstones: Vec<Tombstone> = tombstones.collect();
         self.tombstones.extend(tombstones);
-        (self.nodes, self.target, self.joining) = (nodes, Vec::new(), Vec::new());
+        self.nodes = nodes;
+        self.target = Vec::new();
+        self.joining = Vec::new();
     }
 
     /// Invalidates all tokens by raising their generation. The generation follows the clock, so
@@ -361,6 +363,8 @@ impl DatabaseRecord {
         self.retain_only(Vec::new());
         self.tombstones.append(&mut self.attempt);
         self.deleted_at.get_or_insert_with(SystemTime::now);
-        (self.group, self.source, self.is_purged) = (None, None, true);
+        self.group = None;
+        self.source = None;
+        self.is_purged = true;
     }
 }

@@ -344,7 +344,8 @@ impl LocalCopy {
         drop(index);
         self.header.change = self.header.change.wrapping_add(1);
         self.header.page_count = version.page_count;
-        (self.version, self.published_at) = (version, Instant::now());
+        self.version = version;
+        self.published_at = Instant::now();
         self.store_index(first);
     }
 

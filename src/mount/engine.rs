@@ -209,7 +209,8 @@ impl Engine {
 
     fn on_connect(&mut self, found: Found) {
         self.leader = Leader::Connected(Box::new(found.connection));
-        (self.nodes, self.outbox) = (found.nodes, Outbox::connected());
+        self.nodes = found.nodes;
+        self.outbox = Outbox::connected();
         self.outbox.send(&MountMessage::Hello {
             id: self.id,
             name: self.name.clone(),

@@ -95,7 +95,8 @@ impl Follower {
     }
 
     pub(crate) fn on_disconnect(&mut self, cause: &dyn std::fmt::Display) {
-        (self.stream, self.is_late) = (Stream::Off, false);
+        self.stream = Stream::Off;
+        self.is_late = false;
         self.report(Some(format!("the mount has lost the leader: {cause}")));
     }
 

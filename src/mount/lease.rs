@@ -159,7 +159,8 @@ impl LeaseClaim {
     }
 
     pub(crate) const fn on_released(&mut self) {
-        (self.needs_release, self.is_releasing) = (false, false);
+        self.needs_release = false;
+        self.is_releasing = false;
     }
 
     pub(crate) fn on_leased(&mut self, epoch: u64, until: Duration, index: u64) {
@@ -184,7 +185,8 @@ impl LeaseClaim {
         if reason != self.reason {
             tracing::info!("waiting for the lease: {reason}");
         }
-        (self.granted, self.reason) = (None, reason);
+        self.granted = None;
+        self.reason = reason;
     }
 
     /// Tells the other engines and the command's supervisor whether this lease is usable, given

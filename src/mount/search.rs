@@ -107,10 +107,12 @@ impl Nodes {
                     attempts.push(attempt(leader, ELECTION_RETRY));
                 }
             }
-            let delay = match started.elapsed() < ELECTION_TIME {
-                _ if error.is_permanent() => REJECTION_RETRY,
-                true => ELECTION_RETRY,
-                false => OUTAGE_RETRY,
+            let delay = if error.is_permanent() {
+                REJECTION_RETRY
+            } else if started.elapsed() < ELECTION_TIME {
+                ELECTION_RETRY
+            } else {
+                OUTAGE_RETRY
             };
             attempts.push(attempt(node.clone(), delay));
             failures.insert(node, error);

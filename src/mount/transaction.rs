@@ -109,7 +109,8 @@ impl Transaction {
     }
 
     pub(crate) const fn restart(&mut self) {
-        (self.base_frames, self.has_restarted) = (0, true);
+        self.base_frames = 0;
+        self.has_restarted = true;
     }
 
     /// Stores a program's write to the WAL. Returns the transaction's changes if the write is its
@@ -176,7 +177,8 @@ impl Transaction {
         cache.set_frame_header(frame, &FrameHeader { commit, ..header })?;
         self.pages.truncate((frame - self.base_frames - 1) as usize);
         self.pages.push(header.page);
-        (self.last_header, self.half) = (Some(header), Some((frame, Half::Header)));
+        self.last_header = Some(header);
+        self.half = Some((frame, Half::Header));
         match previous {
             Some((begun, Half::Page(image))) if begun == frame && self.is_page_first => {
                 self.write_page(cache, frame, &image)

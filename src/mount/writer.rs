@@ -91,7 +91,8 @@ impl Writer {
         let Some(program) = &mut self.program else {
             return request.reply.error(Errno::EIO);
         };
-        (self.sequence, program.reclaims) = (self.sequence + 1, false);
+        self.sequence = self.sequence + 1;
+        program.reclaims = false;
         let commit = |epoch| Commit::new(request, self.sequence, epoch, copy);
         match program.right {
             WriteRight::Always => self.commit = Some(commit(None)),

@@ -93,7 +93,8 @@ impl Task {
             let is_leader =
                 self.database.is_leader() && self.database.restoring().check_restored().is_ok();
             if !is_leader {
-                (self.last_hash, failed_upload) = (None, None);
+                self.last_hash = None;
+                failed_upload = None;
             }
             let is_due = Instant::now() >= due;
             let has_new_role = std::mem::replace(&mut was_leader, is_leader) != is_leader;

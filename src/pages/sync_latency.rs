@@ -23,7 +23,8 @@ impl SyncLatency {
         if self.measured_at > Some(started) {
             return;
         }
-        (self.latest, self.measured_at) = (took, Some(started + took));
+        self.latest = took;
+        self.measured_at = Some(started + took);
         self.score = if took >= Self::SLOW {
             SCORE_MAX.min(self.score + took.min(STEP_MAX))
         } else {

@@ -67,7 +67,8 @@ fn store<T>(latest: &Mutex<Sample<T>>, measure: impl FnOnce() -> T) {
     let value = measure();
     let mut latest = latest.lock();
     if taken >= latest.taken {
-        (latest.value, latest.taken) = (value, taken);
+        latest.value = value;
+        latest.taken = taken;
     }
 }
 

@@ -229,7 +229,8 @@ impl<'a> Normalizer<'a> {
             let mut ahead = self.tokens.clone();
             while ahead.skip_symbol(b',') && ahead.skip_symbol(b'(') {
                 ahead.skip_group();
-                (self.tokens, part) = (ahead.clone(), "), ...");
+                self.tokens = ahead.clone();
+                part = "), ...";
             }
         }
         part

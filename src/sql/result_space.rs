@@ -101,7 +101,8 @@ impl RowsBuilder<'_> {
         if self.bytes - self.block_start >= BLOCK_BYTES {
             self.end_block()?;
         }
-        (self.rows, self.row_start) = (self.rows + 1, self.bytes);
+        self.rows = self.rows + 1;
+        self.row_start = self.bytes;
         self.append(columns)
     }
 

@@ -87,7 +87,8 @@ impl Change {
         let start = |index: Option<u64>| index.or(Some(Settings::THIS_ENTRY));
         match self {
             Self::ForeignKeys(is_on, time) => {
-                (settings.foreign_keys, settings.foreign_keys_time) = (Some(is_on), time);
+                settings.foreign_keys = Some(is_on);
+                settings.foreign_keys_time = time;
             }
             Self::RestoreForeignKeys(time) if time != settings.foreign_keys_time => {}
             Self::RestoreForeignKeys(_) => settings.foreign_keys = Some(true),
@@ -118,7 +119,8 @@ impl Change {
             } => {
                 settings.restored_from = settings.restored_from.or(restored_from);
                 settings.catalog = settings.catalog.or(catalog);
-                (settings.created_by, settings.awaits_restore) = (None, false);
+                settings.created_by = None;
+                settings.awaits_restore = false;
                 settings.foreign_keys = foreign_keys.then_some(true).or(settings.foreign_keys);
                 settings.capture_index = start(settings.capture_index)
                     .filter(|_| capture)

@@ -572,7 +572,8 @@ impl WriteQueue {
     }
 
     fn end_turn(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
-        (state.running, state.is_scheduled) = (None, false);
+        state.running = None;
+        state.is_scheduled = false;
         self.schedule(state);
     }
 

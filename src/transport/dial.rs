@@ -62,7 +62,8 @@ where
                 Ok(None) => {}
                 Err(error) => {
                     addresses.retain(|address| *address != found);
-                    (rejection, next_at) = (Some(error), Instant::now());
+                    rejection = Some(error);
+                    next_at = Instant::now();
                 }
             },
             () = sleep_until(end) => break,

@@ -61,7 +61,8 @@ impl<'a> Screen<'a> {
             for (cell, width) in row.iter().zip(&mut widths) {
                 let text = Some(self.label(cell)).filter(|label| label.len() <= CELL_BYTES_MAX)?;
                 let own = text.lines().map(UnicodeWidthStr::width).fold(0, usize::max);
-                (*width, widest) = (own.max(*width), own.max(widest));
+                *width = own.max(*width);
+                widest = own.max(widest);
                 has_newline |= text.contains('\n');
             }
         }

@@ -90,7 +90,8 @@ impl Transaction {
         };
         self.abort(cluster);
         if matches!(kind, Kind::Commit | Kind::Rollback) {
-            (self.state, self.notice) = (State::Autocommit, Some(ROLLED_BACK));
+            self.state = State::Autocommit;
+            self.notice = Some(ROLLED_BACK);
         }
         if is_outcome_unknown {
             self.notice = Some(OUTCOME_UNKNOWN);
@@ -101,7 +102,8 @@ impl Transaction {
     /// Rolls the transaction back because of an error.
     pub(super) fn abort(&mut self, cluster: &Cluster) {
         mem::take(&mut self.stream).close(cluster);
-        (self.state, self.notice) = (State::Aborted, Some(ABORTED));
+        self.state = State::Aborted;
+        self.notice = Some(ABORTED);
     }
 
     /// Rolls the transaction back at the end of the input.

@@ -96,8 +96,8 @@ impl DatabasesAdmin {
     ) -> BoxFuture<'_, Result<Arc<DatabaseRecord>>> {
         Box::pin(async move {
             let mut record = DatabaseRecord::new(DatabaseId::generate(&name), name, Source::Empty);
-            (record.size_limit_bytes, record.awaits_upload) =
-                (size_limit_bytes, seed == Seed::Upload);
+            record.size_limit_bytes = size_limit_bytes;
+            record.awaits_upload = seed == Seed::Upload;
             let mut timeout = CREATE_TIMEOUT;
             if let Seed::Fork { source, at } = seed {
                 let parent = self.parent(&source, at).await?;
@@ -205,7 +205,8 @@ impl DatabasesAdmin {
             index = replica.database().group().applied_index();
         }
         let finish = |record: &mut DatabaseRecord| {
-            (record.awaits_upload, record.seed_index) = (false, index.max(record.seed_index));
+            record.awaits_upload = false;
+            record.seed_index = index.max(record.seed_index);
         };
         self.change(uuid, &finish).await.map(drop)
     }
@@ -332,8 +333,9 @@ impl DatabasesAdmin {
             let replace = |record: &mut DatabaseRecord| {
                 if record.group == group {
                     record.tombstones.append(&mut record.attempt);
-                    (record.source, record.is_wanted, record.failure) =
-                        (Some(source.clone()), true, None);
+                    record.source = Some(source.clone());
+                    record.is_wanted = true;
+                    record.failure = None;
                 }
             };
             let record = self.change(record.uuid, &replace).await?;

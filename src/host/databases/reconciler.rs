@@ -178,7 +178,8 @@ impl Reconciler {
             node: node.clone(),
         });
         record.tombstones.append(&mut record.attempt);
-        (record.attempt, record.target) = (attempt.collect(), nodes.clone());
+        record.attempt = attempt.collect();
+        record.target = nodes.clone();
         record.target.sort_unstable();
         let (Some(source), true) = (record.source.clone(), self.catalog.put(&record).await?) else {
             return Ok(());
@@ -190,9 +191,12 @@ impl Reconciler {
         let publish = |current: &mut DatabaseRecord| {
             if current.attempt == record.attempt {
                 current.retain_only(Vec::new());
-                (current.group, current.nodes, current.seed_index) =
-                    (Some(key.id), record.target.clone(), seed_index);
-                (current.source, current.attempt, current.failure) = (None, Vec::new(), None);
+                current.group = Some(key.id);
+                current.nodes = record.target.clone();
+                current.seed_index = seed_index;
+                current.source = None;
+                current.attempt = Vec::new();
+                current.failure = None;
             }
         };
         self.catalog.update(record.uuid, &publish).await.map(drop)

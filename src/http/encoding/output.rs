@@ -227,7 +227,8 @@ impl RowEncoder {
                 }
                 self.offset = self.block.len() - rest.len();
             }
-            (self.block, self.offset) = (Vec::new(), 0);
+            self.block = Vec::new();
+            self.offset = 0;
             match self.rows.take_block()? {
                 Some(block) => self.block = block,
                 None => return Ok(true),

@@ -103,7 +103,9 @@ async fn run_request(
             is_streamed: api == Api::Cursor,
         };
         let served = run(server, &context, request, (may_write, started)).await?;
-        (stream.session, results, cursor) = (served.session, served.results, served.cursor);
+        stream.session = served.session;
+        results = served.results;
+        cursor = served.cursor;
     }
     let continuation = prepared.key.map(|key| Continuation {
         baton: Some(key.sign(&stream)),

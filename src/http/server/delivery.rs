@@ -135,7 +135,8 @@ impl<P: Pages> Sender<P> {
             let Some(page) = pages.next().await else {
                 return Ok(None);
             };
-            (self.output, self.is_charged) = (page, false);
+            self.output = page;
+            self.is_charged = false;
         }
     }
 

@@ -87,7 +87,8 @@ pub(crate) fn log_with(
         let (time, count) = cost.unwrap_or((Duration::MAX, 0));
         rows += count;
         if time > longest {
-            (shown, longest) = (index, time);
+            shown = index;
+            longest = time;
         }
     }
     let (text, is_whole) = excerpts.get(shown);

@@ -117,7 +117,8 @@ impl PageUploads {
     /// Forgets finished uploads, on a node that no longer leads.
     pub(super) fn discard(&mut self) {
         self.running.take_if(|thread| thread.is_finished());
-        (self.failure, self.needs_staging) = (None, false);
+        self.failure = None;
+        self.needs_staging = false;
     }
 
     fn collect(&mut self, context: &Context, session: &mut Session) -> Result<(), ArchiveError> {

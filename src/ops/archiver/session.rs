@@ -108,7 +108,8 @@ impl Session {
             if segment.name.start() <= reached && segment.last > reached {
                 self.changed.add(&log::read(store, segment.name)?);
                 self.inherited += 1;
-                (reached, self.last) = (segment.last, Some(segment.name));
+                reached = segment.last;
+                self.last = Some(segment.name);
             }
         }
         self.base = (reached >= end).then_some(base);
@@ -184,7 +185,8 @@ impl Session {
             self.changed_meanwhile.add(&batch);
             self.changed.merge(&self.changed_meanwhile);
             self.state = batch.state_at(batch.last);
-            (self.sequence, self.last) = (self.sequence + 1, Some(name));
+            self.sequence = self.sequence + 1;
+            self.last = Some(name);
             // After a lost response, the object is older than the request that succeeded.
             self.uploaded_at = (!is_retry).then(SystemTime::now);
             watchdog.reset();
@@ -254,10 +256,12 @@ impl Session {
 
     /// Records that the page file of [`Session::begin_page_file`] has been stored.
     pub(super) fn finish_page_file(&mut self, name: Name) {
-        (self.base, self.inherited) = (Some(name.end()), 0);
+        self.base = Some(name.end());
+        self.inherited = 0;
         self.changed = self.changed_meanwhile.clone();
         if let Name::Snapshot(index) = name {
-            (self.snapshot, self.is_new) = (Some(index), false);
+            self.snapshot = Some(index);
+            self.is_new = false;
             self.snapshot_age = (Duration::ZERO, self.pages_at);
         }
     }

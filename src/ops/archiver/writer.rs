@@ -199,7 +199,8 @@ impl Writer {
             progress,
             ..
         } = &*self.context;
-        (self.session, self.previous) = (None, Previous::None);
+        self.session = None;
+        self.previous = Previous::None;
         self.pages.discard();
         *progress.lock() = None;
         self.context.clear_leader_check(Check::ArchiveTimeline);

@@ -192,8 +192,10 @@ impl Delivery<'_> {
             let index = messages[count - 1].index;
             unsent.accept(count);
             let mut progress = self.shared.progress.lock();
-            (progress.delivered_index, progress.sent_index) = (index, index);
-            (progress.blocked_since, progress.failure) = (Some(Instant::now()), None);
+            progress.delivered_index = index;
+            progress.sent_index = index;
+            progress.blocked_since = Some(Instant::now());
+            progress.failure = None;
         }
     }
 

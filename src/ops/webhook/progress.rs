@@ -75,7 +75,8 @@ impl WebhookState {
     /// Records that delivery is no longer blocked.
     pub(super) fn recover(&self) {
         let mut progress = self.progress.lock();
-        (progress.blocked_since, progress.failure) = (None, None);
+        progress.blocked_since = None;
+        progress.failure = None;
     }
 
     /// Counts, logs and reports that changes will never be delivered.

@@ -180,7 +180,8 @@ impl LogScrub {
         if offset == 0 {
             let header = SegmentHeader::decode(&file.read(0, HEADER_BYTES)?);
             let (_, chain) = header.map_err(|_| file.corrupt(Corruption::SegmentHeader, 0))?;
-            (self.offset, self.chain) = (HEADER_BYTES as u64, chain);
+            self.offset = HEADER_BYTES as u64;
+            self.chain = chain;
             return Ok(());
         }
         let corrupt = || file.corrupt(Corruption::DurableBatch, offset);

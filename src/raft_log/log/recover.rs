@@ -165,7 +165,8 @@ pub(super) fn recover(
         match replay_from(files, &names, skipped, identity, options) {
             Ok(replayed) => break replayed,
             Err((position, error)) if error.is_corruption() && position + 1 < names.len() => {
-                (skipped, cause) = (position + 1, Some(error));
+                skipped = position + 1;
+                cause = Some(error);
             }
             Err((_, error)) => return Err(error),
         }

@@ -156,7 +156,8 @@ impl Replay {
                 (RecoveryAction::Replay, Some(batch)) => {
                     self.batch(&mut segment, &bytes, end, batch)?;
                     segment.end_confirmed = batch.records == 0;
-                    (last_batch, end) = (end, end + BATCH_HEADER_BYTES + batch.bytes);
+                    last_batch = end;
+                    end = end + BATCH_HEADER_BYTES + batch.bytes;
                 }
                 (RecoveryAction::End, _) => break,
                 (RecoveryAction::DiscardTail, _) => {

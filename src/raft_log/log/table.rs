@@ -53,7 +53,8 @@ pub const INDEX_ENTRY_BYTES: usize = 2 * size_of::<Row>();
 impl Row {
     fn set_location(&mut self, location: Location) {
         self.segment = Some(location.segment);
-        (self.file_offset, self.chain) = (location.offset, location.chain);
+        self.file_offset = location.offset;
+        self.chain = location.chain;
     }
 
     fn location(&self) -> Option<Location> {

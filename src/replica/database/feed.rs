@@ -277,7 +277,8 @@ impl ChangeFeed {
                 self.position = last.position;
             }
             if has_ended? {
-                (self.position, self.current) = (commit.end(), None);
+                self.position = commit.end();
+                self.current = None;
                 budget_bytes = budget_bytes.saturating_sub(1);
             }
         }

@@ -70,7 +70,8 @@ impl Commit {
                 upto: self.index,
             };
             let page = source.fetch_log_page(request).await?;
-            (self.read_index, unreachable) = (page.last, page.unreachable.or(unreachable));
+            self.read_index = page.last;
+            unreachable = page.unreachable.or(unreachable);
             for (index, bytes) in page.deltas {
                 let delta = decode(index, bytes)?;
                 self.chunks

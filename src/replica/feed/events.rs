@@ -116,7 +116,8 @@ impl CommitEvents {
             {
                 if is_selected(&table.name) && self.decoded.events >= self.skipped {
                     events.extend(self.release(transaction));
-                    (self.is_row_announced, *budget_bytes) = (true, 0);
+                    self.is_row_announced = true;
+                    *budget_bytes = 0;
                 } else {
                     self.decoder.skip_row();
                     self.count(transaction);

@@ -64,7 +64,8 @@ impl Changes {
         };
         for entry in entries {
             let index = entry.log_id.index;
-            (page.after, page.last) = (page.after.min(index - 1), index);
+            page.after = page.after.min(index - 1);
+            page.last = index;
             match entry.payload {
                 EntryPayload::Normal(delta) if !delta.0.is_empty() => {
                     page.deltas.push((index, delta.0.into()));

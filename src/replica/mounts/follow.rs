@@ -86,7 +86,8 @@ async fn send_commits(link: &Link<'_>, mut index: u64) -> Result<Infallible, Dis
         // now.
         let own_index = *link.own_index.lock().await;
         if own_index > index {
-            (index, scanner) = (own_index, CommitScanner::after(own_index));
+            index = own_index;
+            scanner = CommitScanner::after(own_index);
             continue;
         }
         let commit = scanner.next(changes).await?;

@@ -173,7 +173,8 @@ async fn commit(
         Ok(Some(index)) => {
             *own_index = index;
             link.registration.update(|mount| {
-                (mount.writes, mount.rejection) = (true, None);
+                mount.writes = true;
+                mount.rejection = None;
                 mount.record_applied(index);
             });
             link.mounts.mount_registry.wait_applied(index).await;

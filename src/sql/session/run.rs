@@ -224,11 +224,16 @@ impl<'a> Run<'a> {
         let is_commit = result.is_ok() && step.boundary() != Some(Boundary::Rollback);
         self.save_settings(step)?;
         self.record(result.unwrap_or_else(|failure| StepOutcome::Failed(failure.into())));
-        Ok(match is_held && !self.is_in_transaction() {
-            true if is_commit => Some(Stop::Commit),
-            true => Some(Stop::Rollback),
-            false if self.executor.is_suspended() => Some(Stop::Suspended),
-            false => is_rolled_back.then_some(Stop::Finished),
+        Ok(if is_held && !self.is_in_transaction() {
+            Some(if is_commit {
+                Stop::Commit
+            } else {
+                Stop::Rollback
+            })
+        } else if self.executor.is_suspended() {
+            Some(Stop::Suspended)
+        } else {
+            is_rolled_back.then_some(Stop::Finished)
         })
     }
 

@@ -78,7 +78,8 @@ impl ProtectionUpdater {
     /// Notes that a statement may have changed a schema.
     pub(super) fn note_definition(&mut self, keyword: Keyword) {
         if self.due != Due::Never {
-            (self.due, self.version) = (Due::EveryStatement, None);
+            self.due = Due::EveryStatement;
+            self.version = None;
             self.watches_temp |= keyword == Keyword::DefineVirtual;
         }
     }

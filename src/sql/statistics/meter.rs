@@ -197,7 +197,8 @@ impl Meter {
     /// Publishes the samples of a batch that has failed as a whole.
     pub(crate) fn publish_failed(&mut self) {
         for sample in &mut self.pending {
-            (sample.has_failed, sample.rows) = (true, 0);
+            sample.has_failed = true;
+            sample.rows = 0;
         }
         self.publish();
     }

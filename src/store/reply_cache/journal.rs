@@ -46,7 +46,8 @@ impl Journal {
         let bytes = fs::read(&self.path).unwrap_or_default();
         let mut rest = &bytes[..];
         while let Some((index, _, remaining)) = first(rest) {
-            (self.is_synced, rest) = (index == SYNC_MARKER, remaining);
+            self.is_synced = index == SYNC_MARKER;
+            rest = remaining;
         }
     }
 

@@ -16,7 +16,8 @@ pub(crate) fn apply(
     for cached in MetadataReader(metadata) {
         match (cached.key.id, cached.key.content) {
             (1, value) => {
-                (settings.foreign_keys, settings.foreign_keys_time) = (Some(value == ON), time);
+                settings.foreign_keys = Some(value == ON);
+                settings.foreign_keys_time = time;
             }
             (2, time) => settings.last_commit = CommitTime(time),
             (4, LOADED) => (settings.created_by, settings.awaits_restore) = (None, false),

@@ -126,7 +126,8 @@ impl Source {
                 .map_err(|error| io::Error::new(io::ErrorKind::StorageFull, error))?;
             out.write_all(run)
         })?;
-        (self.file, self.snapshot) = (file, None);
+        self.file = file;
+        self.snapshot = None;
         Ok(())
     }
 
