@@ -1,6 +1,6 @@
 //! Typed requests between nodes.
 //!
-//! [`request!`] gives a type its [`Kind`], and names the type of its response. [`call`] sends it,
+//! `request!` gives a type its [`Kind`], and names the type of its response. [`call`] sends it,
 //! and the peer's handler passes it to [`Incoming::serve`]. A request without a response type opens
 //! a stream with [`open`], whose later frames have a format of their own.
 //!

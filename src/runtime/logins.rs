@@ -2,8 +2,8 @@
 //!
 //! The attempts for one username from one address form a *lane*.
 //!
-//! * A lane checks one attempt at a time. After [`FAILURES_FREE`] failures it checks one per
-//!   [`CHECK_INTERVAL`], right or wrong, so a guesser gains nothing from parallel connections or
+//! * A lane checks one attempt at a time. After `FAILURES_FREE` failures it checks one per
+//!   `CHECK_INTERVAL`, right or wrong, so a guesser gains nothing from parallel connections or
 //!   from not waiting for the response.
 //! * A password that has already succeeded in a lane bypasses the lane. A guesser behind the same
 //!   proxy therefore cannot delay an application, at the price that the speed of a response tells

@@ -149,7 +149,7 @@ impl AppliedStateTracker {
         self.is_stopped.send_replace(true);
     }
 
-    /// Waits until [`Self::mark_stopped`] has been called.
+    /// Waits until `mark_stopped` has been called.
     pub async fn wait_stopped(&self) {
         let mut watch = self.is_stopped.subscribe();
         // `self` owns the sender, so the wait cannot fail.

@@ -6,7 +6,7 @@
 //! new Raft ID, and joins like a node that lost its data directory.
 //!
 //! The node then receives a snapshot, except for pages that are still valid in its old database
-//! (see [`old_pages`]). A leader elected by the intact voters replaces the old voter with the new
+//! (see `old_pages`). A leader elected by the intact voters replaces the old voter with the new
 //! one. While a majority of the old voters is being rebuilt there is no leader, and all of them
 //! wait. A node that knows no other member has no source to rebuild from, and fails to start.
 //!

@@ -213,7 +213,7 @@ impl Transactions {
         self.idle_heap.set(total.min(bytes_max));
     }
 
-    /// Rolls back the readers that have been idle for [`ABANDONED_AFTER`], because a requested
+    /// Rolls back the readers that have been idle for `ABANDONED_AFTER`, because a requested
     /// checkpoint is blocked. Returns whether there were any.
     pub fn abort_abandoned_readers(&self) -> bool {
         let mut readers = self.readers();
@@ -226,7 +226,7 @@ impl Transactions {
 
     /// Rolls back the transactions that are too old or no longer permitted, and the readers that
     /// have let the WAL grow by more than `growth_bytes_max` to its current size of `wal_bytes`. A
-    /// reader that has been idle for [`ABANDONED_AFTER`] may let the WAL grow only by a fraction of
+    /// reader that has been idle for `ABANDONED_AFTER` may let the WAL grow only by a fraction of
     /// that.
     pub fn expire(&self, wal_bytes: u64, growth_bytes_max: u64) {
         let age_max = self.limits.age_max;

@@ -48,7 +48,7 @@ pub(crate) struct WatchSenders {
     pub(crate) db_stats: watch::Sender<DatabaseStats>,
 }
 
-/// The receiving side of [`WatchSenders`].
+/// The receiving side of `WatchSenders`.
 #[derive(Clone)]
 pub struct Watches {
     /// The pool of read connections. Set once the database exists.

@@ -1,13 +1,13 @@
 //! The leader's write queue, from which the writer thread takes one batch at a time.
 //!
 //! While one batch waits for the quorum, the next one fills. This is group commit: all writes that
-//! arrive meanwhile, or during the group-commit delay (see [`GroupCommitDelay`]), share one SQLite
+//! arrive meanwhile, or during the group-commit delay (see `GroupCommitDelay`), share one SQLite
 //! transaction, one log entry, one fsync and one round trip.
 //!
 //! The writer thread delivers the results itself, because thread wake-ups dominate the cost of a
 //! small write. A batch is bounded in time, and the requests that it has not started by then return
 //! to the queue. Interactive transactions wait here too, and each has the writer to itself. See
-//! [`lanes`] for the order.
+//! `lanes` for the order.
 
 pub mod batch;
 mod lanes;

@@ -3,10 +3,10 @@
 //! It executes batches on the leader, injects deltas on followers, runs checkpoints and pins
 //! snapshots, one job at a time in arrival order. While a batch waits for the quorum the thread is
 //! blocked in xSync, so a caller that needs the thread must first decide the in-flight proposal.
-//! While an interactive transaction is open, most jobs are postponed; see [`interactive`].
+//! While an interactive transaction is open, most jobs are postponed; see `interactive`.
 //!
-//! The database belongs to [`Storage`], the current checkpoint to [`Checkpointer`], and the open
-//! transaction to [`WriteLock`]. [`batches`] and loads keep no state between jobs.
+//! The database belongs to `Storage`, the current checkpoint to `Checkpointer`, and the open
+//! transaction to `WriteLock`. `batches` and loads keep no state between jobs.
 //!
 //! When the replica fails, the thread runs no further job. It drops the database without writing
 //! anything, as a crash would, and exits.

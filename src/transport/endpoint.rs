@@ -180,7 +180,7 @@ impl Endpoint {
         Peer::new(self.inner.clone(), link.clone(), header)
     }
 
-    /// Assigns the node to a cluster. Existing connections whose [`PeerIdentity::cluster`] would
+    /// Assigns the node to a cluster. Existing connections whose `PeerIdentity::cluster` would
     /// change are closed, and the dialing side reopens them. Connections dialed by an unassigned
     /// peer stay open so that replies in flight reach that peer.
     ///

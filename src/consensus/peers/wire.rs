@@ -154,7 +154,7 @@ pub enum AppendReply {
         /// The commit on which the entry was executed.
         base: WireLogId,
     },
-    /// The message failed validation (see [`crate::validation`]), or the peer lacks the
+    /// The message failed validation, or the peer lacks the
     /// disk space for its entries. The leader retries after a backoff.
     Rejected,
 }
@@ -266,7 +266,7 @@ impl WireMember {
     ///
     /// # Errors
     ///
-    /// Fails if a field is longer than [`TEXT_BYTES_MAX`].
+    /// Fails if a field is longer than 1,024 bytes.
     pub fn check(&self) -> Result<(), MemberTooLong> {
         let texts = [&self.name, &self.raft_addr, &self.http_addr];
         if texts.iter().all(|text| text.len() <= TEXT_BYTES_MAX) {
