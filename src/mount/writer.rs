@@ -91,7 +91,7 @@ impl Writer {
         let Some(program) = &mut self.program else {
             return request.reply.error(Errno::EIO);
         };
-        self.sequence = self.sequence + 1;
+        self.sequence += 1;
         program.reclaims = false;
         let commit = |epoch| Commit::new(request, self.sequence, epoch, copy);
         match program.right {

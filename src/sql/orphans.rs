@@ -134,8 +134,8 @@ impl Orphans {
                 group.rows.retain(|hash, rows| {
                     if let Some(old_rows) = old.rows.get_mut(hash) {
                         let common = (*rows).min(*old_rows);
-                        *rows = *rows - common;
-                        *old_rows = *old_rows - common;
+                        *rows -= common;
+                        *old_rows -= common;
                     }
                     *rows > 0
                 });

@@ -101,7 +101,7 @@ impl RowsBuilder<'_> {
         if self.bytes - self.block_start >= BLOCK_BYTES {
             self.end_block()?;
         }
-        self.rows = self.rows + 1;
+        self.rows += 1;
         self.row_start = self.bytes;
         self.append(columns)
     }

@@ -185,7 +185,7 @@ impl Session {
             self.changed_meanwhile.add(&batch);
             self.changed.merge(&self.changed_meanwhile);
             self.state = batch.state_at(batch.last);
-            self.sequence = self.sequence + 1;
+            self.sequence += 1;
             self.last = Some(name);
             // After a lost response, the object is older than the request that succeeded.
             self.uploaded_at = (!is_retry).then(SystemTime::now);

@@ -404,9 +404,9 @@ impl Input {
         while let Some(piece) = self.pieces.front() {
             let part = bytes.min(piece.len() - self.offset);
             each(&piece[self.offset..][..part]);
-            self.offset = self.offset + part;
-            self.len = self.len - part;
-            bytes = bytes - part;
+            self.offset += part;
+            self.len -= part;
+            bytes -= part;
             if self.offset < piece.len() {
                 return;
             }
