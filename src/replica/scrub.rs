@@ -71,13 +71,17 @@ impl Scrubber {
         {
             self.pass(page_check, rate).await;
             log_pass(&self.log, rate).await;
-            // On a full disk, which the health checks report, the next pass tries again.
             let membership = Arc::clone(&self.membership);
-            if let Err(error) = blocking(move || membership.repair_identity()).await
-                && !error.is_disk_full()
-            {
-                self.health
-                    .fail(format!("cannot repair the identity: {error}"));
+            match blocking(move || membership.repair_identity()).await {
+                Ok(()) => {}
+                // The running replica does not need the file, and the next pass tries again.
+                Err(error) if error.is_disk_full() => {
+                    tracing::warn!(%error, "cannot repair the corrupt identity; free disk space");
+                }
+                Err(error) => {
+                    self.health
+                        .fail(format!("cannot repair the identity: {error}"));
+                }
             }
         }
     }

@@ -200,6 +200,24 @@ fn running_node_repairs_identity_and_settings() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn repair_of_identity_waits_for_space() {
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &["-scrub-interval=1s"]);
+    fill(&mut cluster, "default");
+    let identity = cluster.data_dir(0).join("identity");
+    let temporary = identity.with_extension("tmp");
+    std::os::unix::fs::symlink("/dev/full", &temporary).unwrap();
+    flip(&mut Random::new(seed()), &identity, 0, 20);
+    cluster.wait_log(0, "cannot repair the corrupt identity");
+    assert_intact(&mut cluster);
+
+    std::fs::remove_file(temporary).unwrap();
+    cluster.wait_log(0, "repaired a corrupt file");
+    restart(&mut cluster, 0);
+    assert_intact(&mut cluster);
+}
+
+#[test]
 fn feed_reports_gap() {
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &["-scrub-rate=0"]);
     let address = cluster.address(0).to_owned();
