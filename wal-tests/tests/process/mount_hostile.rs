@@ -234,9 +234,9 @@ fn node_survives_a_schema_that_exceeds_its_memory() {
                 );
             }
             if restarts {
-                assert_recovers(&mut cluster, &sound)
+                assert_recovers(&mut cluster, &sound);
             } else {
-                assert_replaceable(&mut cluster, &sound)
+                assert_replaceable(&mut cluster, &sound);
             }
         }
     }

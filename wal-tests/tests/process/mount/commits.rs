@@ -186,9 +186,9 @@ fn open_transaction_survives_the_loss_of_any_node() {
             let node = node.unwrap_or_else(|| cluster.wait_leader());
             assert_eq!(program.run(&format!("BEGIN; {INCREMENT}")), "");
             if is_killed {
-                cluster.kill(node)
+                cluster.kill(node);
             } else {
-                assert!(cluster.stop(node).success())
+                assert!(cluster.stop(node).success());
             }
             assert_eq!(program.run("COMMIT"), "");
             cluster.start_node(node);
