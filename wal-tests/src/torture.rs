@@ -119,7 +119,7 @@ pub fn run(plan: &Plan) -> Report {
     cluster.assert_healthy_logs();
     let checking = Instant::now();
     let verdicts = run_checkers(&cluster.open(&snapshot), operations, &queued);
-    let checked = consumers.as_mut().map(|it| it.check(&mut cluster));
+    let checked = consumers.map(|mut consumers| consumers.check(&mut cluster));
     let mounts = mounts.map(|it| it.check(&cluster, &snapshot));
     (0..cluster.size()).for_each(|node| cluster.kill(node));
     let report = Report {

@@ -117,6 +117,15 @@ impl Consumers {
 impl Drop for Consumers {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
+        // The thread must not outlive the cluster, whose addresses then lead elsewhere.
+        let has_failed = self
+            .thread
+            .take()
+            .is_some_and(|thread| thread.join().is_err());
+        assert!(
+            !has_failed || std::thread::panicking(),
+            "the consumer of the feed panicked"
+        );
     }
 }
 
