@@ -149,11 +149,11 @@ fn rolling_restart_fails_no_request() {
     assert_no_warnings(&cluster);
 }
 
-/// Upgrades a cluster from `WAL_PREVIOUS_BINARY` and downgrades it again; see `README.md`.
+/// Upgrades a cluster from `WAL_OLD_BINARY` and downgrades it again; see `README.md`.
 #[test]
-#[ignore = "needs WAL_PREVIOUS_BINARY"]
+#[ignore = "needs WAL_OLD_BINARY"]
 fn upgrade_and_downgrade_lose_no_write_by_hand() {
-    let previous = std::env::var_os("WAL_PREVIOUS_BINARY").expect("set WAL_PREVIOUS_BINARY");
+    let previous = std::env::var_os("WAL_OLD_BINARY").expect("set WAL_OLD_BINARY");
     let (previous, mut random) = (PathBuf::from(previous), Random::new(seed()));
     assert!(Mount::is_available());
     let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &["-database-sleep-after=1s"]);
