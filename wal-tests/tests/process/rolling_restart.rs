@@ -151,7 +151,7 @@ fn rolling_restart_fails_no_request() {
 
 /// Upgrades a cluster from `WAL_OLD_BINARY` and downgrades it again; see `README.md`.
 #[test]
-#[ignore = "needs WAL_OLD_BINARY"]
+#[ignore = "run before a release, with WAL_OLD_BINARY; see wal-tests/README.md"]
 fn upgrade_and_downgrade_lose_no_write_by_hand() {
     let previous = std::env::var_os("WAL_OLD_BINARY").expect("set WAL_OLD_BINARY");
     let (previous, mut random) = (PathBuf::from(previous), Random::new(seed()));
