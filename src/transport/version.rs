@@ -9,6 +9,11 @@ use std::fmt;
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct ProtocolVersion(pub u32);
 
+impl ProtocolVersion {
+    /// The first version after that of release 0.3. It adds requests, and changes none.
+    pub const V4: Self = Self(4);
+}
+
 /// The consecutive protocol versions that a node offers.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct VersionRange {
@@ -20,8 +25,8 @@ pub struct VersionRange {
 impl VersionRange {
     /// The versions of this release.
     pub const SUPPORTED: Self = Self {
-        newest: 3,
-        older: 0,
+        newest: 4,
+        older: 1,
     };
 
     /// The range of `newest` and the `older` versions before it. Returns `None` unless all of them

@@ -13,7 +13,7 @@ use crate::record::DatabaseId;
 use replica::Database;
 use runtime::status::{MemberRole, MemberStatus};
 use transport::GroupId;
-use transport::{Endpoint, Peer};
+use transport::{Endpoint, Peer, ProtocolVersion};
 
 /// A member of the cluster.
 #[derive(Clone)]
@@ -206,6 +206,12 @@ impl Nodes {
         Ok(self
             .endpoint(service)
             .peer(&member.raft_addr, Some(member.raft_id)))
+    }
+
+    /// Whether the member `name` is connected and runs release 0.3, which lacks the newer requests.
+    pub(crate) fn runs_previous_release(&self, name: &str) -> bool {
+        self.peer(name, HOSTS)
+            .is_ok_and(|peer| peer.version() < ProtocolVersion::V4)
     }
 
     /// Sends a request to another node. Dropping the future cancels the request there.
