@@ -1,4 +1,4 @@
-//! Makes the file operations of an unmodified process hang or slow down.
+//! Makes the file operations of an unmodified process hang, slow down or fail.
 //!
 //! The process runs under a seccomp filter that hands its file system calls to a thread of the
 //! test. That thread lets each call continue, at once or later. Unlike libc interposition, this
@@ -48,7 +48,13 @@ pub struct StallingDisk {
     commands: mpsc::Sender<Spawn>,
 }
 
-type State = Option<Stall>;
+#[derive(Clone, Debug, Default)]
+struct State {
+    stalls: Vec<Stall>,
+    /// The directory in which writes fail.
+    failing: Option<PathBuf>,
+}
+
 type Spawn = (Command, mpsc::Sender<io::Result<Child>>);
 
 impl StallingDisk {
@@ -75,9 +81,21 @@ impl StallingDisk {
         child.recv().map_err(io::Error::other)?
     }
 
-    /// Sets the stall. `None` also releases the calls that are waiting.
+    /// Replaces all faults. `None` also releases the calls that are waiting.
     pub fn set(&self, stall: Option<Stall>) {
-        *lock(&self.state) = stall;
+        let mut state = lock(&self.state);
+        state.stalls = Vec::from_iter(stall);
+        state.failing = None;
+    }
+
+    /// Adds a stall to the present faults.
+    pub fn add(&self, stall: Stall) {
+        lock(&self.state).stalls.push(stall);
+    }
+
+    /// Makes the writes to the files in a directory fail with an I/O error.
+    pub fn fail_writes(&self, dir: PathBuf) {
+        lock(&self.state).failing = Some(dir);
     }
 }
 

@@ -10,13 +10,13 @@ use std::fs::{self, File};
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Instant;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::{Calls, Spawn, Stall, State, lock};
+use super::{Calls, Spawn, State, lock};
 
 /// How a system call names its file.
 #[derive(Clone, Copy)]
@@ -112,21 +112,27 @@ fn supervise(listener: &OwnedFd, state: &Mutex<State>) {
         if events.contains(PollFlags::HUP) {
             return;
         }
-        let stall = lock(state).clone();
+        let state = lock(state).clone();
         if let Some(call) = events
             .contains(PollFlags::IN)
             .then(|| receive(listener))
             .flatten()
         {
-            match stall.as_ref().filter(|stall| is_affected(stall, &call)) {
+            let fails = |dir| is_affected(Calls::Writes, dir, &call);
+            let mut stalls = state.stalls.iter();
+            match stalls.find(|stall| is_affected(stall.calls, &stall.path, &call)) {
                 Some(stall) => held.push((call.id, stall.delay.map(|it| Instant::now() + it))),
-                None => proceed(listener, call.id),
+                None if state.failing.as_deref().is_some_and(fails) => {
+                    respond(listener, call.id, Some(libc::EIO))
+                }
+                None => respond(listener, call.id, None),
             }
         }
         held.retain(|(id, until)| {
-            let waits = stall.is_some() && until.is_none_or(|until| until > Instant::now());
+            let waits =
+                !state.stalls.is_empty() && until.is_none_or(|until| until > Instant::now());
             if !waits {
-                proceed(listener, *id);
+                respond(listener, *id, None);
             }
             waits
         });
@@ -143,20 +149,21 @@ fn receive(listener: &OwnedFd) -> Option<libc::seccomp_notif> {
     (result == 0).then_some(call)
 }
 
-/// Lets a call run. This fails, harmlessly, if the call was interrupted.
-fn proceed(listener: &OwnedFd, id: u64) {
+/// Lets a call run, or return an error. This has no effect if the call was interrupted.
+fn respond(listener: &OwnedFd, id: u64, error: Option<i32>) {
+    let proceed = u32::try_from(libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE).expect("the flag is 1");
     let response = libc::seccomp_notif_resp {
         id,
         val: 0,
-        error: 0,
-        flags: u32::try_from(libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE).expect("the flag is 1"),
+        error: -error.unwrap_or(0),
+        flags: if error.is_some() { 0 } else { proceed },
     };
     let request = libc::SECCOMP_IOCTL_NOTIF_SEND;
     // SAFETY: this request reads that structure.
     unsafe { libc::ioctl(listener.as_raw_fd(), request, &raw const response) };
 }
 
-fn is_affected(stall: &Stall, call: &libc::seccomp_notif) -> bool {
+fn is_affected(affected: Calls, path: &Path, call: &libc::seccomp_notif) -> bool {
     let number = c_long::from(call.data.nr);
     let Some((_, calls, names)) = FILTERED.iter().find(|it| it.0 == number) else {
         return false;
@@ -168,8 +175,8 @@ fn is_affected(stall: &Stall, call: &libc::seccomp_notif) -> bool {
         Names::Path => read_path(call.pid, first),
         Names::Both => read_path(call.pid, second).or_else(descriptor),
     };
-    (stall.calls == *calls || (stall.calls == Calls::All && *calls != Calls::Closes))
-        && file().is_some_and(|file| file.starts_with(&stall.path))
+    (affected == *calls || (affected == Calls::All && *calls != Calls::Closes))
+        && file().is_some_and(|file| file.starts_with(path))
 }
 
 /// Reads an absolute path from the memory of a thread.
