@@ -6,9 +6,12 @@
 //!
 //! The seed determines the requests and the sequence of faults, but not the interleaving of threads
 //! and processes.
+//!
+//! A [`Drill`] uses the same cluster, disks and network to check the status instead of the history.
 
 mod clients;
 mod disks;
+mod drill;
 mod fault;
 mod mix;
 mod mounts;
@@ -37,6 +40,7 @@ use tenants::Tenants;
 use transactions::TransactionClients;
 
 pub use clients::Counters;
+pub use drill::{Drill, LastingFault, Load, Promise};
 pub use fault::Fault;
 pub use mounts::{MountProgram, MountVerdict};
 pub use nemesis::InjectedFaults;

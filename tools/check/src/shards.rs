@@ -148,14 +148,17 @@ pub const NIGHTLY_PROGRAM: &str = "nightly";
 /// The shard that runs `cargo test-mutants`.
 const MUTANTS: &str = "mutants";
 
-/// Tests that run only nightly or when selected by name. They install clients, applications or an
-/// S3 server, which takes longer than any test. The clients for three other languages are tested in
-/// every run.
+/// Tests that run only nightly or when selected by name. They take minutes, most of them to install
+/// clients, applications or an S3 server. The clients for three other languages are tested in every
+/// run.
 const NIGHTLY_ONLY: &[&str] = &[
     "nightly applications::",
     "nightly archive::litestream",
     "nightly archive_faults::",
     "nightly clouds::",
+    "nightly drill::load",
+    "nightly drill::random",
+    "nightly drill::runbook",
     "nightly migrations::alembic",
     "nightly migrations::drizzle_kit",
     "nightly migrations::goose",
@@ -235,6 +238,24 @@ const GROUPS: &[Group] = &[
         minutes: 8,
         tests: &["nightly database_torture::"],
         sizes: "WAL_EVENTS=300",
+    },
+    Group {
+        name: "drill",
+        parts: 6,
+        minutes: 9,
+        tests: &["nightly drill::random"],
+        sizes: "WAL_PROMISES=25",
+    },
+    Group {
+        name: "fixed-drills",
+        parts: 1,
+        minutes: 10,
+        tests: &[
+            "nightly drill::load",
+            "nightly drill::promises",
+            "nightly drill::runbook",
+        ],
+        sizes: "WAL_DATABASES=200",
     },
     Group {
         name: "power",

@@ -44,10 +44,15 @@ impl Disks {
 
     /// Shrinks a node's file system so that almost no space is free.
     pub(super) fn fill(&self, node: usize) {
+        self.leave_free(node, LEFT);
+    }
+
+    /// Shrinks a node's file system so that this much space is free.
+    pub(super) fn leave_free(&self, node: usize, free_bytes: u64) {
         // The remount fails if the node has meanwhile written more than the new size, so retry.
         let resized = (0..ATTEMPTS).any(|_| {
             let used = used(&self.0[node]).unwrap_or(LARGE);
-            self.resize(node, used + LEFT)
+            self.resize(node, used + free_bytes)
         });
         assert!(resized, "failed to shrink {}", self.0[node].display());
     }

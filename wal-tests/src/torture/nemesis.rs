@@ -727,7 +727,7 @@ fn fault_conditions(fault: Fault, random: &mut Random) -> LinkConditions {
     }
 }
 
-fn name(node: usize) -> String {
+pub(super) fn name(node: usize) -> String {
     format!("node{}", node + 1)
 }
 

@@ -11,6 +11,7 @@ mod archive_faults;
 mod changes;
 mod clouds;
 mod database_torture;
+mod drill;
 mod hostile_load;
 mod large;
 mod load_large;

@@ -84,6 +84,7 @@ fn try_all(only_fast: bool, names: &[String]) -> Result<bool, BoxError> {
 fn tier(bug: Bug) -> &'static str {
     match bug.detected_by() {
         ("process", _) => "cargo test-all",
+        ("nightly", _) => "cargo test-all --sample",
         _ => "cargo test",
     }
 }

@@ -271,6 +271,7 @@ const SLOW: &[&str] = &[
     "simulation::databases",
     "crash_points::",
     "torture::",
+    "drill::",
     "power_cuts::",
     "kysely_migrates",
     "regression_seeds_pass",

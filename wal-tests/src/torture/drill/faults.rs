@@ -1,0 +1,288 @@
+//! The faults of the drill, and the cluster into which they are injected.
+//!
+//! The object store is a directory, so the nodes' stalling disks also make it slow, hang or fail.
+
+use std::path::PathBuf;
+use std::time::{Duration, UNIX_EPOCH};
+
+use crate::certificates::{CertificateAuthority, Files};
+use crate::cluster::{Formation, ProcessCluster};
+use crate::links::Rule;
+use crate::network::Network;
+use crate::seed::Random;
+use crate::stalling_disk::{Calls, Stall};
+use crate::torture::disks::{self, Disks};
+use crate::{partition, scratch};
+
+/// A fault that lasts until the drill ends it, or until the node has caught up. A `usize` is the
+/// index of a node, and a string is the affected directory of the archive.
+#[derive(Clone, Copy, Debug)]
+pub enum LastingFault {
+    /// The node is killed and started at once.
+    Restarted(usize),
+    /// The node is killed and started at once, with an empty data directory.
+    Wiped(usize),
+    /// The node is killed.
+    Killed(usize),
+    /// The node is shut down.
+    Stopped(usize),
+    /// The node is paused.
+    Paused(usize),
+    /// The node is partitioned from all others.
+    Isolated(usize),
+    /// The traffic from the first node to the second is dropped.
+    Cut(usize, usize),
+    /// The node's certificate expires within seconds.
+    CertificateExpires(usize),
+    /// The node's volume has only this many free bytes.
+    DiskFills(usize, u64),
+    /// These file operations of the node hang.
+    DiskHung(usize, Calls),
+    /// Each sync takes this long, on one node or on all.
+    DiskSlow(Option<usize>, Duration),
+    /// Each write to the store takes this long.
+    StoreSlow(&'static str, Duration),
+    /// Requests to the store hang, on one node or on all.
+    StoreHung(Option<usize>, &'static str),
+    /// Writes to the store fail.
+    StoreFails(&'static str),
+}
+
+impl LastingFault {
+    /// Draws one fault, or two that affect different nodes.
+    pub(super) fn draw(nodes: usize, prefers_store: bool, random: &mut Random) -> Vec<Self> {
+        use Calls::{All, Metadata, Reads, Syncs, Writes};
+        let first = random.below(nodes);
+        let second = (first + 1 + random.below(nodes - 1)) % nodes;
+        let mut faults = Vec::new();
+        for (node, other) in [(first, second), (second, first)] {
+            let dir = random.pick(&["", "databases"]);
+            let scope = random.chance(50).then_some(node);
+            let delay = Duration::from_millis(random.pick(&[50, 150, 400, 1500, 3000]));
+            let of_store = [
+                Self::StoreSlow(dir, delay * 4),
+                Self::StoreHung(scope, dir),
+                Self::StoreFails(dir),
+            ];
+            // Only a healthy cluster can spare a node's data.
+            let wiped = if faults.is_empty() {
+                Self::Wiped(node)
+            } else {
+                Self::Restarted(node)
+            };
+            let of_nodes = [
+                wiped,
+                Self::Restarted(node),
+                random.pick(&[Self::Killed(node), Self::Stopped(node), Self::Paused(node)]),
+                Self::Isolated(node),
+                Self::Cut(node, other),
+                Self::CertificateExpires(node),
+                Self::DiskFills(node, random.pick(&[0, 256 << 10, 2 << 20, 16 << 20])),
+                Self::DiskHung(node, random.pick(&[All, Metadata, Reads, Syncs, Writes])),
+                Self::DiskSlow(scope, delay),
+            ];
+            let is_of_store = random.chance(if prefers_store { 65 } else { 15 });
+            faults.push(random.pick(if is_of_store {
+                &of_store[..]
+            } else {
+                &of_nodes
+            }));
+        }
+        faults.truncate(1 + random.below(2));
+        faults
+    }
+
+    /// The node that the fault weakens, if it singles one out.
+    pub(super) fn node(self) -> Option<usize> {
+        match self {
+            Self::Restarted(node)
+            | Self::Wiped(node)
+            | Self::Killed(node)
+            | Self::Stopped(node)
+            | Self::Paused(node)
+            | Self::Isolated(node)
+            | Self::Cut(node, _)
+            | Self::CertificateExpires(node)
+            | Self::DiskFills(node, _)
+            | Self::DiskHung(node, _) => Some(node),
+            Self::DiskSlow(node, _) | Self::StoreHung(node, _) => node,
+            Self::StoreSlow(..) | Self::StoreFails(_) => None,
+        }
+    }
+}
+
+/// The nodes with their volumes, network, certificates and object store.
+pub(super) struct Site {
+    // The volumes are unmounted before the cluster removes its directory.
+    disks: Disks,
+    cluster: ProcessCluster,
+    network: Network,
+    authority: CertificateAuthority,
+    certificates: Vec<Files>,
+    store: scratch::Dir,
+    active: Vec<LastingFault>,
+    /// The nodes that the drill has ended.
+    down: Vec<usize>,
+}
+
+impl Site {
+    pub(super) fn start(nodes: usize, open_max: usize, seed: u64) -> Option<Self> {
+        let store = scratch::in_memory();
+        let url = format!("file://{}", store.path().display());
+        let flags = [
+            &format!("-archive={url}"),
+            &format!("-auto-restore={url}"),
+            &format!("-database-max-open={open_max}"),
+            "-database-sleep-after=1s",
+            "-log-segment=1MiB",
+        ];
+        // The certificates are issued for the loopback address.
+        let (mut cluster, links) = partition::prepare_behind_proxies(nodes, &flags, seed);
+        if !crate::torture::use_stalling_disks(&mut cluster) {
+            return None;
+        }
+        let authority = CertificateAuthority::new("drill");
+        let certificates: Vec<_> = (0..nodes).map(|_| Files::new(&authority)).collect();
+        for (node, files) in certificates.iter().enumerate() {
+            cluster
+                .arguments(node)
+                .splice(0..0, files.node_flags().map(str::to_owned));
+        }
+        let disks = Disks::mount(&cluster, true);
+        cluster.start_all(&Formation::Expect);
+        Some(Self {
+            disks,
+            cluster,
+            network: Network::Proxies(links),
+            authority,
+            certificates,
+            store,
+            active: Vec::new(),
+            down: Vec::new(),
+        })
+    }
+
+    pub(super) fn cluster(&self) -> &ProcessCluster {
+        &self.cluster
+    }
+
+    pub(super) fn serving(&self) -> Vec<usize> {
+        (0..self.cluster.size())
+            .filter(|node| self.cluster.serving(*node))
+            .collect()
+    }
+
+    pub(super) fn inject(&mut self, fault: LastingFault) {
+        self.active.push(fault);
+        match fault {
+            LastingFault::Restarted(node) | LastingFault::Wiped(node) => {
+                self.cluster.kill(node);
+                if matches!(fault, LastingFault::Wiped(_)) {
+                    self.wipe(node);
+                }
+                self.cluster.start_node(node);
+            }
+            LastingFault::Killed(node) => self.kill(node),
+            LastingFault::Stopped(node) => {
+                self.cluster.stop(node);
+                self.down.push(node);
+            }
+            LastingFault::Paused(node) => self.cluster.pause(node),
+            LastingFault::Isolated(node) => self.network.set_around(node, Rule::Cut),
+            LastingFault::Cut(from, to) => self.network.set(from, to, Rule::Cut),
+            LastingFault::CertificateExpires(node) => {
+                let end = UNIX_EPOCH.elapsed().unwrap_or_default() + Duration::from_secs(6);
+                let pair = self.authority.issue_as("server", |params| {
+                    params.not_after = rcgen::date_time_ymd(1970, 1, 1) + end;
+                });
+                self.certificates[node].put(&pair);
+            }
+            LastingFault::DiskFills(node, free_bytes) => {
+                if self.disks.exist() {
+                    self.disks.leave_free(node, free_bytes);
+                }
+            }
+            LastingFault::DiskHung(node, calls) => self.stall(Some(node), None, calls, None),
+            LastingFault::DiskSlow(node, delay) => {
+                self.stall(node, None, Calls::Syncs, Some(delay))
+            }
+            LastingFault::StoreSlow(dir, delay) => {
+                self.stall(None, Some(dir), Calls::Writes, Some(delay))
+            }
+            LastingFault::StoreHung(node, dir) => self.stall(node, Some(dir), Calls::All, None),
+            LastingFault::StoreFails(dir) => {
+                for node in 0..self.cluster.size() {
+                    self.cluster
+                        .disk(node)
+                        .fail_writes(self.store.path().join(dir));
+                }
+            }
+        }
+    }
+
+    /// Stalls a directory of the store, or else the data directory, on one node or on all.
+    fn stall(&self, only: Option<usize>, dir: Option<&str>, calls: Calls, delay: Option<Duration>) {
+        for node in only.map_or(0..self.cluster.size(), |node| node..node + 1) {
+            let data_dir = PathBuf::from(self.cluster.data_dir(node));
+            let path = dir.map_or(data_dir, |dir| self.store.path().join(dir));
+            self.cluster.disk(node).add(Stall { calls, path, delay });
+        }
+    }
+
+    /// Ends all faults, and starts the nodes that are down.
+    pub(super) fn end_faults(&mut self) {
+        self.network.set_all(Rule::Open);
+        for fault in std::mem::take(&mut self.active) {
+            match fault {
+                LastingFault::Paused(node) if !self.down.contains(&node) => {
+                    self.cluster.resume(node)
+                }
+                LastingFault::DiskFills(node, _) if self.disks.exist() => self.disks.enlarge(node),
+                LastingFault::CertificateExpires(node) => {
+                    self.certificates[node].put(&self.authority.issue("server"));
+                }
+                _ => {}
+            }
+        }
+        for node in 0..self.cluster.size() {
+            self.cluster.disk(node).set(None);
+        }
+        for node in std::mem::take(&mut self.down) {
+            self.cluster.start_node(node);
+        }
+    }
+
+    /// Kills nodes and deletes their data.
+    pub(super) fn destroy(&mut self, nodes: &[usize]) {
+        // A kill waits for the exit, and the other nodes must not use that time to upload.
+        for &node in nodes.iter().filter(|node| !self.down.contains(node)) {
+            self.cluster.pause(node);
+        }
+        for &node in nodes {
+            self.kill(node);
+            self.wipe(node);
+        }
+    }
+
+    fn kill(&mut self, node: usize) {
+        if !self.down.contains(&node) {
+            self.cluster.kill(node);
+            self.down.push(node);
+        }
+    }
+
+    fn wipe(&self, node: usize) {
+        disks::wipe(self.cluster.data_dir(node)).expect("failed to wipe the data directory");
+    }
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        // A running node would fill its log with errors about the unmounted volume.
+        for node in 0..self.cluster.size() {
+            if !self.cluster.has_ended(node) {
+                self.cluster.kill(node);
+            }
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! The drill, which tests what a healthy status promises. CI runs the fixed schedules, each of
+//! which detects an injected bug in the reporting.
+//!
+//! `WAL_PROMISES=n` sets the number of promises in the random schedule, and `WAL_NODES=n` its
+//! cluster size. `WAL_DATABASES=n` sets the number of databases whose nodes are replaced.
+
+use std::time::Duration;
+
+use wal_tests::seed::{Random, seed};
+use wal_tests::stalling_disk::Calls;
+use wal_tests::torture::{Drill, LastingFault, Load, Promise};
+
+use crate::torture::setting;
+
+fn run(seed: u64, nodes: usize, databases: usize, schedule: impl FnOnce(&mut Drill)) {
+    if let Some(mut drill) = Drill::start(seed, nodes, databases) {
+        schedule(&mut drill);
+        drill.finish();
+    }
+}
+
+fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+#[test]
+fn promises_hold_after_wipe() {
+    run(seed(), 3, DATABASES, |drill| {
+        drill.assert_stays_healthy(Load::Light, seconds(1));
+        drill.run_round(
+            &[LastingFault::Wiped(0)],
+            seconds(0)..seconds(0),
+            Promise::DestroyNode,
+        );
+        drill.test_when_promised(Promise::StopNode);
+        drill.test_when_promised(Promise::Write);
+    });
+}
+
+#[test]
+fn promises_hold_with_slow_store() {
+    run(seed(), 3, DATABASES, |drill| {
+        // No request fails, and the default database is archived as usual.
+        let fault = LastingFault::StoreSlow("databases", seconds(20));
+        drill.run_round(&[fault], seconds(2)..seconds(5), Promise::Restore);
+    });
+}
+
+#[test]
+fn promises_hold_with_hung_disk() {
+    run(seed(), 3, DATABASES, |drill| {
+        drill.set_load(Load::Idle);
+        let fault = LastingFault::DiskHung(2, Calls::Syncs);
+        drill.run_round(&[fault], seconds(0)..seconds(2), Promise::DestroyNode);
+        drill.test_when_promised(Promise::Backup);
+    });
+}
+
+#[test]
+fn random_faults_break_no_promise() {
+    let seed = seed();
+    let nodes = setting("WAL_NODES", Random::new(seed).pick(&[3, 5]));
+    run(seed, nodes, DATABASES, |drill| {
+        for _ in 0..setting("WAL_PROMISES", 10).div_ceil(5) {
+            drill.run_random_rounds();
+        }
+    });
+}
+
+#[test]
+fn load_raises_no_alarm() {
+    for nodes in [3, 5] {
+        run(seed(), nodes, DATABASES, |drill| {
+            for load in [Load::Full, Load::Spread, Load::Idle] {
+                drill.assert_stays_healthy(load, seconds(15));
+            }
+        });
+    }
+}
+
+#[test]
+fn runbook_replaces_all_nodes_under_load() {
+    run(seed(), 5, setting("WAL_DATABASES", 200), |drill| {
+        drill.set_load(Load::Full);
+        (0..5).for_each(|node| drill.replace(node));
+    });
+}
+
+const DATABASES: usize = 10;
