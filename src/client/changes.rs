@@ -68,7 +68,7 @@ pub fn run(flags: &ChangesFlags) -> Result<(), ClientError> {
 }
 
 /// Fetches the `changes` object of `/status`, which is empty while the node starts.
-pub(crate) fn fetch_status(cluster: &Cluster) -> Result<Value, ClientError> {
+fn fetch_status(cluster: &Cluster) -> Result<Value, ClientError> {
     cluster.json("/status?key=changes")
 }
 

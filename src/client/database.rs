@@ -144,11 +144,19 @@ fn list(cluster: &Cluster, deleted: bool) -> Result<(String, Value), ClientError
         ("CREATED", "created_at")
     };
     let rows = databases.as_array().into_iter().flatten().map(|database| {
-        let [name, state, time] = ["Name", "state", time].map(|key| text(&database[key]));
-        [name, state, nodes(database), size_limit(database), time]
+        let [name, state, health, time] =
+            ["Name", "state", "health", time].map(|key| text(&database[key]));
+        [
+            name,
+            state,
+            health,
+            nodes(database),
+            size_limit(database),
+            time,
+        ]
     });
     Ok((
-        table(&["NAME", "STATE", "NODES", "LIMIT", header], rows),
+        table(&["NAME", "STATE", "HEALTH", "NODES", "LIMIT", header], rows),
         databases,
     ))
 }

@@ -137,9 +137,15 @@ pub enum ClientError {
     /// The node omits its health for a token, or a user who is limited to some databases.
     #[error("these credentials may not see the health checks; use -user with `status` permission")]
     HealthHidden,
-    /// No health check fails, but some have not run yet. They were already printed.
-    #[error("some health checks have not run yet; wait for them with: wallaby status -wait")]
+    /// No health check fails, but evidence is missing. What is pending was already printed.
+    #[error("the health of the cluster is not known yet; wait for it with: wallaby status -wait")]
     HealthPending,
+    /// `status -stop` has found that the node is needed, and has printed why.
+    #[error("node {0} must keep running; to wait until it can be stopped, add -wait")]
+    NodeNeeded(String),
+    /// `status -stop` names no member.
+    #[error("no member is named {0:?}; use a name from the NODE column of `wallaby status`")]
+    UnknownMember(String),
     /// No node responded; carries the URL and the failure of each.
     #[error(
         "cannot reach any node: {}; start a node (wallaby serve data), or give its address with \

@@ -1,10 +1,11 @@
-//! `wallaby status`: shows the members, their replication lag, and health problems with remedies.
+//! `wallaby status`: shows the promises, the problems with their remedies, and the members.
 
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{slice, thread};
 
 use bytesize::ByteSize;
 use serde_json::{Value, json};
+use ureq::http::StatusCode;
 
 use crate::changes;
 use crate::cluster::Cluster;
@@ -20,17 +21,23 @@ pub struct StatusFlags {
     /// Connection settings.
     #[command(flatten)]
     pub cluster: ClusterFlags,
-    /// Wait until all health checks have passed and every node has caught up with the leader.
+    /// Wait until the cluster is healthy and every node has caught up, or until -stop passes.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub wait: bool,
+    /// Like -wait, but give up after this time.
+    #[arg(long, value_name = "SECONDS")]
+    pub wait_seconds: Option<u64>,
+    /// Exit with status 0 only if this node can be stopped or wiped now. `.` is the node of -host.
+    #[arg(long, value_name = "NODE")]
+    pub stop: Option<String>,
 }
 
 /// Prints the status of the cluster.
 ///
 /// # Errors
-/// No node is reachable, or a health check fails or is still pending. In the latter cases the
-/// status is still printed.
+/// No node is reachable, the cluster is not known to be healthy, or the node of `-stop` is needed.
+/// In the latter cases the status is still printed.
 pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
     let cluster = Cluster::new(&flags.cluster)?;
     // The target is the leader's index when first seen. Under load the leader keeps advancing, so
@@ -39,46 +46,48 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
     let started = Instant::now();
     let status = loop {
         let status = Status::fetch(&cluster);
-        let is_final = status.as_ref().is_ok_and(|status| {
-            let members = &status.members;
-            let health = &status.health;
-            let leader = members.iter().find(|member| member["leader"] == true);
-            target = target.or_else(|| leader.and_then(index));
-            let has_caught_up =
-                target.is_some() && members.iter().all(|member| index(member) >= target);
-            (health["status"] == "ok" && has_caught_up) || *health == json!({})
-        });
-        let is_pending = status
-            .as_ref()
-            .is_ok_and(|status| status.health["status"] == "pending");
-        let waits = flags.wait || (is_pending && started.elapsed() < PENDING_TIMEOUT);
-        if is_final || !waits {
+        let limit = flags.wait_seconds.map(Duration::from_secs);
+        let may_wait = limit.map_or(flags.wait, |limit| started.elapsed() < limit);
+        let waits = match &status {
+            Ok(status) => match status.verdict(status.node_to_stop(flags)) {
+                Ok(()) => may_wait && flags.stop.is_none() && !status.has_caught_up(&mut target),
+                Err(ClientError::HealthPending) => {
+                    may_wait || (limit.is_none() && started.elapsed() < PENDING_TIMEOUT)
+                }
+                Err(ClientError::Unhealthy | ClientError::NodeNeeded(_)) => may_wait,
+                Err(_) => false,
+            },
+            Err(ClientError::Rejected {
+                status: StatusCode::UNAUTHORIZED,
+                ..
+            }) => false,
+            Err(_) => may_wait,
+        };
+        if !waits {
             break status?;
         }
         thread::sleep(POLL_INTERVAL);
     };
-    let health = &status.health;
     let mut json = json!({
-        "status": health["status"],
-        "problems": health["problems"],
-        "pending": health["pending"],
-        "archive": health["archive"],
         "changes": status.changes,
         "members": status.members,
         "mounts": status.mounts,
         "sizes": status.sizes,
     });
+    for (key, value) in status.health.as_object().into_iter().flatten() {
+        json[key] = value.clone();
+    }
     if status.databases["total"].is_u64() {
         json["databases"] = status.databases.clone();
     }
-    report(status.render(), &json);
-    match health["status"].as_str() {
-        Some("ok") => Ok(()),
-        Some("pending") => Err(ClientError::HealthPending),
-        Some(_) => Err(ClientError::Unhealthy),
-        None if *health == json!({}) => Err(ClientError::HealthHidden),
-        None => Err(ClientError::UnexpectedResponse(cluster.node())),
+    let stop = status.node_to_stop(flags);
+    let verdict = status.verdict(stop);
+    match (stop, &verdict) {
+        (Some(_), Err(ClientError::UnknownMember(_) | ClientError::HealthHidden)) => {}
+        (Some(node), _) => report(status.render_stop(node, verdict.is_ok()), &json),
+        (None, _) => report(status.render(), &json),
     }
+    verdict
 }
 
 /// The members of a cluster and its health, as one node reports them.
@@ -94,19 +103,128 @@ pub(crate) struct Status {
 impl Status {
     /// Fetches the members first: that makes the node poll its peers, so the health is current.
     pub(crate) fn fetch(cluster: &Cluster) -> Result<Self, ClientError> {
+        let members = members(cluster)?;
+        let mut status = cluster.json("/status")?;
+        if !status.is_object() {
+            return Err(ClientError::UnexpectedResponse(cluster.node()));
+        }
         Ok(Self {
-            members: members(cluster)?,
-            health: cluster.json("/status?key=health")?,
-            changes: changes::fetch_status(cluster)?,
-            mounts: cluster.json("/status?key=mounts")?,
-            databases: cluster.json("/status?key=databases")?,
-            sizes: fetch_sizes(cluster)?,
+            members,
+            health: status["health"].take(),
+            changes: status["changes"].take(),
+            mounts: status["mounts"].take(),
+            databases: status["databases"].take(),
+            sizes: sizes(&status["store"]),
         })
     }
 
-    /// The members, mounts, archive and change data capture, and each problem with its remedy.
+    fn node_to_stop<'a>(&'a self, flags: &'a StatusFlags) -> Option<&'a str> {
+        let node = flags.stop.as_deref()?;
+        Some(
+            self.sizes["node"]
+                .as_str()
+                .filter(|_| node == ".")
+                .unwrap_or(node),
+        )
+    }
+
+    /// The outcome of the command, for the cluster or for stopping one node.
+    fn verdict(&self, stop: Option<&str>) -> Result<(), ClientError> {
+        let status = self.health["status"].as_str();
+        let of_cluster = match status.ok_or(ClientError::HealthHidden)? {
+            "ok" if self.agrees_with_tables() => Ok(()),
+            "ok" | "pending" if self.problems().is_empty() => Err(ClientError::HealthPending),
+            _ => Err(ClientError::Unhealthy),
+        };
+        let Some(node) = stop else {
+            return of_cluster;
+        };
+        // Without a leader, the node that responds may not know the members.
+        if self.leader().is_some() && !self.members.iter().any(|member| member["id"] == node) {
+            return Err(ClientError::UnknownMember(node.to_owned()));
+        }
+        match self.health["stop"][node]["redundant"].as_str() {
+            _ if self.is_from_previous_release() => of_cluster,
+            Some("yes" | "none") => Ok(()),
+            Some("no") => Err(ClientError::NodeNeeded(node.to_owned())),
+            _ => Err(ClientError::HealthPending),
+        }
+    }
+
+    fn is_from_previous_release(&self) -> bool {
+        self.health.is_object() && self.health["promises"].is_null()
+    }
+
+    fn leader(&self) -> Option<&Value> {
+        self.members.iter().find(|member| member["leader"] == true)
+    }
+
+    fn has_caught_up(&self, target: &mut Option<u64>) -> bool {
+        *target = target.or_else(|| self.leader().and_then(index));
+        target.is_some() && self.members.iter().all(|member| index(member) >= *target)
+    }
+
+    /// The three promises, the limits of the assessment, and the problems.
+    fn assessment(&self) -> Vec<String> {
+        let health = &self.health;
+        let promises = ["Available", "Redundant", "Recoverable"].map(|title| {
+            let name = title.to_lowercase();
+            let verdict = health["promises"][&name].as_str()?;
+            Some(format!(
+                "{title}: {verdict} ({})",
+                text(&health["reasons"][&name])
+            ))
+        });
+        let mut lines: Vec<String> = promises.into_iter().flatten().collect();
+        lines.extend(items(&health["notes"]).iter().map(text));
+        if self.is_from_previous_release() {
+            lines.push(PREVIOUS_RELEASE_NOTE.to_owned());
+        }
+        let mut sections = vec![lines.join("\n")];
+        sections.extend(self.problems());
+        let pending = items(&health["pending"]).iter().map(|pending| {
+            let [check, node] = ["check", "node"].map(|key| text(&pending[key]));
+            format!("pending: {check} on node {node}")
+        });
+        sections.push(pending.collect::<Vec<_>>().join("\n"));
+        sections.retain(|section| !section.is_empty());
+        sections
+    }
+
+    fn problems(&self) -> Vec<String> {
+        let own = items(&self.health["problems"]).iter();
+        let own = own.map(|found| problem(found, found, items(&found["databases"])));
+        // Release 0.3 lists those of the named databases separately.
+        let named = items(&self.databases["problems"]).iter();
+        let named = named.map(|found| {
+            problem(
+                found,
+                &found["problem"],
+                slice::from_ref(&found["database"]),
+            )
+        });
+        own.chain(named).collect()
+    }
+
+    fn render_stop(&self, node: &str, is_safe: bool) -> String {
+        let stop = &self.health["stop"][node];
+        let reason = stop["reason"].as_str().map(|reason| format!(": {reason}"));
+        let reason = reason.unwrap_or_default();
+        let mut sections = self.assessment();
+        sections.push(if !is_safe {
+            format!("Node {node} cannot be stopped now{reason}.")
+        } else if stop["redundant"] == "yes" {
+            format!("Node {node} can be stopped or wiped now{reason}.")
+        } else {
+            format!("warning: Node {node} can be stopped, but must return with its data{reason}.")
+        });
+        sections.join("\n\n")
+    }
+
+    /// The promises and problems, and then the members, mounts, archive and change data capture.
     pub(crate) fn render(&self) -> String {
-        let mut sections = vec![overview(&self.members)];
+        let mut sections = self.assessment();
+        sections.push(overview(&self.members));
         sections.extend(self.space());
         sections.extend(databases(&self.databases));
         sections.extend(mounts(&self.mounts));
@@ -119,36 +237,19 @@ impl Status {
         if self.changes["enabled"] == true {
             sections.push(changes::summary(&self.changes));
         }
-        for problem in self.health["problems"].as_array().into_iter().flatten() {
-            let [severity, check, node, cause, remedy] =
-                ["severity", "check", "node", "cause", "remedy"].map(|key| text(&problem[key]));
-            sections.push(format!(
-                "{severity}: {check} on node {node}\n  {cause}\n  Remedy: {remedy}"
-            ));
-        }
-        let pending = self.health["pending"].as_array().into_iter().flatten();
-        let pending: Vec<String> = pending
-            .map(|pending| ["check", "node"].map(|key| text(&pending[key])))
-            .map(|[check, node]| format!("pending: {check} on node {node}"))
-            .collect();
-        if !pending.is_empty() {
-            sections.push(pending.join("\n"));
-        }
-        if self.is_well() {
+        if self.verdict(None).is_ok() {
             sections.push("The cluster is healthy: all checks pass.".to_owned());
         }
         sections.join("\n\n")
     }
 
-    /// The checks tolerate a brief failure, but the summary must not contradict the tables.
-    fn is_well(&self) -> bool {
-        let leader = self.members.iter().find(|member| member["leader"] == true);
+    /// The members are fetched a moment earlier, and the verdict must not contradict their table.
+    fn agrees_with_tables(&self) -> bool {
+        let leader = self.leader();
         let is_sound = |member: &Value| {
             member["reachable"] == true && leader.is_some_and(|leader| !differs(leader, member))
         };
-        self.health["status"] == "ok"
-            && self.databases["problems"][0].is_null()
-            && self.members.iter().all(is_sound)
+        self.problems().is_empty() && self.members.iter().all(is_sound)
     }
 
     /// The sizes on the node that responded, and the free space of every reachable member.
@@ -179,15 +280,35 @@ impl Status {
 }
 
 /// Credentials that are limited to some databases get only the size of the database.
-fn fetch_sizes(cluster: &Cluster) -> Result<Value, ClientError> {
-    let store = cluster.json("/status?key=store")?;
-    Ok(json!({
+fn sizes(store: &Value) -> Value {
+    json!({
         "node": store["node_id"],
         "database_bytes": store["sqlite3"]["db_size"],
         "wal_bytes": store["sqlite3"]["wal_size"],
         "log_bytes": store["raft"]["log_size"],
         "directory_bytes": store["dir_size"],
-    }))
+    })
+}
+
+fn items(array: &Value) -> &[Value] {
+    array.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn problem(finding: &Value, details: &Value, databases: &[Value]) -> String {
+    let [check, node] = ["check", "node"].map(|key| text(&finding[key]));
+    let [severity, cause, remedy] = ["severity", "cause", "remedy"].map(|key| text(&details[key]));
+    let mut lines = format!(
+        "{}: {check} on node {node}\n  {cause}",
+        severity.to_lowercase()
+    );
+    if !databases.is_empty() {
+        let names: Vec<String> = databases.iter().take(NAMES_MAX).map(text).collect();
+        lines += &format!("\n  Databases ({}): {}", databases.len(), names.join(", "));
+    }
+    if databases.len() > NAMES_MAX {
+        lines += ", and more; -json and `wallaby database list` show all";
+    }
+    format!("{lines}\n  Remedy: {remedy}")
 }
 
 /// Summarizes the named databases, if the cluster has ever had one.
@@ -220,18 +341,7 @@ fn databases(summary: &Value) -> Option<String> {
         }
     });
     let nodes = table(&["NODE", "ZONE", "REPLICAS", "AWAKE", "LEADING"], nodes);
-    let problems = summary["problems"].as_array()?.iter().map(|problem| {
-        let [database, check, node] = ["database", "check", "node"].map(|key| text(&problem[key]));
-        let [severity, cause, remedy] =
-            ["severity", "cause", "remedy"].map(|key| text(&problem["problem"][key]));
-        let severity = severity.to_lowercase();
-        let title = format!("{severity}: {check} of {database} on node {node}");
-        format!("\n\n{title}\n  {cause}\n  Remedy: {remedy}")
-    });
-    Some(format!(
-        "{counts}\n{nodes}{}",
-        problems.collect::<Vec<_>>().concat()
-    ))
+    Some(format!("{counts}\n{nodes}"))
 }
 
 /// Formats the connected mounts as a table, if there are any.
@@ -352,6 +462,10 @@ pub(crate) fn text(value: &Value) -> String {
     }
 }
 
+const PREVIOUS_RELEASE_NOTE: &str = "The node that was asked runs 0.3.0, so the cluster is judged by \
+    its old report, which makes no promises. Ask an upgraded node with -host.";
+/// The most databases that one problem names.
+const NAMES_MAX: usize = 200;
 /// How long the command waits for pending checks without `-wait`. Most run within a few seconds of
 /// a start or an election, and a script that alerts on the exit status should not fire for that.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(6);

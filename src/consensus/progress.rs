@@ -78,8 +78,6 @@ struct PolledProgress {
     /// The commit index at the time of the poll. Measuring lag against the current commit index
     /// would count everything written since the poll as lag.
     committed: u64,
-    /// The last purged index at that time.
-    purged: u64,
     unreachable_since: Option<SystemTime>,
 }
 
@@ -117,14 +115,7 @@ impl MembersProgress {
     }
 
     /// Records a member's report.
-    fn record(
-        &self,
-        id: u64,
-        progress: ProgressReport,
-        report: HealthReport,
-        committed: u64,
-        purged: u64,
-    ) {
+    fn record(&self, id: u64, progress: ProgressReport, report: HealthReport, committed: u64) {
         let health = PeerHealth {
             report: Some(report),
             ..PeerHealth::default()
@@ -135,7 +126,6 @@ impl MembersProgress {
             progress,
             at,
             committed,
-            purged,
             unreachable_since: None,
         };
         self.polled.lock().insert(id, polled);
@@ -279,13 +269,29 @@ impl MembersProgress {
 
     /// Polls all other members concurrently.
     pub async fn poll_all_progress(&self, timeout: Duration) {
+        self.poll_selected(&|_, _| true, timeout).await;
+    }
+
+    /// Polls the members that `select` accepts, given the Raft ID and whether the last poll got a
+    /// reply. Returns the members whose last poll has failed.
+    pub async fn poll_selected(
+        &self,
+        select: &(dyn Fn(u64, Option<bool>) -> bool + Sync),
+        timeout: Duration,
+    ) -> Vec<u64> {
+        let has_replied = |id: u64| {
+            self.reports
+                .lock()
+                .get(&id)
+                .map(|peer| !peer.is_unreachable)
+        };
         let members = self.consensus.known_members();
-        join_all(
-            members
-                .iter()
-                .map(|member| self.poll_progress(member, timeout)),
-        )
-        .await;
+        let selected = members
+            .iter()
+            .filter(|member| select(member.raft_id, has_replied(member.raft_id)));
+        join_all(selected.map(|member| self.poll_progress(member, timeout))).await;
+        let ids = members.iter().map(|member| member.raft_id);
+        ids.filter(|id| has_replied(*id) == Some(false)).collect()
     }
 
     /// Polls one member and records its report or its failure to reply.
@@ -307,10 +313,9 @@ impl MembersProgress {
     async fn poll_with(&self, member: &MemberStatus, purge_bytes: Option<u64>, timeout: Duration) {
         let peer = self.consensus.peer(member);
         let committed = self.committed();
-        let purged = self.purged();
         let id = member.raft_id;
         match call(&peer, &ProgressRequest { purge_bytes }, timeout).await {
-            Ok((progress, health)) => self.record(id, progress, health, committed, purged),
+            Ok((progress, health)) => self.record(id, progress, health, committed),
             // This includes a node that responds but has not started Raft, and so cannot vote.
             Err(error) => self.record_failure(id, error),
         }
@@ -319,18 +324,17 @@ impl MembersProgress {
     /// Returns the last known progress of a member.
     pub fn progress_of(&self, id: u64) -> Option<Progress> {
         if id == self.consensus.raft_id() {
-            return Some(self.progress(self.progress_report(), self.committed(), 0, None, None));
+            return Some(self.progress(self.progress_report(), self.committed(), None, None));
         }
         let polled = self.of(id)?;
         let contact = self.last_raft_contact(id).max(Some(polled.at));
-        let (committed, purged) = match polled.unreachable_since {
-            None => (polled.committed, polled.purged),
-            Some(_) => (self.committed(), self.purged()),
+        let committed = match polled.unreachable_since {
+            None => polled.committed,
+            Some(_) => self.committed(),
         };
         Some(self.progress(
             polled.progress,
             committed,
-            purged,
             contact,
             polled.unreachable_since,
         ))
@@ -340,7 +344,6 @@ impl MembersProgress {
         &self,
         progress: ProgressReport,
         committed: u64,
-        purged: u64,
         last_contact: Option<SystemTime>,
         unreachable_since: Option<SystemTime>,
     ) -> Progress {
@@ -348,7 +351,6 @@ impl MembersProgress {
             applied_index: progress.applied,
             lag_entries: committed.saturating_sub(progress.applied),
             lag_bytes: self.log.bytes_between(progress.applied, committed),
-            is_behind_log: progress.applied < purged.min(committed),
             data_index: progress.data,
             database_hash: format!("{:032x}", progress.hash),
             is_low_on_disk: progress.is_low_on_disk,
@@ -361,10 +363,6 @@ impl MembersProgress {
     /// Returns the highest commit index known to this node or reported by another member.
     fn committed(&self) -> u64 {
         self.reported_committed().max(self.known_committed())
-    }
-
-    fn purged(&self) -> u64 {
-        self.log.purged().map_or(0, |purged| purged.index)
     }
 
     fn known_committed(&self) -> u64 {

@@ -131,3 +131,5 @@ impl Records {
 
 /// The name of the catalog in logs, reports and commands. It is not a valid name for a database.
 pub(crate) const CATALOG_NAME: &str = "_catalog";
+/// The name of the default database in reports and commands.
+pub(crate) const DEFAULT_NAME: &str = "default";

@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `tables`, `catalog_store` | the catalog as a database, and its copy in memory |
 //! | `statistics` | this node's statement statistics |
+//! | `evidence` | the recent history of a replica |
 //! | `messages`, `nodes` | requests between hosts; the members and their reports |
 //! | `directory`, `inventory`, `open_replica`, `opener` | this node's replicas |
 //! | `reporter`, `archiving` | this node's report; uploading a group's commits on demand |
@@ -13,32 +14,37 @@
 //! | `moves`, `seeds`, `founding`, `survivors` | changing a group's members; starting a group |
 //! | `eviction`, `supervisor`, `sleepers` | the tasks for open and for sleeping replicas |
 //! | `placement`, `catalog_group`, `reconciler` | the decisions of the catalog's leader |
-//! | `top`, `summary` | the statement statistics and the status of all nodes |
+//! | `top`, `summary` | the statement statistics and the replicas of all nodes |
+//! | `standing`, `promises`, `assessor` | the health of the cluster |
 //! | `admin` | the requests of operators |
 //! | `service` | creates all of the above, and passes the requests of peers to them |
 //! | `decoders` | entry points for a fuzz target |
 
 pub(crate) mod admin;
 mod archiving;
+mod assessor;
 mod catalog_group;
 mod catalog_store;
 pub(crate) mod decoders;
 mod directory;
 mod eviction;
+mod evidence;
 mod founding;
 mod inventory;
-pub(crate) mod messages;
+mod messages;
 mod moves;
 mod nodes;
 pub(crate) mod open_replica;
 mod opener;
 mod placement;
+mod promises;
 mod reconciler;
 mod reporter;
 mod seeds;
 mod service;
 mod sleep;
 mod sleepers;
+mod standing;
 pub(crate) mod statistics;
 pub(crate) mod summary;
 mod supervisor;
@@ -55,15 +61,17 @@ use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, DatabaseRecord};
 use crate::registry::Registry;
 use admin::DatabasesAdmin;
+use assessor::Assessor;
 use catalog_store::CatalogStore;
 use messages::Purpose;
 use nodes::Nodes;
 use open_replica::DatabaseGuard;
 use opener::Opener;
 use replica::Database;
+use runtime::health_report::ClusterHealth;
 use runtime::tasks::Tasks;
 use statistics::{StatisticsAction, StatisticsScope};
-use summary::{DatabasesSummary, Summarizer};
+use summary::DatabasesSummary;
 use top::{ClusterStatistics, Gatherer};
 use transport::GroupId;
 use transport::{BoxFuture, Endpoint, Peer};
@@ -78,7 +86,7 @@ pub struct Databases {
     registry: Arc<Registry>,
     opener: Arc<Opener>,
     waker: Arc<Waker>,
-    summarizer: Arc<Summarizer>,
+    assessor: Arc<Assessor>,
     gatherer: Arc<Gatherer>,
     admin: DatabasesAdmin,
     tasks: Tasks,
@@ -221,13 +229,17 @@ impl Databases {
             || !record.nodes.iter().any(stays)
     }
 
+    pub(crate) async fn health(&self) -> Arc<ClusterHealth> {
+        self.assessor.health().await
+    }
+
     /// The state of all databases, or `None` if the cluster has never had a named one.
     #[must_use]
-    pub fn summary(&self) -> Option<DatabasesSummary> {
+    pub fn summary(&self, health: &ClusterHealth) -> Option<DatabasesSummary> {
         self.default
             .group()
             .catalog()
-            .map(|_| self.summarizer.summarize())
+            .map(|_| DatabasesSummary::new(&self.catalog, &self.nodes.update(), health))
     }
 
     /// Lists or resets the statement statistics of every node that responds within `timeout`.

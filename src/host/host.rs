@@ -19,6 +19,7 @@ use runtime::authorizer::Authorizer;
 use runtime::blocking::blocking;
 use runtime::config::DatabaseConfig;
 use runtime::error::Error;
+use runtime::health_report::ClusterHealth;
 use runtime::host_health::HostHealth;
 use sql::{ReaderThreads, STACK_BYTES};
 use transport::BoxFuture;
@@ -119,6 +120,12 @@ impl Host {
     #[must_use]
     pub const fn database(&self) -> &Database {
         &self.default
+    }
+
+    /// Asks all nodes, and judges the promises for every database. Wakes none, and waits about a
+    /// second for a node that has just stopped responding.
+    pub fn health(&self) -> BoxFuture<'_, Arc<ClusterHealth>> {
+        Box::pin(self.databases.health())
     }
 
     /// The named databases.

@@ -62,7 +62,6 @@ pub use config::{DatabasesConfig, HostConfig};
 pub use databases::admin::{DatabasesAdmin, RecoverFrom, Seed};
 #[doc(hidden)]
 pub use databases::decoders::DECODERS;
-pub use databases::messages::DatabaseProblem;
 pub use databases::open_replica::DatabaseGuard;
 pub use databases::statistics::{StatisticsAction, StatisticsOrder, StatisticsScope};
 pub use databases::summary::{DatabasesSummary, NodeSummary};

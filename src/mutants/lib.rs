@@ -110,6 +110,12 @@ pub enum Bug {
     LaggingReplicaForgotten,
     /// A corrupt prefix of the log is discarded although the checkpoint record does not cover it.
     NeededPrefixDiscarded,
+    /// The status counts a missing or incomplete replica of a named database as complete.
+    LostReplicaCounted,
+    /// The status ignores the unarchived commits of the named databases and their catalog.
+    UnarchivedCommitsIgnored,
+    /// The status omits a hung, slow or full disk.
+    DiskProblemIgnored,
 }
 
 impl Bug {
@@ -214,6 +220,9 @@ impl Bug {
             Self::DatabaseUuidReused => ("process", "reused_name_is_another_database"),
             Self::LaggingReplicaForgotten => ("process", "returning_node_catches_up_unasked"),
             Self::NeededPrefixDiscarded => ("layers", "prefix_after_checkpoint_is_kept"),
+            Self::LostReplicaCounted
+            | Self::UnarchivedCommitsIgnored
+            | Self::DiskProblemIgnored => ("nightly", "drill"),
         }
     }
 

@@ -1,8 +1,8 @@
-//! The health model: one list of failing checks for the whole cluster.
+//! The checks of one database: a list of those that fail on any of its members.
 //!
 //! Each node evaluates its own checks (`local`), including those that background tasks report. Its
 //! peers fetch the result with every progress poll and add what only they can see (`observed`).
-//! `/status`, the metrics, the command line and the console display that list and judge nothing.
+//! The host adds the evidence of all databases, and derives the promises.
 //!
 //! Most checks name a known cause. `schema_read`, `write_wait` and `failure_rate` measure what
 //! clients experience, so that an unknown cause is reported too.
@@ -28,7 +28,6 @@ use crate::maintenance::Maintenance;
 use crate::mounts::Mounts;
 use crate::restore::Restore;
 use consensus::group::RaftGroup;
-use consensus::peers::transfers::Transfers;
 use consensus::progress::MembersProgress;
 use consensus::{Consensus, lost_quorum};
 use raft_log::log::Log;
@@ -37,7 +36,7 @@ use runtime::checks::{Check, Problem};
 use runtime::config::DatabaseConfig;
 use runtime::environment::Environment;
 use runtime::health::Health;
-use runtime::health_report::{ClusterHealth, Finding, PendingCheck};
+use runtime::health_report::ClusterHealth;
 use runtime::status::{ArchiveStatus, MemberStatus};
 use store::disk_space::DiskSpace;
 use store::open::Store;
@@ -52,7 +51,6 @@ use transport::Endpoint;
 pub(crate) struct HealthMonitor {
     consensus: Arc<Consensus>,
     progress: Arc<MembersProgress>,
-    transfers: Arc<Transfers>,
     options: Arc<DatabaseConfig>,
     health: Arc<Health>,
     endpoint: Endpoint,
@@ -90,7 +88,6 @@ impl HealthMonitor {
             backup_flags: BackupFlag::load(&env.options.data_dir),
             consensus: Arc::clone(&group.consensus),
             progress: Arc::clone(&group.progress),
-            transfers: Arc::clone(&group.transfers),
             options: Arc::clone(&env.options),
             health: Arc::clone(&env.health),
             endpoint: env.endpoint.clone(),
@@ -116,10 +113,6 @@ impl HealthMonitor {
         observed::has_quorum(&self.consensus.known_members(), is_unreachable)
     }
 
-    #[expect(
-        clippy::too_many_lines,
-        reason = "the order of the findings decides which one is shown"
-    )]
     pub(crate) fn cluster_health(&self) -> ClusterHealth {
         let waiting_since = self.writes.activity().waiting_since;
         let mut health = ClusterHealth {
@@ -168,11 +161,6 @@ impl HealthMonitor {
                     observed::unreachable(member, progress.as_ref(), has_quorum)
                 });
                 add(&mut health, Check::Unreachable, &member.name, problem);
-                // The lag outlasts the outage, and a host reports only that for a named database.
-                let lag = progress.map(|progress| observed::replication(&progress, None));
-                for (check, problem) in lag.unwrap_or_default() {
-                    add(&mut health, check, &member.name, problem);
-                }
                 continue;
             }
             if member.leader {
@@ -180,19 +168,17 @@ impl HealthMonitor {
                 health.mounts = report.mounts;
             }
             for (check, problem) in report.problems {
-                add_named(&mut health, &check, &member.name, problem);
+                health.add(&check, &member.name, None, problem);
             }
-            let observed =
-                progress.map(|progress| observed::replication(&progress, leader.as_ref()));
-            for (check, problem) in observed.unwrap_or_default() {
-                add(&mut health, check, &member.name, problem);
+            let compared = progress.as_ref().zip(leader.as_ref());
+            if let Some(problem) =
+                compared.and_then(|(own, leader)| observed::divergence(own, leader))
+            {
+                add(&mut health, Check::Divergence, &member.name, problem);
             }
-            let node = || member.name.clone();
-            let pending = pending.into_iter().map(|check| PendingCheck {
-                check,
-                node: node(),
-            });
-            health.pending.extend(pending);
+            for check in &pending {
+                health.add_pending(check, &member.name);
+            }
         }
         for flag in &self.backup_flags {
             health
@@ -204,22 +190,5 @@ impl HealthMonitor {
 }
 
 pub(crate) fn add(health: &mut ClusterHealth, check: Check, node: &str, problem: Problem) {
-    add_named(health, check.name(), node, problem);
-}
-
-/// Adds a finding, unless the check already fails on that node.
-fn add_named(health: &mut ClusterHealth, check: &str, node: &str, problem: Problem) {
-    let findings = &mut health.findings;
-    if !findings
-        .iter()
-        .any(|finding| finding.check == check && finding.node == node)
-    {
-        let check = check.to_owned();
-        let node = node.to_owned();
-        findings.push(Finding {
-            check,
-            node,
-            problem,
-        });
-    }
+    health.add(check.name(), node, None, problem);
 }

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::promises::Promise;
+
 /// Defines [`Check`] and its names from one list.
 macro_rules! checks {
     ($($(#[$doc:meta])+ $variant:ident = $name:literal,)+) => {
@@ -47,8 +49,6 @@ checks! {
     WriteWait = "write_wait",
     /// Requests fail through no fault of their clients.
     RequestFailures = "request_failures",
-    /// A member is far behind the log, or has stopped applying it.
-    ReplicationLag = "replication_lag",
     /// A member's database differs from the leader's at the same index.
     Divergence = "divergence",
     /// Another running cluster has a member at the node's address.
@@ -67,8 +67,6 @@ checks! {
     Checkpoint = "checkpoint",
     /// A voter's `-archive` is missing or differs from the cluster's.
     ArchiveConfig = "archive_config",
-    /// A commit has waited too long to be archived.
-    ArchiveLag = "archive_lag",
     /// A voter's `-auto-backup` is missing.
     AutoBackupConfig = "auto_backup_config",
     /// Uploads to the archive fail or hang.
@@ -109,8 +107,63 @@ checks! {
     MountCommit = "mount_commit",
     /// The mount that holds the lease is not connected.
     MountLease = "mount_lease",
-    /// A named database, or the catalog of them, has a problem.
-    Databases = "databases",
+    /// Nodes differ in a flag that concerns the named databases.
+    Flags = "flags",
+}
+
+impl Check {
+    /// What a failure of the check with this name means for the promises. A check that has not run
+    /// has no severity, and gets its worst effect. Warnings about the future have none.
+    #[must_use]
+    pub fn effect_of(name: &str, severity: Option<Severity>) -> Option<Effect> {
+        let is_critical = severity != Some(Severity::Warning);
+        let Some(check) = Self::ALL.iter().find(|check| check.name() == name) else {
+            // Release 0.3 has these checks in place of evidence.
+            return match name {
+                "replication_lag" => Some(Effect::Weakens),
+                "archive_lag" => Some(Effect::Breaks(Promise::Recoverable)),
+                _ => None,
+            };
+        };
+        Some(match check {
+            Self::Service | Self::Unreachable | Self::DiskHung | Self::Divergence => {
+                Effect::Disables
+            }
+            Self::SchemaRead | Self::DiskSpace if is_critical => Effect::Disables,
+            Self::DiskSlow => Effect::Weakens,
+            Self::Corruption | Self::NodeCertificate if is_critical => Effect::Weakens,
+            Self::Leader | Self::WriteWait | Self::RequestFailures => {
+                Effect::Breaks(Promise::Available)
+            }
+            Self::AutoRestore | Self::HttpCertificate if is_critical => {
+                Effect::Breaks(Promise::Available)
+            }
+            Self::ArchiveTimeline | Self::ArchiveIntegrity | Self::ArchiveVerification => {
+                Effect::Breaks(Promise::Recoverable)
+            }
+            Self::ArchiveConfig if is_critical => Effect::Breaks(Promise::Recoverable),
+            _ => return None,
+        })
+    }
+}
+
+/// What a failing check means for the promises.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Effect {
+    /// The node or the replica counts toward no quorum.
+    Disables,
+    /// The node or the replica serves, but might not carry a failover.
+    Weakens,
+    /// The promise does not hold, whatever the other nodes do.
+    Breaks(Promise),
+}
+
+impl Effect {
+    /// Whether the effect is on one node or replica.
+    #[must_use]
+    pub const fn impairs(self) -> bool {
+        matches!(self, Self::Disables | Self::Weakens)
+    }
 }
 
 /// How urgent a problem is.

@@ -1,12 +1,15 @@
 //! The health that each node reports to its peers, and the cluster-wide view built from it.
 
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::active_requests::SlowWrite;
-use crate::checks::{Problem, Severity};
+use crate::checks::{Check, Effect, Problem, Severity};
 use crate::mounts::MountsStatus;
+use crate::promises::{Judgement, Promise, Promises, Verdict};
 
 /// How a node was started with respect to `-archive` or `-auto-backup`.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
@@ -90,20 +93,39 @@ pub struct PendingCheck {
     pub node: String,
 }
 
-/// A failing check on one node.
+/// A failing check, or evidence against a promise, on one node.
 #[derive(Clone, Debug)]
 pub struct Finding {
-    /// The name of the check.
+    /// The name of the check or the promise.
     pub check: String,
     /// The name of the affected node.
     pub node: String,
     /// Severity, cause and remedy.
     pub problem: Problem,
+    /// The affected databases. The set is empty for a check of the node and its default database.
+    pub databases: BTreeSet<String>,
 }
 
-/// The health of the whole cluster, as seen from one node.
+impl Finding {
+    /// What the finding means for the promises, if it is that of a check.
+    #[must_use]
+    pub fn effect(&self) -> Option<Effect> {
+        Check::effect_of(&self.check, Some(self.problem.severity))
+    }
+}
+
+/// The health of the whole cluster, as seen from one node. A replica fills in only its checks, and
+/// the host judges the promises.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterHealth {
+    /// The promises for all databases together.
+    pub promises: Promises,
+    /// Whether each member can be stopped or wiped now.
+    pub stop: BTreeMap<String, Judgement>,
+    /// The databases for which a promise is broken or unknown, each with its worst one.
+    pub databases: BTreeMap<String, (Verdict, Promise)>,
+    /// Limits of this assessment, which are no problems.
+    pub notes: Vec<String>,
     /// The failing checks of all members, most severe first.
     pub findings: Vec<Finding>,
     /// The checks that have no result yet. The cluster is not known to be healthy until they have.
@@ -119,6 +141,72 @@ pub struct ClusterHealth {
 }
 
 impl ClusterHealth {
+    /// Whether every promise holds, and every check has passed.
+    #[must_use]
+    pub fn is_healthy(&self) -> bool {
+        let holds = |promise: &Promise| self.promises[*promise].verdict.passes();
+        self.findings.is_empty() && self.pending.is_empty() && Promise::ALL.iter().all(holds)
+    }
+
+    /// Whether a check of the node itself fails.
+    #[must_use]
+    pub fn fails(&self, check: &str, node: &str) -> bool {
+        self.findings.iter().any(|finding| {
+            finding.check == check && finding.node == node && finding.databases.is_empty()
+        })
+    }
+
+    /// Adds a finding, unless the check already fails on that node. Databases with the same problem
+    /// share a finding.
+    pub fn add(&mut self, check: &str, node: &str, database: Option<&str>, problem: Problem) {
+        // Causes can contain a name or a path. Beyond the limit, the first one stands for all.
+        let is_crowded = self.findings.len() >= FINDINGS_MAX;
+        let known = self.findings.iter_mut().find(|known| {
+            let is_alike = known.problem == problem
+                || (is_crowded && known.problem.severity == problem.severity);
+            known.check == check
+                && known.node == node
+                && known.databases.is_empty() == database.is_none()
+                && (database.is_none() || is_alike)
+        });
+        let databases = database.map(str::to_owned);
+        match known {
+            Some(known) => known.databases.extend(databases),
+            None => self.findings.push(Finding {
+                check: check.to_owned(),
+                node: node.to_owned(),
+                problem,
+                databases: databases.into_iter().collect(),
+            }),
+        }
+    }
+
+    /// Records that a check or a promise lacks the evidence of a node.
+    pub fn add_pending(&mut self, check: &str, node: &str) {
+        let is_same = |known: &PendingCheck| known.check == check && known.node == node;
+        if !self.pending.iter().any(is_same) {
+            self.pending.push(PendingCheck {
+                check: check.to_owned(),
+                node: node.to_owned(),
+            });
+        }
+    }
+
+    /// Records a verdict that does not pass in [`Self::databases`].
+    pub fn mark_database(&mut self, name: &str, promise: Promise, verdict: Verdict) {
+        let is_worse =
+            |known: &(Verdict, Promise)| (verdict, Reverse(promise)) > (known.0, Reverse(known.1));
+        if self.databases.get(name).is_none_or(is_worse) {
+            self.databases.insert(name.to_owned(), (verdict, promise));
+        }
+    }
+
+    /// Puts the most severe findings first.
+    pub fn sort(&mut self) {
+        self.findings
+            .sort_by_key(|finding| (Reverse(finding.problem.severity), finding.node.clone()));
+    }
+
     /// The highest severity of all findings; `None` if no check fails.
     #[must_use]
     pub fn severity(&self) -> Option<Severity> {
@@ -128,3 +216,5 @@ impl ClusterHealth {
             .max()
     }
 }
+
+const FINDINGS_MAX: usize = 20;

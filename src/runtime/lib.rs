@@ -31,6 +31,7 @@ pub mod message;
 pub mod mounts;
 pub mod outcomes;
 pub mod pool;
+pub mod promises;
 pub mod reported;
 pub mod requests;
 pub mod sampled;

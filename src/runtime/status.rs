@@ -113,6 +113,8 @@ pub struct ArchiveStatus {
     pub unarchived_since: Option<Instant>,
     /// The last archived log index. A follower refreshes it periodically.
     pub index: u64,
+    /// The index up to which the archive can be restored, if `index` may be ahead of that.
+    pub restorable_index: Option<u64>,
     /// When the archive was last up to date, as observed while this node was the leader.
     pub complete_at: Option<SystemTime>,
     /// The log index after which this node found a gap in the archive.
@@ -241,8 +243,6 @@ pub struct Progress {
     pub lag_entries: u64,
     /// The size of those entries, excluding any that were purged from this node's log.
     pub lag_bytes: u64,
-    /// Whether any of those entries were purged, so that the member may need a snapshot.
-    pub is_behind_log: bool,
     /// The index of the last entry that changed the member's database.
     pub data_index: u64,
     /// The hash of the member's database after that entry, 32 hex digits.

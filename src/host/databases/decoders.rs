@@ -3,14 +3,14 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::messages::{Report, Request, Survivor, decode, encode};
+use super::messages::{Evidence, Report, Request, Survivor, decode, encode};
 use super::sleep::{Answer, Decision, Proposal};
 use super::statistics::Listing;
 use crate::error::Result;
 use replica::decoders::{AnyError, Decoder};
 
 /// The decoders of the messages between hosts. The names are also file names in the fuzz corpus.
-pub const DECODERS: [(&str, Decoder); 9] = [
+pub const DECODERS: [(&str, Decoder); 10] = [
     ("host request", round_trip::<Request>),
     ("host response", round_trip::<Result<Option<String>>>),
     ("host report", round_trip::<Result<Report>>),
@@ -20,6 +20,7 @@ pub const DECODERS: [(&str, Decoder); 9] = [
     ("sleep decision", round_trip::<Decision>),
     ("statistics request", round_trip::<Request>),
     ("statistics listing", round_trip::<Result<Listing>>),
+    ("host evidence", round_trip::<Result<Evidence>>),
 ];
 
 fn round_trip<T: DeserializeOwned + Serialize>(bytes: &[u8]) -> Result<Vec<u8>, AnyError> {

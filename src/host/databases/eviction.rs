@@ -50,10 +50,16 @@ impl Evictor {
         let wanted = self.opener.open_max() / 8 + self.opener.waiting();
         let mut shortage = wanted.saturating_sub(self.opener.free_places() + running);
         let idle_min = if self.opener.waiting() > 0 {
-            INTERVAL / 2
+            IDLE_MIN
         } else {
             INSPECTION_INTERVAL
         };
+        for replica in open
+            .iter()
+            .filter(|replica| replica.idle_for() >= Some(IDLE_MIN))
+        {
+            replica.mark_evictable();
+        }
         open.retain(|replica| replica.may_try_to_sleep());
         open.sort_by_cached_key(|replica| Reverse(replica.idle_for()));
         let attempts = open.into_iter().filter_map(|replica| {
@@ -119,5 +125,7 @@ impl Evictor {
 pub(crate) const INTERVAL: Duration = Duration::from_millis(100);
 /// How often the supervisor checks the peers and the health of each open replica.
 pub(crate) const INSPECTION_INTERVAL: Duration = Duration::from_secs(1);
+/// For how long a replica must have been idle before it yields its place to a waiting one.
+const IDLE_MIN: Duration = Duration::from_millis(50);
 /// The limit of concurrent attempts to close a group. Each syncs several files on every replica.
 const CLOSES_MAX: usize = 8;

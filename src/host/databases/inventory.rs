@@ -1,4 +1,4 @@
-//! What a node remembers about its replicas while they sleep. A healthy one has no entry.
+//! What a node remembers about its replicas while they sleep. A settled one has no entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,11 +7,14 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::evidence::{History, RECENT, ReplicaEvidence};
 use super::messages::{DatabaseProblem, Report};
 use crate::catalog::Catalog;
 use crate::record::GroupKey;
 use mutants::Bug;
+use replica::Database;
 use runtime::checks::{Check, Problem};
+use transport::GroupId;
 
 /// The replicas of this node that need attention.
 pub(crate) struct Inventory {
@@ -25,6 +28,10 @@ pub(crate) struct Inventory {
 struct Entries {
     /// Whether the directories have been compared with the catalog since the node started.
     is_taken: bool,
+    /// When they were last compared with a catalog that had caught up with a leader.
+    confirmed_at: Option<Instant>,
+    /// The replicas that are open or unsettled, or have just settled.
+    histories: BTreeMap<GroupKey, History>,
     /// The replicas that are missing or corrupt. Only a leader's request replaces them.
     broken: BTreeSet<GroupKey>,
     /// The replicas that must wake again, because a member or the archive lagged when they closed.
@@ -41,6 +48,13 @@ impl Entries {
         self.unsettled.remove(&key);
         self.problems.remove(&key);
         self.failures.remove(&key);
+    }
+
+    /// A history outlasts the settling, because the other replicas close a little later.
+    fn prune_histories(&mut self) {
+        self.histories.retain(|key, history| {
+            history.is_open() || history.has_just_settled() || self.unsettled.contains_key(key)
+        });
     }
 }
 
@@ -64,6 +78,7 @@ impl Inventory {
         missing: impl Iterator<Item = GroupKey>,
         unsettled: Vec<GroupKey>,
         is_expected: impl Fn(GroupKey) -> bool,
+        has_caught_up: bool,
     ) {
         let mut entries = self.entries.lock();
         entries.broken.extend(missing);
@@ -72,11 +87,57 @@ impl Inventory {
             entries.unsettled.entry(key).or_default();
         }
         entries.is_taken = true;
+        entries.confirmed_at = has_caught_up.then(Instant::now);
+        entries.prune_histories();
+    }
+
+    pub(crate) fn is_current(&self) -> bool {
+        let confirmed_at = self.entries.lock().confirmed_at;
+        confirmed_at.is_some_and(|at| at.elapsed() < RECENT)
+    }
+
+    /// Records that a replica has opened, and whether it was created for that.
+    pub(crate) fn record_opening(&self, key: GroupKey, database: &Database, is_new: bool) {
+        let entries = &mut *self.entries.lock();
+        let was_broken = entries.broken.remove(&key);
+        let history = entries.histories.entry(key).or_default();
+        if is_new || was_broken {
+            *history = History::default();
+        } else if entries.is_taken && !entries.unsettled.contains_key(&key) {
+            history.mark_settled();
+        }
+        history.sample(database);
+    }
+
+    /// Adds the current state of an open replica to its history.
+    pub(crate) fn sample(&self, key: GroupKey, database: &Database) {
+        let histories = &mut self.entries.lock().histories;
+        if let Some(history) = histories.get_mut(&key).filter(|history| history.is_open()) {
+            history.sample(database);
+        }
+    }
+
+    /// The evidence of all replicas that are not known to be settled.
+    pub(crate) fn evidence(&self) -> BTreeMap<GroupId, ReplicaEvidence> {
+        let mut entries = self.entries.lock();
+        entries.prune_histories();
+        let unexamined = entries.unsettled.keys();
+        let mut replicas: BTreeMap<_, _> = unexamined
+            .map(|key| (key.id, ReplicaEvidence::default()))
+            .collect();
+        let histories = entries.histories.iter();
+        replicas.extend(histories.map(|(key, history)| (key.id, history.evidence())));
+        replicas
     }
 
     /// Forgets a replica that has settled or was removed.
     pub(crate) fn forget(&self, key: GroupKey) {
-        self.entries.lock().forget(key);
+        let mut entries = self.entries.lock();
+        entries.forget(key);
+        if let Some(history) = entries.histories.get_mut(&key) {
+            history.mark_closed();
+            history.mark_settled();
+        }
     }
 
     pub(crate) fn is_broken(&self, key: GroupKey) -> bool {
@@ -89,13 +150,22 @@ impl Inventory {
         entries.broken.insert(key);
     }
 
+    /// Lets a broken replica be opened again. Until it has settled, it is not taken to be complete.
     pub(crate) fn clear_broken(&self, key: GroupKey) {
-        self.entries.lock().broken.remove(&key);
+        let mut entries = self.entries.lock();
+        if entries.broken.remove(&key) {
+            entries.histories.remove(&key);
+            entries.unsettled.entry(key).or_default();
+        }
     }
 
-    /// Schedules another wake of the group, after a longer pause than the last one.
+    /// Schedules another wake of a closed replica, after a longer pause than the last one.
     pub(crate) fn mark_unsettled(&self, key: GroupKey) {
-        self.entries.lock().unsettled.entry(key).or_default().fail();
+        let mut entries = self.entries.lock();
+        entries.unsettled.entry(key).or_default().fail();
+        if let Some(history) = entries.histories.get_mut(&key) {
+            history.mark_closed();
+        }
     }
 
     /// Offers `select` the unsettled groups whose pause has passed, until it has accepted `limit`,
@@ -111,8 +181,13 @@ impl Inventory {
             .unsettled
             .iter_mut()
             .filter(|(_, backoff)| backoff.is_due());
-        let selected = due.filter_map(|(key, backoff)| {
-            let is_urgent = backoff.failures == 0 || entries.problems.contains_key(key);
+        // The longest wait goes first, so that groups which cannot settle do not starve the others.
+        let mut due: Vec<_> = due.collect();
+        due.sort_by_key(|(_, backoff)| backoff.failed_at);
+        let selected = due.into_iter().filter_map(|(key, backoff)| {
+            let history = entries.histories.get(key);
+            let is_urgent =
+                history.is_none_or(History::needs_leader) || entries.problems.contains_key(key);
             select(*key, is_urgent).inspect(|_| backoff.fail())
         });
         selected.take(limit).collect()
@@ -145,12 +220,6 @@ impl Inventory {
         }
     }
 
-    /// Records a problem, unless the replica has one already.
-    pub(crate) fn add_problem(&self, key: GroupKey, check: Check, problem: Problem) {
-        let problem = self.problem(key, check, problem);
-        self.entries.lock().problems.entry(key).or_insert(problem);
-    }
-
     pub(crate) fn retain_problems(&self, keep: impl Fn(GroupKey) -> bool) {
         self.entries.lock().problems.retain(|key, _| keep(*key));
     }
@@ -168,11 +237,13 @@ impl Inventory {
             .failures
             .retain(|_, (_, at)| at.elapsed() < FAILURE_REPORT_TIME);
         let failures = entries.failures.values().map(|(problem, _)| problem);
-        let problems = failures.chain(entries.problems.values());
+        let mut problems: Vec<_> = failures.chain(entries.problems.values()).collect();
+        // The limit must not hide a problem on which a quorum depends.
+        problems.sort_by_cached_key(|problem| !problem.impairs());
         Report {
             has_inventory: entries.is_taken,
             broken: entries.broken.iter().map(|key| key.id).collect(),
-            problems: problems.take(PROBLEMS_MAX).cloned().collect(),
+            problems: problems.into_iter().take(PROBLEMS_MAX).cloned().collect(),
             ..Report::default()
         }
     }
@@ -195,12 +266,12 @@ impl Backoff {
         self.failed_at = Some(Instant::now());
     }
 
-    /// Whether the pause has passed, which doubles from 0.5 s to about a minute.
+    /// Whether the pause has passed, which doubles from 0.5 s to 16 s.
     pub(crate) fn is_due(self) -> bool {
-        let pause = Duration::from_millis(250 << self.failures.min(8));
+        let pause = Duration::from_millis(250 << self.failures.min(6));
         self.failed_at.is_none_or(|at| at.elapsed() >= pause)
     }
 }
 
-const FAILURE_REPORT_TIME: Duration = Duration::from_secs(60);
+const FAILURE_REPORT_TIME: Duration = Duration::from_secs(30);
 const PROBLEMS_MAX: usize = 100;

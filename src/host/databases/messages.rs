@@ -3,17 +3,18 @@
 //! The requests are addressed to the reserved group [`HOSTS`]. A request and its response, a
 //! `Result` with a [`DatabaseError`], are the JSON that their types derive.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::evidence::ReplicaEvidence;
 use super::statistics::{Listing, StatisticsAction, StatisticsScope};
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, GroupKey, Source};
-use runtime::checks::Problem;
+use runtime::checks::{Check, Effect, Problem};
 use transport::{GroupId, Priority};
 
 pub(crate) const HOSTS: GroupId = GroupId(u128::MAX);
@@ -74,10 +75,18 @@ calls! {
     Archive, Control, Archive => bool;
     // A large listing must not delay heartbeats.
     Statistics, Data, Statistics => Listing;
+    Evidence, Data, GetEvidence => Evidence;
 }
 
 /// Asks a node for its [`Report`].
 pub(crate) struct GetReport;
+
+/// Asks a node for its [`Evidence`]. Release 0.3 lacks this request.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct GetEvidence {
+    /// The Raft IDs of the voters that the sender reaches, and that the node should reach too.
+    pub(crate) running: Vec<u64>,
+}
 
 /// Has a node refresh its copy of the catalog, and apply the copy to its open replicas.
 pub(crate) struct Refresh;
@@ -178,17 +187,43 @@ pub(crate) struct Report {
     pub(crate) problems: Vec<DatabaseProblem>,
 }
 
+/// What a node knows about its replicas at the time of a request for the status.
+#[derive(Default, Deserialize, Serialize)]
+pub(crate) struct Evidence {
+    pub(crate) report: Report,
+    /// Whether the node runs 0.3, so that only `report` is known.
+    #[serde(skip)]
+    pub(crate) runs_previous_release: bool,
+    /// Whether the node runs with `-archive`.
+    pub(crate) is_archived: bool,
+    /// The Raft IDs of the members that do not respond to the node.
+    pub(crate) unreachable: Vec<u64>,
+    /// Whether the node has recently compared its directories with an up-to-date catalog. Only then
+    /// is a replica settled if it is neither broken nor in `replicas`.
+    pub(crate) has_current_inventory: bool,
+    pub(crate) replicas: BTreeMap<GroupId, ReplicaEvidence>,
+    /// The open groups, if they take all of the node's places.
+    pub(crate) occupants: Option<Vec<GroupId>>,
+}
+
 /// A failing check of a named database.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
-pub struct DatabaseProblem {
+pub(crate) struct DatabaseProblem {
     /// The name of the database.
-    pub database: String,
+    pub(crate) database: String,
     /// The name of the affected node.
-    pub node: String,
+    pub(crate) node: String,
     /// The name of the check.
-    pub check: String,
+    pub(crate) check: String,
     /// Severity, cause and remedy.
-    pub problem: Problem,
+    pub(crate) problem: Problem,
+}
+
+impl DatabaseProblem {
+    /// Whether the problem keeps the replica from being counted on.
+    pub(crate) fn impairs(&self) -> bool {
+        Check::effect_of(&self.check, Some(self.problem.severity)).is_some_and(Effect::impairs)
+    }
 }
 
 pub(crate) fn encode(message: &impl Serialize) -> Bytes {

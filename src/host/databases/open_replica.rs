@@ -33,6 +33,8 @@ struct ReplicaState {
     used_at: Option<Instant>,
     /// When the replica opened, or last had a leader.
     led_at: Instant,
+    /// When the replica opened, or was last seen to be idle for long enough to be evicted.
+    evictable_at: Instant,
     /// The earliest time for the next attempt to sleep, or `None` while an attempt is running.
     next_attempt: Option<Instant>,
     /// The background jobs, which start once the catalog has published the group.
@@ -54,6 +56,7 @@ impl OpenReplica {
             clients: 0,
             used_at: None,
             led_at: now,
+            evictable_at: now,
             next_attempt: Some(now),
             jobs: None,
             permit,
@@ -105,6 +108,15 @@ impl OpenReplica {
     /// The time since the replica opened, or was last seen to have a leader.
     pub(crate) fn leaderless_for(&self) -> Duration {
         self.state.lock().led_at.elapsed()
+    }
+
+    pub(crate) fn mark_evictable(&self) {
+        self.state.lock().evictable_at = Instant::now();
+    }
+
+    /// The time for which the replica has been in constant use.
+    pub(crate) fn pinned_for(&self) -> Duration {
+        self.state.lock().evictable_at.elapsed()
     }
 
     pub(crate) fn may_try_to_sleep(&self) -> bool {

@@ -224,12 +224,13 @@ impl Opener {
         let is_broken =
             |opened: &Result<_, Error>| opened.as_ref().is_err_and(ClaimedDirectory::is_corrupt);
         let replaces = if_broken == IfBroken::Replace || mutants::is(Bug::MissingReplicaRecreated);
-        if replaces && is_broken(&opened) {
+        let is_new = replaces && is_broken(&opened);
+        if is_new {
             opened = self.open_slot(key, true).await;
         }
         let inventory = &self.inventory;
         match &opened {
-            Ok(_) => inventory.clear_broken(key),
+            Ok(database) => inventory.record_opening(key, database, is_new),
             Err(error) if is_broken(&opened) => {
                 tracing::info!(%error, "this node has no intact replica");
                 inventory.mark_broken(key);
@@ -356,6 +357,7 @@ impl Opener {
         };
         let closing = async move {
             replica.stop_jobs().await;
+            this.inventory.sample(key, replica.database());
             drop(this.registry.close(key.id).await);
             if is_settled {
                 let directory = this.directory.clone();

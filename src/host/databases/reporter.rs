@@ -1,4 +1,4 @@
-//! Builds the report that this node gives the others, and collects their reports.
+//! Builds the report and the evidence that this node gives the others, and collects their reports.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,21 +8,26 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::catalog_store::CatalogStore;
+use super::evidence::{History, RECENT};
 use super::inventory::Inventory;
-use super::messages::Report;
+use super::messages::{Evidence, GetEvidence, Report};
 use super::nodes::{NodeList, Nodes};
 use crate::config::HostConfig;
 use crate::record::DatabaseId;
 use crate::registry::Registry;
 use replica::Database;
+use runtime::timers::Timer;
+use transport::GroupId;
 
-/// The source of this node's [`Report`].
+/// The source of this node's [`Report`] and [`Evidence`].
 pub(crate) struct Reporter {
     default: Database,
     catalog: Arc<CatalogStore>,
     nodes: Arc<Nodes>,
     registry: Arc<Registry>,
     inventory: Arc<Inventory>,
+    open_max: usize,
+    default_history: Mutex<History>,
     zone: Option<String>,
     replicas: usize,
     has_users: bool,
@@ -37,6 +42,7 @@ impl Reporter {
         nodes: &Arc<Nodes>,
         registry: &Arc<Registry>,
         inventory: &Arc<Inventory>,
+        open_max: usize,
         config: &HostConfig,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -45,6 +51,8 @@ impl Reporter {
             nodes: Arc::clone(nodes),
             registry: Arc::clone(registry),
             inventory: Arc::clone(inventory),
+            open_max,
+            default_history: Mutex::default(),
             zone: config.databases.zone.clone(),
             replicas: config.databases.replicas,
             has_users: config.credential_store.is_some(),
@@ -62,6 +70,58 @@ impl Reporter {
     /// Fetches the reports of all nodes, including this one.
     pub(crate) async fn poll(&self) -> Arc<NodeList> {
         self.nodes.poll(self.report()).await
+    }
+
+    /// Polls the nodes once per second. Runs until the host closes.
+    pub(crate) async fn keep_polling(self: Arc<Self>) {
+        loop {
+            self.poll().await;
+            Timer::Health.wait().await;
+        }
+    }
+
+    /// Records the history of the default database. Runs until the host closes.
+    pub(crate) async fn sample_default(self: Arc<Self>) {
+        loop {
+            self.default_history.lock().sample(&self.default);
+            Timer::Health.wait().await;
+        }
+    }
+
+    /// Serves [`GetEvidence`]. Reads no file, so that it works while the disk hangs.
+    pub(crate) async fn evidence(&self, request: GetEvidence) -> Evidence {
+        // A peer that has just started has not been polled since.
+        let is_outdated =
+            |id, has_replied| has_replied != Some(true) && request.running.contains(&id);
+        let monitor = self.default.monitor();
+        let unreachable = monitor.poll_members(&is_outdated, POLL_TIMEOUT).await;
+        let mut open = self.registry.all();
+        for replica in &open {
+            self.inventory.sample(replica.key(), replica.database());
+        }
+        open.retain(|replica| replica.key().uuid != DatabaseId::CATALOG);
+        // In this order, a scan or a repair that ends meanwhile cannot make a replica look settled.
+        let has_current_inventory = self.inventory.is_current();
+        let report = self.report();
+        let mut replicas = self.inventory.evidence();
+        for replica in &open {
+            if let Some(evidence) = replicas.get_mut(&replica.key().id) {
+                evidence.is_pinned = replica.pinned_for() >= RECENT;
+            }
+        }
+        let mut default = self.default_history.lock();
+        default.sample(&self.default);
+        replicas.insert(GroupId::DEFAULT, default.evidence());
+        let occupants = open.iter().map(|replica| replica.key().id);
+        Evidence {
+            report,
+            runs_previous_release: false,
+            is_archived: self.default.config().is_archived,
+            unreachable,
+            has_current_inventory,
+            replicas,
+            occupants: (open.len() >= self.open_max).then(|| occupants.collect()),
+        }
     }
 
     pub(crate) fn report(&self) -> Report {
@@ -90,3 +150,6 @@ impl Reporter {
         }
     }
 }
+
+/// Half of the time for which the sender of [`GetEvidence`] waits.
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);

@@ -10,6 +10,7 @@ use futures_util::FutureExt as _;
 use super::Databases;
 use super::admin::DatabasesAdmin;
 use super::archiving::archive_here;
+use super::assessor::Assessor;
 use super::catalog_group::{CatalogFounder, follow, mirror_members};
 use super::catalog_store::CatalogStore;
 use super::directory::Directory;
@@ -29,7 +30,6 @@ use super::seeds::Seeds;
 use super::sleep::Sleep;
 use super::sleepers::Sleepers;
 use super::statistics::NodeStatistics;
-use super::summary::Summarizer;
 use super::supervisor::Supervisor;
 use super::survivors::Survivors;
 use super::top::Gatherer;
@@ -74,7 +74,15 @@ impl Databases {
             &statistics,
             &tasks,
         );
-        let reporter = Reporter::new(default, &catalog, &nodes, registry, &inventory, config);
+        let reporter = Reporter::new(
+            default,
+            &catalog,
+            &nodes,
+            registry,
+            &inventory,
+            opener.open_max(),
+            config,
+        );
         let waker = Waker::new(&catalog, &nodes, registry, &inventory, &opener, &tasks);
         let sleep = Sleep::new(&catalog, &nodes, registry, &inventory, &opener, sleep_after);
         let mover = Mover::new(&catalog, &nodes, registry, &opener, &waker);
@@ -114,7 +122,7 @@ impl Databases {
             &config.databases,
         );
         let gatherer = Gatherer::new(&catalog, &nodes, &statistics);
-        let summarizer = Summarizer::new(default, &catalog, &nodes, &reporter, &catalog_founder);
+        let assessor = Assessor::new(default, &catalog, &nodes, &reporter, &catalog_founder);
         let admin = DatabasesAdmin::new(
             default,
             &catalog,
@@ -129,7 +137,7 @@ impl Databases {
 
         let handlers = Arc::new(Handlers {
             registry: Arc::clone(registry),
-            reporter,
+            reporter: Arc::clone(&reporter),
             waker: Arc::clone(&waker),
             sleep,
             mover: Arc::clone(&mover),
@@ -150,12 +158,14 @@ impl Databases {
             registry: Arc::clone(registry),
             opener: Arc::clone(&opener),
             waker,
-            summarizer: Arc::clone(&summarizer),
+            assessor: Arc::clone(&assessor),
             gatherer,
             admin,
             tasks: tasks.clone(),
         };
 
+        tasks.spawn("record evidence", Arc::clone(&reporter).sample_default());
+        tasks.spawn("log the promises", assessor.log_changes());
         let default = default.clone();
         let registry = Arc::clone(registry);
         let archive = default.config().backups.archive.clone();
@@ -163,7 +173,7 @@ impl Databases {
             default.group().wait_catalog(None).await;
             nodes.update();
             let mut changes = catalog.subscribe();
-            tasks.spawn("poll nodes", summarizer.monitor());
+            tasks.spawn("poll nodes", reporter.keep_polling());
             tasks.spawn("supervise replicas", supervisor.run(evictor, statistics));
             let following = follow(default, Arc::clone(&catalog), opener, catalog_founder);
             tasks.spawn("follow the catalog", following);
@@ -239,6 +249,7 @@ impl Handlers {
     fn serve(&self, request: Request) -> BoxFuture<'_, Bytes> {
         match request {
             Request::Report => respond(GetReport, |_| ready(Ok(self.reporter.report()))),
+            Request::Evidence(call) => respond(call, |call| self.reporter.evidence(call).map(Ok)),
             Request::Refresh => respond(Refresh, |_| self.supervisor.refresh()),
             Request::Wake(call) => respond(call, |Wake(key, purpose)| {
                 self.waker.wake_for_peer(key, purpose)

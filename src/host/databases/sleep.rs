@@ -10,6 +10,7 @@
 //!
 //! A request that has waited for one of the locks then wakes the group again.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +28,6 @@ use super::opener::Opener;
 use crate::record::GroupKey;
 use crate::registry::Registry;
 use mutants::Bug;
-use runtime::checks::{Check, Problem};
 use transport::{FrameReader, FrameWriter, Priority};
 
 /// The leader's proposal that its group sleeps, which is the first message of the stream.
@@ -137,13 +137,11 @@ impl Sleep {
         let have_all = followers
             .iter()
             .all(|follower| matches!(follower, Some((Answer::Ready, ..))));
-        if !replica.archive(ANSWER_TIMEOUT / 10).await {
-            let cause = "It was closed before its last commits were archived.";
-            let problem = Problem::warning(cause, "The cluster retries. Check the object store.");
-            self.inventory.add_problem(key, Check::ArchiveLag, problem);
-        }
+        let is_archived = replica.archive(ANSWER_TIMEOUT / 10).await;
         let decision = Decision {
             is_settled: (have_all || mutants::is(Bug::LaggingReplicaForgotten))
+                && is_archived
+                && self.has_listed_voters(replica)
                 && !self.inventory.has_problem(key),
             archived: (database.monitor().status().archive)
                 .map(|archive| (archive.url, archive.index)),
@@ -167,6 +165,20 @@ impl Sleep {
             drop(timeout(DECISION_TIMEOUT, reader.next()).await);
         }
         Some(())
+    }
+
+    /// Whether the members are the nodes that the catalog lists, and all vote. The status assumes
+    /// that of a settled group.
+    fn has_listed_voters(&self, replica: &OpenReplica) -> bool {
+        let group = replica.database().group();
+        let record = self.catalog.by_uuid(replica.key().uuid);
+        record.is_some_and(|record| {
+            let has_all = |voters: &BTreeMap<u64, String>| {
+                let votes = |node| voters.values().any(|voter| voter == node);
+                record.nodes.iter().all(votes)
+            };
+            group.members().len() == record.nodes.len() && group.voter_sets().iter().all(has_all)
+        })
     }
 
     /// Returns the answer of each follower that has one, or `None` as soon as one objects.

@@ -56,7 +56,11 @@ impl Sleepers {
         directory: Directory,
         archive: BackupSetting,
     ) {
+        let mut has_caught_up = false;
         loop {
+            // A copy that still replays its log does not list every replica that this node needs.
+            has_caught_up =
+                has_caught_up || timeout(INTERVAL, self.catalog.refresh()).await == Ok(Ok(()));
             // A replica is created before the catalog lists it, so the catalog is read first.
             let expected = self
                 .catalog
@@ -87,14 +91,23 @@ impl Sleepers {
                         !found.contains(&key.id) && self.registry.get(*key).is_none()
                     };
                     let is_expected = |key| self.own_record(key).is_some();
-                    self.inventory
-                        .record_scan(keys.filter(is_missing), unsettled, is_expected);
+                    self.inventory.record_scan(
+                        keys.filter(is_missing),
+                        unsettled,
+                        is_expected,
+                        has_caught_up,
+                    );
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot list the directories of the databases");
                 }
             }
-            sleep(INVENTORY_INTERVAL).await;
+            sleep(if has_caught_up {
+                SCAN_INTERVAL
+            } else {
+                INTERVAL / 2
+            })
+            .await;
         }
     }
 
@@ -161,16 +174,15 @@ impl Sleepers {
     pub(crate) async fn settle(self: Arc<Self>) {
         loop {
             let nodes = self.nodes.list();
-            // Only a few groups are awake for maintenance at once, and only in free places, because
-            // each stays open until its followers catch up and clients need the places more.
+            // Only a few groups are awake for maintenance at once, because each stays open until
+            // its followers catch up. On a full node they get a quarter of the places at most.
             let idle = self
                 .registry
                 .all()
                 .into_iter()
                 .filter(|replica| replica.idle_for() == Some(Duration::MAX));
-            let places = WAKES_MAX
-                .saturating_sub(idle.count())
-                .min(self.opener.free_places());
+            let places = self.opener.free_places().max(self.opener.open_max() / 4);
+            let places = places.clamp(1, WAKES_MAX).saturating_sub(idle.count());
             self.inventory
                 .retain_problems(|key| self.catalog.is_published(key));
             let due = self.inventory.take_due(places, |key, is_urgent| {
@@ -186,7 +198,9 @@ impl Sleepers {
             )
             .await;
             let has_problem = |key| self.inventory.has_problem(key);
-            if due.is_empty() {
+            if places == 0 {
+                sleep(INTERVAL / 5).await;
+            } else if due.is_empty() {
                 sleep(INTERVAL).await;
             } else if due
                 .iter()
@@ -234,6 +248,8 @@ impl Sleepers {
 
 const INTERVAL: Duration = Duration::from_secs(1);
 const INVENTORY_INTERVAL: Duration = Duration::from_secs(60);
+/// Two scans fit into the time for which the status trusts one.
+const SCAN_INTERVAL: Duration = Duration::from_secs(4);
 const VISIT_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 const WEEK_MINUTES: u64 = 7 * 24 * 60;
 const WAKES_MAX: usize = 8;

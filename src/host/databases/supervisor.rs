@@ -13,7 +13,7 @@ use super::nodes::{NodeList, Nodes};
 use super::open_replica::OpenReplica;
 use super::opener::{FAILURE_REMEDY, Opener};
 use super::statistics::NodeStatistics;
-use super::waking::{LEADER_TIMEOUT, Waker};
+use super::waking::Waker;
 use crate::error::Result;
 use crate::record::DatabaseId;
 use crate::registry::Registry;
@@ -152,22 +152,19 @@ impl Supervisor {
 
     fn record_health(&self, replica: &OpenReplica) {
         let key = replica.key();
-        let problem = if !self.catalog.is_published(key) {
-            None
-        } else if replica.leaderless_for() > LEADER_TIMEOUT {
-            let problem = Problem::critical("The database has no leader.", NO_LEADER_REMEDY);
-            Some(self.inventory.problem(key, Check::Leader, problem))
-        } else if replica.database().is_leader() {
-            let mut findings = replica.database().monitor().health().findings.into_iter();
+        self.inventory.sample(key, replica.database());
+        let problem = if self.catalog.is_published(key) && replica.database().is_leader() {
+            let findings = replica.database().monitor().health().findings.into_iter();
             let is_of_node = |check: &str| NODE_CHECKS.iter().any(|known| known.name() == check);
             findings
-                .find(|finding| !is_of_node(&finding.check))
+                .filter(|finding| !is_of_node(&finding.check))
                 .map(|finding| DatabaseProblem {
                     database: self.catalog.describe(key.uuid),
                     node: finding.node,
                     check: finding.check,
                     problem: finding.problem,
                 })
+                .min_by_key(|problem| !problem.impairs())
         } else {
             None
         };
@@ -221,20 +218,17 @@ impl Supervisor {
 }
 
 /// The checks that concern a whole node. The default database reports them, so named ones do not.
-const NODE_CHECKS: [Check; 10] = [
+const NODE_CHECKS: [Check; 9] = [
     Check::ArchiveConfig,
     Check::AutoBackupConfig,
     Check::Clock,
     Check::DiskSlow,
-    Check::DiskSpace,
     Check::Leader,
     Check::Memory,
     Check::Panic,
     Check::ProtocolVersion,
     Check::Unreachable,
 ];
-const NO_LEADER_REMEDY: &str = "Check that a majority of its nodes is running, and that they have \
-                                not reached -database-max-open.";
 
 /// How many fewer databases a node must lead to be given another. Reports are up to two seconds
 /// old, and in that time several nodes may choose the same successor.

@@ -19,6 +19,7 @@ use crate::server::parameters::Parameters;
 use crate::server::routes::Route;
 use crate::server::state::Server;
 use crate::server::{audit, failure, forward, respond};
+use crate::telemetry::health;
 
 const BODY_BYTES_MAX: usize = 16 << 10;
 
@@ -181,10 +182,15 @@ impl Call<'_> {
         let deleted = platform::switch("deleted", self.parameters.text("deleted"))?;
         let mut records = self.server.host.databases().list().await?;
         records.retain(|record| record.deleted_at.is_some() == deleted);
+        let health = self.server.host.health().await;
         // A tree of thousands of databases would take ten times the memory of its text.
         let mut texts = Vec::new();
         for record in records {
-            texts.push(self.describe(&record).to_string());
+            let mut database = self.describe(&record);
+            if !deleted {
+                database["health"] = health::of_database(&health, record.name.as_str()).into();
+            }
+            texts.push(database.to_string());
             tokio::task::consume_budget().await;
         }
         Ok(self.respond(format_args!(r#"{{"databases":[{}]}}"#, texts.join(","))))

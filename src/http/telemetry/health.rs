@@ -1,6 +1,7 @@
 //! Renders the cluster's health for `/status` and `/metrics`, and tells the node about failed
 //! requests that it has not seen.
 
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use http::Response;
@@ -14,9 +15,10 @@ use crate::encoding::date::timestamp;
 use crate::server::body::Body;
 use crate::server::routes::{self, Endpoint};
 use crate::server::state::Server;
-use runtime::checks::Severity;
+use runtime::checks::{Check, Severity};
 use runtime::health_report::{ArchiveSummary, ClusterHealth};
 use runtime::outcomes::RequestClass;
+use runtime::promises::{Promise, Verdict};
 use sql::RequestKind;
 
 /// Marks the response to a failed request whose outcome the node has counted.
@@ -47,12 +49,51 @@ struct Labels {
     severity: &'static str,
 }
 
+/// The health of the cluster, with the details of the server's database.
+pub(crate) async fn assess(server: &Server) -> Arc<ClusterHealth> {
+    let mut health = server.host.health().await;
+    if let Some(record) = &server.record {
+        let name = record.name.as_str();
+        let own = server.database.monitor().health();
+        let health = Arc::make_mut(&mut health);
+        for finding in own.findings {
+            let is_known = health.findings.iter().any(|known| {
+                (&known.check, &known.node) == (&finding.check, &finding.node)
+                    && (known.databases.is_empty() || known.databases.contains(name))
+            });
+            // The peers of a database that this request has woken may still be opening.
+            if !is_known && finding.check != Check::Unreachable.name() {
+                health.add(&finding.check, &finding.node, Some(name), finding.problem);
+            }
+        }
+        health.sort();
+        health.archive = own.archive;
+        health.mounts = own.mounts;
+        health.write_wait = own.write_wait;
+    }
+    health
+}
+
+/// The health of one named database, in a word.
+pub(crate) fn of_database(health: &ClusterHealth, name: &str) -> &'static str {
+    let mut findings = health.findings.iter();
+    match health.databases.get(name) {
+        Some((Verdict::Broken, Promise::Available)) => "unavailable",
+        Some((Verdict::Broken, Promise::Redundant)) => "not_redundant",
+        Some((Verdict::Broken, Promise::Recoverable)) => "not_recoverable",
+        Some(_) => "unknown",
+        None if findings.any(|finding| finding.databases.contains(name)) => "warning",
+        None => "ok",
+    }
+}
+
 /// The `health` section of `/status`.
 pub(crate) fn section(health: &ClusterHealth) -> Value {
     let problems = health.findings.iter().map(|finding| {
         json!({
             "check": finding.check,
             "node": finding.node,
+            "databases": finding.databases,
             "severity": finding.problem.severity.name(),
             "cause": finding.problem.cause,
             "remedy": finding.problem.remedy,
@@ -62,12 +103,23 @@ pub(crate) fn section(health: &ClusterHealth) -> Value {
         .pending
         .iter()
         .map(|pending| json!({ "check": pending.check, "node": pending.node }));
-    let passing = if health.pending.is_empty() {
-        "ok"
-    } else {
-        "pending"
-    };
+    let passing = if health.is_healthy() { "ok" } else { "pending" };
+    let promises = Promise::ALL.map(|promise| (promise.name(), &health.promises[promise]));
+    let verdicts = promises.map(|(name, judgement)| (name, judgement.verdict.name()));
+    let reasons = promises.map(|(name, judgement)| (name, judgement.reason.as_str()));
+    let stop = health.stop.iter().map(|(node, judgement)| {
+        let answer = json!({
+            "safe": judgement.verdict.passes(),
+            "redundant": judgement.verdict.name(),
+            "reason": judgement.reason,
+        });
+        (node, answer)
+    });
     json!({
+        "promises": Value::from_iter(verdicts),
+        "reasons": Value::from_iter(reasons),
+        "stop": stop.collect::<Value>(),
+        "notes": health.notes,
         "status": health.severity().map_or(passing, Severity::name),
         "pending": pending.collect::<Vec<_>>(),
         "problems": problems.collect::<Vec<_>>(),
@@ -90,12 +142,21 @@ fn archive(archive: &ArchiveSummary) -> Value {
 /// Adds the health metrics.
 pub(crate) fn register(registry: &mut Registry, health: &ClusterHealth) {
     let status: i64 = match health.severity() {
-        None => 0,
-        Some(Severity::Warning) => 1,
+        None if health.is_healthy() => 0,
+        None | Some(Severity::Warning) => 1,
         Some(Severity::Critical) => 2,
     };
-    let help = "Health of the cluster as seen by this node: 0 ok, 1 warning, 2 critical";
+    let help = "Health of the cluster from this node: 0 ok, 1 warning or unknown, 2 critical";
     registry.register("health_status", help, ConstGauge::new(status));
+    let promises = Family::<[(&str, &str); 1], Gauge>::default();
+    for promise in Promise::ALL {
+        let passes = health.promises[promise].verdict.passes();
+        promises
+            .get_or_create(&[("promise", promise.name())])
+            .set(passes.into());
+    }
+    let help = "0 for each promise that is broken or unknown, and otherwise 1";
+    registry.register("health_promise", help, promises);
     let problems = Family::<Labels, Gauge>::default();
     for finding in &health.findings {
         let labels = Labels {

@@ -13,6 +13,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
+use runtime::health_report::ClusterHealth;
 use runtime::session::TransactionStats;
 use runtime::status::{ArchiveVerification, MemberStatus, NodeStatus};
 
@@ -62,8 +63,9 @@ fn prometheus_text(open_metrics: &str) -> String {
 /// Reads the current value of every metric.
 pub(crate) async fn collect(server: &Server) -> Registry {
     let status = server.status().await;
-    let mut registry = registry(server, &status);
-    if let Some(summary) = server.host.databases().summary() {
+    let health = health::assess(server).await;
+    let mut registry = registry(server, &status, &health);
+    if let Some(summary) = server.host.databases().summary(&health) {
         databases::register(&mut registry, &summary, &status.name);
     }
     registry
@@ -72,7 +74,7 @@ pub(crate) async fn collect(server: &Server) -> Registry {
 /// A gauge's name, help text and value.
 type GaugeValue = (&'static str, &'static str, f64);
 
-fn registry(server: &Server, status: &NodeStatus) -> Registry {
+fn registry(server: &Server, status: &NodeStatus, health: &ClusterHealth) -> Registry {
     let mut registry = Registry::with_prefix("wallaby");
     for count in server.counts(status) {
         let name = count.name.to_ascii_lowercase();
@@ -117,8 +119,7 @@ fn registry(server: &Server, status: &NodeStatus) -> Registry {
         let help = "Total CPU time of this process";
         registry.register("process_cpu_seconds", help, ConstCounter::new(seconds));
     }
-    let health = server.database.monitor().health();
-    health::register(&mut registry, &health);
+    health::register(&mut registry, health);
     certificates::register(&mut registry, server);
     if let Some(status) = &health.mounts {
         mounts::register(&mut registry, status);

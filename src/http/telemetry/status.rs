@@ -39,9 +39,17 @@ pub(crate) async fn handle(
     parameters: &Parameters,
     client: &Client,
 ) -> Response<Body> {
+    // Only these sections need to wait for the other nodes.
+    let section = parameters.text("key").and_then(|key| key.split('.').next());
+    let shows_health = matches!(section, None | Some("health" | "databases"))
+        && client.permits(&[Permission::Status]);
+    let health = if shows_health {
+        health::assess(server).await
+    } else {
+        server.database.monitor().health().into()
+    };
     let status = server.status().await;
     let facts = server.database.monitor().sqlite_info().await;
-    let health = server.database.monitor().health();
     let mut tree = json!({
         "build": { "version": env!("CARGO_PKG_VERSION"), "compiler_toolchain": "rustc" },
         "changes": server.database.monitor().change_status().ok().as_ref().map(changes::section),
@@ -72,7 +80,7 @@ pub(crate) async fn handle(
         for report in &server.options.reports {
             tree[report.key] = (report.value)();
         }
-        if let Some(summary) = server.host.databases().summary() {
+        if shows_health && let Some(summary) = server.host.databases().summary(&health) {
             tree["databases"] = json!(summary);
         }
     }

@@ -49,6 +49,8 @@ impl Lag {
         samples.retain(|(index, _)| *index > archived_index);
         database.archiving().update_archive_status(|status| {
             store.url().clone_into(&mut status.url);
+            let is_continuous = !context.policy.schedule.is_on_demand;
+            status.restorable_index = is_continuous.then_some(archived_index);
             status.unarchived_since = samples.front().map(|(_, seen_at)| *seen_at);
             if let (Some((_, end)), Some(state)) = (&mut status.recovery_window, archived) {
                 *end = timestamp::system_time(state.time);

@@ -120,6 +120,15 @@ impl Archiving<'_> {
         })
     }
 
+    /// What this node knows about the archive, if it has one.
+    #[must_use]
+    pub fn status(self) -> Option<ArchiveStatus> {
+        self.slot
+            .archive
+            .as_ref()
+            .map(|status| status.lock().clone())
+    }
+
     /// The id that a cluster had before this node recovered it with `peers.json`. Blocks.
     pub fn recovered_from(self, cluster: ClusterId) -> Option<ClusterId> {
         recovered_from(&self.slot.options.data_dir, cluster).ok()?

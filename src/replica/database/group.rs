@@ -42,6 +42,19 @@ impl<'a> Group<'a> {
         members
     }
 
+    /// The names of the voters by Raft ID. A joint configuration has two sets.
+    #[must_use]
+    pub fn voter_sets(self) -> Vec<BTreeMap<u64, String>> {
+        let Some(replica) = self.slot.cell.get() else {
+            return Vec::new();
+        };
+        let config = consensus::raft::membership(replica.group.consensus.raft());
+        let named = |id: &u64| Some((*id, config.get_node(id)?.name.clone()));
+        let sets = config.get_joint_config().iter();
+        sets.map(|set| set.iter().filter_map(named).collect())
+            .collect()
+    }
+
     /// Whether this replica is in service, and has a vote.
     #[must_use]
     pub fn is_voter(self) -> bool {

@@ -1,6 +1,5 @@
 //! Reports this node's problems, and the health of the cluster; see `replica/health.rs`.
 
-use std::cmp::Reverse;
 use std::time::Duration;
 
 use super::status::Monitor;
@@ -29,7 +28,20 @@ impl Monitor<'_> {
         self.slot.health.reported.watchdog(check, timeout, problem)
     }
 
-    /// The health of the cluster. Uses the peers' last reports, and never waits for I/O.
+    /// Polls the members that `select` accepts, given the Raft ID and whether the last poll got a
+    /// reply. Returns the Raft IDs of all members whose last poll has failed.
+    pub async fn poll_members(
+        self,
+        select: &(dyn Fn(u64, Option<bool>) -> bool + Sync),
+        timeout: Duration,
+    ) -> Vec<u64> {
+        match self.slot.replica() {
+            Ok(replica) => replica.group.progress.poll_selected(select, timeout).await,
+            Err(_) => Vec::new(),
+        }
+    }
+
+    /// The checks of all members. Uses the peers' last reports, and never waits for I/O.
     #[must_use]
     pub fn health(self) -> ClusterHealth {
         let slot = self.slot;
@@ -52,9 +64,7 @@ impl Monitor<'_> {
                 health
             }
         };
-        health
-            .findings
-            .sort_by_key(|finding| (Reverse(finding.problem.severity), finding.node.clone()));
+        health.sort();
         health
     }
 

@@ -61,8 +61,6 @@ impl HealthMonitor {
     async fn monitor_storage(&self) {
         let reported = &self.health.reported;
         let mut blocked_samples = 0_u64;
-        let mut stalled_samples = 0_u64;
-        let mut applied = 0;
         let mut memory = MemoryMonitor::new(self.options.memory, self.options.health_scope);
         while self.health.failure().is_none() {
             let schema_bytes = self.watches.readers().map_or(0, sql::Readers::schema_bytes);
@@ -76,15 +74,6 @@ impl HealthMonitor {
                 blocker = self.maintenance.checkpoint_blocked();
             }
             reported.set(Check::Checkpoint, blocker.as_deref().map(checkpoint));
-
-            if let Some(progress) = self.progress.progress_of(self.consensus.raft_id()) {
-                let is_behind = progress.lag_entries > 0 && self.transfers.catch_up().is_none();
-                let is_stalled = is_behind && progress.applied_index == applied;
-                stalled_samples = if is_stalled { stalled_samples + 1 } else { 0 };
-                applied = progress.applied_index;
-                let problem = (stalled_samples > STALLED_SAMPLES_MAX).then(|| stalled(applied));
-                reported.set(Check::ReplicationLag, problem);
-            }
 
             self.check_backup_flags();
             let leader = self.consensus.leader();
@@ -105,12 +94,12 @@ impl HealthMonitor {
             .as_ref()
             .filter(|_| self.role() == MemberRole::Leader);
         let archive = archive.map(|archive| summary(&archive.lock()));
-        let unarchived_ms = archive.as_ref().and_then(|archive| archive.unarchived_ms);
         let corrupt = self.repairs.status(&self.options).corrupt_pages;
-        let snapshot = self
-            .transfers
-            .catch_up()
-            .map(|catch_up| snapshot(catch_up.percent));
+        // The default database reports the space of the node.
+        let disk_space = match self.options.health_scope {
+            HealthScope::Node => self.disk_space.problem(),
+            HealthScope::Database => self.disk_space.snapshot_problem(),
+        };
         // Peers take `auto_restore` to mean that this node can perform the restore.
         let restores = self.restore.is_own();
         let awaits_peer = !restores && self.restore.cluster_awaits_restore();
@@ -118,15 +107,13 @@ impl HealthMonitor {
         let sync_latency = self.health.disk.calls.sync_latency();
         // These conditions are logged where they arise.
         let derived = [
-            (Check::ArchiveLag, unarchived_ms.and_then(archive_lag)),
             (Check::AutoRestore, restores.then(restore_pending)),
             (Check::Service, awaits_peer.then(peer_restore_pending)),
             (Check::Corruption, corruption(&corrupt)),
-            (Check::DiskSpace, self.disk_space.problem()),
+            (Check::DiskSpace, disk_space),
             (Check::Corruption, log_corruption(&self.log)),
             (Check::Corruption, self.health.incidents.log_discard()),
             (Check::DiskSlow, slow_disk::problem(sync_latency)),
-            (Check::ReplicationLag, snapshot),
             (
                 Check::ProtocolVersion,
                 mismatch.as_ref().map(version_mismatch),
@@ -139,11 +126,6 @@ impl HealthMonitor {
             if let Some(problem) = problem {
                 problems.entry(check).or_insert(problem);
             }
-        }
-        // The host takes `disk_space` from a report for the node, whose database may have enough.
-        if self.options.health_scope == HealthScope::Database {
-            let problem = self.disk_space.snapshot_problem();
-            problems.extend(problem.map(|problem| (Check::ReplicationLag, problem)));
         }
         let pending = |on_leader| {
             let checks = background_checks(&self.options, on_leader).filter(|check| {
@@ -239,19 +221,6 @@ fn summary(archive: &ArchiveStatus) -> ArchiveSummary {
     }
 }
 
-fn archive_lag(unarchived_ms: u64) -> Option<Problem> {
-    let seconds = unarchived_ms / 1000;
-    let cause = format!(
-        "The oldest unarchived commit is {seconds} s old. Losing all nodes now would lose every \
-         commit since then."
-    );
-    let remedy = "Check the object store, the network path to it, and -archive-rate.";
-    if seconds >= ARCHIVE_LAG_CRITICAL_SECONDS {
-        return Some(Problem::critical(cause, remedy));
-    }
-    (seconds >= ARCHIVE_LAG_WARNING_SECONDS).then(|| Problem::warning(cause, remedy))
-}
-
 fn peer_restore_pending() -> Problem {
     Problem::critical(
         "The node is not serving until a voter with -auto-restore has restored the database.",
@@ -305,38 +274,5 @@ fn checkpoint(blocker: &str) -> Problem {
     )
 }
 
-fn snapshot(percent: u8) -> Problem {
-    Problem::warning(
-        format!("The node is behind the log and is receiving a snapshot ({percent} %)."),
-        "Wait for the transfer to finish before stopping another node.",
-    )
-}
-
-fn stalled(applied: u64) -> Problem {
-    Problem::warning(
-        format!("The node has stopped applying committed entries at index {applied}."),
-        "Check the node's log, its disk, and its connection to the leader.",
-    )
-}
-
 /// Ordinary queries delay checkpoints briefly.
 const BLOCKED_SAMPLES_MAX: u64 = 5;
-/// Applying one large transaction can take many seconds.
-const STALLED_SAMPLES_MAX: u64 = 30;
-/// A commit normally reaches the archive within two seconds.
-const ARCHIVE_LAG_WARNING_SECONDS: u64 = 30;
-const ARCHIVE_LAG_CRITICAL_SECONDS: u64 = 300;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use runtime::checks::Severity;
-
-    #[test]
-    fn archive_lag_escalates_with_the_age_of_the_oldest_unarchived_commit() {
-        let severity = |ms| archive_lag(ms).map(|problem| problem.severity);
-        assert_eq!(severity(29_999), None);
-        assert_eq!(severity(30_000), Some(Severity::Warning));
-        assert_eq!(severity(300_000), Some(Severity::Critical));
-    }
-}

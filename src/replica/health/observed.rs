@@ -1,7 +1,7 @@
 //! The checks that a node evaluates on behalf of members that cannot report the problem themselves.
 
 use consensus::progress::PeerHealth;
-use runtime::checks::{Check, Problem};
+use runtime::checks::Problem;
 use runtime::status::{MemberStatus, Progress};
 use transport::TransportError;
 
@@ -90,38 +90,17 @@ pub(super) fn unreachable(
     )
 }
 
-/// The problems that show in a member's progress.
-pub(super) fn replication(member: &Progress, leader: Option<&Progress>) -> Vec<(Check, Problem)> {
-    let mut problems = Vec::new();
-    if leader.and_then(|leader| leader.has_same_database(member)) == Some(false) {
-        let index = member.data_index;
-        let problem = Problem::critical(
+/// The problem of a member whose database has the leader's index, but another hash.
+pub(super) fn divergence(member: &Progress, leader: &Progress) -> Option<Problem> {
+    let index = member.data_index;
+    (leader.has_same_database(member) == Some(false)).then(|| {
+        Problem::critical(
             format!("The node's database differs from the leader's at index {index}."),
             "Stop the node, keep its data directory for a bug report, and start it with an empty \
              one. It then receives a snapshot from the leader.",
-        );
-        problems.push((Check::Divergence, problem));
-    }
-    if member.is_behind_log {
-        let entries = member.lag_entries;
-        let problem = Problem::warning(
-            format!("The node is {entries} entries behind, more than the log retains."),
-            "Stop no other node until it has caught up, for which it receives a snapshot.",
-        );
-        problems.push((Check::ReplicationLag, problem));
-    } else if member.lag_bytes > LAG_BYTES_MAX {
-        let entries = member.lag_entries;
-        let mib = member.lag_bytes >> 20;
-        let problem = Problem::warning(
-            format!("The node is {entries} entries ({mib} MiB) behind the committed log."),
-            "If the lag does not shrink, check the node's CPU, disk and network.",
-        );
-        problems.push((Check::ReplicationLag, problem));
-    }
-    problems
+        )
+    })
 }
-
-const LAG_BYTES_MAX: u64 = 64 << 20;
 
 #[cfg(test)]
 mod tests {
@@ -154,12 +133,11 @@ mod tests {
     }
 
     #[test]
-    fn databases_are_compared_at_equal_indexes_and_small_lag_is_healthy() {
-        let progress = |data_index, hash: &str, lag_bytes| Progress {
+    fn databases_are_compared_at_equal_indexes() {
+        let progress = |data_index, hash: &str| Progress {
             applied_index: 9,
             lag_entries: 1,
-            lag_bytes,
-            is_behind_log: false,
+            lag_bytes: 0,
             data_index,
             database_hash: hash.to_owned(),
             is_low_on_disk: false,
@@ -167,15 +145,9 @@ mod tests {
             last_contact: None,
             unreachable_since: None,
         };
-        for (member, expected) in [
-            (progress(5, "a", 0), None),
-            (progress(5, "b", 0), Some(Check::Divergence)),
-            (progress(4, "b", 1 << 20), None),
-            (progress(4, "b", 65 << 20), Some(Check::ReplicationLag)),
-        ] {
-            let found = replication(&member, Some(&progress(5, "a", 0)));
-            let found: Vec<_> = found.iter().map(|(check, _)| *check).collect();
-            assert_eq!(found, expected.as_slice(), "{member:?}");
+        for (index, hash, differs) in [(5, "a", false), (5, "b", true), (4, "b", false)] {
+            let found = divergence(&progress(index, hash), &progress(5, "a"));
+            assert_eq!(found.is_some(), differs, "{index} {hash}");
         }
     }
 }

@@ -20,10 +20,10 @@ groups:
           description: Run `wallaby status` to see the cause and the remedy.
       - alert: WallabyHealthPending
         expr: max by (job) (wallaby_health_pending) > 0
-        for: 1h
+        for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: Some health checks have not produced a result for an hour.
+          summary: The health of the cluster has been unknown for ten minutes.
           description: Run `wallaby status` to see which.
       # The remaining rules cover what a node cannot report: its own absence, and trends.
       - alert: WallabyClusterDown

@@ -560,10 +560,13 @@ impl Cluster {
     /// # Errors
     ///
     /// A node is not a voter, or reports a database that has a problem or is moving.
-    pub fn check_settled(&self) -> Result<(), String> {
+    pub async fn check_settled(&self) -> Result<(), String> {
         for node in 0..self.size() {
-            let host = self.host(node).filter(|_| self.is_voter(node));
-            let summary = serde_json::json!(host.and_then(|it| it.databases().summary()));
+            let summarize =
+                |host: Host| async move { host.databases().summary(&*host.health().await) };
+            let summary =
+                tokio::time::timeout(Duration::from_secs(5), self.on_host(node, summarize));
+            let summary = serde_json::json!(summary.await.ok().filter(|_| self.is_voter(node)));
             if !crate::databases::is_settled(&summary) {
                 return Err(format!("node {} reports {summary}", node + 1));
             }

@@ -297,7 +297,7 @@ impl Nemesis {
         self.wait(1000, 2000).await;
         let cluster = Arc::clone(&self.cluster);
         let is_settled = (0..cluster.size()).all(|it| cluster.is_voter(it))
-            && (!cluster.has_databases || cluster.check_settled().is_ok());
+            && (!cluster.has_databases || cluster.check_settled().await.is_ok());
         match self.random.below(4) {
             _ if !is_settled => {}
             0 => {
@@ -325,7 +325,7 @@ impl Nemesis {
     async fn wipe(&mut self, node: usize) {
         self.heal();
         for _ in 0..50 {
-            if self.cluster.check_settled().is_ok() {
+            if self.cluster.check_settled().await.is_ok() {
                 self.cluster.wipe(node);
                 return self.wait(1, 1000).await;
             }

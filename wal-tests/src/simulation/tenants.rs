@@ -230,7 +230,7 @@ async fn identical_replicas(
     cluster: &Cluster,
     uuid: DatabaseId,
 ) -> Result<Arc<DatabaseRecord>, String> {
-    cluster.check_settled()?;
+    cluster.check_settled().await?;
     let host = cluster.host(0).ok_or("node 1 has stopped")?;
     let record = host.databases().catalog().by_uuid(uuid);
     let record = record.ok_or("the database is not in the catalog")?;

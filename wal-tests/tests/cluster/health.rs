@@ -1,16 +1,46 @@
 //! Health checks that depend on elapsed time, on a simulated clock.
 
+use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use replica::Database;
 use runtime::checks::{Check, Problem, Severity};
+use runtime::health_report::{ClusterHealth, Finding};
+use runtime::promises::{Promise, Verdict};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::subprocess::simulated;
 
 /// The simulated time within which every node knows of a change.
 const PROPAGATION: Duration = Duration::from_secs(3);
+
+/// The time after which the status may no longer rely on evidence.
+const STALE_AFTER: Duration = Duration::from_secs(10);
+
+fn health(cluster: &InProcessCluster, observer: usize) -> Arc<ClusterHealth> {
+    let host = cluster.host(observer);
+    cluster.join(cluster.at(observer, |_| async move { host.health().await }))
+}
+
+fn wait_healthy(cluster: &InProcessCluster, observer: usize) {
+    cluster.wait("a healthy cluster", |cluster| {
+        let health = health(cluster, observer);
+        health
+            .is_healthy()
+            .then_some(())
+            .ok_or(format!("{health:?}"))
+    });
+}
+
+/// The nodes that `observer` allows to be stopped.
+fn stoppable(cluster: &InProcessCluster, observer: usize) -> Vec<usize> {
+    let health = health(cluster, observer);
+    let nodes = health.stop.values().enumerate();
+    nodes
+        .filter_map(|(node, stop)| stop.verdict.passes().then_some(node))
+        .collect()
+}
 
 /// The problem that `observer` shows for a check on `node`.
 fn problem(
@@ -73,14 +103,19 @@ fn follower_reports_leader_archive_status() {
                 status.recovery_window = Some((UNIX_EPOCH, UNIX_EPOCH + Duration::from_secs(1)));
                 status.unarchived_since = Some(Instant::now());
             });
-        let lag = || problem(&cluster, follower, Check::ArchiveLag, leader).map(|it| it.severity);
         sleep(PROPAGATION);
         let archive = cluster.node(follower).monitor().health().archive.unwrap();
         assert_eq!(archive.recovery_window_us, Some((0, 1_000_000)));
         assert!(archive.unarchived_ms.is_some());
-        assert_eq!(lag(), None);
-        sleep(Duration::from_secs(30));
-        assert_eq!(lag(), Some(Severity::Warning));
+        for (seconds, severity) in [(10, Severity::Warning), (300, Severity::Critical)] {
+            sleep(Duration::from_secs(seconds));
+            let health = health(&cluster, follower);
+            assert_eq!(
+                health.promises[Promise::Recoverable].verdict,
+                Verdict::Broken
+            );
+            assert_eq!(health.severity(), Some(severity));
+        }
     });
 }
 
@@ -92,12 +127,54 @@ fn stalled_member_is_reported() {
         let (stalled, observer) = ((leader + 1) % 3, (leader + 2) % 3);
         cluster.links().set_pair(leader, stalled, Rule::Cut);
         let _ = cluster.commit(leader, &["CREATE TABLE t(v)"]);
-        let lag = || problem(&cluster, observer, Check::ReplicationLag, stalled);
-        cluster.wait("the stall to be reported", |_| {
-            lag().ok_or_else(String::new)
-        });
+        sleep(STALE_AFTER);
+        let health = health(&cluster, observer);
+        let is_behind = |it: &Finding| {
+            it.node == cluster.status(stalled).name && it.problem.cause.contains("is behind")
+        };
+        assert!(health.findings.iter().any(is_behind), "{health:?}");
+        assert_eq!(stoppable(&cluster, observer), [stalled]);
         cluster.heal();
-        cluster.wait("the recovery", |_| lag().map_or(Ok(()), |it| Err(it.cause)));
+        wait_healthy(&cluster, observer);
+    });
+}
+
+/// The leader reaches both followers, but they could not elect its successor.
+#[test]
+fn leader_between_separated_followers_cannot_be_stopped() {
+    simulated(|| {
+        let cluster = InProcessCluster::start(3, 0, |_| {});
+        let leader = cluster.wait_leader();
+        wait_healthy(&cluster, leader);
+        assert_eq!(stoppable(&cluster, leader), [0, 1, 2]);
+        let followers: Vec<usize> = (0..3).filter(|node| *node != leader).collect();
+        cluster
+            .links()
+            .set_pair(followers[0], followers[1], Rule::Cut);
+        sleep(STALE_AFTER);
+        assert!(!health(&cluster, leader).is_healthy());
+        assert_eq!(stoppable(&cluster, leader), followers);
+    });
+}
+
+#[test]
+fn verdicts_follow_the_number_of_running_voters_at_once() {
+    simulated(|| {
+        let mut cluster = InProcessCluster::start(5, 0, |_| {});
+        let leader = cluster.wait_leader();
+        wait_healthy(&cluster, leader);
+        for (down, available, redundant, can_stop) in [
+            (1, Verdict::Kept, Verdict::Kept, 5),
+            (2, Verdict::Kept, Verdict::Broken, 2),
+            (3, Verdict::Broken, Verdict::Broken, 0),
+        ] {
+            cluster.kill((leader + down) % 5);
+            let health = health(&cluster, leader);
+            assert!(!health.is_healthy());
+            assert_eq!(health.promises[Promise::Available].verdict, available);
+            assert_eq!(health.promises[Promise::Redundant].verdict, redundant);
+            assert_eq!(stoppable(&cluster, leader).len(), can_stop);
+        }
     });
 }
 

@@ -123,12 +123,9 @@ fn lower_replica_count_on_most_nodes_is_reported_and_removes_nothing() {
     cluster.start_all(&Formation::Join);
     wait_voters(&mut cluster, 3);
     let _ = add(&cluster, "alpha");
-    cluster.wait("a warning and three replicas", |cluster| {
-        let summary = wal_tests::databases::summary(cluster.address(0))?;
-        let is_safe = summary["problems"][0]["check"] == "flags"
-            && holders(&record(cluster.address(0), "alpha")) == [0, 1, 2];
-        is_safe.then_some(()).ok_or(summary.to_string())
-    });
+    cluster.wait_problem(0, "flags", &["lower -database-replicas"]);
+    wait_settled(&mut cluster);
+    assert_eq!(holders(&record(cluster.address(0), "alpha")), [0, 1, 2]);
 }
 
 #[test]
@@ -139,14 +136,7 @@ fn missing_replica_is_reported_until_a_node_can_take_it() {
     wait_settled(&mut cluster);
     assert!(cluster.stop(2).success());
     let _ = add(&cluster, "beta");
-    cluster.wait("a warning for the new database", |cluster| {
-        let summary = wal_tests::databases::summary(cluster.address(0))?;
-        let problem = &summary["problems"][0];
-        let is_reported = problem["database"] == "beta"
-            && problem["node"] == "node3"
-            && problem.to_string().contains("2 of 3 replicas");
-        is_reported.then_some(()).ok_or(summary.to_string())
-    });
+    cluster.wait_problem(0, "redundant", &[r#"["beta"]"#, "2 of 3 replicas"]);
     cluster.start_node(2);
     cluster.wait_all_ready();
     wait_settled(&mut cluster);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use wal_tests::client::Client;
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{api, at, client, delete, record, replica_dir, summary, token};
+use wal_tests::databases::{api, at, client, delete, record, replica_dir, token};
 use wal_tests::databases::{wait_asleep, wait_settled};
 use wal_tests::faulty_cluster::control;
 use wal_tests::hrana::{Error, Stream};
@@ -95,12 +95,13 @@ fn lost_quorum_is_reported_and_recovered_on_command() {
     }
     assert_unavailable(&cluster, 2, "lost");
     insert(&cluster, 0, "sound", "unaffected");
-    cluster.wait("the problem to be reported", |_| {
-        let problems = summary(&address)?["problems"].take();
-        let mut listed = problems.as_array().unwrap().iter();
-        let is_named = listed.any(|it| it["database"] == "lost");
-        is_named.then_some(()).ok_or(problems.to_string())
-    });
+    cluster.wait_problem(0, "available", &[r#"["lost"]"#, "database recover"]);
+    let list = process::run(&["database", "list", "-host", &address]).stdout;
+    let list = String::from_utf8(list).unwrap();
+    let rows = list
+        .lines()
+        .map(|row| row.split_whitespace().nth(2).unwrap());
+    assert_eq!(rows.collect::<Vec<_>>(), ["HEALTH", "unavailable", "ok"]);
 
     recover(&mut cluster, "lost");
     assert_eq!(record(&address, "lost")["DbId"], lost["DbId"]);

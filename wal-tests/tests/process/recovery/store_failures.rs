@@ -68,13 +68,12 @@ fn hanging_store_is_reported() {
         let address = databases::at(cluster.address(0), "acme");
         let health = cluster.client().json(&address, "/status?key=health")?;
         let lag = health["archive"]["oldest_unarchived_seconds"].as_f64();
-        let is_reported = health["problems"].to_string().contains("archive_lag");
-        (is_reported && lag >= Some(30.0))
+        let is_reported = health["problems"].to_string().contains("acme");
+        (is_reported && lag >= Some(8.0))
             .then_some(())
             .ok_or(health.to_string())
     });
-    wait_problem(&mut archiving, "archive_lag", "");
-    wait_problem(&mut archiving, "databases", "");
+    wait_problem(&mut archiving, "recoverable", "");
     // Of several requests that time out together, all but the first fail before the watchdog does.
     wait_problem(&mut archiving, "archive", "");
     wait_problem(&mut restoring, "archive", "no progress");

@@ -1,0 +1,108 @@
+//! What a healthy status promises. `manual/monitoring.md` defines the promises for operators.
+
+use std::ops::{Index, IndexMut};
+
+/// A statement about every database of the cluster, and about the catalog.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub enum Promise {
+    /// A read and a write would succeed now.
+    Available,
+    /// Any one node can be destroyed now.
+    Redundant,
+    /// A backup can be taken, and with an archive all nodes can be destroyed now.
+    Recoverable,
+}
+
+impl Promise {
+    /// Every promise.
+    pub const ALL: [Self; 3] = [Self::Available, Self::Redundant, Self::Recoverable];
+
+    /// The name in `/status`, metrics and logs.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Available => "available",
+            Self::Redundant => "redundant",
+            Self::Recoverable => "recoverable",
+        }
+    }
+}
+
+/// Whether a promise holds, from best to worst.
+#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub enum Verdict {
+    /// Recent evidence supports the promise.
+    Kept,
+    /// The cluster is configured without redundancy.
+    NotIntended,
+    /// Evidence is missing.
+    #[default]
+    Unknown,
+    /// Evidence contradicts the promise.
+    Broken,
+}
+
+impl Verdict {
+    /// The name in `/status`.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Kept => "yes",
+            Self::NotIntended => "none",
+            Self::Unknown => "unknown",
+            Self::Broken => "no",
+        }
+    }
+
+    /// Whether the verdict allows exit status 0.
+    #[must_use]
+    pub fn passes(self) -> bool {
+        self < Self::Unknown
+    }
+}
+
+/// The worst verdict over many databases, and the first reason for it.
+#[derive(Clone, Debug, Default)]
+pub struct Judgement {
+    /// The verdict.
+    pub verdict: Verdict,
+    /// A clause for operators, without a full stop.
+    pub reason: String,
+}
+
+impl Judgement {
+    /// A promise against which nothing speaks yet.
+    #[must_use]
+    pub fn kept(reason: &str) -> Self {
+        Self {
+            verdict: Verdict::Kept,
+            reason: reason.to_owned(),
+        }
+    }
+
+    /// Takes `verdict` if it is worse than the current one.
+    pub fn lower(&mut self, verdict: Verdict, reason: impl FnOnce() -> String) {
+        if verdict > self.verdict {
+            self.verdict = verdict;
+            self.reason = reason();
+        }
+    }
+}
+
+/// The judgement of each promise. By default all are unknown.
+#[derive(Clone, Debug, Default)]
+pub struct Promises([Judgement; 3]);
+
+impl Index<Promise> for Promises {
+    type Output = Judgement;
+
+    fn index(&self, promise: Promise) -> &Judgement {
+        &self.0[promise as usize]
+    }
+}
+
+impl IndexMut<Promise> for Promises {
+    fn index_mut(&mut self, promise: Promise) -> &mut Judgement {
+        &mut self.0[promise as usize]
+    }
+}
