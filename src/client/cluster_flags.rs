@@ -51,7 +51,9 @@ impl ClusterFlags {
     /// An address is malformed, or the password is missing and cannot be read from a terminal.
     pub fn nodes_and_authorization(&self) -> Result<(Vec<String>, Option<String>), ClientError> {
         let mut nodes = Vec::new();
-        let mut user = self.user.clone();
+        // A password that comes from a file or a Kubernetes Secret often ends with a line break.
+        let user = self.user.as_deref();
+        let mut user = user.map(|user| user.trim_end_matches(['\r', '\n']).to_owned());
         for host in &self.host {
             let (url, url_user) = address::parse_host(host)?;
             nodes.push(address::split_database(&url).0.to_owned());

@@ -118,7 +118,8 @@ fn assert_rows(pods: &mut Pods, service: &str, rows: u64, options: &[&str]) {
 #[test]
 fn default_values_form_a_cluster() {
     let Some(setup) = setup() else { return };
-    let Some(mut pods) = Pods::create(render(&setup, &json!({}))) else {
+    let values = json!({"voters": {"stopWaitSeconds": 2}});
+    let Some(mut pods) = Pods::create(render(&setup, &values)) else {
         return;
     };
     // The kubelet must not kill a pod that waits for the others to be scheduled.
@@ -128,6 +129,9 @@ fn default_values_form_a_cluster() {
     pods.start_all();
     execute(&pods, 0, "CREATE TABLE t(v)", &[]);
     for pod in [2, 1, 0] {
+        pods.wait("the hook", |pods| {
+            pods.pre_stop(pod).then_some(()).ok_or_else(String::new)
+        });
         pods.stop(pod);
         execute(&pods, (pod + 1) % 3, "INSERT INTO t VALUES(1)", &[]);
         pods.start_all();
@@ -138,6 +142,7 @@ fn default_values_form_a_cluster() {
     assert_rows(&mut pods, VOTERS, 3, &[]);
 
     pods.stop(1);
+    assert!(!pods.pre_stop(2));
     pods.stop(2);
     pods.wait("the loss of the quorum", |pods| {
         let probed = pods.probe(0, "readinessProbe");
@@ -198,6 +203,7 @@ fn all_features_survive_the_loss_of_all_volumes() {
     execute(&pods, voters[1], "CREATE TABLE t AS VALUES(1), (2)", &admin);
     assert_rows(&mut pods, REPLICAS, 2, &admin);
 
+    assert!(pods.pre_stop(voters[0]));
     wait_archived(&mut pods, &key_file);
     for pod in [voters.clone(), replicas].concat() {
         pods.destroy(pod);
@@ -259,6 +265,7 @@ fn single_voter_runs_with_the_operators_secrets() {
         return;
     };
     pods.start_all();
+    assert!(pods.pre_stop(pods.behind(VOTERS)[0]));
     let (voter, app) = (pods.behind(VOTERS)[0], ["-u", "app:secret"]);
     execute(&pods, voter, "CREATE TABLE t AS VALUES(1)", &app);
     assert_rows(&mut pods, REPLICAS, 1, &app);

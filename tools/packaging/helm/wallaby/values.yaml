@@ -20,6 +20,8 @@ voters:
   confirmScaleDownTo: 0
   # Allows an upgrade while a voter is not ready, although that can interrupt the service.
   allowUnsafeUpgrade: false
+  # How long a voter that is being deleted keeps running while a database needs it for its quorum.
+  stopWaitSeconds: 300
   resources:
     requests: {cpu: 100m, memory: 256Mi}
     limits: {memory: 1Gi}
@@ -52,7 +54,7 @@ persistence:
 
 # HTTPS for clients.
 httpTLS:
-  # A Secret with tls.crt and tls.key.
+  # A Secret with tls.crt, tls.key and ca.crt.
   secretName: ""
 
 # Traffic between nodes is always encrypted and mutually authenticated. If neither Secret is named,

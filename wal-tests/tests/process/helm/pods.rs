@@ -126,14 +126,25 @@ impl Pods {
         fs::create_dir_all(root.join("etc")).unwrap();
         fs::write(root.join("etc/hosts"), self.hosts()).unwrap();
         fs::write(root.join("etc/nsswitch.conf"), "hosts: files\n").unwrap();
+        let environment = self.environment(pod);
+        let arguments = items(&pod.container()["args"]).map(|it| expand(text(it), &environment));
+        self.pods[index].process = Some(self.run(index, &arguments.collect::<Vec<_>>()));
+        self.wait("startup", |pods| pods.probe(index, "startupProbe"));
+    }
+
+    /// Runs the `preStop` hook, and returns whether it has succeeded.
+    pub(super) fn pre_stop(&self, index: usize) -> bool {
+        let command = &self.pods[index].container()["lifecycle"]["preStop"]["exec"]["command"];
+        let words: Vec<String> = items(command).map(|it| text(it).to_owned()).collect();
+        assert_eq!(words[0], "/wallaby");
+        self.run(index, &words[1..]).wait(TIMEOUT).success()
+    }
+
+    /// Starts `wallaby` in a pod's container.
+    fn run(&self, index: usize, arguments: &[String]) -> Process {
+        let pod = &self.pods[index];
+        let root = self.dir.path().join(&pod.name);
         let mut environment = self.environment(pod);
-        let expand = |argument: &Value| {
-            let variables = environment.iter();
-            variables.fold(text(argument).to_owned(), |argument, (name, value)| {
-                argument.replace(&format!("$({name})"), value)
-            })
-        };
-        let arguments: Vec<String> = items(&pod.container()["args"]).map(expand).collect();
         let security = &pod.spec()["securityContext"];
         let user = format!("{}:{}", security["runAsUser"], security["runAsGroup"]);
         environment.extend([
@@ -147,9 +158,7 @@ impl Pods {
             ..ProcessOptions::default()
         };
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/process/helm/pod.sh");
-        let process = Process::start_in(&script, &arguments, &self.log_file(pod), &options);
-        self.pods[index].process = Some(process);
-        self.wait("startup", |pods| pods.probe(index, "startupProbe"));
+        Process::start_in(&script, arguments, &self.log_file(pod), &options)
     }
 
     pub(super) fn stop(&mut self, pod: usize) {
@@ -245,16 +254,19 @@ impl Pods {
     fn environment(&self, pod: &Pod) -> Vec<(String, String)> {
         let sources = items(&pod.container()["envFrom"]);
         let secrets = sources.flat_map(|source| self.secret(&source["secretRef"]["name"]));
-        let variables = items(&pod.container()["env"]).map(|variable| {
-            let field = &variable["valueFrom"]["fieldRef"]["fieldPath"];
-            let is_name = field == "metadata.name";
-            let value = variable["value"].as_str().or(is_name.then_some(&*pod.name));
-            (
-                text(&variable["name"]).to_owned(),
-                value.unwrap().to_owned(),
-            )
-        });
-        secrets.chain(variables).collect()
+        let mut environment: Vec<_> = secrets.collect();
+        for variable in items(&pod.container()["env"]) {
+            let secret = &variable["valueFrom"]["secretKeyRef"];
+            let value = if variable["valueFrom"]["fieldRef"]["fieldPath"] == "metadata.name" {
+                pod.name.clone()
+            } else if secret.is_object() {
+                self.secret(&secret["name"])[text(&secret["key"])].clone()
+            } else {
+                expand(text(&variable["value"]), &environment)
+            };
+            environment.push((text(&variable["name"]).to_owned(), value));
+        }
+        environment
     }
 
     /// Creates the volumes of a pod, and returns the list for `pod.sh`.
@@ -325,6 +337,14 @@ impl Drop for Pods {
             println!("--- log of {} ---\n{log}", pod.name);
         }
     }
+}
+
+fn expand(text: &str, environment: &[(String, String)]) -> String {
+    environment
+        .iter()
+        .fold(text.to_owned(), |text, (name, value)| {
+            text.replace(&format!("$({name})"), value)
+        })
 }
 
 fn pods_of(objects: &[Value]) -> Vec<Pod> {

@@ -30,7 +30,7 @@ data:
 {{- with lookup "v1" "Secret" .Release.Namespace $secret }}
 {{- $password = get .data "join-password" | b64dec }}
 {{- end }}
-{{- $users := list (dict "username" "wallaby-node" "password" $password "perms" (list "join")) }}
+{{- $users := list (dict "username" "wallaby-node" "password" $password "perms" (list "join" "status")) }}
 {{- /* The kubelet's probes have no credentials. */}}
 {{- $anonymous := list "ready" }}
 {{- range .Values.auth.users }}

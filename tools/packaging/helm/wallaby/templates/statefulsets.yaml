@@ -6,6 +6,7 @@
 {{- $isVoter := eq $component "voter" }}
 {{- $archive := ternary $values.archive dict (and $isVoter (ne (include "wallaby.archive" $) "")) }}
 {{- $generatedUsers := ternary "" (print $name "-generated-users") (empty $values.auth.users) }}
+{{- $stopWait := ternary (int $values.voters.stopWaitSeconds) 0 $isVoter }}
 {{- /* The Secret of each directory in /etc/wallaby. */}}
 {{- $secrets := dict
     "archive" $archive.keySecretName
@@ -42,7 +43,7 @@ spec:
       {{- end }}
     spec:
       # A node exits within 9 seconds of SIGTERM, even if the disk hangs.
-      terminationGracePeriodSeconds: 15
+      terminationGracePeriodSeconds: {{ add 15 $stopWait }}
       automountServiceAccountToken: false
       enableServiceLinks: false
       {{- with $values.serviceAccountName }}
@@ -95,6 +96,15 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            # For commands in the pod. Kubernetes expands no variables in a hook's arguments.
+            - name: WALLABY_HOST
+              value: {{ lower $scheme }}://$(POD_NAME).{{ include "wallaby.domain" $ }}:4001
+            {{- if and $stopWait $secrets.auth }}
+            - name: JOIN_PASSWORD
+              valueFrom:
+                secretKeyRef: {name: {{ quote $secrets.auth }}, key: join-password}
+            - {name: WALLABY_USER, value: "wallaby-node:$(JOIN_PASSWORD)"}
+            {{- end }}
             {{- with $values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -116,6 +126,20 @@ spec:
           ports:
             - {name: http, containerPort: 4001, protocol: TCP}
             - {name: raft, containerPort: 4002, protocol: UDP}
+          {{- if $stopWait }}
+          # A ready pod may still lack replicas of named databases, so the next one waits for them.
+          lifecycle:
+            preStop:
+              exec:
+                command:
+                  - /wallaby
+                  - status
+                  - -stop=.
+                  - -wait-seconds={{ $stopWait }}
+                  {{- if $secrets.http }}
+                  - -ca-cert=/etc/wallaby/http/ca.crt
+                  {{- end }}
+          {{- end }}
           # Allows an hour for a start that has to verify or recover a large database.
           startupProbe:
             httpGet: {path: "/readyz?noleader", port: http, scheme: {{ $scheme }}}
