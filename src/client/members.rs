@@ -63,7 +63,9 @@ pub fn run(flags: &MembersFlags) -> Result<(), ClientError> {
     let Some(name) = &flags.node else {
         return Err(UsageError::MissingNode.into());
     };
-    if !members.iter().any(|member| member["id"] == name.as_str()) {
+    let is_member = members.iter().any(|member| member["id"] == name.as_str());
+    let is_known = is_member || (action == MembersAction::Remove && has_departed(&cluster, name)?);
+    if !is_known {
         let members = members.iter().map(|member| text(&member["id"])).collect();
         let name = name.clone();
         return Err(UsageError::UnknownMember { name, members }.into());
@@ -85,6 +87,15 @@ pub fn run(flags: &MembersFlags) -> Result<(), ClientError> {
     let json = json!({ "removed": name });
     report(format_args!("Removed {name} from the cluster."), &json);
     Ok(())
+}
+
+/// Whether the node was reaped or has left, and still counts for the intended size.
+fn has_departed(cluster: &Cluster, name: &str) -> Result<bool, ClientError> {
+    let store = cluster.json("/status?key=store")?;
+    let label = json!(wal::Departures::label(name));
+    Ok(store["departed_voters"]
+        .as_array()
+        .is_some_and(|departed| departed.contains(&label)))
 }
 
 /// Removes a member. Its replicas of named databases move only while the request is repeated.

@@ -33,7 +33,7 @@ use crate::raft_config::raft_config;
 use crate::resignation::Resignation;
 use crate::slow_disk::SlowLeader;
 use crate::validation::MessageValidator;
-use crate::{lost_quorum, monitor, reaping, rebuild_tasks, recent, slow_disk};
+use crate::{lost_quorum, monitor, rebuild_tasks, recent, slow_disk};
 use raft_log::log::Log;
 use raft_log::{LeaderId, Payload, ProposalResponder, TypeConfig};
 use runtime::environment::Environment;
@@ -212,9 +212,6 @@ impl RaftGroup {
         let progress = Arc::clone(&self.progress);
         let judging = lost_quorum::watch(consensus(), progress, env.endpoint.clone(), health());
         tasks.spawn("detect a lost quorum", judging);
-        let admin = Arc::clone(&self.member_admin);
-        let reaping = reaping::reap(consensus(), admin, options(), Arc::clone(&env.counters));
-        tasks.spawn("reap", reaping);
         tasks.spawn("connect", keep_connections(consensus()));
         let publishing = recent::publish_events(consensus(), tasks.clone(), events());
         tasks.spawn("publish events", publishing);

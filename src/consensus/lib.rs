@@ -46,7 +46,7 @@ pub mod progress;
 mod quorum_space;
 pub mod raft;
 mod raft_config;
-mod reaping;
+pub mod reaping;
 mod rebuild_tasks;
 pub mod recent;
 pub mod recover_cluster;
@@ -59,3 +59,4 @@ mod split_brain;
 mod validation;
 
 pub use consensus::{Consensus, LeaderView};
+pub use member_admin::MemberAdmin;

@@ -13,17 +13,17 @@ use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 
 use crate::consensus::Consensus;
-use crate::member_admin::MemberAdmin;
 use crate::raft::Raft;
 use raft_log::Role;
 use runtime::config::DatabaseConfig;
 use runtime::counters::{Counters, NodeCounter};
+use runtime::requests::LeaderError;
 
 /// Reaps unresponsive members whenever this node is the leader. Returns at once if reaping is
-/// disabled.
-pub(crate) async fn reap(
+/// disabled. `remove` gets a Raft ID, and returns whether it has removed that member.
+pub async fn reap<F: Future<Output = Result<bool, LeaderError>>>(
     consensus: Arc<Consensus>,
-    admin: Arc<MemberAdmin>,
+    remove: impl Fn(u64) -> F,
     options: Arc<DatabaseConfig>,
     counters: Arc<Counters<NodeCounter>>,
 ) {
@@ -45,7 +45,8 @@ pub(crate) async fn reap(
         let expired = expired_members(consensus.raft(), &options, &mut known);
         leader_state = Some((term, known));
         for id in expired {
-            if !reap_one(&admin, &counters, id, &consensus.name_of(id)).await {
+            let name = consensus.name_of(id);
+            if !report(remove(id).await, &counters, &name) {
                 // The cause is unlikely to clear immediately. Back off to avoid flooding the log.
                 tokio::time::sleep(RETRY_DELAY).await;
                 break;
@@ -87,14 +88,13 @@ fn expired_members(raft: &Raft, options: &DatabaseConfig, known: &mut FirstSeen)
     expired.map(|(id, _)| *id).collect()
 }
 
-/// Removes one member. Returns whether it is no longer a member.
-async fn reap_one(
-    admin: &MemberAdmin,
+/// Counts and logs a removal. Returns `false` if it has failed.
+fn report(
+    removed: Result<bool, LeaderError>,
     counters: &Counters<NodeCounter>,
-    id: u64,
     name: &str,
 ) -> bool {
-    match admin.remove_by_id(id).await {
+    match removed {
         Ok(false) => true,
         Ok(true) => {
             counters.count(NodeCounter::Reaped);

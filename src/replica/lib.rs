@@ -14,6 +14,7 @@
 //! | `reads` | runs reads at each consistency level |
 //! | `mount_registry` | what the leader knows about each connected mount |
 //! | `settings_leader` | commits changes of the settings |
+//! | `intended_size` | removes members, and remembers the voters that were reaped or have left |
 //! | `transactions` | runs interactive transactions |
 //! | `loads` | validates and commits uploads |
 //! | `feed` | reads the log for feeds, and decides how long it is retained |
@@ -34,6 +35,7 @@ mod forwarding;
 mod genesis;
 mod handover;
 mod health;
+mod intended_size;
 mod loads;
 mod maintenance;
 mod mount_registry;

@@ -16,6 +16,7 @@ use crate::feed::Changes;
 use crate::forwarding::router::Router;
 use crate::genesis::Genesis;
 use crate::health::HealthMonitor;
+use crate::intended_size::IntendedSize;
 use crate::loads::Loads;
 use crate::maintenance::Maintenance;
 use crate::mounts::Mounts;
@@ -41,6 +42,7 @@ pub(crate) struct Replica {
     pub(crate) router: Arc<Router>,
     pub(crate) reads: Arc<Reads>,
     pub(crate) settings_leader: Arc<SettingsLeader>,
+    pub(crate) intended_size: Arc<IntendedSize>,
     pub(crate) transactions: Arc<TransactionService>,
     pub(crate) loads: Arc<Loads>,
     pub(crate) changes: Arc<Changes>,

@@ -161,6 +161,15 @@ impl Slot {
             replica
                 .group
                 .start_cluster_tasks(&replica.env, &replica.store);
+            let env = &replica.env;
+            let size = Arc::clone(&replica.intended_size);
+            let reaping = consensus::reaping::reap(
+                Arc::clone(&replica.group.consensus),
+                move |raft_id| Arc::clone(&size).reap(raft_id),
+                Arc::clone(&env.options),
+                Arc::clone(&env.counters),
+            );
+            env.tasks.spawn("reap", reaping);
         }
     }
 

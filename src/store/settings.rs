@@ -30,7 +30,10 @@ use pages::{CheckpointRecord, DiskTarget, disk_call};
 use runtime::config::DatabaseConfig;
 use runtime::error::{Error, REBUILD};
 use sql::{Capture, CaptureLimits};
-use wal::{CatalogLocation, CommitTime, Delta, MountLease, RestoredFrom, SessionSecret, Settings};
+use wal::{
+    CatalogLocation, CommitTime, Delta, Departures, MountLease, RestoredFrom, SessionSecret,
+    Settings,
+};
 
 /// A change to the settings.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -58,6 +61,8 @@ pub enum Change {
         /// The new location.
         to: CatalogLocation,
     },
+    /// Replaces the record of the voters that were reaped or have left.
+    Departures(Option<Departures>),
     /// Data is loaded. What was on in its archive is turned on, and nothing is turned off.
     Load {
         /// Whether to turn foreign key enforcement on.
@@ -111,6 +116,7 @@ impl Change {
             }
             Self::Catalog { from, .. } if from != settings.catalog => {}
             Self::Catalog { to, .. } => settings.catalog = Some(to),
+            Self::Departures(departures) => settings.departures = departures,
             Self::Load {
                 foreign_keys,
                 capture,

@@ -200,7 +200,7 @@ impl WriteQueue {
         let ticket = self.ticket(leader, waiters);
         let queue = Arc::clone(self);
         self.writer_thread.submit(Job::Load {
-            load,
+            load: Box::new(load),
             ticket,
             queue,
         });

@@ -77,7 +77,7 @@ pub enum Job {
     /// Run a load as a batch of its own.
     Load {
         /// The validated data.
-        load: Load,
+        load: Box<Load>,
         /// The leadership to commit under, and the client that waits.
         ticket: Ticket,
         /// Sends the reply.

@@ -31,6 +31,13 @@ pub struct CommitTime(pub u64);
 #[derive(Clone, Copy, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct ClusterId(pub u128);
 
+impl ClusterId {
+    /// Stands for the ID in the settings. Stored fingerprints have the low bit set.
+    pub(crate) fn fingerprint(self) -> u64 {
+        xxhash_rust::xxh3::xxh3_64(&self.0.to_le_bytes()) | 1
+    }
+}
+
 impl fmt::Debug for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)

@@ -19,6 +19,7 @@
 //! | 10 | 8 | `mount_lease.holder` |
 //! | 11 | 32 | `catalog.cluster`, `catalog.group` |
 //! | 12 | 16 or 28 | `restored_from.cluster`, and any `restored_from.commit` |
+//! | 13 | 153 | `departures`; see [`Departures`] |
 //!
 //! A later release adds tags. The decoder skips those that it does not know, and the next change by
 //! such a leader drops them. A release may therefore rely on a tag only if all members know it.
@@ -28,6 +29,7 @@
 
 use std::fmt;
 
+use super::departures::Departures;
 use super::position::{ClusterId, CommitTime};
 
 /// The settings of a database, as of one log entry.
@@ -57,6 +59,9 @@ pub struct Settings {
     /// Where the initial data came from. The archive gets the same information as a tag, but only
     /// if it is writable at the time. Version 0.3.0 knows only the tag.
     pub restored_from: Option<RestoredFrom>,
+    /// In the default database: the voters that were reaped or have left. A leader of version 0.3.0
+    /// drops the field, after which the intended size is the number of voters.
+    pub departures: Option<Departures>,
 }
 
 /// The history that a restored or recovered database continues.
@@ -139,7 +144,7 @@ impl Settings {
     #[must_use]
     pub fn genesis(cluster: ClusterId, awaits_restore: bool) -> Self {
         Self {
-            created_by: Some(fingerprint(cluster)),
+            created_by: Some(cluster.fingerprint()),
             awaits_restore,
             ..Self::default()
         }
@@ -148,7 +153,7 @@ impl Settings {
     /// Whether `cluster` created the database empty, and has never loaded data into it.
     #[must_use]
     pub fn started_empty(&self, cluster: ClusterId) -> bool {
-        self.created_by == Some(fingerprint(cluster))
+        self.created_by == Some(cluster.fingerprint())
     }
 
     /// Encodes the record.
@@ -177,11 +182,12 @@ impl Settings {
             (10, number(self.mount_lease.holder)),
             (11, self.catalog.map(ids)),
             (12, self.restored_from.map(RestoredFrom::encode)),
+            (13, self.departures.map(Departures::encode)),
         ];
         let mut bytes = Vec::new();
         for (tag, value) in fields {
             if let Some(value) = value {
-                bytes.extend([tag, u8::try_from(value.len()).expect("at most 32 bytes")]);
+                bytes.extend([tag, u8::try_from(value.len()).expect("fields are short")]);
                 bytes.extend(value);
             }
         }
@@ -226,6 +232,7 @@ impl Settings {
                 (12, _) => {
                     settings.restored_from = Some(RestoredFrom::decode(value).ok_or(invalid)?);
                 }
+                (13, _) => settings.departures = Some(Departures::decode(value).ok_or(invalid)?),
                 (1 | 7, _) => return Err(invalid),
                 _ => {}
             }
@@ -261,11 +268,6 @@ impl Settings {
         }
         Ok(Some(settings))
     }
-}
-
-/// Stored fingerprints have the low bit set.
-fn fingerprint(cluster: ClusterId) -> u64 {
-    xxhash_rust::xxh3::xxh3_64(&cluster.0.to_le_bytes()) | 1
 }
 
 const MARKER: [u8; 24] = [0; 24];

@@ -156,7 +156,7 @@ impl MemberAdmin {
     }
 
     /// Removes a member if a majority remains. Returns `false` if it was no member any more.
-    pub(crate) async fn remove_by_id(&self, id: u64) -> Result<bool, MemberChangeError> {
+    pub async fn remove_by_id(&self, id: u64) -> Result<bool, MemberChangeError> {
         let _guard = self.member_changes.change_lock.lock().await;
         let is_member = membership(self.consensus.raft()).get_node(&id).is_some();
         self.remove_one(id, false).await.map(|()| is_member)

@@ -41,7 +41,8 @@ pub struct Admin<'a> {
 
 impl<'a> Admin<'a> {
     /// Removes the named member from the cluster. An unknown name is not an error. If the member is
-    /// the leader, it transfers leadership first.
+    /// the leader, it transfers leadership first. Removing a voter lowers the intended size, also
+    /// if that voter was reaped or has left.
     ///
     /// With `force`, the removal starts even if the reachable remaining voters are not a majority.
     /// It then completes only once a majority responds.
@@ -220,11 +221,17 @@ impl<'a> Admin<'a> {
         let name = &self.slot.membership.member.name;
         let caller = &self.slot.options.join_as;
         let mut tries = 1;
+        let mut work = Operation::Leave { name: name.clone() };
         loop {
-            let removal = self.remove_member(name.clone(), false, LEAVE_TIMEOUT, caller.clone());
-            match removal.await {
+            match run_on_leader(self.slot, work.clone(), LEAVE_TIMEOUT, caller.clone()).await {
                 // The leader replies once the other members have committed the removal.
-                Ok(()) => return Ok(()),
+                Ok(_) => return Ok(()),
+                // The leader runs version 0.3.0, which knows no intended size.
+                Err(RequestError::InvalidInput(_)) if matches!(work, Operation::Leave { .. }) => {
+                    let name = name.clone();
+                    work = Operation::Remove { name, force: false };
+                    continue;
+                }
                 Err(error @ RequestError::Failed(_)) => return Err(error),
                 Err(error) if tries >= LEAVE_ATTEMPTS => return Err(error),
                 Err(_) => {}

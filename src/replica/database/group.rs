@@ -55,6 +55,22 @@ impl<'a> Group<'a> {
             .collect()
     }
 
+    /// For the default database: the most voters that the cluster has had, less those that an
+    /// operator has removed. 0 while the replica is not open.
+    #[must_use]
+    pub fn intended_size(self) -> usize {
+        let replica = self.slot.cell.get();
+        replica.map_or(0, |replica| replica.intended_size.census().size)
+    }
+
+    /// The voters that were reaped or have left, while the cluster is below its intended size.
+    /// Removing one by this name lowers that size. A long name is abbreviated.
+    #[must_use]
+    pub fn departed_voters(self) -> Vec<String> {
+        let replica = self.slot.cell.get();
+        replica.map_or_else(Vec::new, |replica| replica.intended_size.census().departed)
+    }
+
     /// Whether this replica is in service, and has a vote.
     #[must_use]
     pub fn is_voter(self) -> bool {

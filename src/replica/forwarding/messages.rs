@@ -69,6 +69,8 @@ pub(crate) enum Operation {
     Session(Box<SessionOperation>),
     /// Change the replicated settings, or ask any member how it relates to them.
     Settings(SettingsRequest),
+    /// Remove the named member, and keep the intended size. Version 0.3.0 rejects this as invalid.
+    Leave { name: String },
 }
 
 /// A request that concerns the replicated settings.
@@ -219,7 +221,7 @@ impl Operation {
                 ReadPurpose::Readiness => (&[], "readyz"),
                 ReadPurpose::Changes => (&[Permission::Changes], "changes"),
             },
-            Self::Remove { .. } => (&[Remove], "remove node"),
+            Self::Remove { .. } | Self::Leave { .. } => (&[Remove], "remove node"),
             Self::StepDown { .. } => (&[LeaderOps], "stepdown"),
             Self::Promote { .. } => (&[Join], "promote"),
             Self::Settings(SettingsRequest::Capture(_)) => (&[Permission::ChangesAdmin], "changes"),
@@ -233,9 +235,11 @@ impl Operation {
     pub(crate) fn is_idempotent(&self) -> bool {
         match self {
             Self::Run(run) => run.program.kind() == RequestKind::Query,
-            Self::ReadIndex(_) | Self::Remove { .. } | Self::Promote { .. } | Self::Settings(_) => {
-                true
-            }
+            Self::ReadIndex(_)
+            | Self::Remove { .. }
+            | Self::Leave { .. }
+            | Self::Promote { .. }
+            | Self::Settings(_) => true,
             Self::ExecuteAll(_) | Self::Load { .. } | Self::Session(_) | Self::StepDown { .. } => {
                 false
             }

@@ -27,7 +27,7 @@ use runtime::logins::LoginError;
 use runtime::requests::{LeaderError, Level, RequestError, SqlRequest, SqlResponse, WriteSummary};
 use sql::{Program, Reply, RequestKind};
 use store::write::served;
-use transport::FrameReader;
+use transport::{BoxFuture, FrameReader};
 use wal::Position;
 
 /// Sends the requests that a [`ReadIndexBatcher`] has collected.
@@ -191,11 +191,12 @@ impl Replica {
                 written.map(OperationResult::Written)
             }
             Operation::Remove { name, force } => {
-                let removed =
-                    Box::pin(self.group.member_admin.remove_member(name, force, timeout)).await;
-                removed
-                    .map(|()| OperationResult::Change)
-                    .map_err(LeaderError::from)
+                let removal = Arc::clone(&self.intended_size).remove(name, force, timeout);
+                self.complete(Box::pin(removal)).await
+            }
+            Operation::Leave { name } => {
+                let removal = Arc::clone(&self.intended_size).leave(name, timeout);
+                self.complete(Box::pin(removal)).await
             }
             Operation::StepDown { to, wait } => {
                 let left =
@@ -222,6 +223,17 @@ impl Replica {
                 Err(LeaderError::Rejected(RequestError::InvalidInput(what)))
             }
         }
+    }
+
+    /// Runs all steps of a removal, even if its request is cancelled.
+    async fn complete(
+        &self,
+        removal: BoxFuture<'static, Result<(), LeaderError>>,
+    ) -> ForwardedReply {
+        let removed = self.env.tasks.run("remove a member", removal).await;
+        // The task stops only with the replica, and the next leader can repeat the removal.
+        removed.unwrap_or(Err(LeaderError::NotLeader))?;
+        Ok(OperationResult::Change)
     }
 
     /// Runs independent writes in order on the leader.

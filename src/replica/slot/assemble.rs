@@ -7,6 +7,7 @@ use crate::feed::Changes;
 use crate::forwarding::router::Router;
 use crate::handover::Handover;
 use crate::health::HealthMonitor;
+use crate::intended_size::IntendedSize;
 use crate::loads::Loads;
 use crate::maintenance::Maintenance;
 use crate::mount_registry::MountRegistry;
@@ -140,6 +141,7 @@ impl Slot {
             &active_requests,
         );
         Arc::new(Replica {
+            intended_size: IntendedSize::new(&group, &store.settings, &leader, &restore),
             env,
             store,
             group,

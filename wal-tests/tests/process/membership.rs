@@ -67,6 +67,17 @@ fn wait_roles(cluster: &mut ProcessCluster, nodes: &[usize], expected: &[(&str, 
     });
 }
 
+/// Waits until all `nodes` report this intended size.
+#[track_caller]
+fn wait_size(cluster: &mut ProcessCluster, nodes: &[usize], expected: u64) {
+    for &node in nodes {
+        cluster.wait(&format!("the intended size {expected}"), |cluster| {
+            let size = status(cluster, node, "store.intended_size");
+            (size == expected).then_some(()).ok_or(size.to_string())
+        });
+    }
+}
+
 fn name_and_role(member: &Value) -> (&str, &str) {
     let role = member["wallaby"]["role"].as_str().unwrap();
     let role = if role == "leader" { "voter" } else { role };

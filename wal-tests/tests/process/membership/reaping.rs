@@ -1,8 +1,10 @@
 //! Reaping: the leader removes members that have been unreachable for longer than a timeout.
 
+use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::process::run;
 
-use crate::membership::{add, status, wait_roles};
+use crate::membership::{add, raft_addr, remove, set, status, wait_roles, wait_size};
 
 #[test]
 fn unreachable_read_replica_is_reaped_after_timeout() {
@@ -36,4 +38,49 @@ fn unreachable_read_replica_is_reaped_after_timeout() {
         Err(reaped.to_string())
     });
     cluster.assert_healthy_logs();
+}
+
+#[test]
+fn reaped_voters_count_until_an_operator_removes_them() {
+    const LONG_NAME: &str = "node4.wallaby.example.internal";
+    let flags = ["-raft-reap-node-timeout=2s"];
+    let mut cluster = ProcessCluster::prepare(4, &Formation::Join, &flags);
+    set(&mut cluster, 3, "-node-id", LONG_NAME);
+    cluster.start_all(&Formation::Join);
+    let all = ["node1", "node2", "node3", LONG_NAME].map(|name| (name, "voter"));
+    wait_roles(&mut cluster, &[0, 1], &all);
+    for node in [3, 2] {
+        cluster.kill(node);
+        wait_roles(&mut cluster, &[0, 1], &all[..node]);
+    }
+    assert!(cluster.stop(0).success());
+    cluster.start_node(0);
+    cluster.wait_ready(0);
+    let host = cluster.address(0).to_owned();
+    let forget = |name| run(&["members", "-host", &host, "-yes", "remove", name]).status;
+    assert!(!forget("node9").success());
+    assert_eq!(remove(&cluster, 0, r#"{"id":"node9"}"#).0, 200);
+    wait_size(&mut cluster, &[0, 1], 4);
+    assert!(forget(LONG_NAME).success());
+    assert_eq!(
+        remove(&cluster, 0, &json!({ "id": LONG_NAME }).to_string()).0,
+        200
+    );
+    wait_size(&mut cluster, &[0, 1], 3);
+    assert_eq!(
+        status(&cluster, 1, "store.departed_voters"),
+        json!(["node3"])
+    );
+
+    cluster.kill(0);
+    cluster.kill(1);
+    let peers = json!([{ "id": "node1", "address": raft_addr(&mut cluster, 0) }]);
+    std::fs::write(
+        cluster.data_dir(0).join("raft/peers.json"),
+        peers.to_string(),
+    )
+    .unwrap();
+    cluster.start_node(0);
+    cluster.wait_ready(0);
+    wait_size(&mut cluster, &[0], 1);
 }

@@ -7,7 +7,7 @@ use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::raw::send;
 
 use crate::membership::{
-    add, members, name, raft_addr, remove, set, status, take, wait_roles, write,
+    add, members, name, raft_addr, remove, set, status, take, wait_roles, wait_size, write,
 };
 
 const REMOVED_MESSAGE: &str = "removed from the cluster; restart the node with -join";
@@ -57,6 +57,7 @@ fn removed_node_rejoins_only_on_restart_with_join() {
     wait_removed(&mut cluster, 2);
     let rest = [("node1", "voter"), ("node2", "voter")];
     wait_roles(&mut cluster, &[0, 1], &rest);
+    wait_size(&mut cluster, &[0, 1], 2);
     cluster.kill(2);
     take(&mut cluster, 2, "-join");
     take(&mut cluster, 2, "-bootstrap-expect");
@@ -152,12 +153,17 @@ fn nodes_remove_themselves_on_shutdown() {
     cluster.start_node(rest[1]);
     cluster.wait_ready(rest[1]);
     for node in [first, rest[0]] {
+        wait_size(&mut cluster, &rest[1..], 3);
         set(&mut cluster, node, "-join", &last);
         cluster.start_node(node);
         cluster.wait_ready(node);
     }
     wait_roles(&mut cluster, &[0, 1, 2], &all);
     let _ = cluster.assert_identical();
+    // A voter that has returned is removed like any other.
+    let body = format!("{{\"id\":\"{}\"}}", name(first));
+    assert_eq!(remove(&cluster, rest[0], &body).0, 200);
+    wait_size(&mut cluster, &rest, 2);
     cluster.assert_healthy_logs();
 }
 
