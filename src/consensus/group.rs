@@ -207,7 +207,12 @@ impl RaftGroup {
         tasks.spawn("save members", saving);
         let watching = monitor::watch_peers(consensus(), health(), Arc::clone(&env.authorizer));
         tasks.spawn("watch peers", watching);
-        let probing = slow_disk::report(health(), store.log.clone(), Arc::clone(&store.disk_space));
+        let probing = slow_disk::report(
+            health(),
+            store.log.clone(),
+            Arc::clone(&store.disk_space),
+            env.options.data_dir.clone(),
+        );
         tasks.spawn("report a slow disk", probing);
         let progress = Arc::clone(&self.progress);
         let judging = lost_quorum::watch(consensus(), progress, env.endpoint.clone(), health());

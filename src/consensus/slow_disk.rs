@@ -6,6 +6,7 @@
 //! faster disk, and stays if all are slow.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,51 +17,85 @@ use crate::progress::MembersProgress;
 use crate::raft::membership;
 use pages::SyncLatency;
 use raft_log::log::Log;
+use runtime::blocking::blocking;
 use runtime::checks::{Check, Problem};
 use runtime::environment::Environment;
+use runtime::error::Error;
 use runtime::health::Health;
 use runtime::timers::Timer;
 use store::applied_state::AppliedStateTracker;
+use store::directory_probe::DirectoryProbe;
 use store::disk_space::DiskSpace;
 use store::members::is_quorum;
 use store::open::Store;
 
-/// Logs and measures a slow disk for the whole host. Runs until the log closes or fails.
-pub(crate) async fn report(health: Arc<Health>, log: Log, disk_space: Arc<DiskSpace>) {
+/// Keeps the evidence about the host's disk recent, also without writes. Runs until the log closes
+/// or fails.
+pub(crate) async fn report(
+    health: Arc<Health>,
+    log: Log,
+    disk_space: Arc<DiskSpace>,
+    dir: PathBuf,
+) {
+    let mut directory = DirectoryProbe::new(dir);
+    let latency = || health.disk.calls.sync_latency();
     loop {
-        let latency = health.disk.calls.sync_latency();
-        health.reported.set(Check::DiskSlow, problem(latency));
-        // Without writes, nothing else would raise, confirm or clear a suspicion. The pause keeps
-        // the probe from delaying the next step of an election or a commit.
-        let pause = if latency.is_suspect() {
+        let is_pending = health.reported.is_pending(Check::DiskSlow, false);
+        let pause = if latency().is_slow() {
+            // The probe must not delay the next step of an election or a commit.
             health.disk.sync_time() * 2
+        } else if latency().is_suspect() || is_pending {
+            Duration::ZERO
         } else {
-            PROBE_INTERVAL
+            PROBE_PAUSE
         };
         // A copy-on-write file system needs space even to overwrite, and a failure latches the log.
-        let has_space = || disk_space.log_free_bytes() >= PROBE_FREE_BYTES_MIN;
-        if latency.age() > pause && has_space() && log.probe_disk().await.is_err() {
+        let has_space = disk_space.log_free_bytes() >= PROBE_FREE_BYTES_MIN;
+        if latency().age() >= pause && has_space && log.probe_disk().await.is_err() {
             return;
+        }
+        let probed;
+        (probed, directory) = blocking(move || (directory.run(), directory)).await;
+        health
+            .reported
+            .set(Check::Service, probed.as_ref().err().map(unusable));
+        // A verdict from several syncs of this length would come too late.
+        let longest = latency().latest().max(probed.unwrap_or_default());
+        let is_too_slow = longest >= SYNC_TIME_MAX && !health.host.is_writing_back();
+        let problem = problem(latency()).or_else(|| is_too_slow.then(|| slow(longest)));
+        if problem.is_some() || !is_pending || !latency().is_suspect() {
+            health.reported.set(Check::DiskSlow, problem);
         }
         Timer::Health.wait().await;
     }
 }
 
-/// The result of the health check.
+/// The problem of a disk whose syncs have been slow for several seconds.
 pub fn problem(latency: SyncLatency) -> Option<Problem> {
+    latency.is_slow().then(|| slow(latency.latest()))
+}
+
+fn slow(latest: Duration) -> Problem {
     let limit_ms = SyncLatency::SLOW.as_millis();
-    let latest_ms = latency.latest().as_millis();
-    latency.is_slow().then(|| {
-        Problem::warning(
-            format!(
-                "The disk is slow: most recent syncs took more than {limit_ms} ms, and the last \
-                 one {latest_ms} ms. A commit that needs this node waits for one sync, and an \
-                 election for several."
-            ),
-            "Check the disk, its other users and its limit of operations per second, or move the \
-             node to a faster disk.",
-        )
-    })
+    let latest_ms = latest.as_millis();
+    Problem::warning(
+        format!(
+            "The disk is slow: recent syncs took more than {limit_ms} ms, and the last one \
+             {latest_ms} ms. A commit that needs this node waits for one sync, and an election \
+             for several."
+        ),
+        "Check the disk, its other users and its limit of operations per second, or move the node \
+         to a faster disk.",
+    )
+}
+
+fn unusable(error: &Error) -> Problem {
+    Problem::critical(
+        format!("The node cannot use its data directory: {error}."),
+        "Check that the volume is mounted and writable, and the limit on open files. If the files \
+         are lost, restart the node with an empty data directory and -join. Take a backup first \
+         if it is the only node.",
+    )
 }
 
 /// Compares a leader's disk with those of its followers.
@@ -137,7 +172,10 @@ impl SlowLeader {
     }
 }
 
-const PROBE_INTERVAL: Duration = Duration::from_secs(4);
+/// A sync that hangs after this pause is still reported within 10 s of the fault.
+const PROBE_PAUSE: Duration = Duration::from_secs(2);
+/// A failover takes up to 12 syncs, and must end within 30 s.
+const SYNC_TIME_MAX: Duration = Duration::from_secs(2);
 const PROBE_FREE_BYTES_MIN: u64 = 1 << 20;
 const SLOW_COMMITS_MIN: u32 = 2;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15);

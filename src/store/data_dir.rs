@@ -88,7 +88,7 @@ fn expect_converted(dir: &Path) -> Result<(), Error> {
 
 /// Whether `path` is a file or a non-empty directory. An empty directory may be a mount point
 /// prepared for this node.
-fn is_used(path: &Path) -> Result<bool, Error> {
+pub(crate) fn is_used(path: &Path) -> Result<bool, Error> {
     let used = match fs::read_dir(path) {
         Ok(mut entries) => Ok(entries.any(|entry| match entry {
             Ok(entry) => entry.file_name() != "lost+found",

@@ -45,8 +45,9 @@ impl CallAges {
     /// Looks at the pending calls, and publishes the verdict. Reads memory only.
     pub fn observe(&mut self, health: &Health) {
         let was_hung = health.disk.hung();
-        let (is_stalled, overdue) = self.advance(health.disk.calls.pending());
-        let mut hung = overdue;
+        let (is_stalled, mut hung) = self.advance(health.disk.calls.pending());
+        // A long election timeout postpones the resignation, but not the report.
+        let overdue = hung.or(self.older_than(HUNG_AFTER_MIN));
         let mut is_writer_late = self.observe_writer(&health.disk, is_stalled);
         // Any call may queue behind a large transaction, and would do so on the next leader too.
         if was_hung.is_none() && health.host.is_writing_back() {
@@ -124,7 +125,7 @@ fn busy_problem(target: DiskTarget) -> Problem {
             "An operation on {target} has not returned for several seconds. The disk is busy with \
              a large transaction, or hung."
         ),
-        "Stop no other node meanwhile. The disk counts as hung if this lasts for 30 seconds.",
+        "Stop no other node meanwhile. If this lasts, check the disk and the kernel log.",
     )
 }
 

@@ -22,6 +22,7 @@
 //! | `upload`, `scratch` | uploads and temporary files |
 //! | `disk_space`, `reservation`, `purge_requests` | disk space limits |
 //! | `disk_watch`, `watched_files` | detecting a hung disk |
+//! | `directory_probe` | noticing a data directory that is gone or read-only |
 //! | `data_dir`, `identity`, `members` | node identity and membership |
 //! | `recovery`, `redo_start`, `replay` | crash recovery |
 //! | `reply_cache` | cached replies for idempotency keys |
@@ -40,6 +41,7 @@ pub mod apply;
 mod chunks;
 mod commit_clock;
 pub mod data_dir;
+pub mod directory_probe;
 pub mod disk_space;
 pub mod disk_watch;
 mod fairness;

@@ -169,6 +169,8 @@ fn body(backup: Backup, write_timeout: Duration) -> Body {
             runtime,
         };
         let written = backup.write_to(&mut out).and_then(|()| out.flush());
+        // A stalled client must not keep its place among the running backups.
+        drop(backup);
         if let Err(error) = written {
             tracing::warn!(%error, "backup download aborted");
             // Fail the body, so that a client that is still connected detects the truncation.

@@ -183,6 +183,7 @@ fn background_checks(options: &DatabaseConfig, on_leader: bool) -> impl Iterator
     let has_webhook = options.changes.has_webhook;
     let checks = [
         (Check::SchemaRead, true),
+        (Check::DiskSlow, options.health_scope == HealthScope::Node),
         (Check::Archive, is_archived),
         (Check::ArchiveTimeline, is_archived && on_leader),
         (Check::ArchiveIntegrity, is_archived && on_leader),

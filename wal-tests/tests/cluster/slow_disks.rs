@@ -138,6 +138,22 @@ fn idle_disk_is_reported_when_slow_or_hung() {
             cluster.set_disk_speed(follower, DiskSpeed::Fast);
             wait_reported(&cluster, check, &[]);
         }
+        // The time is simulated, so the bounds on the age of the evidence are exact.
+        let is_reported = || {
+            let findings = cluster.node(follower).monitor().health().findings;
+            findings.iter().any(|it| it.check.starts_with("disk_"))
+        };
+        for delay_ms in [750, 1900, 3000, 4900, 7000] {
+            let speed = DiskSpeed::Delayed(Duration::from_millis(delay_ms));
+            cluster.set_disk_speed(follower, speed);
+            for seconds in [10, 1, 1, 1, 1] {
+                sleep(Duration::from_secs(seconds));
+                assert!(is_reported(), "{delay_ms} ms");
+            }
+            cluster.set_disk_speed(follower, DiskSpeed::Fast);
+            sleep(Duration::from_secs(20));
+            assert!(!is_reported(), "{delay_ms} ms");
+        }
         assert_rows(&cluster, 0);
     });
 }

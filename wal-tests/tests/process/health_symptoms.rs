@@ -226,3 +226,17 @@ fn node_that_cannot_read_its_schema_is_reported() {
     drop(query);
     wait_problems(&mut cluster, &[]);
 }
+
+#[test]
+fn idle_node_reports_a_lost_directory_and_still_makes_a_backup() {
+    let mut cluster = start(1, &[]);
+    wait_problems(&mut cluster, &[]);
+    let dir = cluster.data_dir(0).to_owned();
+    let moved = dir.with_extension("moved");
+    std::fs::rename(&dir, &moved).unwrap();
+    cluster.wait_problem(0, "service", &["critical", "data directory"]);
+    let backup = send(cluster.address(0), "GET /db/backup", &[]).text();
+    assert!(backup.contains("CREATE TABLE t"), "{backup}");
+    std::fs::rename(&moved, &dir).unwrap();
+    wait_problems(&mut cluster, &[]);
+}

@@ -48,8 +48,14 @@ impl Source {
             return source.compact(dir, page_bytes);
         }
         if let Err(error) = source.copy(dir, reserve(options)) {
-            use io::ErrorKind::{QuotaExceeded, StorageFull};
-            if !matches!(error.kind(), StorageFull | QuotaExceeded) {
+            use io::ErrorKind::{
+                NotFound, PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull,
+            };
+            // The open files are readable even if their directory is gone or takes no new ones.
+            if !matches!(
+                error.kind(),
+                NotFound | PermissionDenied | QuotaExceeded | ReadOnlyFilesystem | StorageFull
+            ) {
                 return Err(failed(error));
             }
             tracing::debug!(%error, "streaming a backup without a temporary copy");
