@@ -42,6 +42,7 @@ use store::disk_space::DiskSpace;
 use store::open::Store;
 use store::repair::Repairs;
 use store::reply_cache::ReplyCache;
+use store::settings::SettingsStore;
 use store::transactions::Transactions;
 use store::watches::Watches;
 use store::write::WriteQueue;
@@ -59,6 +60,7 @@ pub(crate) struct HealthMonitor {
     disk_space: Arc<DiskSpace>,
     repairs: Arc<Repairs>,
     reply_cache: Arc<ReplyCache>,
+    settings: Arc<SettingsStore>,
     transactions: Arc<Transactions>,
     archive: Option<Arc<Mutex<ArchiveStatus>>>,
     restore: Arc<Restore>,
@@ -96,6 +98,7 @@ impl HealthMonitor {
             disk_space: Arc::clone(&store.disk_space),
             repairs: Arc::clone(&store.repairs),
             reply_cache: Arc::clone(&store.reply_cache),
+            settings: Arc::clone(&store.settings),
             transactions: Arc::clone(&store.transactions),
             archive,
             restore: Arc::clone(restore),

@@ -227,8 +227,9 @@ impl DiskSpace {
         }
     }
 
-    /// The result of the health check `disk_space`.
-    pub fn problem(&self) -> Option<Problem> {
+    /// The result of the health check `disk_space`, which is critical if a small write would not
+    /// fit. `is_shared` says that other databases, without this one's free pages, use the disk.
+    pub fn problem(&self, database_bytes: u64, is_shared: bool) -> Option<Problem> {
         if let Some((dir, count)) = self.few_inodes() {
             let dir = dir.display();
             return Some(Problem::critical(
@@ -240,12 +241,33 @@ impl DiskSpace {
         if let Some(problem) = self.snapshot_problem() {
             return Some(problem);
         }
-        Some(Problem::critical(
-            format!("The disk is almost full: {}.", self.shortage()?),
-            "Free disk space or enlarge the disk. If the database has filled it, delete rows or \
-             drop a table. Writes resume without a restart. A lower -log-segment shrinks the \
-             reserve on a small volume.",
-        ))
+        let warning = self.low_space_warning()?;
+        let limits = self.limits();
+        let reusable_bytes = if is_shared {
+            0
+        } else {
+            self.reusable_bytes.load(Ordering::Relaxed)
+        };
+        let size_bytes = database_bytes.max(self.measured.get().main);
+        let growth_bytes = limits.database_bytes_max.saturating_sub(size_bytes);
+        let remedy = "Free disk space or enlarge the disk. If the database has filled it, delete \
+                      rows or drop a table. The node needs no restart. A lower -log-segment \
+                      shrinks the reserve on a small volume.";
+        if !self.blocked.lock().is_empty()
+            || limits.free_bytes < UNOFFERED_BYTES + SMALL_WRITE_BYTES
+            || (is_shared
+                && self.data_free_bytes()
+                    < limits.working_bytes + UNOFFERED_BYTES + SMALL_WRITE_BYTES)
+            || growth_bytes.max(reusable_bytes) < SMALL_WRITE_BYTES
+        {
+            let cause = format!("The disk is too full for writes: {warning}.");
+            return Some(Problem::critical(cause, remedy));
+        }
+        // Deleting rows does not shrink the file, but later writes reuse its free pages.
+        let has_free_pages = limits.free_bytes >= limits.working_bytes / 2 + HEADROOM_BYTES
+            && limits.free_bytes.saturating_add(reusable_bytes) >= self.reserve_bytes;
+        let cause = format!("The disk is almost full: {warning}.");
+        (!has_free_pages).then(|| Problem::warning(cause, remedy))
     }
 
     /// The problem of a node that cannot receive the snapshot that it needs.
@@ -264,17 +286,6 @@ impl DiskSpace {
         let [data, log] = self.measured.get().few_inodes;
         let data = data.map(|count| (&self.data_dir, count));
         data.or_else(|| self.log_dir.as_ref().zip(log))
-    }
-
-    /// Like [`Self::low_space_warning`], but `None` if writes can continue in the database's free
-    /// pages. Deleting rows does not shrink the file.
-    fn shortage(&self) -> Option<String> {
-        let limits = self.limits();
-        let reusable_bytes = self.reusable_bytes.load(Ordering::Relaxed);
-        let has_free_pages = self.blocked.lock().is_empty()
-            && limits.free_bytes >= limits.working_bytes / 2 + HEADROOM_BYTES
-            && limits.free_bytes.saturating_add(reusable_bytes) >= self.reserve_bytes;
-        self.low_space_warning().filter(|_| !has_free_pages)
     }
 
     /// Records the size of the database's free pages.
@@ -626,6 +637,8 @@ const BYTES_RESERVED: u64 = 16 << 20;
 const HEADROOM_BYTES: u64 = 4 << 20;
 /// A node offers less than it would accept, by another headroom.
 pub const UNOFFERED_BYTES: u64 = 2 * HEADROOM_BYTES;
+/// A disk without this much for a transaction counts as full.
+const SMALL_WRITE_BYTES: u64 = 1 << 20;
 /// The working space is this fraction of a small disk, and half of the reserve on a large one.
 const WORKING_SPACE_DIVISOR: u64 = 8;
 /// The WAL, and the log that cannot be purged before its checkpoint, each take at most this

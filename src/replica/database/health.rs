@@ -54,7 +54,7 @@ impl Monitor<'_> {
                     problem.remedy.clone_from(&lost_quorum.remedy);
                 }
                 problems.insert(Check::Service, problem);
-                if let Some(problem) = slot.disk_space.problem() {
+                if let Some(problem) = slot.disk_space.problem(0, false) {
                     problems.insert(Check::DiskSpace, problem);
                 }
                 let mut health = ClusterHealth::default();

@@ -97,7 +97,7 @@ impl HealthMonitor {
         let corrupt = self.repairs.status(&self.options).corrupt_pages;
         // The default database reports the space of the node.
         let disk_space = match self.options.health_scope {
-            HealthScope::Node => self.disk_space.problem(),
+            HealthScope::Node => self.disk_space_problem(),
             HealthScope::Database => self.disk_space.snapshot_problem(),
         };
         // Peers take `auto_restore` to mean that this node can perform the restore.
@@ -147,6 +147,12 @@ impl HealthMonitor {
             mounts: self.mounts_status(),
             healthy_peers: self.progress.healthy_peers(),
         }
+    }
+
+    fn disk_space_problem(&self) -> Option<Problem> {
+        let is_shared = self.settings.get().catalog.is_some();
+        self.disk_space
+            .problem(self.watches.database_bytes(), is_shared)
     }
 
     fn mounts_status(&self) -> Option<MountsStatus> {

@@ -598,6 +598,8 @@ fn full_cluster_purges_its_logs_and_recovers_by_deleting() {
             .ok_or(format!("{free} MiB free, {reported} MiB reported"))
     });
 
+    cluster.wait_problem(0, "disk_space", &["critical"]);
+
     // Together, these changes are much larger than the remaining space. So little remains on these
     // disks that a change may have to wait for a lagging follower, which delays the purge.
     let update = "UPDATE small SET v = randomblob(1000) WHERE id <= 300";
@@ -701,4 +703,23 @@ fn retained_changes_are_purged_for_a_transaction_that_needs_their_space() {
     // This fits only without most of the 46 MiB of log that are retained.
     execute(&LARGE_INSERT.replace("30", "15"));
     assert_eq!(rows(&cluster, 0), 20);
+}
+
+#[test]
+fn low_space_is_critical_only_when_writes_fail() {
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &FLAGS);
+    let Some(disk) = Disk::mount(cluster.data_dir(0), TOO_SMALL) else {
+        return;
+    };
+    cluster.start_all(&Formation::Join);
+    create(&cluster, 0);
+    disk.leave_free(16 * MIB);
+    cluster.wait_problem(0, "disk_space", &["warning"]);
+    insert_rows(&cluster, 0, 1);
+    disk.leave_free(6 * MIB);
+    cluster.wait_problem(0, "disk_space", &["critical"]);
+    assert_eq!(fill(&cluster, 0).0, 0);
+    disk.resize(LARGE);
+    wait_problems(&mut cluster, &[]);
+    assert_eq!(rows(&cluster, 0), 1);
 }

@@ -285,7 +285,7 @@ fn alerts_fire_on_faults_but_not_on_restarts() {
     fires(&mut cluster, "WallabyCertificateExpiring");
     drop(reader);
     // Space that the node's own writes have used would return when it purges its log.
-    std::fs::write(cluster.data_dir(2).join("filler"), vec![1; 32 << 20]).unwrap();
+    std::fs::write(cluster.data_dir(2).join("filler"), vec![1; 36 << 20]).unwrap();
     fires(&mut cluster, "WallabyHealthCritical disk_space node3");
     cluster.kill(1);
     fires(&mut cluster, "WallabyNodeDown");
