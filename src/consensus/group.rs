@@ -33,7 +33,7 @@ use crate::raft_config::raft_config;
 use crate::resignation::Resignation;
 use crate::slow_disk::SlowLeader;
 use crate::validation::MessageValidator;
-use crate::{lost_quorum, monitor, rebuild_tasks, recent, slow_disk};
+use crate::{handshakes, lost_quorum, monitor, rebuild_tasks, recent, slow_disk};
 use raft_log::log::Log;
 use raft_log::{LeaderId, Payload, ProposalResponder, TypeConfig};
 use runtime::environment::Environment;
@@ -218,6 +218,12 @@ impl RaftGroup {
         let judging = lost_quorum::watch(consensus(), progress, env.endpoint.clone(), health());
         tasks.spawn("detect a lost quorum", judging);
         tasks.spawn("connect", keep_connections(consensus()));
+        if !env.endpoint.certificates().is_empty() {
+            tasks.spawn(
+                "test handshakes",
+                handshakes::monitor(consensus(), health()),
+            );
+        }
         let publishing = recent::publish_events(consensus(), tasks.clone(), events());
         tasks.spawn("publish events", publishing);
         let applied_state = Arc::clone(&store.applied_state);

@@ -21,6 +21,7 @@
 //! | `validation` | validation of incoming Raft messages |
 //! | `leader_contact`, `monitor`, `rounds` | leader contact, silent peers, ReadIndex |
 //! | `progress`, `match_index` | the reachability and progress of each member |
+//! | `handshakes` | whether the certificates would allow new connections |
 //! | `recent` | the recent events and metrics of each member |
 //! | `disk_monitor`, `quorum_space` | disk space on this node and on a quorum |
 
@@ -31,6 +32,7 @@ mod election;
 mod error;
 pub mod group;
 mod handler;
+mod handshakes;
 mod install_snapshot;
 mod join;
 pub mod join_auth;

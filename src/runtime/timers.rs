@@ -15,6 +15,8 @@ pub enum Timer {
     DanglingKeys,
     /// Measures the free disk space.
     DiskSpace,
+    /// Tests the certificates with a new connection to each member.
+    Handshakes,
     /// Samples the health checks, and logs the peers that do not respond.
     Health,
     /// Compares the end of the log with what this node has acknowledged, after a start.
@@ -42,6 +44,7 @@ impl Timer {
             Self::Connections | Self::Membership => 500,
             Self::Health => 1000,
             Self::DanglingKeys | Self::Progress => 2000,
+            Self::Handshakes => 4000,
             Self::Purge => 5000,
             Self::Spools => 60_000,
         })

@@ -100,6 +100,15 @@ impl Peer {
         self.live().await.map(drop)
     }
 
+    /// Opens a second connection and closes it, to learn whether the first could be replaced.
+    ///
+    /// # Errors
+    /// As for [`Peer::connect`].
+    pub async fn test_handshake(&self) -> Result<(), TransportError> {
+        let hello = hello_for(&self.endpoint, &self.link);
+        attempt(&self.endpoint, &self.link, hello).await.map(drop)
+    }
+
     /// Sends a request on a new stream and waits for the reply. Dropping the future or reaching
     /// `deadline` cancels the peer's handler if it is still running.
     ///
@@ -392,16 +401,20 @@ struct Live {
     named_streams: Arc<Semaphore>,
 }
 
+fn hello_for(endpoint: &EndpointState, link: &Link) -> Hello {
+    Hello {
+        versions: endpoint.versions,
+        cluster: endpoint.cluster(),
+        node: endpoint.node,
+        expected: link.expected,
+        role: *endpoint.role.lock(),
+    }
+}
+
 /// Makes one connection attempt, and another if the node was assigned to a cluster meanwhile.
 async fn connect(endpoint: Arc<EndpointState>, link: Arc<Link>, sender: watch::Sender<Outcome>) {
     loop {
-        let hello = Hello {
-            versions: endpoint.versions,
-            cluster: endpoint.cluster(),
-            node: endpoint.node,
-            expected: link.expected,
-            role: *endpoint.role.lock(),
-        };
+        let hello = hello_for(&endpoint, &link);
         let mut outcome = attempt(&endpoint, &link, hello).await;
         let mut state = link.state.lock();
         // The trusted CAs may have been reloaded during the handshake.

@@ -235,6 +235,7 @@ async fn refresh(server: Arc<Server>) {
     if server.options.users.is_none() && !has_certificates {
         return;
     }
+    certificates::report(&server);
     let mut are_users_valid = true;
     let mut is_certificate_valid = true;
     loop {

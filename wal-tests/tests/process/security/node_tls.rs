@@ -447,3 +447,20 @@ fn untrusting_ca_disconnects_its_nodes_immediately() {
     let _ = cluster.assert_identical();
     cluster.assert_healthy_logs();
 }
+
+#[test]
+fn open_connection_does_not_hide_an_untrusted_certificate() {
+    let authority = CertificateAuthority::new("authority");
+    let all = [(); 2].map(|()| Files::new(&authority));
+    let mut cluster = ProcessCluster::prepare(2, &Formation::Expect, &[]);
+    for (node, files) in all.iter().enumerate() {
+        add_flags(&mut cluster, node, &files.node_flags());
+    }
+    cluster.start_all(&Formation::Expect);
+    crate::health::wait_problems(&mut cluster, &[]);
+    // Only a dialer verifies the host name, and the first node has dialed already.
+    all[1].put(&authority.issue_as("node", |params| params.subject_alt_names.clear()));
+    cluster.wait_problem(0, "node_certificate", &["critical", "to node node2"]);
+    all[1].put(&authority.issue("node"));
+    crate::health::wait_problems(&mut cluster, &[]);
+}
