@@ -49,12 +49,6 @@ pub fn heap_bytes() -> u64 {
     HEAP.bytes.load(Relaxed)
 }
 
-/// The number of statements that have failed for lack of memory.
-#[must_use]
-pub fn heap_failures() -> u64 {
-    HEAP.failures.load(Relaxed)
-}
-
 /// The index of an account. Each allocation stores it, so that any thread can free the allocation.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[repr(transparent)]
@@ -136,11 +130,6 @@ impl HeapAccount {
         RUNNING.get() == self.0
     }
 
-    /// Counts a statement that has failed for lack of memory.
-    pub fn record_failure(&self) {
-        HEAP.failures.fetch_add(1, Relaxed);
-    }
-
     /// Whether the latest statement must fail, or has failed, to relieve the heap.
     #[must_use]
     pub fn is_evicted(&self) -> bool {
@@ -205,7 +194,6 @@ impl Drop for HeapLimitExemption {
 struct Heap<const ACCOUNTS: usize> {
     bytes_max: AtomicU64,
     bytes: AtomicU64,
-    failures: AtomicU64,
     /// The highest index that has ever been open.
     last_opened: AtomicU32,
     accounts: [Account; ACCOUNTS],
@@ -236,7 +224,6 @@ impl<const ACCOUNTS: usize> Heap<ACCOUNTS> {
         Self {
             bytes_max: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
-            failures: AtomicU64::new(0),
             last_opened: AtomicU32::new(0),
             accounts: [const {
                 Account {

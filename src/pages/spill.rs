@@ -45,14 +45,11 @@ pub struct SpillUsage {
     pub memory_bytes: u64,
     /// The disk space in use.
     pub disk_bytes: u64,
-    /// The number of writes that have failed since the process started.
-    pub failures: u64,
 }
 
 static OPTIONS: Mutex<Option<SpillOptions>> = Mutex::new(None);
 static MEMORY_BYTES: AtomicU64 = AtomicU64::new(0);
 static DISK_BYTES: AtomicU64 = AtomicU64::new(0);
-static FAILURES: AtomicU64 = AtomicU64::new(0);
 
 impl SpillOptions {
     /// Makes these the settings of the process.
@@ -77,7 +74,6 @@ impl SpillUsage {
         Self {
             memory_bytes: MEMORY_BYTES.load(Relaxed),
             disk_bytes: DISK_BYTES.load(Relaxed),
-            failures: FAILURES.load(Relaxed),
         }
     }
 }
@@ -181,7 +177,6 @@ impl SpillFile {
         let mut pieces = pieces(offset, bytes.len());
         let written = pieces.try_for_each(|(at, range)| state.write(&bytes[range], at));
         written.map_err(|error| {
-            FAILURES.fetch_add(1, Relaxed);
             let message = format!(
                 "cannot store temporary data in the data directory: {error}, or process fewer rows \
                  at a time"

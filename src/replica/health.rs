@@ -39,10 +39,11 @@ use runtime::health::Health;
 use runtime::health_report::ClusterHealth;
 use runtime::status::{ArchiveStatus, MemberStatus};
 use store::disk_space::DiskSpace;
+use store::in_flight::InFlight;
 use store::open::Store;
 use store::repair::Repairs;
-use store::reply_cache::ReplyCache;
 use store::settings::SettingsStore;
+use store::stages::Stages;
 use store::transactions::Transactions;
 use store::watches::Watches;
 use store::write::WriteQueue;
@@ -59,7 +60,8 @@ pub(crate) struct HealthMonitor {
     watches: Watches,
     disk_space: Arc<DiskSpace>,
     repairs: Arc<Repairs>,
-    reply_cache: Arc<ReplyCache>,
+    in_flight: Arc<InFlight>,
+    stages: Arc<Stages>,
     settings: Arc<SettingsStore>,
     transactions: Arc<Transactions>,
     archive: Option<Arc<Mutex<ArchiveStatus>>>,
@@ -97,7 +99,8 @@ impl HealthMonitor {
             watches: store.watches.clone(),
             disk_space: Arc::clone(&store.disk_space),
             repairs: Arc::clone(&store.repairs),
-            reply_cache: Arc::clone(&store.reply_cache),
+            in_flight: Arc::clone(&store.in_flight),
+            stages: Arc::clone(&store.stages),
             settings: Arc::clone(&store.settings),
             transactions: Arc::clone(&store.transactions),
             archive,

@@ -166,6 +166,8 @@ impl Attempt<'_> {
             Error::InvalidInput(_)
             | Error::KeyReused
             | Error::NotPermitted(_)
+            // A full queue rejects the client that holds the most of it.
+            | Error::Overloaded(_)
             | Error::ReplyNotCached(_)
             | Error::TooLarge(_) => false,
             Error::NotCommitted(_) | Error::TimedOut(_) if has_timed_out => self.was_kept_waiting(),

@@ -63,7 +63,9 @@ impl CancelToken {
         self.shared.is_of_client
     }
 
-    pub(crate) fn time_limit(&self) -> Option<Duration> {
+    /// How long the statements of one request may run.
+    #[must_use]
+    pub fn time_limit(&self) -> Option<Duration> {
         self.shared.time_limit
     }
 

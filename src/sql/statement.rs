@@ -280,7 +280,6 @@ impl Executor {
         } else if failure.code & 0xff == ffi::SQLITE_NOMEM
             || (failure.code == ffi::SQLITE_INTERRUPT && self.guard.heap.is_evicted())
         {
-            self.guard.heap.record_failure();
             failure = out_of_memory(self.was_read || kind == RequestKind::Query);
         } else if self.guard.has_timed_out() {
             let is_query =

@@ -55,6 +55,11 @@ impl Stages {
         self.counts.add(stage, times);
     }
 
+    /// The count of one stage.
+    pub fn get(&self, stage: Stage) -> u64 {
+        self.counts.get(stage)
+    }
+
     /// The count of each stage of the write path.
     pub fn all(&self) -> Vec<Count> {
         self.counts.all()

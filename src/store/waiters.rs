@@ -1,6 +1,7 @@
 //! The clients that wait for a write, and the delivery of their results.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -21,6 +22,7 @@ pub struct Waiter {
     /// The writes of a pipeline share one token.
     pub cancel_token: CancelToken,
     pub client: Option<Client>,
+    pub(crate) timeout: Duration,
     /// The runtime on which the client awaits the result.
     pub(crate) runtime: Handle,
     /// The first result is the one that counts. It comes from the writer thread, or from the
@@ -33,12 +35,14 @@ impl Waiter {
     pub fn new(
         key: Option<IdempotencyKey>,
         cancel_token: &CancelToken,
+        timeout: Duration,
     ) -> (Arc<Self>, oneshot::Receiver<WriteResult>) {
         let (done, receiver) = oneshot::channel();
         let waiter = Self {
             key,
             cancel_token: cancel_token.clone(),
             client: Client::current(),
+            timeout,
             runtime: Handle::current(),
             done: Mutex::new(Some(done)),
         };

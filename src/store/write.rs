@@ -74,8 +74,8 @@ pub struct Activity {
     /// Since when the oldest write has been waiting for another. A write counts even if its client
     /// has given up, or else impatient clients would hide a writer that is stuck.
     pub waiting_since: Option<Instant>,
-    /// Whether a batch is executing or committing.
-    pub has_batch: bool,
+    /// When the batch started that is executing or committing.
+    pub batch_since: Option<Instant>,
     /// Whether a large write waits for a checkpoint.
     pub has_deferred: bool,
     /// The request whose statements are running, if any.
@@ -86,6 +86,8 @@ pub struct Activity {
 pub struct Executing {
     /// When its batch started.
     pub since: Instant,
+    /// The timeout that its client has chosen.
+    pub timeout: Duration,
     /// Identifies the request on the node that runs it.
     pub cancel_token: CancelToken,
     /// Identifies it on the node that forwarded it.
@@ -163,7 +165,7 @@ impl WriteQueue {
         let count = writes.len();
         let deadline = Instant::now() + timeout;
         let mut written = Vec::with_capacity(count);
-        for receiver in self.push(writes, &cancel_token)? {
+        for receiver in self.push(writes, &cancel_token, timeout)? {
             match self.wait(receiver, &cancel_token, deadline, timeout).await {
                 Ok(result) => written.push(result),
                 // The remaining writes share the token. Their results may now say that they were
@@ -195,7 +197,7 @@ impl WriteQueue {
             LoadKind::Database { .. } => CancelToken::uncancellable(),
         };
         let _cancel_on_drop = cancel_token.drop_guard();
-        let (waiter, receiver) = Waiter::new(key, &cancel_token);
+        let (waiter, receiver) = Waiter::new(key, &cancel_token, timeout);
         let waiters = Waiters([waiter].into());
         let ticket = self.ticket(leader, waiters);
         let queue = Arc::clone(self);
@@ -256,7 +258,7 @@ impl WriteQueue {
         drop(state);
         let mut activity = Activity {
             waiting_since: oldest,
-            has_batch: running.is_some(),
+            batch_since: running.as_ref().map(|(since, _)| *since),
             has_deferred,
             executing: None,
         };
@@ -276,6 +278,7 @@ impl WriteQueue {
                 since,
                 cancel_token: running.cancel_token.clone(),
                 key: running.key,
+                timeout: running.timeout,
             });
         }
         activity
@@ -286,6 +289,7 @@ impl WriteQueue {
         self: &Arc<Self>,
         writes: Vec<(Program, Option<IdempotencyKey>)>,
         cancel_token: &CancelToken,
+        timeout: Duration,
     ) -> Result<Vec<oneshot::Receiver<WriteResult>>, LeaderError> {
         if writes.is_empty() {
             return Ok(Vec::new());
@@ -300,7 +304,7 @@ impl WriteQueue {
         let mut state = self.state.lock();
         let mut reserved = self.reserve(&mut state, client, bytes)?;
         let pending = |((program, key), runs_alone): ((Program, _), _)| {
-            let (waiter, receiver) = Waiter::new(key, cancel_token);
+            let (waiter, receiver) = Waiter::new(key, cancel_token, timeout);
             let permit = reserved.split(program.weight());
             let pending = Pending {
                 program,

@@ -39,6 +39,9 @@ impl HealthMonitor {
         let mut mounts = MountChecks::default();
         while health.failure().is_none() {
             let (problem, waiting_since) = write_wait.sample(self).unzip();
+            if problem.is_none() && write_wait.is_contended() {
+                writes.forget(&health.outcomes);
+            }
             health.reported.set(Check::WriteWait, problem);
             if let Some(since) = waiting_since {
                 writes.note_stall(since);
@@ -61,10 +64,10 @@ impl HealthMonitor {
     async fn monitor_storage(&self) {
         let reported = &self.health.reported;
         let mut blocked_samples = 0_u64;
-        let mut memory = MemoryMonitor::new(self.options.memory, self.options.health_scope);
+        let memory = MemoryMonitor::new(self.options.memory, self.options.health_scope);
         while self.health.failure().is_none() {
             let schema_bytes = self.watches.readers().map_or(0, sql::Readers::schema_bytes);
-            let problem = memory.sample(self.reply_cache.is_crowded(), schema_bytes);
+            let problem = memory.sample(schema_bytes);
             reported.set(Check::Memory, problem);
             let is_blocked = self.watches.blocked.borrow().is_some();
             blocked_samples = if is_blocked { blocked_samples + 1 } else { 0 };

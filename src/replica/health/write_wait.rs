@@ -1,27 +1,66 @@
-//! The check `write_wait`: the age of the oldest waiting write, and who holds the write lock.
+//! The check `write_wait`: whether the writer is stuck, and who holds the write lock.
 //!
-//! The leader measures its queue. Every node also measures the writes of its own clients, which may
-//! be stuck before they reach that queue, or in their commit. A long statement that delays no other
-//! write is not a problem.
+//! The leader judges its writer, which passes while it makes progress, or its holder is within a
+//! time limit. Every node also measures the writes of its own clients, which may be stuck before
+//! they reach that writer.
 
 use std::time::{Duration, Instant};
 
 use super::HealthMonitor;
 use runtime::active_requests::describe_client;
 use runtime::checks::Problem;
-use store::write::Executing;
+use store::in_flight::ChunkedPhase;
+use store::stages::Stage;
+use store::write::{Activity, Executing};
 
 /// Evaluates the check from one sample to the next.
 pub(super) struct WriteWait {
     /// When the leader's writer was last seen to be busy, which explains why a write takes long.
-    explained_at: Instant,
+    explained_at: Option<Instant>,
+    /// Until when this node's writer was free, or had a reason to take its time.
+    excused_until: Instant,
+    /// The requests and the log entries that the writer had completed at the last sample.
+    completed: [u64; 2],
+    /// The entries that were committed before the current large transaction.
+    earlier_entries: u64,
 }
 
 impl WriteWait {
     pub(super) fn new() -> Self {
         Self {
-            explained_at: Instant::now(),
+            explained_at: None,
+            excused_until: Instant::now(),
+            completed: [0; 2],
+            earlier_entries: 0,
         }
+    }
+
+    /// Whether writes have just had to wait for other clients, so that some may have timed out.
+    pub(super) fn is_contended(&self) -> bool {
+        self.explained_at
+            .is_some_and(|at| at.elapsed() < 2 * BUSY_AFTER)
+    }
+
+    /// Returns for how long this node's writer has been occupied without an excuse.
+    fn sample_writer(&mut self, monitor: &HealthMonitor) -> Duration {
+        let activity = monitor.writes.activity();
+        let completed @ [_, entries] =
+            [Stage::Grouped, Stage::Committed].map(|stage| monitor.stages.get(stage));
+        let has_progressed = std::mem::replace(&mut self.completed, completed) != completed;
+        if has_progressed || monitor.is_writer_excused(&activity) {
+            self.excused_until = Instant::now();
+        }
+        let elapsed = self.excused_until.elapsed();
+        match monitor.large_commit() {
+            None => self.earlier_entries = entries,
+            Some(ChunkedPhase::Undecided) => {}
+            // After the last chunk, the leader still writes all of them to its WAL.
+            Some(ChunkedPhase::Decided) => {
+                let chunks = u32::try_from(entries - self.earlier_entries).unwrap_or(u32::MAX);
+                return elapsed.saturating_sub(CHUNK_TIME * chunks);
+            }
+        }
+        elapsed
     }
 
     /// Returns the problem, if any, and since when the oldest write has been waiting.
@@ -34,14 +73,14 @@ impl WriteWait {
             .filter(|leader| !leader.is_unreachable)
             .and_then(|leader| leader.report);
         if monitor.is_writer_busy() || leader.is_some_and(|report| report.is_writer_busy) {
-            self.explained_at = Instant::now();
+            self.explained_at = Some(Instant::now());
         }
-        let is_long = |since: &Instant| since.elapsed() >= WAIT_MAX;
-        if let Some(since) = monitor.writes.activity().waiting_since.filter(is_long) {
-            let seconds = since.elapsed().as_secs();
+        let stuck_for = self.sample_writer(monitor);
+        if stuck_for >= WAIT_MAX {
+            let seconds = stuck_for.as_secs();
             let (holder, remedy) = monitor.holder();
-            let cause = format!("A write has been waiting for {seconds} s. {holder}.");
-            return Some((Problem::critical(cause, remedy), since));
+            let cause = format!("Writes have been blocked for {seconds} s. {holder}.");
+            return Some((Problem::critical(cause, remedy), self.excused_until));
         }
         let since = monitor.active_requests.oldest_write()?;
         let problem = || {
@@ -52,20 +91,48 @@ impl WriteWait {
             );
             (Problem::critical(cause, QUORUM_REMEDY), since)
         };
-        is_long(&since.max(self.explained_at)).then(problem)
+        let unexplained_since = self.explained_at.map_or(since, |at| at.max(since));
+        (unexplained_since.elapsed() >= WAIT_MAX).then(problem)
     }
 }
 
 impl HealthMonitor {
-    /// Whether this node's writer runs a long statement or transaction, or has a backlog.
+    /// Whether this node's writer runs a long batch, transaction or commit, or has a backlog.
     pub(super) fn is_writer_busy(&self) -> bool {
         let activity = self.writes.activity();
         let transaction = self.transactions.lock_holder().map(|holder| holder.since);
-        let statement = activity.executing.map(|statement| statement.since);
-        let mut starts = [statement, transaction, activity.waiting_since]
+        let mut starts = [activity.batch_since, transaction, activity.waiting_since]
             .into_iter()
             .flatten();
-        activity.has_deferred || starts.any(|since| since.elapsed() >= BUSY_AFTER)
+        activity.has_deferred
+            || self.large_commit().is_some()
+            || starts.any(|since| since.elapsed() >= BUSY_AFTER)
+    }
+
+    fn large_commit(&self) -> Option<ChunkedPhase> {
+        self.in_flight.chunked_phase(self.consensus.leading()?)
+    }
+
+    /// Whether the writer is free, or has a holder that is within its time limits. A transaction
+    /// or a mount that exceeds the limits on its pauses loses the lock by itself.
+    fn is_writer_excused(&self, activity: &Activity) -> bool {
+        let age_max = self.transactions.limits.age_max;
+        if self.in_flight.is_active() {
+            return false;
+        }
+        if let Some(executing) = &activity.executing {
+            let timeout = Some(executing.timeout).filter(|timeout| *timeout <= TIMEOUT_MAX);
+            let limit = executing.cancel_token.time_limit().or(timeout);
+            return limit.is_some_and(|limit| executing.since.elapsed() < limit);
+        }
+        if let Some(transaction) = self.transactions.lock_holder() {
+            return transaction.since.elapsed() < age_max;
+        }
+        let Some(since) = activity.waiting_since.or(activity.batch_since) else {
+            return true;
+        };
+        self.health.host.is_writing_back()
+            || (self.mounts.lock_holder().is_some() && since.elapsed() < age_max)
     }
 
     /// Says what the writer is doing, and what to do about it. It omits SQL, because reading the
@@ -109,7 +176,7 @@ impl HealthMonitor {
                 "The write lock is held by a load",
                 "Wait for the load, or end its client.",
             )
-        } else if activity.has_batch {
+        } else if activity.batch_since.is_some() || self.in_flight.is_active() {
             (
                 "The write lock is held by a commit that waits for the quorum or the disk",
                 QUORUM_REMEDY,
@@ -150,6 +217,11 @@ impl HealthMonitor {
 }
 
 const QUORUM_REMEDY: &str = "Check the disks of the voters and the network between the nodes.";
-/// Longer than an idle transaction may block other writes by default.
+/// The default timeout of a request. A client that chooses a longer one has set itself no limit,
+/// because the writes behind its statement would fail first.
+const TIMEOUT_MAX: Duration = Duration::from_secs(30);
+/// A slow disk writes a chunk of 2 MiB in this time.
+const CHUNK_TIME: Duration = Duration::from_millis(125);
+/// With one sample per second, a writer that is stuck is reported within 10 s.
 const WAIT_MAX: Duration = Duration::from_secs(8);
 const BUSY_AFTER: Duration = Duration::from_secs(1);

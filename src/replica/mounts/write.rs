@@ -14,7 +14,7 @@ use super::link::{Disconnect, Link};
 use mount_protocol::{
     Activity, HEARTBEAT_INTERVAL, LeaderMessage, LockEvent, MountMessage, Page, Submission,
 };
-use pages::{SpooledBytes, SubmittedPages};
+use pages::{FullReason, SpooledBytes, SubmitError, SubmittedPages};
 use runtime::blocking::blocking;
 use runtime::requests::LeaderError;
 use store::disk_space::reserve;
@@ -50,7 +50,12 @@ fn notify(link: &Link<'_>, event: LockEvent) -> Result<(), Disconnect> {
 
 /// Shows a rejection in the status, and returns its text.
 fn record(link: &Link<'_>, rejection: &Rejection) -> String {
-    let shown = Some((rejection.to_string(), Instant::now()));
+    // A database at its size limit is healthy.
+    let is_at_limit = matches!(
+        rejection,
+        Rejection::Pages(SubmitError::Full(FullReason::SizeLimit { .. }))
+    );
+    let shown = (!is_at_limit).then(|| (rejection.to_string(), Instant::now()));
     link.registration.update(|mount| mount.rejection = shown);
     rejection.to_string()
 }

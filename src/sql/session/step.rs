@@ -237,7 +237,8 @@ impl StepError {
         Self { code, message }
     }
 
-    /// Whether SQLite lacked memory, disk space or intact files.
+    /// Whether SQLite lacked disk space or intact files. A lack of memory does not count, because
+    /// the heap fails the statement that holds the most.
     #[must_use]
     pub fn is_resource_error(&self) -> bool {
         let ErrorCode::Sqlite(code) = self.code else {
@@ -247,7 +248,6 @@ impl StepError {
             ffi::SQLITE_CANTOPEN
             | ffi::SQLITE_CORRUPT
             | ffi::SQLITE_IOERR
-            | ffi::SQLITE_NOMEM
             | ffi::SQLITE_PROTOCOL => true,
             // A size limit has the same code, but never SQLite's own message.
             ffi::SQLITE_FULL => code == NO_SPACE || self.message == "database or disk is full",

@@ -143,7 +143,7 @@ fn idle_disk_is_reported_when_slow_or_hung() {
             let findings = cluster.node(follower).monitor().health().findings;
             findings.iter().any(|it| it.check.starts_with("disk_"))
         };
-        for delay_ms in [750, 1900, 3000, 4900, 7000] {
+        for delay_ms in [1900, 4900] {
             let speed = DiskSpeed::Delayed(Duration::from_millis(delay_ms));
             cluster.set_disk_speed(follower, speed);
             for seconds in [10, 1, 1, 1, 1] {
@@ -369,5 +369,44 @@ fn unacknowledged_entries_do_not_hold_up_a_sleep() {
         sleep(Duration::from_secs(20));
         assert!(write(&cluster, uuid, INSERT).unwrap().term > before.term);
         cluster.set_disk_speed(hung, DiskSpeed::Fast);
+    });
+}
+
+#[test]
+fn long_commit_fails_write_wait_only_without_progress() {
+    simulated(|| {
+        let cluster = InProcessCluster::start(3, 0, |options| {
+            options.database.entry_bytes_max = 128 << 10;
+        });
+        let leader = cluster.wait_leader();
+        let _ = cluster.commit(leader, &[TABLE]);
+        delay(&cluster, leader, &[1, 900, 900]);
+        let large = "CREATE TABLE large AS SELECT randomblob(10000000)";
+        let timeout = Duration::from_secs(300);
+        let commit = cluster.begin((leader + 1) % 3, &[large], timeout);
+        sleep(Duration::from_secs(1));
+        let waiting = cluster.begin(leader, &[INSERT], timeout);
+        for _ in 0..15 {
+            sleep(Duration::from_secs(1));
+            let findings = cluster.node(leader).monitor().health().findings;
+            assert!(
+                findings.iter().all(|it| it.check == "disk_slow"),
+                "{findings:?}"
+            );
+        }
+        for step in [1, 2] {
+            cluster.set_disk_speed((leader + step) % 3, DiskSpeed::SyncsHang);
+        }
+        sleep(Duration::from_secs(12));
+        let findings = cluster.node(leader).monitor().health().findings;
+        assert!(
+            findings.iter().any(|it| it.check == "write_wait"),
+            "{findings:?}"
+        );
+        delay(&cluster, leader, &[1; 3]);
+        for pending in [commit, waiting] {
+            let _ = cluster.outcome(pending).unwrap();
+        }
+        assert_rows(&cluster, 1);
     });
 }

@@ -108,62 +108,73 @@ fn waiting_write_names_the_statement_that_holds_the_lock() {
 }
 
 #[test]
-fn failing_writes_are_reported_on_both_apis_among_many_reads() {
+fn writes_that_time_out_behind_a_holder_within_its_limits_pass() {
     let limits = ["-transaction-idle-timeout=5m", "-transaction-timeout=5m"];
-    let mut cluster = start(2, &limits);
-    let mut holder = Stream::new().with_user("ann", "secret");
-    holder
-        .execute(cluster.address(1), "BEGIN IMMEDIATE")
+    let mut clusters = [start(2, &limits), start(1, &[])];
+    for cluster in &mut clusters {
+        wait_problems(cluster, &[]);
+    }
+    let mut transaction = Stream::new();
+    transaction
+        .execute(clusters[0].address(1), "BEGIN IMMEDIATE")
         .unwrap();
-    let write = |cluster: &ProcessCluster, sql: &str| {
-        let body = json!([sql]).to_string();
-        let rqlite = post(cluster.address(0), "/db/request?timeout=300ms", &[], &body);
+    let endless = format!("INSERT INTO t {ENDLESS}");
+    let statement = begin(&mut clusters[1], 0, "/db/execute", &endless);
+    let addresses = clusters.iter().flat_map(ProcessCluster::addresses);
+    let addresses: Vec<_> = addresses.collect();
+    let body = json!([INSERT]).to_string();
+    let client = clusters[0].client();
+    // These writes wait for longer in all than either check tolerates.
+    for address in addresses.iter().cycle().take(33) {
+        assert_ne!(
+            post(address, "/db/execute?timeout=300ms", &[], &body).status,
+            200
+        );
+        assert_eq!(
+            client.json(address, "/status?key=health.problems"),
+            Ok(json!([]))
+        );
+    }
+    drop(statement);
+    transaction.execute(&addresses[1], "COMMIT").unwrap();
+    // The column is unique, so no earlier insert has committed.
+    for address in &addresses[1..] {
+        let _ = client.execute_sql(address, INSERT).expect_success();
+    }
+}
+
+#[test]
+fn failing_writes_are_reported_on_both_apis_among_many_reads() {
+    let mut cluster = start(2, &[]);
+    let address = cluster.address(1).to_owned();
+    Stream::new().execute(&address, "DELETE FROM t").unwrap();
+    cluster.kill(0);
+    let mut failures = 0;
+    cluster.wait("the failures to be reported", |cluster| {
+        let body = json!([INSERT]).to_string();
+        assert_ne!(
+            post(&address, "/db/execute?timeout=300ms", &[], &body).status,
+            200
+        );
         let mut stream = Stream::new().with_timeout(Duration::from_millis(300));
-        (
-            rqlite.status == 200,
-            stream.execute(cluster.address(1), sql).is_ok(),
+        assert!(stream.execute(&address, INSERT).is_err());
+        failures += 2;
+        for _ in 0..50 {
+            cluster.client().query(&address, "none", "SELECT 1")?;
+        }
+        problem(
+            cluster,
+            "request_failures",
+            "node2",
+            "writes sent to this node",
         )
-    };
-    let problem = cluster.wait("the failures to be reported", |cluster| {
-        assert_eq!(write(cluster, INSERT), (false, false));
-        for node in [0, 1].repeat(25) {
-            let body = json!(["SELECT 1"]).to_string();
-            assert_eq!(
-                post(cluster.address(node), "/db/request", &[], &body).status,
-                200
-            );
-        }
-        for node in ["node1", "node2"] {
-            problem(
-                cluster,
-                "request_failures",
-                node,
-                "writes sent to this node",
-            )?;
-        }
-        problem(cluster, "write_wait", "node1", "held by transaction tx-")
     });
-    assert!(
-        problem["cause"].as_str().unwrap().contains("\"ann\""),
-        "{problem}"
-    );
-    assert_ready(&cluster);
-    follow_remedy(&cluster, &problem);
-    cluster.wait("writes to succeed", |cluster| {
-        let written = write(cluster, "DELETE FROM t");
-        (written == (true, true))
+    cluster.wait("both APIs to be counted", |cluster| {
+        let counts = cluster.client().json(&address, "/debug/vars")?["requests"].take();
+        (counts["writes_failed"] == failures)
             .then_some(())
-            .ok_or(format!("{written:?}"))
+            .ok_or(counts.to_string())
     });
-    wait_problems(&mut cluster, &[]);
-    assert_eq!(
-        cluster
-            .client()
-            .query(cluster.address(0), "weak", "SELECT * FROM t")
-            .unwrap()
-            .len(),
-        0
-    );
 }
 
 #[test]

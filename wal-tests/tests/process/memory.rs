@@ -384,24 +384,14 @@ fn unread_cursors_do_not_fail_writes() {
     ]);
     let _ = client().execute(&address, &insert).expect_success();
     assert_within_small_limit(&cluster);
-    // A statement that needs too much gets an error, and operators see it.
+    // A statement that needs too much gets an error, which is no failure of the node.
     let excessive = post(
         &address,
         "/db/query?level=none",
         "SELECT length(randomblob(2e7))",
     );
     assert!(excessive.contains("out of memory") && excessive.contains("-memory-limit"));
-    cluster.wait("the health check", |cluster| {
-        let health = cluster
-            .client()
-            .get(&address, "/status?key=health")
-            .unwrap()
-            .body;
-        health
-            .contains("lack of memory")
-            .then_some(())
-            .ok_or(health)
-    });
+    crate::health::wait_problems(&mut cluster, &[]);
 }
 
 #[test]
