@@ -150,6 +150,10 @@ pub(crate) fn report() -> Report {
 pub(crate) async fn monitor(database: Database) {
     loop {
         let unreported = lock().unreported;
+        if unreported > 0 {
+            // Only a line that is written ends the problem, and an idle node has no other.
+            tracing::warn!("testing whether stderr accepts the log again");
+        }
         let problem = (unreported > 0).then(|| {
             Problem::warning(
                 format!("Stderr does not accept the log, so {unreported} lines were dropped."),

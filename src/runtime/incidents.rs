@@ -30,7 +30,7 @@ impl Incidents {
         (at.elapsed() < SHOWN_FOR).then(|| {
             Problem::warning(
                 format!("A corrupt part of the Raft log was discarded: {finding}."),
-                "The database is intact. Check the disk. This warning ends after 10 minutes.",
+                "The database is intact. Check the disk. This warning ends after 25 seconds.",
             )
         })
     }
@@ -41,10 +41,11 @@ impl Incidents {
         (at.elapsed() < SHOWN_FOR).then(|| {
             Problem::warning(
                 format!("The database was reopened after a failure: {cause}."),
-                "Check the node's log and its disk. This warning ends after 10 minutes.",
+                "Check the node's log and its disk. This warning ends after 25 seconds.",
             )
         })
     }
 }
 
-const SHOWN_FOR: Duration = Duration::from_secs(600);
+/// With the longest pause before a reopening, a node is healthy within a minute of a fault's end.
+const SHOWN_FOR: Duration = Duration::from_secs(25);

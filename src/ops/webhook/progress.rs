@@ -145,7 +145,7 @@ impl WebhookState {
     fn lost(&self) -> Option<Problem> {
         let (at, cause) = self.loss.lock().clone()?;
         let remedy = "The receiver is sent a reset message. Resynchronize it from a backup; see \
-                      `wallaby help webhook`. This check recovers an hour after the last loss.";
+                      `wallaby help webhook`. Then restart this node, or wait for an hour.";
         (at.elapsed() < LOSS_REPORTED).then(|| Problem::critical(cause, remedy))
     }
 

@@ -18,9 +18,8 @@ pub(super) async fn monitor(health: &Health, watches: &Watches, consensus: &Cons
         Timer::DanglingKeys.wait().await;
         // The schema is the same everywhere, and `schema_read` reports failures.
         let (Ok(readers), Some(_)) = (watches.readers(), consensus.leading()) else {
-            if checked.take().is_some() {
-                health.reported.set(Check::DanglingKeys, None);
-            }
+            checked = None;
+            health.reported.set(Check::DanglingKeys, None);
             continue;
         };
         let version = read(readers, &["PRAGMA schema_version"]).await.ok();

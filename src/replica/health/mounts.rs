@@ -51,7 +51,8 @@ fn silence(status: &MountsStatus) -> Option<Problem> {
     let (name, _) = status.silent.iter().find(|(_, age)| ages.contains(age))?;
     Some(Problem::warning(
         format!("The mount {name} has stopped responding, and may serve old data."),
-        "Check its host, its network, and the disk of its -cache.",
+        "Check its host, its network, and the disk of its -cache. If the host was retired, restart \
+         this node, or wait for ten minutes.",
     ))
 }
 
@@ -81,6 +82,6 @@ const LATE_TIME_MAX: Duration = Duration::from_secs(10);
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(300);
 /// The host may have been retired.
 const SILENCE_AGE_MAX: Duration = Duration::from_secs(600);
-const REJECTION_AGE_MAX: Duration = Duration::from_secs(60);
+const REJECTION_AGE_MAX: Duration = Duration::from_secs(30);
 /// By then, the holder has reconnected after an election, or a waiting mount has replaced it.
 const TAKEOVER_TIME_MAX: Duration = Duration::from_secs(10);
