@@ -109,7 +109,8 @@ impl Assessor {
         }
         let replicas = evidence.values().map(|node| node.report.replicas);
         let intent = Intent {
-            size: intended_size(&nodes),
+            size: self.default.group().intended_size(),
+            departed: self.default.group().departed_voters(),
             replicas: replicas.fold(nodes.replicas(), usize::max),
             is_archived: evidence.values().any(|node| node.is_archived),
         };
@@ -181,10 +182,6 @@ impl Assessor {
             "Start all voters, with -auto-restore if the cluster comes from an archive.",
         )
     }
-}
-
-fn intended_size(nodes: &NodeList) -> usize {
-    nodes.0.values().filter(|node| node.member.voter).count()
 }
 
 /// Adds the failing checks of the named databases, and the flags in which the nodes differ.

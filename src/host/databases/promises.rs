@@ -18,10 +18,11 @@ use runtime::promises::{Judgement, Promise, Verdict};
 use transport::GroupId;
 
 /// What the operator has asked of the cluster.
-#[derive(Clone, Copy)]
 pub(super) struct Intent {
     /// The intended number of voters.
     pub(super) size: usize,
+    /// The voters that count for `size`, although they were reaped or have left.
+    pub(super) departed: Vec<String>,
     /// `-database-replicas`.
     pub(super) replicas: usize,
     pub(super) is_archived: bool,
@@ -293,9 +294,20 @@ impl<'a> Judge<'a> {
         let voters = self.nodes.0.values().filter(|node| node.member.voter);
         let problem = if size < wanted && name == DEFAULT_NAME {
             let intended = self.intent.size;
+            let departed = self.intent.departed.iter().take(intended - size);
+            let commands = departed.map(|name| format!("wallaby members remove {name}"));
+            let commands = commands.collect::<Vec<_>>().join("; ");
+            let remedy = if commands.is_empty() {
+                "Wait for the change of the members to finish.".to_owned()
+            } else {
+                format!(
+                    "Start the nodes that were reaped or have left with -join, or add others. To \
+                     keep the smaller cluster, run: {commands}"
+                )
+            };
             Problem::warning(
                 format!("The cluster has only {size} of its {intended} voters."),
-                "Add voters, or accept the smaller cluster with `wallaby members remove`.",
+                remedy,
             )
         } else if size < wanted.min(voters.count()) {
             Problem::warning(

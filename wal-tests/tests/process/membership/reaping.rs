@@ -61,6 +61,15 @@ fn reaped_voters_count_until_an_operator_removes_them() {
     assert!(!forget("node9").success());
     assert_eq!(remove(&cluster, 0, r#"{"id":"node9"}"#).0, 200);
     wait_size(&mut cluster, &[0, 1], 4);
+    let texts = [
+        "2 of its 4 voters",
+        "remove node3;",
+        "remove node4.wallaby.e~",
+    ];
+    cluster.wait_problem(0, "redundant", &texts);
+    let shown = run(&["status", "-host", &host]);
+    assert_eq!(shown.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&shown.stdout).contains("Redundant: no "));
     assert!(forget(LONG_NAME).success());
     assert_eq!(
         remove(&cluster, 0, &json!({ "id": LONG_NAME }).to_string()).0,
@@ -83,4 +92,5 @@ fn reaped_voters_count_until_an_operator_removes_them() {
     cluster.start_node(0);
     cluster.wait_ready(0);
     wait_size(&mut cluster, &[0], 1);
+    crate::health::wait_problems(&mut cluster, &[]);
 }
