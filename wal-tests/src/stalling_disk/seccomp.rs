@@ -123,7 +123,7 @@ fn supervise(listener: &OwnedFd, state: &Mutex<State>) {
             match stalls.find(|stall| is_affected(stall.calls, &stall.path, &call)) {
                 Some(stall) => held.push((call.id, stall.delay.map(|it| Instant::now() + it))),
                 None if state.failing.as_deref().is_some_and(fails) => {
-                    respond(listener, call.id, Some(libc::EIO))
+                    respond(listener, call.id, Some(libc::EIO));
                 }
                 None => respond(listener, call.id, None),
             }

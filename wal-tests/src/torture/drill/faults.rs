@@ -204,10 +204,10 @@ impl Site {
             }
             LastingFault::DiskHung(node, calls) => self.stall(Some(node), None, calls, None),
             LastingFault::DiskSlow(node, delay) => {
-                self.stall(node, None, Calls::Syncs, Some(delay))
+                self.stall(node, None, Calls::Syncs, Some(delay));
             }
             LastingFault::StoreSlow(dir, delay) => {
-                self.stall(None, Some(dir), Calls::Writes, Some(delay))
+                self.stall(None, Some(dir), Calls::Writes, Some(delay));
             }
             LastingFault::StoreHung(node, dir) => self.stall(node, Some(dir), Calls::All, None),
             LastingFault::StoreFails(dir) => {
@@ -235,7 +235,7 @@ impl Site {
         for fault in std::mem::take(&mut self.active) {
             match fault {
                 LastingFault::Paused(node) if !self.down.contains(&node) => {
-                    self.cluster.resume(node)
+                    self.cluster.resume(node);
                 }
                 LastingFault::DiskFills(node, _) if self.disks.exist() => self.disks.enlarge(node),
                 LastingFault::CertificateExpires(node) => {
