@@ -120,7 +120,7 @@ pub enum Bug {
 
 impl Bug {
     /// Every bug, in declaration order.
-    pub const ALL: [Self; 44] = [
+    pub const ALL: [Self; 47] = [
         Self::AckBeforeSync,
         Self::AckBeforeWrite,
         Self::VoteNotSynced,
@@ -165,10 +165,13 @@ impl Bug {
         Self::DatabaseUuidReused,
         Self::LaggingReplicaForgotten,
         Self::NeededPrefixDiscarded,
+        Self::LostReplicaCounted,
+        Self::UnarchivedCommitsIgnored,
+        Self::DiskProblemIgnored,
     ];
 
     /// Returns the test that detects this bug: the test binary and a substring of the test name.
-    /// Every binary except `process` runs in a plain `cargo test`.
+    /// Every binary except `process` and `nightly` runs in a plain `cargo test`.
     #[must_use]
     pub const fn detected_by(self) -> (&'static str, &'static str) {
         match self {
@@ -220,9 +223,9 @@ impl Bug {
             Self::DatabaseUuidReused => ("process", "reused_name_is_another_database"),
             Self::LaggingReplicaForgotten => ("process", "returning_node_catches_up_unasked"),
             Self::NeededPrefixDiscarded => ("layers", "prefix_after_checkpoint_is_kept"),
-            Self::LostReplicaCounted
-            | Self::UnarchivedCommitsIgnored
-            | Self::DiskProblemIgnored => ("nightly", "drill"),
+            Self::LostReplicaCounted => ("nightly", "drill::promises_hold_after_wipe"),
+            Self::UnarchivedCommitsIgnored => ("nightly", "drill::promises_hold_with_slow_store"),
+            Self::DiskProblemIgnored => ("nightly", "drill::promises_hold_with_hung_disk"),
         }
     }
 
