@@ -281,12 +281,12 @@ impl<'a> Judge<'a> {
                 Standing::Lost => REPAIR_REMEDY,
             };
             let cause = format!("The replica on node {node} {}.", standing.describe());
-            self.report(
-                Promise::Redundant,
-                node,
-                name,
-                Problem::warning(cause, remedy),
-            );
+            let promise = if replicas.quorum() == Verdict::Broken {
+                Promise::Available
+            } else {
+                Promise::Redundant
+            };
+            self.report(promise, node, name, Problem::warning(cause, remedy));
         }
     }
 

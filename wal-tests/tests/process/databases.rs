@@ -5,6 +5,7 @@ mod commands;
 mod forwarding;
 mod lifecycle;
 mod placement;
+mod promises;
 mod repair;
 mod resources;
 mod routing;

@@ -185,6 +185,17 @@ fn upgrade_and_downgrade_lose_no_write_by_hand() {
         cluster.use_binary(binary);
         for (node, address) in addresses.iter().enumerate() {
             databases::wait_asleep(&mut cluster, &sleepy);
+            for host in &addresses {
+                let stop = format!("-stop=node{}", node + 1);
+                let gate = process::run(&["status", &stop, "-wait-seconds=60", "-host", host]);
+                let printed = String::from_utf8_lossy(&gate.stdout);
+                assert!(gate.status.success(), "{printed}");
+                assert_eq!(
+                    printed.contains("old report"),
+                    (round, node) != (1, 0),
+                    "{printed}"
+                );
+            }
             replace_and_lead(&mut cluster, node);
             clients.wait_progress(&mut cluster, &[&writers[0].1, &writers[1].1, &reader]);
             program.wait_progress(&mut cluster, &[&writer]);

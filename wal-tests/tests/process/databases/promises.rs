@@ -1,0 +1,82 @@
+//! The promises as `wallaby status` prints them. The drill tests whether they hold.
+
+use std::fs;
+
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::databases::{at, is_open, replica_dir, wait_asleep};
+use wal_tests::hrana::Stream;
+use wal_tests::process;
+
+use super::tenants::{add, assert_rows, start, wait_voters};
+
+/// Runs `wallaby status` against the first node, and checks its exit status and its output.
+#[track_caller]
+fn assert_status(cluster: &ProcessCluster, flags: &[&str], code: i32, texts: &[&str]) -> String {
+    let output = process::run(&[&["status", "-host", cluster.address(0)], flags].concat());
+    let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert_eq!(output.status.code(), Some(code), "{printed}");
+    for text in texts {
+        assert!(printed.contains(text), "no {text:?} in {printed}");
+    }
+    printed
+}
+
+const WAIT: &str = "-wait-seconds=60";
+
+#[test]
+fn only_the_node_that_is_down_can_be_stopped() {
+    let mut cluster = start(3);
+    let record = add(&cluster, "acme");
+    wait_asleep(&mut cluster, &record);
+    let printed = assert_status(&cluster, &[WAIT], 0, &[]);
+    let lines = printed.lines().take(3);
+    let verdicts: Vec<_> = lines.filter_map(|line| line.split(" (").next()).collect();
+    assert_eq!(
+        verdicts,
+        ["Available: yes", "Redundant: yes", "Recoverable: yes"]
+    );
+    assert_status(&cluster, &["-stop", "node9", WAIT], 1, &["no member"]);
+
+    cluster.kill(2);
+    assert_status(
+        &cluster,
+        &["-stop", "node2"],
+        1,
+        &["node2 cannot be stopped"],
+    );
+    let texts = ["Redundant: no", "node3 can be stopped or wiped"];
+    assert_status(&cluster, &["-stop", "node3", WAIT], 0, &texts);
+
+    // Nothing wakes the database, so only the comparison with the catalog can notice this.
+    fs::remove_dir_all(replica_dir(&cluster, 1, &record)).unwrap();
+    cluster.wait_problem(0, "available", &["acme"]);
+    assert_status(&cluster, &["-stop", "node3"], 1, &["Databases (1): acme"]);
+    assert!(!is_open(&cluster, 0, &record));
+}
+
+#[test]
+fn missing_redundancy_passes_if_it_is_intended() {
+    for (nodes, flag) in [(1, "-database-replicas=3"), (3, "-database-replicas=2")] {
+        let mut cluster = ProcessCluster::start(nodes, &Formation::Join, &[flag]);
+        wait_voters(&mut cluster, nodes);
+        let record = add(&cluster, "acme");
+        assert_status(&cluster, &[WAIT], 0, &["Redundant: none", "no redundancy"]);
+        let holder = record["nodes"][0].as_str().unwrap();
+        assert_status(&cluster, &["-stop", holder, WAIT], 0, &["must return"]);
+    }
+}
+
+#[test]
+fn database_that_cannot_get_a_place_is_unavailable() {
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &["-database-max-open=1"]);
+    let _ = ["starved", "held"].map(|name| add(&cluster, name));
+    let (mut stream, held) = (Stream::new(), at(cluster.address(0), "held"));
+    for sql in ["BEGIN TRANSACTION READONLY", "SELECT * FROM t"] {
+        stream.execute(&held, sql).unwrap();
+    }
+    cluster.wait_problem(0, "available", &["starved", "-database-max-open"]);
+    assert_status(&cluster, &[], 1, &["Available: no"]);
+    stream.execute(&held, "COMMIT").unwrap();
+    assert_status(&cluster, &[WAIT], 0, &[]);
+    assert_rows(&cluster, 0, "starved", &["starved"]);
+}
