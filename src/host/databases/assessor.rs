@@ -121,6 +121,9 @@ impl Assessor {
             return judge.finish();
         }
         judge.judge_shared(GroupId::DEFAULT);
+        for (name, node) in &evidence {
+            judge.judge_election_timeout(name, node.election_timeout);
+        }
         match self.catalog.key() {
             Some(key) => judge.judge_shared(key.id),
             None if has_catalog => judge.judge_absent(CATALOG_NAME, self.missing_catalog()),

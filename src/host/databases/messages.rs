@@ -196,6 +196,8 @@ pub(crate) struct Evidence {
     pub(crate) runs_previous_release: bool,
     /// Whether the node runs with `-archive`.
     pub(crate) is_archived: bool,
+    /// The longest election timeout of the node's replicas.
+    pub(crate) election_timeout: Duration,
     /// The Raft IDs of the members that do not respond to the node.
     pub(crate) unreachable: Vec<u64>,
     /// Whether the node has recently compared its directories with an up-to-date catalog. Only then

@@ -104,6 +104,22 @@ impl<'a> Judge<'a> {
         self.health.add_pending(Promise::Available.name(), own);
     }
 
+    /// A voter withholds its vote for its election timeout, which must fit into a failover.
+    pub(super) fn judge_election_timeout(&mut self, node: &str, timeout: Duration) {
+        let votes = self.nodes.0.get(node).is_some_and(|node| node.member.voter);
+        if votes && self.intent.size >= REDUNDANT_SIZE && timeout > ELECTION_TIMEOUT_MAX {
+            // The node can still be stopped, because the remedy needs that.
+            let reason = || "a failover can take more than 30 s".to_owned();
+            self.health.promises[Promise::Redundant].lower(Verdict::Broken, reason);
+            let problem = Problem::warning(
+                format!("The node waits for {timeout:?} before it replaces a lost leader."),
+                "Lower -raft-election-timeout to at most 24s, or to 12s with named databases.",
+            );
+            self.health
+                .add(Promise::Redundant.name(), node, None, problem);
+        }
+    }
+
     /// Judges the default database or the catalog, of which every member has a replica.
     pub(super) fn judge_shared(&mut self, group: GroupId) {
         let members: Vec<String> = self.nodes.0.keys().cloned().collect();
@@ -377,6 +393,8 @@ impl<'a> Judge<'a> {
 
 /// The fewest voters of which one can be lost.
 const REDUNDANT_SIZE: usize = 3;
+/// Leaves time for the random delay and the election within the promised 30 s.
+const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(24);
 const UNARCHIVED_CRITICAL_AGE: Duration = Duration::from_secs(300);
 const REPAIR_REMEDY: &str = "The cluster repairs this. Stop no other node until it has.";
 const NO_LEADER_REMEDY: &str = "Check that a majority of its nodes is running, and that they have \

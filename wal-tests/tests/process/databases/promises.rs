@@ -80,3 +80,14 @@ fn database_that_cannot_get_a_place_is_unavailable() {
     assert_status(&cluster, &[WAIT], 0, &[]);
     assert_rows(&cluster, 0, "starved", &["starved"]);
 }
+
+#[test]
+fn election_timeout_beyond_a_failover_breaks_the_redundancy() {
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Join, &[]);
+    cluster
+        .arguments(2)
+        .insert(0, "-raft-election-timeout=40s".to_owned());
+    cluster.start_all(&Formation::Join);
+    cluster.wait_problem(0, "redundant", &["node3", "-raft-election-timeout"]);
+    assert_status(&cluster, &["-stop", "node3", WAIT], 0, &["Redundant: no"]);
+}
