@@ -2,7 +2,9 @@
 //!
 //! One cluster grows through the steps, so each figure includes what earlier loads left behind.
 
-use std::path::PathBuf;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::OnceLock;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -61,6 +63,7 @@ impl Databases {
             fall_asleep(&mut cluster, &names[count.saturating_sub(SAMPLES)..]);
             fall_asleep(&mut cluster, written);
             idle(&cluster, time);
+            status(&mut cluster, &self.binary)?;
             let sample = &names[..count.min(SAMPLES)];
             let woken = median_ms(&cluster, sample, |to, name| execute(to, name, INSERT));
             println!("  first write after sleep: median {woken:.0} ms");
@@ -132,6 +135,42 @@ fn idle(cluster: &ProcessCluster, time: Duration) {
     let percent = used().saturating_sub(before).div_duration_f64(time) * 100.0 / NODES as f64;
     let mib = ids.map(|id| processes::resident_bytes(id) >> 20);
     println!("  idle: {percent:.2}% of a core per node, resident {mib:?} MiB");
+}
+
+/// Times `wallaby status` at each node while all databases sleep, and checks that none wakes.
+fn status(cluster: &mut ProcessCluster, binary: &Path) -> Result<(), BoxError> {
+    cluster.wait("all databases to sleep", check_asleep);
+    let mut times = Vec::new();
+    for address in cluster.addresses() {
+        let started = Instant::now();
+        let output = Command::new(binary)
+            .args(["status", "-host", &address])
+            .output()?;
+        times.push(started.elapsed());
+        if !output.status.success() {
+            return Err(format!("status has failed: {output:?}").into());
+        }
+        // A database that the command has woken is open by then, and does not sleep again yet.
+        thread::sleep(Duration::from_millis(500));
+        check_asleep(cluster).map_err(|open| format!("status has woken a database: {open}"))?;
+    }
+    println!("  status at each node: {times:.0?}, and no database woke");
+    Ok(())
+}
+
+/// Judges by the nodes' open files, because their reports are what is being tested.
+fn check_asleep(cluster: &ProcessCluster) -> Result<(), String> {
+    for node in 0..NODES {
+        let descriptors = std::fs::read_dir(format!("/proc/{}/fd", cluster.process_id(node)));
+        let descriptors = descriptors.map_err(|error| error.to_string())?.flatten();
+        let files = descriptors.filter_map(|descriptor| descriptor.path().read_link().ok());
+        let open: BTreeSet<_> = files.filter(|file| file.ends_with("db.sqlite")).collect();
+        // The default database and the catalog never sleep.
+        if open.len() != 2 {
+            return Err(format!("{open:?}"));
+        }
+    }
+    Ok(())
 }
 
 /// Writes to all databases for `time`, kills a node, and goes on until each has been written again.
