@@ -16,6 +16,7 @@
 //! | `consumers` | a mirror of the change feed, and restores from the archive |
 //! | `tenants` | named databases that are created, used, put to sleep and deleted |
 //! | `faults` | fault injection |
+//! | `drill` | tests of what a healthy status promises |
 //! | `trial` | one run and its verdict |
 //! | `command` | many runs, each in its own process |
 //!
@@ -32,6 +33,7 @@ pub mod cluster;
 pub mod command;
 pub mod consumers;
 pub mod disk;
+mod drill;
 pub mod events;
 pub mod faults;
 pub mod network;

@@ -72,6 +72,16 @@ impl Restores {
         Ok(restores)
     }
 
+    /// Restores the newest archived state, and returns its index. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the restore does.
+    pub fn newest_index(&self) -> Result<u64, Error> {
+        let catalog = Catalog::load(&Store::open(&self.url())?)?;
+        Ok(self.restore(&catalog, Target::Newest)?.0.index)
+    }
+
     fn restore(&self, catalog: &Catalog, target: Target) -> Result<(Restored, Vec<u8>), Error> {
         let file = self.dir.join("restored.db");
         let restored = archive::restore(catalog, None, target, &file, &mut |_| {})?;

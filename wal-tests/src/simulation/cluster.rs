@@ -386,12 +386,11 @@ impl Cluster {
     #[must_use]
     pub fn reports_ok(&self, node: usize) -> bool {
         let health = self.host(node).map(|it| it.database().monitor().health());
-        // The warning about an earlier incident must not excuse a later outage.
         health.is_some_and(|health| {
             health
                 .findings
                 .iter()
-                .all(|it| ["reopened", "corruption"].contains(&&*it.check))
+                .all(|it| PAST_INCIDENTS.contains(&&*it.check))
         })
     }
 
@@ -696,6 +695,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// The checks that keep warning about an earlier incident, which must not excuse a later outage.
+pub(super) const PAST_INCIDENTS: [&str; 2] = ["reopened", "corruption"];
 /// The timeout of a graceful shutdown, which includes a leadership transfer and a checkpoint.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 const FEED_TIMEOUT: Duration = Duration::from_secs(1);

@@ -7,6 +7,7 @@ use runtime::requests::SqlRequest;
 use sql::RequestKind;
 
 use super::cluster::Cluster;
+use super::drill;
 use super::network::Link;
 use super::threads::{self, DiskSpeed};
 use crate::checker::liveness::{commit_limit, draw_sync_delays};
@@ -20,6 +21,8 @@ pub struct Nemesis {
     random: Random,
     /// The number of faults injected.
     pub faults: u64,
+    /// The number of times that the promises of a healthy status were tested.
+    pub drills: u64,
     /// Whether the only fault is a simultaneous power loss on all nodes.
     only_power: bool,
     has_drained: bool,
@@ -45,7 +48,7 @@ enum Fault {
     Idle,
     Stop,
     Flip,
-    Wipe,
+    Drill,
     Drain,
 }
 
@@ -76,6 +79,8 @@ const FAULTS: &[Fault] = &[
     Fault::Stop,
     Fault::Flip,
     Fault::Flip,
+    Fault::Drill,
+    Fault::Drill,
 ];
 
 impl Nemesis {
@@ -87,6 +92,7 @@ impl Nemesis {
             cluster,
             random,
             faults: 0,
+            drills: 0,
             only_power,
             has_drained: false,
         }
@@ -109,7 +115,7 @@ impl Nemesis {
                     let drains =
                         !self.has_drained && self.cluster.size() > 3 && self.random.chance(60);
                     self.has_drained |= drains;
-                    if drains { Fault::Drain } else { Fault::Wipe }
+                    if drains { Fault::Drain } else { Fault::Drill }
                 }
                 false => self.random.pick(FAULTS),
             };
@@ -204,7 +210,7 @@ impl Nemesis {
             Fault::DelaySyncs => self.delay_syncs(node).await,
             Fault::FailSync => self.fail_sync(node).await,
             Fault::Flip => self.flip(self.victim(node)).await,
-            Fault::Wipe => self.wipe(self.victim(node)).await,
+            Fault::Drill => self.drill(self.victim(node), until).await,
             Fault::Drain => self.drain(node, other).await,
             Fault::Idle => self.wait(500, 4000).await,
             Fault::Stop => {
@@ -321,16 +327,30 @@ impl Nemesis {
         }
     }
 
-    /// Wipes a node as soon as every database can spare it, unless that takes long.
-    async fn wipe(&mut self, node: usize) {
-        self.heal();
-        for _ in 0..50 {
-            if self.cluster.check_settled().await.is_ok() {
-                self.cluster.wipe(node);
-                return self.wait(1, 1000).await;
-            }
-            self.wait(50, 150).await;
+    /// Destroys a node at the first healthy moment, which may come before earlier faults are healed.
+    async fn drill(&mut self, node: usize, until: Duration) {
+        let cluster = Arc::clone(&self.cluster);
+        let mut due_index = None;
+        if threads::elapsed() + drill::STALENESS_MAX < until && self.random.chance(30) {
+            let statuses = (0..cluster.size()).filter_map(|node| cluster.status(node));
+            due_index = statuses.map(|status| status.data_index).max();
+            tokio::time::sleep(drill::STALENESS_MAX).await;
         }
+        if due_index.is_none() || drill::ask(&cluster, &mut self.random).await.is_err() {
+            self.heal();
+            drill::wait_healthy(&cluster, &mut self.random).await;
+        }
+        // The consumer of the feed needs the node's log, and a crash costs the quorum as much.
+        if cluster.has_databases {
+            cluster.wipe(node);
+        } else {
+            self.crash(node, Keep::Nothing);
+        }
+        if let Some(index) = due_index {
+            drill::check_archived(&cluster, index).await;
+        }
+        drill::check_writable(&cluster, &mut self.random).await;
+        self.drills += 1;
     }
 
     /// Starts to move the replicas away from a node, which continues during the next faults.

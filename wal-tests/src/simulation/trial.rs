@@ -15,7 +15,7 @@ use super::consumers::Consumers;
 use super::events::Events;
 use super::faults::Nemesis;
 use super::network::Network;
-use super::{tenants, threads, transactions};
+use super::{drill, tenants, threads, transactions};
 use crate::checker::liveness::{Liveness, Observation};
 use crate::consumers::Checked;
 use crate::in_process::{DatabaseSnapshot, request};
@@ -61,6 +61,8 @@ pub struct Metrics {
     pub seconds: f64,
     /// Faults injected.
     pub faults: u64,
+    /// Nodes that were destroyed because the status was healthy.
+    pub drills: u64,
     /// Periods in which no write succeeded for 15 s, so that the health reports were checked.
     pub outages: u64,
     /// The highest Raft term.
@@ -90,9 +92,10 @@ pub struct Metrics {
 impl Metrics {
     /// The name and value of each metric, in a fixed order.
     #[must_use]
-    pub fn all(&self) -> [(&'static str, u64); 27] {
+    pub fn all(&self) -> [(&'static str, u64); 28] {
         [
             ("faults", self.faults),
+            ("drills", self.drills),
             ("outages", self.outages),
             ("starts", self.counts.starts),
             ("elections", self.terms),
@@ -201,6 +204,7 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics
             cluster.events.violation(what);
         }
         if cluster.events.violations().is_empty() {
+            drill::wait_healthy(&cluster, &mut random).await;
             checked = consumers
                 .await
                 .expect("the consumer panicked")
@@ -219,6 +223,7 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics
         nodes: cluster.size(),
         seconds: threads::elapsed().as_secs_f64(),
         faults: nemesis.faults,
+        drills: nemesis.drills,
         outages,
         terms: highest_term(&cluster),
         datagrams: traffic.sent,

@@ -73,6 +73,7 @@ fn databases_preserve_invariants_under_faults() {
     assert!(metric(&text, "tenant writes") > 0);
     for name in [
         "faults",
+        "drills",
         "wipes",
         "created",
         "deleted",
@@ -111,7 +112,14 @@ fn clusters_preserve_invariants_under_faults() {
     assert!(metric(&text, "transactions") * 60 > 50 * seconds);
     assert!(metric(&text, "resent commits") > 0);
     if seeds >= FULL_COVERAGE_SEEDS && seconds_each >= 60 {
-        for what in ["installs", "truncated", "discarded", "rejected", "unknown"] {
+        for what in [
+            "drills",
+            "installs",
+            "truncated",
+            "discarded",
+            "rejected",
+            "unknown",
+        ] {
             assert!(metric(&text, what) > 0, "no `{what}` event occurred");
         }
     }
