@@ -102,6 +102,17 @@ fn install() -> Option<OwnedFd> {
 }
 
 fn supervise(listener: &OwnedFd, state: &Mutex<State>) {
+    // Since Linux 6.6 this flag lets a call hand its CPU to the supervisor, instead of waiting for
+    // another CPU. An older kernel rejects the flag, and is only slower.
+    let sync_wake_up: libc::c_ulong = 1;
+    // SAFETY: this request takes its flags by value.
+    unsafe {
+        libc::ioctl(
+            listener.as_raw_fd(),
+            libc::SECCOMP_IOCTL_NOTIF_SET_FLAGS,
+            sync_wake_up,
+        )
+    };
     // The ID of each waiting call, and when it continues.
     let mut held: Vec<(u64, Option<Instant>)> = Vec::new();
     loop {
