@@ -68,13 +68,14 @@ struct Pledge {
 }
 
 impl Drill {
-    /// Starts a cluster. Returns `None` if the test is skipped, because disks cannot be stalled.
+    /// Starts a cluster. Faults that stall a disk or affect the store need `stalls`, which slows
+    /// every file operation down. Returns `None` if this system cannot provide them.
     #[must_use]
-    pub fn start(seed: u64, nodes: usize, databases: usize) -> Option<Self> {
+    pub fn start(seed: u64, nodes: usize, databases: usize, stalls: bool) -> Option<Self> {
         println!("drill with {nodes} nodes and {databases} named databases; seed {seed}");
         let mut random = Random::new(seed);
-        // The full load keeps more databases busy than may be open, also on five nodes.
-        let site = Site::start(nodes, databases * 2 / 5, random.bits())?;
+        // From ten databases on, the full load uses more than may be open, also on five nodes.
+        let site = Site::start(nodes, (databases * 2 / 5).max(4), stalls, random.bits())?;
         let addresses = site.cluster().addresses();
         let ledger = Arc::new(Ledger::create(&addresses[0], databases));
         Some(Self {

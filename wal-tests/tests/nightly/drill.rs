@@ -12,8 +12,8 @@ use wal_tests::torture::{Drill, LastingFault, Load, Promise};
 
 use crate::torture::setting;
 
-fn run(seed: u64, nodes: usize, databases: usize, schedule: impl FnOnce(&mut Drill)) {
-    if let Some(mut drill) = Drill::start(seed, nodes, databases) {
+fn run(drill: Option<Drill>, schedule: impl FnOnce(&mut Drill)) {
+    if let Some(mut drill) = drill {
         schedule(&mut drill);
         drill.finish();
     }
@@ -25,7 +25,7 @@ fn seconds(count: u64) -> Duration {
 
 #[test]
 fn promises_hold_after_wipe() {
-    run(seed(), 3, DATABASES, |drill| {
+    run(Drill::start(seed(), 3, DATABASES, false), |drill| {
         drill.assert_stays_healthy(Load::Light, seconds(1));
         drill.run_round(
             &[LastingFault::Wiped(0)],
@@ -39,7 +39,7 @@ fn promises_hold_after_wipe() {
 
 #[test]
 fn promises_hold_with_slow_store() {
-    run(seed(), 3, DATABASES, |drill| {
+    run(Drill::start(seed(), 3, 2, true), |drill| {
         // No request fails, and the default database is archived as usual.
         let fault = LastingFault::StoreSlow("databases", seconds(20));
         drill.run_round(&[fault], seconds(2)..seconds(5), Promise::Restore);
@@ -48,7 +48,7 @@ fn promises_hold_with_slow_store() {
 
 #[test]
 fn promises_hold_with_hung_disk() {
-    run(seed(), 3, DATABASES, |drill| {
+    run(Drill::start(seed(), 3, 2, true), |drill| {
         drill.set_load(Load::Idle);
         let fault = LastingFault::DiskHung(2, Calls::Syncs);
         drill.run_round(&[fault], seconds(0)..seconds(2), Promise::DestroyNode);
@@ -60,7 +60,7 @@ fn promises_hold_with_hung_disk() {
 fn random_faults_break_no_promise() {
     let seed = seed();
     let nodes = setting("WAL_NODES", Random::new(seed).pick(&[3, 5]));
-    run(seed, nodes, DATABASES, |drill| {
+    run(Drill::start(seed, nodes, DATABASES, true), |drill| {
         for _ in 0..setting("WAL_PROMISES", 10).div_ceil(5) {
             drill.run_random_rounds();
         }
@@ -70,7 +70,7 @@ fn random_faults_break_no_promise() {
 #[test]
 fn load_raises_no_alarm() {
     for nodes in [3, 5] {
-        run(seed(), nodes, DATABASES, |drill| {
+        run(Drill::start(seed(), nodes, DATABASES, false), |drill| {
             for load in [Load::Full, Load::Spread, Load::Idle] {
                 drill.assert_stays_healthy(load, seconds(15));
             }
@@ -80,7 +80,8 @@ fn load_raises_no_alarm() {
 
 #[test]
 fn runbook_replaces_all_nodes_under_load() {
-    run(seed(), 5, setting("WAL_DATABASES", 200), |drill| {
+    let databases = setting("WAL_DATABASES", 200);
+    run(Drill::start(seed(), 5, databases, false), |drill| {
         drill.set_load(Load::Full);
         (0..5).for_each(|node| drill.replace(node));
     });

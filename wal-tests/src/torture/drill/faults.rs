@@ -120,13 +120,14 @@ pub(super) struct Site {
     authority: CertificateAuthority,
     certificates: Vec<Files>,
     store: scratch::Dir,
+    stalls: bool,
     active: Vec<LastingFault>,
     /// The nodes that the drill has ended.
     down: Vec<usize>,
 }
 
 impl Site {
-    pub(super) fn start(nodes: usize, open_max: usize, seed: u64) -> Option<Self> {
+    pub(super) fn start(nodes: usize, open_max: usize, stalls: bool, seed: u64) -> Option<Self> {
         let store = scratch::in_memory();
         let url = format!("file://{}", store.path().display());
         let flags = [
@@ -138,7 +139,7 @@ impl Site {
         ];
         // The certificates are issued for the loopback address.
         let (mut cluster, links) = partition::prepare_behind_proxies(nodes, &flags, seed);
-        if !crate::torture::use_stalling_disks(&mut cluster) {
+        if stalls && !crate::torture::use_stalling_disks(&mut cluster) {
             return None;
         }
         let authority = CertificateAuthority::new("drill");
@@ -157,6 +158,7 @@ impl Site {
             authority,
             certificates,
             store,
+            stalls,
             active: Vec::new(),
             down: Vec::new(),
         })
@@ -244,8 +246,8 @@ impl Site {
                 _ => {}
             }
         }
-        for node in 0..self.cluster.size() {
-            self.cluster.disk(node).set(None);
+        if self.stalls {
+            (0..self.cluster.size()).for_each(|node| self.cluster.disk(node).set(None));
         }
         for node in std::mem::take(&mut self.down) {
             self.cluster.start_node(node);
