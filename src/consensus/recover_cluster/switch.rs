@@ -96,8 +96,16 @@ pub(super) fn finish_interrupted(
 
 /// The cluster's previous id, if the node of this directory took part in its `peers.json` recovery.
 pub fn recovered_from(dir: &Path, cluster: ClusterId) -> Result<Option<ClusterId>, Error> {
-    let done = Switch::read(dir, DONE)?.filter(|done| done.to == cluster);
-    Ok(done.map(|done| done.from))
+    match Switch::read(dir, DONE) {
+        // Old members are rejected without the ID too, and not even a rebuild restores the file.
+        Err(Error::Corrupt { file, .. }) => {
+            tracing::warn!(file = %file.display(), "ignoring a corrupt file; check the disk");
+            Ok(None)
+        }
+        done => Ok(done?
+            .filter(|done| done.to == cluster)
+            .map(|done| done.from)),
+    }
 }
 
 /// Returns the id of the cluster from which this one was recovered, provided that the recovered
