@@ -151,6 +151,15 @@ impl Log {
         Ok((Self::start(files, options, recovered)?, prefix))
     }
 
+    /// Verifies a log that is not open, and returns the highest index that it has or knows to be
+    /// committed. Fails like [`Self::open`], and if there is no segment. Blocks.
+    pub fn verify(directory: &std::path::Path, identity: LogIdentity) -> Result<u64, LogError> {
+        let files: Arc<dyn Files> = Arc::new(RealFiles::unlocked(directory));
+        let metadata = recover::verify(&files, identity)?;
+        let known = [metadata.last, metadata.committed].into_iter().flatten();
+        Ok(known.map(|log_id| log_id.index).max().unwrap_or(0))
+    }
+
     fn start(
         files: &Arc<dyn Files>,
         options: LogOptions,

@@ -140,6 +140,7 @@ impl Log {
             numbers: segments.iter().map(Segment::number).collect(),
             offset: 0,
             chain: 0,
+            finding: None,
         }
     }
 }
@@ -151,6 +152,7 @@ pub struct LogScrub {
     numbers: VecDeque<u64>,
     offset: u64,
     chain: u32,
+    finding: Option<String>,
 }
 
 impl LogScrub {
@@ -160,17 +162,52 @@ impl LogScrub {
         let start = self.offset;
         let is_next = |segment: &&Segment| segment.number() == number;
         let segment = self.shared.segments.lock().iter().find(is_next).cloned();
+        let segment = segment.and_then(|segment| self.by_name(segment));
         while let Some(segment) = segment.as_ref().filter(|segment| self.offset < segment.end) {
             if self.offset - start > bytes {
                 return Some(self.offset - start);
             }
             if let Err(error) = self.verify_next(segment) {
-                self.shared.report(&segment.shared, &error);
+                self.report(segment, &error);
                 break;
             }
         }
         self.numbers.pop_front();
         Some(std::mem::take(&mut self.offset) - start)
+    }
+
+    /// The last corruption that this pass has met.
+    pub fn into_finding(self) -> Option<String> {
+        self.finding
+    }
+
+    /// Opens a segment again, because the log's own handle outlives the deletion of the file.
+    fn by_name(&mut self, mut segment: Segment) -> Option<Segment> {
+        match segment.shared.reopen() {
+            Ok(file) => segment.shared = Arc::new(file),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                // A purge deletes a file shortly before it unlists the segment.
+                let purged = self.shared.lock().table.metadata.purged;
+                let is_purged = segment.highest_index <= purged.map(|log_id| log_id.index);
+                if !(is_purged && segment.shared.is_superseded()) {
+                    self.report(
+                        &segment,
+                        &segment.shared.corrupt(Corruption::DeletedSegment, 0),
+                    );
+                }
+                return None;
+            }
+            // The process may be out of descriptors, and the content can still be verified.
+            Err(_) => {}
+        }
+        Some(segment)
+    }
+
+    fn report(&mut self, segment: &Segment, error: &LogError) {
+        self.shared.report(&segment.shared, error);
+        if error.is_corruption() {
+            self.finding = Some(error.finding());
+        }
     }
 
     /// Verifies the segment's header, or its next batch.

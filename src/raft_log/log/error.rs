@@ -111,6 +111,9 @@ pub enum Corruption {
     /// Segments with entries that were not purged are missing at the start of the log.
     #[error("earlier segments missing")]
     MissingSegments,
+    /// The file of a segment that the log needs does not exist.
+    #[error("deleted segment")]
+    DeletedSegment,
     /// A batch that is known to have been durable is invalid or missing.
     #[error("invalid or missing durable batch")]
     DurableBatch,

@@ -85,7 +85,7 @@ pub trait File: Send + Sync + 'static {
 pub struct RealFiles {
     directory: PathBuf,
     // Closing the file releases the lock.
-    _lock: StdFile,
+    _lock: Option<StdFile>,
 }
 
 const LOCK_NAME: &str = "lock";
@@ -135,8 +135,16 @@ impl RealFiles {
         }
         Ok(Self {
             directory: directory.to_owned(),
-            _lock: lock,
+            _lock: Some(lock),
         })
+    }
+
+    /// The directory without its lock, for a caller that only reads.
+    pub(super) fn unlocked(directory: &Path) -> Self {
+        Self {
+            directory: directory.to_owned(),
+            _lock: None,
+        }
     }
 
     fn open_with(&self, name: &str, create: bool) -> io::Result<Arc<dyn File>> {

@@ -13,7 +13,7 @@ use mutants::Bug;
 
 use super::files::Files;
 use super::format::{LogMetadata, SegmentHeader};
-use super::replay::{OpenedSegment, Replay};
+use super::replay::{Access, OpenedSegment, Replay};
 use super::segment::{Segment, SegmentName, TEMPORARY_NAME, remove_purged};
 use super::table::Table;
 use super::{CorruptPrefix, Corruption, LogError, LogIdentity, LogOptions};
@@ -162,7 +162,7 @@ pub(super) fn recover(
     let mut skipped = 0;
     let mut cause = None;
     let (mut replay, first) = loop {
-        match replay_from(files, &names, skipped, identity, options) {
+        match replay_from(files, &names, skipped, identity, options, Access::Append) {
             Ok(replayed) => break replayed,
             Err((position, error)) if error.is_corruption() && position + 1 < names.len() => {
                 skipped = position + 1;
@@ -183,6 +183,26 @@ pub(super) fn recover(
     Ok((Recovered { table, segments }, prefix))
 }
 
+/// Replays the whole log without changing a segment.
+pub(super) fn verify(
+    files: &Arc<dyn Files>,
+    identity: LogIdentity,
+) -> Result<LogMetadata, LogError> {
+    let names = list(files.as_ref())?;
+    if names.is_empty() {
+        return Err(LogError::Corrupt {
+            what: Corruption::DeletedSegment,
+            file: files.path(""),
+            offset: 0,
+        });
+    }
+    let options = LogOptions::default();
+    let replayed = replay_from(files, &names, 0, identity, &options, Access::ReadOnly);
+    let (replay, first) = replayed.map_err(|(_, error)| error)?;
+    replay.check_first_segment(&first)?;
+    Ok(replay.table.metadata)
+}
+
 /// Replays `names[start..]`, and returns the first of those segments too. An error comes with the
 /// position in `names` of the last segment that it makes unusable.
 fn replay_from(
@@ -191,6 +211,7 @@ fn replay_from(
     start: usize,
     identity: LogIdentity,
     options: &LogOptions,
+    access: Access,
 ) -> Result<(Replay, OpenedSegment), (usize, LogError)> {
     let mut found = Vec::new();
     for (position, name) in names.iter().enumerate().skip(start) {
@@ -212,7 +233,7 @@ fn replay_from(
     let mut replay = Replay::new(&found[0], options);
     for (step, segment) in found.iter().enumerate() {
         let next = found.get(step + 1).map(|next| &next.header);
-        let replayed = replay.segment(segment, next, options);
+        let replayed = replay.segment(segment, next, options, access);
         replayed.map_err(|error| (start + step, error))?;
     }
     Ok((replay, found.swap_remove(0)))

@@ -93,6 +93,13 @@ impl OpenedSegment {
     }
 }
 
+/// What follows a replay.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Access {
+    Append,
+    ReadOnly,
+}
+
 /// The log state rebuilt from the segments replayed so far.
 pub(super) struct Replay {
     pub(super) table: Table,
@@ -116,6 +123,7 @@ impl Replay {
         found: &OpenedSegment,
         next: Option<&SegmentHeader>,
         options: &LogOptions,
+        access: Access,
     ) -> Result<(), LogError> {
         let shared = &found.shared;
         if found.header.metadata != self.table.metadata {
@@ -170,7 +178,7 @@ impl Replay {
             }
         }
         segment.end = end as u64;
-        if next.is_none() {
+        if next.is_none() && access == Access::Append {
             sync_tail(shared, &mut bytes, last_batch, end, torn)?;
         }
         self.segments.push_back(segment);

@@ -76,6 +76,27 @@ impl SegmentFile {
         }
     }
 
+    /// Opens the file that now has the segment's name, which is the one that recovery would read.
+    pub(super) fn reopen(&self) -> io::Result<Self> {
+        let file = self.files.open(&self.name)?;
+        Ok(Self::new(
+            Arc::clone(&self.files),
+            file,
+            self.name.clone(),
+            self.segment_id,
+        ))
+    }
+
+    /// Whether the oldest segment in the directory is a later one.
+    pub(super) fn is_superseded(&self) -> bool {
+        let names = self.files.list().unwrap_or_default();
+        let oldest = names
+            .iter()
+            .filter_map(|name| SegmentName::parse(name))
+            .min();
+        oldest.is_some_and(|oldest| oldest.number > self.segment_id.number)
+    }
+
     /// Reads the entry whose record is at `offset`, is chained to `chain` and has a body of
     /// `body_bytes`. Verifies the CRC on every read to detect corruption on disk.
     pub(super) fn read_entry(
@@ -272,8 +293,10 @@ pub(super) fn remove_purged(
             .is_some_and(|first| first.highest_index <= purged)
     {
         if let Some(first) = segments.pop_front() {
-            let removed = files.remove(&first.shared.name);
-            removed.map_err(|source| first.shared.io("remove", source))?;
+            match files.remove(&first.shared.name) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                removed => removed.map_err(|source| first.shared.io("remove", source))?,
+            }
             let synced = files.sync_dir();
             synced.map_err(|source| first.shared.io("sync the directory of", source))?;
         }
