@@ -101,6 +101,7 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::Members(flags) => exit_status(client::members::run(&flags)),
         Command::Mount(flags) => mount::run(flags).unwrap_or_else(|error| exit_status(Err(error))),
         Command::Restore(flags) => exit_status(client::restore::run(&flags)),
+        Command::Scrub(flags) => exit_status(client::scrub::run(&flags)),
         Command::Serve(flags) if flags.version => exit_status(version::run()),
         Command::Serve(flags) => match ServeConfig::from_flags(*flags) {
             Ok(mut config) => {

@@ -96,6 +96,8 @@ pub(crate) enum Command {
     Mount(MountFlags),
     /// Restore the database from a backup, or from an archive at a point in time.
     Restore(client::restore::RestoreFlags),
+    /// Verify the files of all replicas on all nodes now, and repair them.
+    Scrub(client::scrub::ScrubFlags),
     /// Run SQL interactively, from stdin or from arguments.
     Shell(client::shell::ShellFlags),
     /// Show the cluster's health, with a remedy for each problem.
@@ -241,7 +243,7 @@ pub(crate) struct ServeFlags {
     #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = parse_size::<u64>)]
     pub(crate) log_segment: u64,
     /// Bytes per second that the background scrub reads from the database and the log to detect
-    /// corruption; 0 disables scrubbing.
+    /// corruption; 0 leaves only `wallaby scrub`.
     #[arg(long, value_name = "SIZE", default_value = "8MiB", value_parser = parse_size::<u64>)]
     pub(crate) scrub_rate: u64,
     /// Interval between full scrubs of the database file and the Raft log.

@@ -103,6 +103,9 @@ pub enum ClientError {
         /// The error message in the response body; may be empty.
         message: String,
     },
+    /// A scrub has failed on some replicas. Each failure was already printed.
+    #[error("some replicas were not scrubbed or not repaired; fix the causes, and scrub again")]
+    ScrubIncomplete,
     /// A statement or a dot command failed in the shell.
     #[error(transparent)]
     Shell(#[from] ShellError),

@@ -23,6 +23,7 @@ pub mod output;
 mod prompt;
 mod request;
 pub mod restore;
+pub mod scrub;
 pub mod shell;
 pub mod status;
 mod switch;

@@ -227,6 +227,7 @@ impl Status {
         sections.push(overview(&self.members));
         sections.extend(self.space());
         sections.extend(databases(&self.databases));
+        sections.extend(self.health.get("scrub").map(crate::scrub::summary));
         sections.extend(mounts(&self.mounts));
         if self.mounts["lease"]["held"] == true && self.mounts["lease"]["holder"].is_null() {
             sections.push("The mount that holds the lease is not connected.".to_owned());

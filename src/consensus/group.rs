@@ -203,7 +203,8 @@ impl RaftGroup {
         let health = || Arc::clone(&env.health);
         let options = || Arc::clone(&env.options);
         let events = || Arc::clone(&env.authorizer.events);
-        let saving = rebuild_tasks::persist_members(consensus(), options(), health());
+        let repairs = Arc::clone(&store.repairs);
+        let saving = rebuild_tasks::persist_members(consensus(), options(), health(), repairs);
         tasks.spawn("save members", saving);
         let watching = monitor::watch_peers(consensus(), health(), Arc::clone(&env.authorizer));
         tasks.spawn("watch peers", watching);

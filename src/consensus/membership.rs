@@ -152,7 +152,7 @@ impl Membership {
     }
 
     /// See [`Identity::repair`]. Blocks.
-    pub fn repair_identity(&self) -> Result<(), Error> {
+    pub fn repair_identity(&self) -> Result<bool, Error> {
         let identity = self.identity.lock().clone();
         identity.repair(&self.dir)
     }

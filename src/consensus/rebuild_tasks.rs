@@ -16,6 +16,7 @@ use store::hash_chain::RESTART_ADVICE;
 use store::member_list::MemberList;
 use store::members::is_fully_joined;
 use store::rebuild::{finish, schedule};
+use store::repair::Repairs;
 
 /// Keeps the `members` file in sync with the membership, so that a node with corrupt data can still
 /// find its peers.
@@ -23,6 +24,7 @@ pub(crate) async fn persist_members(
     consensus: Arc<Consensus>,
     options: Arc<DatabaseConfig>,
     health: Arc<Health>,
+    repairs: Arc<Repairs>,
 ) {
     // Unlike the full metrics, the server metrics do not change with every entry.
     let mut metrics = consensus.raft().server_metrics();
@@ -47,8 +49,10 @@ pub(crate) async fn persist_members(
                 }
             }
         }
-        if metrics.changed().await.is_err() {
-            return;
+        tokio::select! {
+            biased;
+            changed = metrics.changed() => if changed.is_err() { return },
+            () = repairs.member_list_requested() => known = None,
         }
     }
 }

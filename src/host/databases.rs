@@ -13,6 +13,7 @@
 //! | `waking`, `sleep` | opening and closing a whole group |
 //! | `moves`, `seeds`, `founding`, `survivors` | changing a group's members; starting a group |
 //! | `eviction`, `supervisor`, `sleepers` | the tasks for open and for sleeping replicas |
+//! | `local_scrub`, `scrub` | scrubbing this node's replicas; scrubbing those of all nodes |
 //! | `placement`, `catalog_group`, `reconciler` | the decisions of the catalog's leader |
 //! | `top`, `summary` | the statement statistics and the replicas of all nodes |
 //! | `standing`, `promises`, `assessor` | the health of the cluster |
@@ -31,6 +32,7 @@ mod eviction;
 mod evidence;
 mod founding;
 mod inventory;
+mod local_scrub;
 mod messages;
 mod moves;
 mod nodes;
@@ -40,6 +42,7 @@ mod placement;
 mod promises;
 mod reconciler;
 mod reporter;
+pub(crate) mod scrub;
 mod seeds;
 mod service;
 mod sleep;
@@ -70,6 +73,7 @@ use opener::Opener;
 use replica::Database;
 use runtime::health_report::ClusterHealth;
 use runtime::tasks::Tasks;
+use scrub::{ClusterScrub, ScrubReport, ScrubTarget};
 use statistics::{StatisticsAction, StatisticsScope};
 use summary::DatabasesSummary;
 use top::{ClusterStatistics, Gatherer};
@@ -88,6 +92,7 @@ pub struct Databases {
     waker: Arc<Waker>,
     assessor: Arc<Assessor>,
     gatherer: Arc<Gatherer>,
+    scrub: ClusterScrub,
     admin: DatabasesAdmin,
     tasks: Tasks,
 }
@@ -250,6 +255,11 @@ impl Databases {
         timeout: Duration,
     ) -> BoxFuture<'_, ClusterStatistics> {
         Box::pin(self.gatherer.gather(scope, action, timeout))
+    }
+
+    /// Verifies all replicas of one database, and waits for their repair.
+    pub fn scrub<'a>(&'a self, target: ScrubTarget<'a>) -> BoxFuture<'a, Result<ScrubReport>> {
+        Box::pin(self.scrub.run(target))
     }
 
     /// The peer for a service of the member `node`. Each service has a reserved group ID.

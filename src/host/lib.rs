@@ -63,6 +63,7 @@ pub use databases::admin::{DatabasesAdmin, RecoverFrom, Seed};
 #[doc(hidden)]
 pub use databases::decoders::DECODERS;
 pub use databases::open_replica::DatabaseGuard;
+pub use databases::scrub::{ReplicaReport, ScrubReport, ScrubTarget};
 pub use databases::statistics::{StatisticsAction, StatisticsOrder, StatisticsScope};
 pub use databases::summary::{DatabasesSummary, NodeSummary};
 pub use databases::top::ClusterStatistics;

@@ -17,6 +17,7 @@ pub(crate) mod queued;
 pub(crate) mod queues;
 pub(crate) mod readiness;
 pub(crate) mod removal;
+pub(crate) mod scrub;
 pub(crate) mod statements;
 pub(crate) mod statistics;
 pub(crate) mod syntax;

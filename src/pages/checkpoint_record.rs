@@ -43,7 +43,8 @@ use wal::{Checksum, DatabaseHash, PageCount, PageSize, Position, Salts};
 
 use super::disk_calls::{DiskTarget, disk_sync};
 use super::error::Error;
-use super::overlay::Overlay;
+use super::install::hashes_of;
+use super::overlay::{Overlay, last_frames};
 use super::page_hashes::PageHashes;
 use super::start_lock::StartLock;
 
@@ -123,6 +124,64 @@ impl CheckpointRecord {
             .read_to_end(&mut bytes)
             .map_err(|e| Error::io("read", &path, e))?;
         Self::decode(&bytes, &path).map(Some)
+    }
+
+    /// Reads the record of a database that exists, and verifies the hash file against it.
+    ///
+    /// # Errors
+    ///
+    /// Either file is missing, unreadable or corrupt, or a record is being saved.
+    pub fn verify(dir: &Path) -> Result<Self, Error> {
+        let missing = || Error::corrupt("the file is missing", &dir.join(FILE_NAME), 0);
+        let record = Self::load(dir)?.ok_or_else(missing)?;
+        PageHashes::verify_file(dir, record.page_size, record.page_count, record.hash)?;
+        Ok(record)
+    }
+
+    /// Verifies the WAL frames that the record of an open database depends on, if any.
+    ///
+    /// # Errors
+    ///
+    /// Returns `WalMismatch` if recovery could not use the frames, and `Io` if a read fails.
+    pub fn verify_overlay(dir: &Path) -> Result<(), Error> {
+        let Some(
+            record @ Self {
+                overlay: Some(overlay),
+                ..
+            },
+        ) = Self::load(dir)?
+        else {
+            return Ok(());
+        };
+        let file = dir.join(format!("{}-wal", StartLock::FILE_NAME));
+        let frames = File::open(&file).and_then(|wal| last_frames(&wal, &record, overlay));
+        match frames.map_err(|e| Error::io("read", &file, e))? {
+            // The WAL may restart once the record has been replaced.
+            Err(reason) if Self::load(dir)? == Some(record) => {
+                Err(Error::WalMismatch { file, reason })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Verifies every page of a database that was closed with this record.
+    ///
+    /// # Errors
+    ///
+    /// Returns `ChecksumMismatch` for the first corrupt page, and `Io` or `InUse` if the file
+    /// cannot be read.
+    pub fn verify_pages(&self, dir: &Path) -> Result<(), Error> {
+        let lock = StartLock::acquire(dir, std::time::Duration::ZERO)?;
+        let expected = PageHashes::load(dir, self.page_size, self.page_count)?;
+        let found = hashes_of(&lock, self.page_size)?;
+        let mut pages = (1..=self.page_count.0).filter_map(wal::PageNumber::new);
+        match pages.find(|page| found.get(*page) != expected.get(*page)) {
+            Some(page) => Err(Error::ChecksumMismatch {
+                file: lock.path().to_owned(),
+                page: page.number(),
+            }),
+            None => Ok(()),
+        }
     }
 
     /// Returns whether the main file's metadata matches the record. If it does not, the file was

@@ -440,6 +440,11 @@ impl Database {
         Ok(self.draft(applied, data, membership, Some((wal, overlay))))
     }
 
+    /// Makes the next checkpoint record write the whole hash file.
+    pub fn rewrite_hashes(&mut self) {
+        self.shim.with_writer(|writer| writer.hashes.mark_all());
+    }
+
     fn draft(
         &self,
         applied: Position,

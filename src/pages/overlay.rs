@@ -121,7 +121,7 @@ pub(super) fn replay(lock: &StartLock, record: &CheckpointRecord) -> Result<(), 
 
 /// Returns the WAL offset of each page's last frame in the overlay. The inner error means that the
 /// WAL does not match the overlay.
-fn last_frames(
+pub(super) fn last_frames(
     wal: &File,
     record: &CheckpointRecord,
     overlay: Overlay,

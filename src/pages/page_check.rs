@@ -16,9 +16,9 @@
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::fs::File;
-use std::io;
-use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::io::{self, Seek as _};
+use std::os::unix::fs::{FileExt, MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -329,6 +329,59 @@ impl PageCheck {
         Ok(true)
     }
 
+    /// Returns whether the database is open.
+    #[must_use]
+    pub fn has_files(&self) -> bool {
+        self.files.read().is_some()
+    }
+
+    /// Returns whether the main file or the WAL was deleted or replaced while it was open. Blocks.
+    #[must_use]
+    pub fn is_unlinked(&self) -> bool {
+        let files = self.files.read();
+        files
+            .as_ref()
+            .is_some_and(|files| !self.unlinked(files).is_empty())
+    }
+
+    /// Returns whether a file has left its path but still exists, as after an unmount. Blocks.
+    #[must_use]
+    pub fn is_moved(&self) -> bool {
+        let files = self.files.read();
+        let mut unlinked = files.iter().flat_map(|files| self.unlinked(files));
+        unlinked.any(|(_, file)| file.metadata().is_ok_and(|open| open.nlink() > 0))
+    }
+
+    /// Copies the unlinked files back to their paths. Nothing may write to the database from now
+    /// on, until it has been reopened. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Returns `Io` if a copy fails. The open files remain usable.
+    pub fn relink(&self) -> Result<(), Error> {
+        let files = self.files.read();
+        let temporary = self.main_path.with_extension("tmp");
+        for (path, file) in files.iter().flat_map(|files| self.unlinked(files)) {
+            copy_durably(file, &temporary, &path).map_err(|error| {
+                drop(std::fs::remove_file(&temporary));
+                Error::io("restore", &path, error)
+            })?;
+        }
+        Ok(())
+    }
+
+    fn unlinked<'a>(&self, files: &'a Files) -> Vec<(PathBuf, &'a File)> {
+        let mut unlinked = vec![
+            (self.main_path.with_extension("sqlite-wal"), &*files.wal),
+            (self.main_path.clone(), &**files.main),
+        ];
+        unlinked.retain(|(path, file)| match self.disk_call(|| path.metadata()) {
+            Ok(named) => file.metadata().is_ok_and(|open| open.ino() != named.ino()),
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        });
+        unlinked
+    }
+
     /// Marks a location as corrupt. The first report is logged and invokes the callback.
     pub fn report_corrupt(&self, corruption: CorruptPage) {
         let CorruptPage { location, expected } = corruption;
@@ -552,6 +605,17 @@ impl PageCheck {
     fn expected_mut(&self) -> RwLockWriteGuard<'_, Expected> {
         self.expected.write()
     }
+}
+
+fn copy_durably(mut file: &File, temporary: &Path, path: &Path) -> io::Result<()> {
+    let mut options = File::options();
+    options.write(true).create(true).truncate(true).mode(0o600);
+    let mut copy = options.open(temporary)?;
+    file.rewind()?;
+    io::copy(&mut file, &mut copy)?;
+    copy.sync_all()?;
+    std::fs::rename(temporary, path)?;
+    File::open(path.with_file_name("."))?.sync_all()
 }
 
 impl fmt::Debug for PageCheck {

@@ -223,6 +223,33 @@ impl PageHashes {
         Ok(table)
     }
 
+    /// Checks that the hash file adds up to `expected`, without holding it in memory.
+    pub(super) fn verify_file(
+        dir: &Path,
+        page_size: PageSize,
+        page_count: PageCount,
+        expected: DatabaseHash,
+    ) -> Result<(), Error> {
+        let path = path_in(dir);
+        let mut file = File::open(&path).map_err(|e| Error::io("open", &path, e))?;
+        check_header(&mut file, &path, Some(page_size))?;
+        let mut reader = io::BufReader::new(file);
+        let mut sum = DatabaseHash(0);
+        let mut bytes = [0; ENTRY_BYTES];
+        for _ in 0..page_count.0 {
+            let read = reader.read_exact(&mut bytes);
+            read.map_err(|e| Error::io("read", &path, e))?;
+            sum = sum.with(entry(&bytes));
+        }
+        let mismatch = || Error::corrupt("the page hashes do not add up", &path, 0);
+        (sum == expected).then_some(()).ok_or_else(mismatch)
+    }
+
+    /// Makes the next save write every entry.
+    pub(super) fn mark_all(&mut self) {
+        (0..self.hashes.len()).for_each(|index| self.mark(index));
+    }
+
     /// Returns a copy that another thread can save while this table keeps changing. Drafts must be
     /// saved in creation order. The dirty entries of an unsaved draft carry over to the next one.
     pub(super) fn draft(&mut self) -> Self {

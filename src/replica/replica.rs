@@ -65,6 +65,7 @@ impl Replica {
             Arc::clone(&store.repairs),
             Arc::clone(&store.writer_thread),
             Arc::clone(&env.health),
+            env.options.data_dir.clone(),
         );
         tasks.spawn("repair pages", repair);
         tasks.spawn("scrub", Arc::clone(&self.scrubber).run(was_closed));

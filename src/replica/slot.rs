@@ -179,6 +179,12 @@ impl Slot {
         self.call_ages.lock().observe(&self.health);
     }
 
+    /// Whether [`Self::observe_disk`] has found a call that does not return.
+    #[must_use]
+    pub fn is_disk_hung(&self) -> bool {
+        self.health.disk.hung().is_some()
+    }
+
     /// Closes the replica: transfers leadership if configured, checkpoints, and joins its tasks and
     /// threads. Only disk I/O may outlast `deadline`. Closing the slot of the default database also
     /// closes the endpoint.

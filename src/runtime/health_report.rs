@@ -114,6 +114,26 @@ impl Finding {
     }
 }
 
+/// How long ago some replicas were last scrubbed.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+pub struct ScrubAges {
+    /// The greatest age among the replicas that have been scrubbed.
+    pub oldest: Option<Duration>,
+    /// The number of replicas that have never been scrubbed.
+    pub never: usize,
+}
+
+impl ScrubAges {
+    /// The ages of the replicas of both.
+    #[must_use]
+    pub fn merge(self, other: Self) -> Self {
+        Self {
+            oldest: self.oldest.max(other.oldest),
+            never: self.never.saturating_add(other.never),
+        }
+    }
+}
+
 /// The health of the whole cluster, as seen from one node. A replica fills in only its checks, and
 /// the host judges the promises.
 #[derive(Clone, Debug, Default)]
@@ -134,6 +154,8 @@ pub struct ClusterHealth {
     pub write_wait: Duration,
     /// The state of the archive, if there is a reachable leader that archives.
     pub archive: Option<ArchiveSummary>,
+    /// The scrubs of all replicas, or `None` unless every member has reported its own.
+    pub scrubs: Option<ScrubAges>,
     /// The mounts, if there is a reachable leader.
     pub mounts: Option<MountsStatus>,
     /// The backup flags that a new member should be started with.

@@ -104,14 +104,13 @@ impl Identity {
         write_durably(dir, FILE, &self.encode())
     }
 
-    /// Writes the identity again if its file has become corrupt, which would fail the next start.
-    pub fn repair(&self, dir: &Path) -> Result<(), Error> {
+    /// Writes the identity again if its file is missing or corrupt, and returns whether it was.
+    pub fn repair(&self, dir: &Path) -> Result<bool, Error> {
         let path = dir.join(FILE);
-        if fs::read(&path).is_ok_and(|bytes| Self::decode(&bytes, &path).is_err()) {
-            self.save(dir)?;
-            tracing::warn!(file = %path.display(), "repaired a corrupt file; check the disk");
+        if fs::read(&path).is_ok_and(|bytes| Self::decode(&bytes, &path).is_ok()) {
+            return Ok(false);
         }
-        Ok(())
+        self.save(dir).map(|()| true)
     }
 
     fn encode(&self) -> Vec<u8> {

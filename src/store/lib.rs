@@ -18,6 +18,7 @@
 //! | `split` | dividing a commit into deltas |
 //! | `hash_chain`, `rebuild` | detecting divergence; rebuilding a node from its peers |
 //! | `repair`, `repair_task`, `page_history` | repairing corrupt pages |
+//! | `scrub_files` | verifying a closed replica; recording scrubs and their findings |
 //! | `snapshot`, `manifest`, `spool`, `received_snapshot` | reading and receiving snapshots |
 //! | `upload`, `scratch` | uploads and temporary files |
 //! | `disk_space`, `reservation`, `purge_requests` | disk space limits |
@@ -68,6 +69,7 @@ pub mod replay;
 pub mod reply_cache;
 pub mod reservation;
 pub mod scratch;
+pub mod scrub_files;
 pub mod settings;
 pub mod snapshot;
 mod split;

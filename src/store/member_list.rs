@@ -51,6 +51,12 @@ impl MemberList {
         }
     }
 
+    /// Whether the file exists, and has the right checksum.
+    #[must_use]
+    pub fn is_intact(dir: &Path) -> bool {
+        matches!(rebuild::load(dir, FILE), Ok(Some(_)))
+    }
+
     /// Atomically replaces the list.
     pub fn save(dir: &Path, config: &Membership) -> Result<(), Error> {
         let voters: BTreeSet<u64> = config.voter_ids().collect();

@@ -303,7 +303,7 @@ pub(crate) fn load(dir: &Path, name: &str) -> Result<Option<String>, Error> {
 
 pub(crate) const PLAN_FILE: &str = "rebuild";
 /// The durable state that a rebuild moves aside.
-const QUARANTINED_FILES: [&str; 9] = [
+const QUARANTINED_FILES: [&str; 11] = [
     "log",
     "checkpoint",
     "pages.hash",
@@ -313,6 +313,8 @@ const QUARANTINED_FILES: [&str; 9] = [
     "db.sqlite-shm",
     crate::settings::FILE,
     crate::spool::INSTALLING,
+    crate::scrub_files::SCRUBBED,
+    crate::scrub_files::NEEDS_REPAIR,
 ];
 /// Far larger than the member list of any cluster.
 const BYTES_MAX: u64 = 1 << 20;

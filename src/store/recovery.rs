@@ -28,7 +28,7 @@ use raft_log::codec::{decode_membership, encode_membership};
 use raft_log::log::{Files, Log, LogIdentity, RealFiles};
 use raft_log::{StoredMembership, log_id_of, position_of};
 use runtime::blocking::blocking;
-use runtime::config::{CloseMode, DatabaseConfig};
+use runtime::config::{CloseMode, DatabaseConfig, MembershipPolicy};
 use runtime::error::{Error, REBUILD};
 use wal::{ClusterId, DatabaseHash, DeltaHeader, Fence, PageNumber, Position};
 
@@ -105,7 +105,15 @@ pub fn recover(
     let prefix = prefix
         .map(|prefix| prefix.covered_by(recorded))
         .transpose()?;
-    let mut recovered = recover_database(options, log, files, record, prefix.is_some())?;
+    if let Some(record) = &record
+        && options.membership == MembershipPolicy::Assigned
+        && !options.is_salvaged
+    {
+        let known = [log.last(), log.committed()].into_iter().flatten();
+        check_log_end(dir, record, known.map(|at| at.index).max().unwrap_or(0))?;
+    }
+    let verifies_pages = prefix.is_some() || crate::scrub_files::finding(dir).is_some();
+    let mut recovered = recover_database(options, log, files, record, verifies_pages)?;
     if let Some(prefix) = prefix {
         // The prefix may have the only intact copy of a corrupt page.
         if !recovered.corrupted.is_empty() {
@@ -119,6 +127,27 @@ pub fn recover(
         recovered.discarded = Some(finding);
     }
     Ok(recovered)
+}
+
+/// Fails if a log that reaches `index` has lost its end, and with it perhaps a vote. A clean close
+/// commits the recorded position in the log first. The only voter of a group can do without both.
+pub(crate) fn check_log_end(
+    dir: &Path,
+    record: &CheckpointRecord,
+    index: u64,
+) -> Result<(), Error> {
+    if !record.is_closed || index >= record.applied.index {
+        return Ok(());
+    }
+    let state = state_of(record, dir)?;
+    if state.membership.membership().voter_ids().count() == 1 {
+        return Ok(());
+    }
+    Err(Error::Corrupt {
+        what: format!("the log ends at index {index}, before the checkpoint record"),
+        file: dir.join("log"),
+        advice: REBUILD,
+    })
 }
 
 fn recover_database(
@@ -144,7 +173,11 @@ fn recover_database(
             CheckpointRecord::load(dir)?.expect("the installation was recorded")
         }
         (None, Some(record)) => record,
-        (None, None) => return without_database(lock, log, log_files, reply_cache, settings),
+        (None, None) => {
+            expect_no_database(options.membership, &lock, &log)?;
+            let empty = without_database(lock, log, log_files, reply_cache, settings);
+            return Ok(empty);
+        }
     };
     let start = RedoStart::find(lock, &record, &log, options, force_verify)?;
     let mut replay = Replay {
@@ -299,6 +332,26 @@ fn reject_corrupt_pages(corrupted: &[PageNumber], dir: &Path) -> Result<(), Erro
     })
 }
 
+/// Fails if a replica without a checkpoint record has had a database.
+fn expect_no_database(policy: MembershipPolicy, lock: &StartLock, log: &Log) -> Result<(), Error> {
+    // No operator puts a database of their own into a directory that the host has created.
+    if log.purged().is_some() || (policy == MembershipPolicy::Assigned && !is_remnant(lock)?) {
+        return Err(Error::Corrupt {
+            what: "the checkpoint record is missing".to_owned(),
+            file: lock.dir().join(CheckpointRecord::FILE_NAME),
+            advice: REBUILD,
+        });
+    }
+    if !is_remnant(lock)? {
+        return Err(Error::Configuration(format!(
+            "{} is a database that this node did not create. Nothing was changed. Move the file \
+             and its -wal and -shm files away, start the node, and POST the file to /db/load",
+            lock.path().display()
+        )));
+    }
+    Ok(())
+}
+
 /// Handles a node without a checkpoint record or snapshot, which has never had a database.
 fn without_database(
     lock: StartLock,
@@ -306,22 +359,8 @@ fn without_database(
     log_files: Arc<dyn Files>,
     reply_cache: Arc<ReplyCache>,
     settings: Arc<SettingsStore>,
-) -> Result<Recovered, Error> {
-    if log.purged().is_some() {
-        return Err(Error::Corrupt {
-            what: "the checkpoint record is missing, but the log was purged".to_owned(),
-            file: lock.dir().join(CheckpointRecord::FILE_NAME),
-            advice: REBUILD,
-        });
-    }
-    if !is_remnant(&lock)? {
-        return Err(Error::Configuration(format!(
-            "{} is a database that this node did not create. Nothing was changed. Move the file \
-             and its -wal and -shm files away, start the node, and POST the file to /db/load",
-            lock.path().display()
-        )));
-    }
-    Ok(Recovered {
+) -> Recovered {
+    Recovered {
         log,
         log_files,
         reply_cache,
@@ -334,7 +373,7 @@ fn without_database(
         corrupted: Vec::new(),
         was_closed: true,
         discarded: None,
-    })
+    }
 }
 
 /// Finishes an interrupted snapshot installation. The spooled pages are written over the main file

@@ -44,6 +44,7 @@ pub struct Repairs {
     /// Notified when a corrupt page is found, and when the database has been opened.
     pub(crate) corruption_found: Arc<Notify>,
     scrub: Mutex<ScrubState>,
+    member_list_wanted: Notify,
 }
 
 /// The progress of the background scrub, which periodically verifies every page.
@@ -51,7 +52,7 @@ pub struct Repairs {
 pub struct ScrubState {
     /// How far the current pass has come.
     pub at: ScrubProgress,
-    /// When the last pass ended.
+    /// When a pass last left the replica intact.
     pub completed: Option<SystemTime>,
 }
 
@@ -88,6 +89,7 @@ impl Repairs {
             page_check: OnceLock::new(),
             corruption_found: Arc::default(),
             scrub: Mutex::default(),
+            member_list_wanted: Notify::new(),
         })
     }
 
@@ -130,8 +132,23 @@ impl Repairs {
     }
 
     /// Publishes the progress of the scrub.
-    pub fn set_scrub_state(&self, state: ScrubState) {
-        *self.scrub.lock() = state;
+    pub fn set_scrub_progress(&self, at: ScrubProgress) {
+        self.scrub.lock().at = at;
+    }
+
+    /// Publishes when a scrub last left the replica intact.
+    pub fn set_scrubbed_at(&self, time: SystemTime) {
+        self.scrub.lock().completed = Some(time);
+    }
+
+    /// Has the task that writes the file `members` write it again.
+    pub fn request_member_list(&self) {
+        self.member_list_wanted.notify_one();
+    }
+
+    /// Waits for [`Self::request_member_list`].
+    pub async fn member_list_requested(&self) {
+        self.member_list_wanted.notified().await;
     }
 
     /// The repair and scrub status for `/status`.

@@ -1,18 +1,25 @@
 //! The background task that repairs corrupt pages.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 
 use crate::repair::{BACKOFF_MIN, PAGES_PER_REQUEST_MAX, REPAIR_REQUEST_TIMEOUT, Repairs};
+use crate::scrub_files::{clear_finding, record_finding};
 use crate::writer_thread::{Job, WriterHandle};
 use pages::{CorruptPage, PageCheck, PageLocation};
 use runtime::blocking::blocking;
 use runtime::health::Health;
 
 /// Repairs corrupt pages as they are reported, while the replica is open.
-pub async fn run(repairs: Arc<Repairs>, writer_thread: Arc<WriterHandle>, health: Arc<Health>) {
+pub async fn run(
+    repairs: Arc<Repairs>,
+    writer_thread: Arc<WriterHandle>,
+    health: Arc<Health>,
+    dir: PathBuf,
+) {
     loop {
         repairs.corruption_found.notified().await;
         let Some(page_check) = repairs.page_check().cloned() else {
@@ -45,10 +52,17 @@ pub async fn run(repairs: Arc<Repairs>, writer_thread: Arc<WriterHandle>, health
                     advice,
                     "no valid copy of the corrupt pages found yet"
                 );
+                let dir = dir.clone();
+                blocking(move || record_finding(&dir, &format!("{first} is corrupt"))).await;
             }
             // Newly found corruption ends the backoff early.
             let _ = tokio::time::timeout(backoff, repairs.corruption_found.notified()).await;
             backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+        // A closed database has no corrupt pages either.
+        if page_check.has_files() {
+            let dir = dir.clone();
+            blocking(move || clear_finding(&dir)).await;
         }
     }
 }

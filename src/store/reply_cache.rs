@@ -153,6 +153,11 @@ impl ReplyCache {
         self.generated.sync()
     }
 
+    /// Writes missing and corrupt journals again, and returns whether there were any. Blocks.
+    pub fn repair(&self) -> Result<bool, Error> {
+        Ok(self.named.repair()? | self.generated.repair()?)
+    }
+
     /// Exports the whole cache for a snapshot, in chunks that each fit into a frame. Blocks.
     pub fn export_chunks(&self) -> Vec<Bytes> {
         [self.named.export_chunks(), self.generated.export_chunks()].concat()
@@ -170,6 +175,15 @@ impl ReplyCache {
             &self.named
         }
     }
+}
+
+/// Fails if a journal in `data_dir` is corrupt. The cache must have been closed cleanly. Blocks.
+pub(crate) fn verify(data_dir: &Path) -> Result<(), Error> {
+    let entries = data_dir.join(DIRECTORY).read_dir().into_iter().flatten();
+    let mut paths = entries.flatten().map(|entry| entry.path());
+    let is_numbered = |path: &Path| path.extension()?.to_str()?.parse::<u64>().ok();
+    let corrupt = paths.find(|path| is_numbered(path).is_some() && !journal::is_intact(path));
+    corrupt.map_or(Ok(()), |path| Err(ttl_cache::corrupt(&path)))
 }
 
 /// One cached reply within delta metadata.
@@ -257,7 +271,7 @@ fn put(metadata: &mut Vec<u8>, key: IdempotencyKey, encoded: Option<&[u8]>) {
 }
 
 /// The cache's subdirectory in the data directory.
-pub(crate) const DIRECTORY: &str = "receipts";
+pub const DIRECTORY: &str = "receipts";
 /// The size of the ID, content and length fields.
 const HEAD_BYTES: usize = 26;
 const TOO_LONG: u16 = u16::MAX;

@@ -189,13 +189,8 @@ impl SettingsStore {
     pub fn open(options: &DatabaseConfig) -> Result<Self, Error> {
         let dir = &options.data_dir;
         let saved = read(&dir.join(FILE))?;
-        // Every checkpoint record follows the settings.
-        if saved.is_none() && dir.join(CheckpointRecord::FILE_NAME).exists() {
-            return Err(Error::Corrupt {
-                what: "the replicated settings are missing".to_owned(),
-                file: dir.join(FILE),
-                advice: REBUILD,
-            });
+        if saved.is_none() {
+            verify(dir)?;
         }
         let stored = saved.unwrap_or_default();
         let limits = CaptureLimits {
@@ -375,9 +370,7 @@ impl SettingsStore {
         let mut saved = self.saved.lock();
         let settings = self.export(u64::MAX);
         // The file of an idle database is old enough to have rotted.
-        let is_corrupt =
-            || disk_call(DiskTarget::Checkpoint, || read(&self.dir.join(FILE))).is_err();
-        if *saved != Some(settings) || is_corrupt() {
+        if *saved != Some(settings) || !self.is_intact() {
             let mut bytes = [&MAGIC[..], &settings.encode()].concat();
             bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
             disk_call(DiskTarget::Checkpoint, || {
@@ -387,6 +380,31 @@ impl SettingsStore {
         }
         Ok(())
     }
+
+    /// Writes the file again if it is missing or corrupt, and returns whether it was. Blocks.
+    pub fn repair(&self) -> Result<bool, Error> {
+        if self.is_intact() {
+            return Ok(false);
+        }
+        self.sync().map(|()| true)
+    }
+
+    fn is_intact(&self) -> bool {
+        let stored = disk_call(DiskTarget::Checkpoint, || read(&self.dir.join(FILE)));
+        matches!(stored, Ok(Some(_)))
+    }
+}
+
+/// Fails if the file in `dir` is corrupt, or is missing although a checkpoint record follows it.
+pub(crate) fn verify(dir: &Path) -> Result<(), Error> {
+    if read(&dir.join(FILE))?.is_none() && dir.join(CheckpointRecord::FILE_NAME).exists() {
+        return Err(Error::Corrupt {
+            what: "the replicated settings are missing".to_owned(),
+            file: dir.join(FILE),
+            advice: REBUILD,
+        });
+    }
+    Ok(())
 }
 
 fn read(path: &Path) -> Result<Option<Settings>, Error> {

@@ -74,6 +74,11 @@ pub enum Job {
         /// Receives the result.
         done: oneshot::Sender<Result<CheckpointResult, CheckpointError>>,
     },
+    /// Restore the checkpoint record, the page hashes, and deleted database files.
+    RepairFiles {
+        /// Receives what was wrong.
+        done: oneshot::Sender<Result<Vec<String>, Error>>,
+    },
     /// Run a load as a batch of its own.
     Load {
         /// The validated data.
@@ -303,6 +308,7 @@ impl<'a> WriterThread<'a> {
             job @ (Job::Writes(_)
             | Job::Load { .. }
             | Job::Submit { .. }
+            | Job::RepairFiles { .. }
             | Job::Checkpoint { .. }) => {
                 self.postponed.push_back(job);
                 Err(RecvTimeoutError::Timeout)
@@ -348,6 +354,11 @@ impl<'a> WriterThread<'a> {
                 Some(open) => self.checkpointer.request(open, done),
                 None => drop(done.send(Err(CheckpointError::NoDatabase))),
             },
+            Job::RepairFiles { done } => {
+                if let Some(open) = self.storage.get_mut() {
+                    let _ = done.send(self.checkpointer.repair_files(open));
+                }
+            }
             Job::Inject {
                 delta,
                 earlier,

@@ -21,7 +21,7 @@ use crate::catalog::{CATALOG_NAME, DEFAULT_NAME};
 use mutants::Bug;
 use replica::Database;
 use runtime::checks::{Check, Problem};
-use runtime::health_report::ClusterHealth;
+use runtime::health_report::{ClusterHealth, ScrubAges};
 use runtime::promises::{Promise, Verdict};
 use runtime::timers::wait_for_multiple;
 use transport::GroupId;
@@ -102,6 +102,10 @@ impl Assessor {
         let has_catalog = self.default.group().catalog().is_some();
         let mut checks = monitor.health();
         add_reports(&mut checks, &evidence, has_catalog);
+        let scrubs = nodes.0.keys().map(|name| evidence.get(name)?.scrubs);
+        checks.scrubs = scrubs
+            .reduce(|all, ages| Some(ScrubAges::merge(all?, ages?)))
+            .flatten();
         if mutants::is(Bug::DiskProblemIgnored) {
             checks
                 .findings

@@ -97,6 +97,25 @@ impl Directory {
         sync(&self.0.join(UNSETTLED))
     }
 
+    pub(crate) fn is_unsettled(&self, key: GroupKey) -> bool {
+        self.marker(key).exists()
+    }
+
+    /// Records corruption in a replica. After a restart, only unsettled replicas are examined.
+    pub(crate) fn record_finding(&self, key: GroupKey, finding: &str) {
+        let dir = self.replica(key.id);
+        if dir.exists() && self.finding(key).is_none() {
+            // A disk that rejects the mark also rejects the finding, which logs its failure.
+            drop(self.mark_unsettled(key));
+            replica::scrub_files::record_finding(&dir, finding);
+        }
+    }
+
+    /// The corruption in a replica that awaits its repair.
+    pub(crate) fn finding(&self, key: GroupKey) -> Option<String> {
+        replica::scrub_files::finding(&self.replica(key.id))
+    }
+
     /// Marks `groups` as unsettled if `-archive` has changed since they settled, so that each wakes
     /// and uploads its data to the new archive.
     pub(crate) fn follow_archive(&self, archive: &str, groups: &[GroupKey]) -> io::Result<()> {

@@ -1,8 +1,8 @@
-//! What a node remembers about its replicas while they sleep. A settled one has no entry.
+//! What a node remembers about its replicas while they sleep.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -22,6 +22,7 @@ pub(crate) struct Inventory {
     /// The name of this node.
     node: String,
     entries: Mutex<Entries>,
+    scrubs: Mutex<ScrubTimes>,
 }
 
 #[derive(Default)]
@@ -58,12 +59,20 @@ impl Entries {
     }
 }
 
+/// When each replica was last scrubbed, as of the time that it closed.
+#[derive(Default)]
+struct ScrubTimes {
+    times: BTreeMap<GroupKey, SystemTime>,
+    is_loaded: bool,
+}
+
 impl Inventory {
     pub(crate) fn new(catalog: &Catalog, node: &str) -> Arc<Self> {
         Arc::new(Self {
             catalog: catalog.clone(),
             node: node.to_owned(),
             entries: Mutex::default(),
+            scrubs: Mutex::default(),
         })
     }
 
@@ -148,6 +157,42 @@ impl Inventory {
         let mut entries = self.entries.lock();
         entries.forget(key);
         entries.broken.insert(key);
+    }
+
+    /// Reports corruption in a closed replica, and has the replica woken for its repair.
+    pub(crate) fn add_finding(&self, key: GroupKey, finding: &str) {
+        let problem = Problem::critical(
+            format!("The replica is corrupt: {finding}."),
+            "Keep the other nodes running, run `wallaby scrub`, and check the node's disk.",
+        );
+        self.set_problem(key, Some(self.problem(key, Check::Corruption, problem)));
+        self.mark_unsettled(key);
+    }
+
+    /// Adds the times that were recorded before the node started.
+    pub(crate) fn load_scrub_times(&self, mut times: BTreeMap<GroupKey, SystemTime>) {
+        let mut scrubs = self.scrubs.lock();
+        times.append(&mut scrubs.times);
+        *scrubs = ScrubTimes {
+            times,
+            is_loaded: true,
+        };
+    }
+
+    pub(crate) fn has_scrub_times(&self) -> bool {
+        self.scrubs.lock().is_loaded
+    }
+
+    pub(crate) fn scrubbed_at(&self, key: GroupKey) -> Option<SystemTime> {
+        self.scrubs.lock().times.get(&key).copied()
+    }
+
+    pub(crate) fn set_scrubbed_at(&self, key: GroupKey, time: Option<SystemTime>) {
+        let times = &mut self.scrubs.lock().times;
+        match time {
+            Some(time) => times.insert(key, time),
+            None => times.remove(&key),
+        };
     }
 
     /// Lets a broken replica be opened again. Until it has settled, it is not taken to be complete.

@@ -15,6 +15,7 @@ use super::statistics::{Listing, StatisticsAction, StatisticsScope};
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, GroupKey, Source};
 use runtime::checks::{Check, Effect, Problem};
+use runtime::health_report::ScrubAges;
 use transport::{GroupId, Priority};
 
 pub(crate) const HOSTS: GroupId = GroupId(u128::MAX);
@@ -73,6 +74,7 @@ calls! {
     Flush, Control, Flush => ();
     Inspect, Control, Inspect => Option<Survivor>;
     Archive, Control, Archive => bool;
+    Scrub, Control, Scrub => Scrubbed;
     // A large listing must not delay heartbeats.
     Statistics, Data, Statistics => Listing;
     Evidence, Data, GetEvidence => Evidence;
@@ -136,6 +138,32 @@ pub(crate) struct Archive(pub(crate) GroupKey);
 /// Lists or resets a node's statement statistics. The response to a reset is empty.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Statistics(pub(crate) StatisticsScope, pub(crate) StatisticsAction);
+
+/// Has a node verify and repair its replica of a group, or with `None` of the default database.
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub(crate) struct Scrub {
+    pub(crate) key: Option<GroupKey>,
+    pub(crate) may_wake: bool,
+}
+
+/// The corruption that a [`Scrub`] has met, and the state in which it has left the replica.
+#[derive(Deserialize, Serialize)]
+pub(crate) struct Scrubbed {
+    pub(crate) found: Vec<String>,
+    pub(crate) outcome: ScrubOutcome,
+}
+
+#[derive(Deserialize, Serialize)]
+pub(crate) enum ScrubOutcome {
+    Intact,
+    /// The replica is not open, for this reason. A later request may succeed.
+    Pending(String),
+    /// The replica waits for a leader to replace it.
+    Broken,
+    /// The replica is new, and has no vote yet.
+    Copying,
+    Failed(String),
+}
 
 /// For whom a replica is kept open.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -204,6 +232,8 @@ pub(crate) struct Evidence {
     /// is a replica settled if it is neither broken nor in `replicas`.
     pub(crate) has_current_inventory: bool,
     pub(crate) replicas: BTreeMap<GroupId, ReplicaEvidence>,
+    /// `None` until the node has read when its replicas were scrubbed.
+    pub(crate) scrubs: Option<ScrubAges>,
     /// The open groups, if they take all of the node's places.
     pub(crate) occupants: Option<Vec<GroupId>>,
 }

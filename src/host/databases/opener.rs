@@ -24,7 +24,7 @@ use crate::record::{DatabaseId, GroupKey};
 use crate::registry::Registry;
 use crate::sizing;
 use mutants::Bug;
-use replica::{ClaimedDirectory, Database, Resources};
+use replica::{ClaimedDirectory, Database, Resources, describe_corruption, scrub_files};
 use runtime::authorizer::Authorizer;
 use runtime::blocking::blocking;
 use runtime::checks::{Check, Problem};
@@ -226,6 +226,7 @@ impl Opener {
         let replaces = if_broken == IfBroken::Replace || mutants::is(Bug::MissingReplicaRecreated);
         let is_new = replaces && is_broken(&opened);
         if is_new {
+            self.inventory.set_scrubbed_at(key, None);
             opened = self.open_slot(key, true).await;
         }
         let inventory = &self.inventory;
@@ -234,6 +235,9 @@ impl Opener {
             Err(error) if is_broken(&opened) => {
                 tracing::info!(%error, "this node has no intact replica");
                 inventory.mark_broken(key);
+                let directory = self.directory.clone();
+                let finding = describe_corruption(error);
+                blocking(move || directory.record_finding(key, &finding)).await;
             }
             Err(error) => {
                 let cause = format!("The replica cannot be opened: {error}.");
@@ -359,7 +363,13 @@ impl Opener {
             replica.stop_jobs().await;
             this.inventory.sample(key, replica.database());
             drop(this.registry.close(key.id).await);
-            if is_settled {
+            let dir = this.directory.replica(key.id);
+            let read = move || (scrub_files::scrubbed_at(&dir), scrub_files::finding(&dir));
+            let (scrubbed_at, finding) = blocking(read).await;
+            this.inventory.set_scrubbed_at(key, scrubbed_at);
+            if let Some(finding) = finding {
+                this.inventory.add_finding(key, &finding);
+            } else if is_settled {
                 let directory = this.directory.clone();
                 blocking(move || directory.mark_settled(key)).await;
                 this.inventory.forget(key);
@@ -384,6 +394,7 @@ impl Opener {
             trashed.map_or(Ok(()), std::fs::remove_dir_all)
         });
         removed.await.map_err(DatabaseError::unavailable)?;
+        self.inventory.set_scrubbed_at(key, None);
         self.inventory.forget(key);
         Ok(())
     }

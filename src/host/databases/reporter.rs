@@ -16,6 +16,7 @@ use crate::config::HostConfig;
 use crate::record::DatabaseId;
 use crate::registry::Registry;
 use replica::Database;
+use runtime::health_report::ScrubAges;
 use runtime::timers::Timer;
 use transport::GroupId;
 
@@ -126,8 +127,31 @@ impl Reporter {
             unreachable,
             has_current_inventory,
             replicas,
+            scrubs: self.scrub_ages(),
             occupants: (open.len() >= self.open_max).then(|| occupants.collect()),
         }
+    }
+
+    fn scrub_ages(&self) -> Option<ScrubAges> {
+        if self.default.group().catalog().is_some() && !self.inventory.has_scrub_times() {
+            return None;
+        }
+        let records = self
+            .catalog
+            .select(|record| record.nodes.contains(self.nodes.own()));
+        let keys = records.iter().filter_map(|record| record.key());
+        let times = keys.chain(self.catalog.key()).map(|key| {
+            let open = self.registry.get(key);
+            let time = open.and_then(|replica| replica.database().group().scrubbed_at());
+            time.or_else(|| self.inventory.scrubbed_at(key))
+        });
+        let ages = times
+            .chain([self.default.group().scrubbed_at()])
+            .map(|time| ScrubAges {
+                oldest: time.map(|time| time.elapsed().unwrap_or_default()),
+                never: usize::from(time.is_none()),
+            });
+        ages.reduce(ScrubAges::merge)
     }
 
     pub(crate) fn report(&self) -> Report {

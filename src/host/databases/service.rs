@@ -17,6 +17,7 @@ use super::directory::Directory;
 use super::eviction::Evictor;
 use super::founding::Founder;
 use super::inventory::Inventory;
+use super::local_scrub::LocalScrub;
 use super::messages::{
     Archive, Call, Discard, Evict, Flush, GetReport, HOSTS, Inspect, Move, Prepare, Refresh,
     Request, Statistics, Wake, decode, encode,
@@ -26,6 +27,7 @@ use super::nodes::Nodes;
 use super::opener::Opener;
 use super::reconciler::Reconciler;
 use super::reporter::Reporter;
+use super::scrub::ClusterScrub;
 use super::seeds::Seeds;
 use super::sleep::Sleep;
 use super::sleepers::Sleepers;
@@ -109,6 +111,9 @@ impl Databases {
             &catalog, &nodes, registry, &inventory, &opener, &waker, &tasks,
         );
         let sleepers = Sleepers::new(&catalog, &nodes, registry, &inventory, &opener, &waker);
+        let local_scrub = LocalScrub::new(
+            default, &catalog, &nodes, registry, &inventory, &opener, &waker,
+        );
         let catalog_founder = CatalogFounder::new(
             default, &catalog, &nodes, &reporter, &survivors, &founder, &tasks,
         );
@@ -146,6 +151,7 @@ impl Databases {
             supervisor: Arc::clone(&supervisor),
             catalog_founder: Arc::clone(&catalog_founder),
             gatherer: Arc::clone(&gatherer),
+            local_scrub: Arc::clone(&local_scrub),
         });
         nodes.endpoint(HOSTS).serve(Arc::new(Service {
             handlers,
@@ -160,6 +166,7 @@ impl Databases {
             waker,
             assessor: Arc::clone(&assessor),
             gatherer,
+            scrub: ClusterScrub::new(&catalog, &nodes, &local_scrub),
             admin,
             tasks: tasks.clone(),
         };
@@ -188,6 +195,7 @@ impl Databases {
             tasks.spawn("remove replicas", Arc::clone(&sleepers).remove_tombstoned());
             tasks.spawn("settle replicas", Arc::clone(&sleepers).settle());
             tasks.spawn("visit replicas", sleepers.visit());
+            tasks.spawn("scrub replicas", local_scrub.run());
         });
         databases
     }
@@ -243,6 +251,7 @@ struct Handlers {
     supervisor: Arc<Supervisor>,
     catalog_founder: Arc<CatalogFounder>,
     gatherer: Arc<Gatherer>,
+    local_scrub: Arc<LocalScrub>,
 }
 
 impl Handlers {
@@ -269,6 +278,7 @@ impl Handlers {
             Request::Archive(call) => {
                 respond(call, |Archive(key)| archive_here(&self.registry, key))
             }
+            Request::Scrub(call) => respond(call, |call| self.local_scrub.serve(call).map(Ok)),
             Request::Statistics(call) => respond(call, |Statistics(scope, action)| {
                 self.gatherer.local(scope, action)
             }),

@@ -18,6 +18,7 @@ use super::waking::Waker;
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey};
 use crate::registry::Registry;
+use replica::ScrubMode;
 use runtime::blocking::blocking;
 use runtime::health_report::BackupSetting;
 
@@ -72,6 +73,7 @@ impl Sleepers {
                 BackupSetting::On { value, .. } => value.clone(),
                 BackupSetting::Off | BackupSetting::Unset => String::new(),
             };
+            let inventory = Arc::clone(&self.inventory);
             let listed = blocking(move || {
                 if let Err(error) = directory.empty_trash() {
                     tracing::warn!(%error, "cannot delete a removed replica");
@@ -82,6 +84,14 @@ impl Sleepers {
                 } else {
                     Vec::new()
                 };
+                for key in unsettled
+                    .iter()
+                    .filter(|key| keys.binary_search(key).is_ok())
+                {
+                    if let Some(finding) = directory.finding(*key) {
+                        inventory.add_finding(*key, &finding);
+                    }
+                }
                 directory.replicas().map(|found| (found, unsettled))
             });
             match listed.await {
@@ -234,7 +244,13 @@ impl Sleepers {
             for record in self.catalog.select(is_due) {
                 // If the replica cannot be opened, the inventory has already recorded the problem.
                 if let Ok(guard) = self.waker.wake(&record, Purpose::Maintenance).await {
-                    guard.group().scrub().await;
+                    // The health checks report what is left unrepaired.
+                    drop(
+                        guard
+                            .group()
+                            .scrub(ScrubMode::Background, &mut Vec::new())
+                            .await,
+                    );
                     if let Some(jobs) = guard.replica().jobs() {
                         let _ = timeout(VISIT_TIMEOUT, jobs.maintain()).await;
                     }

@@ -352,6 +352,26 @@ components:
             type: object
             required: [snapshots_reaped, wals_checkpointed]
             properties: {snapshots_reaped: {const: 0}, wals_checkpointed: {enum: [0, 1]}}
+    Scrubbed:
+      description: The scrub has ended. It has succeeded if every `error` is null.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [database, id, replicas, error, remaining]
+            properties:
+              database: {type: string}
+              id: {type: string}
+              error: {type: [string, 'null']}
+              remaining: {type: integer}
+              replicas:
+                type: object
+                additionalProperties:
+                  type: object
+                  required: [found, error]
+                  properties:
+                    found: {type: array, items: {type: string}}
+                    error: {type: [string, 'null']}
     ActiveRequests:
       description: The active requests and open transactions of all nodes, oldest first.
       content:

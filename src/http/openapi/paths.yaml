@@ -624,6 +624,24 @@ paths:
         '200': {$ref: '#/components/responses/Reaped'}
         '4XX': {$ref: '#/components/responses/Rejected'}
         '500': {$ref: '#/components/responses/Failed'}
+  /scrub:
+    post:
+      operationId: scrub
+      summary: Verify and repair the replicas of one database on all nodes
+      security: [basic: [snapshot, databases], {}]
+      parameters:
+        - name: database
+          in: query
+          description: The only database to scrub; may be `default` or `_catalog`.
+          schema: {type: string}
+        - name: after
+          in: query
+          description: The `id` of the previous response, to scrub the next database.
+          schema: {type: string}
+      responses:
+        '200': {$ref: '#/components/responses/Scrubbed'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '503': {$ref: '#/components/responses/Unavailable'}
   /statements:
     get:
       operationId: activeRequests

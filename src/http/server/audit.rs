@@ -119,6 +119,7 @@ fn is_administrative(endpoint: Endpoint, method: &Method) -> bool {
         | At::Promote
         | At::Reap
         | At::Remove
+        | At::Scrub
         | At::SetCapture(_)
         | At::Snapshot => true,
         At::ActiveRequests | At::Databases | At::Leader | At::Statistics => method != Method::GET,

@@ -32,7 +32,7 @@ use crate::auth::origin::OriginError;
 use crate::console::{user, web};
 use crate::handlers::{
     active_requests, backup, changes, databases, download_snapshot, leader, load, maintenance,
-    mount, nodes, promotion, readiness, removal, statements, statistics, syntax,
+    mount, nodes, promotion, readiness, removal, scrub, statements, statistics, syntax,
 };
 use crate::server::activity::RequestContext;
 use crate::server::audit::AuditedRequest;
@@ -541,6 +541,7 @@ async fn dispatch_other(
         Endpoint::Reap => maintenance::reap(server).await,
         Endpoint::Remove => removal::handle(server, parameters, request, caller).await,
         Endpoint::Root => web::root(request.method()),
+        Endpoint::Scrub => scrub::handle(server, routed.route, parameters).await,
         Endpoint::SetCapture(is_enabled) => {
             changes::set_capture(server, is_enabled, parameters, caller).await
         }

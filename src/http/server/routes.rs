@@ -56,6 +56,7 @@ pub(crate) enum Endpoint {
     Reap,
     Remove,
     Root,
+    Scrub,
     SetCapture(bool),
     Snapshot,
     Sql,
@@ -170,7 +171,7 @@ impl Route {
             | At::Statistics
             | At::Status => Scope::Database,
             At::Probe | At::Version => Scope::Constant,
-            At::Promote | At::Remove => Scope::Membership,
+            At::Promote | At::Remove | At::Scrub => Scope::Membership,
             At::Console
             | At::Databases
             | At::Events
@@ -256,7 +257,7 @@ const UNIFIED: Endpoint = Endpoint::Statements(RequestKind::Unified);
 
 /// All routes, in the order in which they are tried.
 #[rustfmt::skip]
-pub const ROUTES: [Route; 44] = [
+pub const ROUTES: [Route; 45] = [
     exact("/", &[], &[], Endpoint::Root),
     prefix("/console", &["GET", "HEAD"], &[Permission::Ui], Endpoint::Console),
     prefix("/db/execute", &["POST"], &[Permission::Execute], EXECUTE).json(),
@@ -285,6 +286,8 @@ pub const ROUTES: [Route; 44] = [
     exact("/boot", &["POST"], &[Permission::Load], Endpoint::Boot),
     exact("/snapshot", &["POST"], &[Permission::Snapshot], Endpoint::Snapshot),
     exact("/reap", &["POST"], &[Permission::Snapshot], Endpoint::Reap).json(),
+    exact("/scrub", &["POST"], &[Permission::Snapshot, Permission::Databases], Endpoint::Scrub)
+        .json(),
     prefix("/remove", &["DELETE"], &[Permission::Remove], Endpoint::Remove),
     exact("/promote", &["POST"], &[Permission::Join], Endpoint::Promote),
     prefix("/statements", &["GET", "DELETE"], &[], Endpoint::ActiveRequests).json(),

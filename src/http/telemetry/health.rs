@@ -116,6 +116,10 @@ pub(crate) fn section(health: &ClusterHealth) -> Value {
         (node, answer)
     });
     json!({
+        "scrub": health.scrubs.map(|ages| json!({
+            "oldest_seconds": ages.oldest.map(|age| age.as_secs()),
+            "never_scrubbed": ages.never,
+        })),
         "promises": Value::from_iter(verdicts),
         "reasons": Value::from_iter(reasons),
         "stop": stop.collect::<Value>(),

@@ -2,9 +2,10 @@
 //! after a wake, and changing its members.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crate::forwarding::router::Route;
+use crate::scrub::{ScrubError, ScrubMode};
 use crate::settings_leader::WRITE_TIMEOUT;
 use crate::slot::Slot;
 use raft_log::{Member, Role};
@@ -249,19 +250,33 @@ impl<'a> Group<'a> {
         })
     }
 
-    /// Verifies the log and every page of this replica once, unless scrubbing is disabled.
-    pub fn scrub(self) -> BoxFuture<'a, ()> {
+    /// Verifies and repairs the files of this replica, and adds what was wrong to `found`.
+    ///
+    /// # Errors
+    ///
+    /// The replica is not known to be intact.
+    pub fn scrub(
+        self,
+        mode: ScrubMode,
+        found: &'a mut Vec<String>,
+    ) -> BoxFuture<'a, Result<(), ScrubError>> {
         Box::pin(async move {
-            if let Some(replica) = self.slot.cell.get() {
-                drop(
-                    replica
-                        .env
-                        .tasks
-                        .adopt("scrub", replica.scrubber.once())
-                        .await,
-                );
-            }
+            let rate = match (mode, self.slot.options.scrub_rate) {
+                (ScrubMode::Background, 0) => return Ok(()),
+                (ScrubMode::Background, rate) => rate,
+                (ScrubMode::Requested, _) => u64::MAX,
+            };
+            let replica = self.slot.cell.get().ok_or(ScrubError::NotOpen)?;
+            let scrubbing = replica.scrubber.once(rate, found);
+            let scrubbed = replica.env.tasks.adopt("scrub", scrubbing).await;
+            scrubbed.map_err(|_| ScrubError::NotOpen)?
         })
+    }
+
+    /// When a scrub last left this replica intact.
+    #[must_use]
+    pub fn scrubbed_at(self) -> Option<SystemTime> {
+        self.slot.cell.get()?.store.repairs.scrub_state().completed
     }
 
     /// Where the catalog of the named databases is, according to the default database.

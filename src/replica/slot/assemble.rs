@@ -125,7 +125,8 @@ impl Slot {
         let mounts = Mounts::new(
             &env, &store, consensus, registry, &restore, &leader, &changes, &writes,
         );
-        let scrubber = Scrubber::new(&env, &store, &self.membership);
+        let has_member_list = self.id == transport::GroupId::DEFAULT;
+        let scrubber = Scrubber::new(&env, &store, &self.membership, has_member_list);
         let maintenance = Maintenance::new(&env, &store, &group, archive(), &changes);
         let active_requests = Arc::clone(&self.active_requests);
         let monitor = HealthMonitor::new(

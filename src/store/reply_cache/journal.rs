@@ -104,6 +104,12 @@ pub(super) fn recover(path: &Path, each: impl FnMut(u64, &[u8])) -> io::Result<b
     Ok(true)
 }
 
+/// Whether the file exists, and consists of valid frames.
+pub(super) fn is_intact(path: &Path) -> bool {
+    let bytes = disk_call(DiskTarget::Checkpoint, || fs::read(path));
+    bytes.is_ok_and(|bytes| read(&bytes, |_, _| ()) == bytes.len())
+}
+
 /// Calls `each` with the index and metadata of every valid frame. Returns the bytes consumed.
 pub(super) fn read(bytes: &[u8], mut each: impl FnMut(u64, &[u8])) -> usize {
     let mut rest = bytes;

@@ -23,6 +23,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::journal::{self, Journal};
 use super::{CachedReply, MetadataReader};
+use crate::identity::write_durably;
 use pages::{DiskTarget, disk_call};
 use runtime::error::Error;
 use runtime::idempotency_key::IdempotencyKey;
@@ -260,6 +261,29 @@ impl TtlCache {
         Ok(())
     }
 
+    /// Writes missing and corrupt journals again, and returns whether there were any. Blocks.
+    pub(super) fn repair(&self) -> Result<bool, Error> {
+        let mut has_repaired = false;
+        for (number, journal) in &mut *self.journals.lock() {
+            if journal::is_intact(journal.path()) {
+                continue;
+            }
+            let state = self.state.lock();
+            let frames: Vec<u8> = [&state.old, &state.young]
+                .into_iter()
+                .filter(|generation| generation.number == *number)
+                .flat_map(|generation| &generation.entries)
+                .flat_map(|(id, entry)| entry.frame(*id))
+                .collect();
+            drop(state);
+            write_durably(&self.dir, &format!("{}.{number}", self.name), &frames)?;
+            *journal = Journal::open(journal.path().to_owned())?;
+            journal.sync()?;
+            has_repaired = true;
+        }
+        Ok(has_repaired)
+    }
+
     /// Returns the replies of both generations as chunks of frames. They come from memory, because
     /// a journal may have become corrupt since it was read.
     pub(super) fn export_chunks(&self) -> Vec<Bytes> {
@@ -332,11 +356,15 @@ fn recover(path: &Path, each: impl FnMut(u64, &[u8])) -> Result<(), Error> {
     if journal::recover(path, each).map_err(Error::io(format!("read {}", path.display())))? {
         return Ok(());
     }
-    Err(Error::Corrupt {
+    Err(corrupt(path))
+}
+
+pub(super) fn corrupt(path: &Path) -> Error {
+    Error::Corrupt {
         what: "cached replies for idempotency keys are missing".to_owned(),
         file: path.to_owned(),
         advice: ADVICE,
-    })
+    }
 }
 
 fn path(dir: &Path, name: &str, number: u64) -> PathBuf {

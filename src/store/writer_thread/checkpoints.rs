@@ -29,7 +29,7 @@ use crate::snapshot::SnapshotRegistry;
 use crate::watches::{DurableCheckpoint, WatchSenders};
 use crate::writer_thread::setup::WriterSetup;
 use mutants::{self, Bug};
-use pages::{self, Backfill, Checkpoint, Database};
+use pages::{self, Backfill, Checkpoint, CheckpointRecord, Database};
 use raft_log::codec::encode_membership;
 use raft_log::log::Log;
 use runtime::config::DatabaseConfig;
@@ -431,6 +431,38 @@ impl<'a> Checkpointer<'a> {
             // The requester may have stopped waiting.
             let _ = pending.requester.send(Err(error.clone()));
         }
+    }
+
+    /// Saves a new record if the last one or its page hashes are unusable, and puts database files
+    /// back that were deleted, after which the replica reopens. Returns what was wrong.
+    pub(super) fn repair_files(&mut self, open: &mut Open) -> Result<Vec<String>, Error> {
+        let mut found = Vec::new();
+        self.recorder.wait();
+        if let Err(error) = CheckpointRecord::verify(&self.options.data_dir) {
+            // A failed save would fail the replica, which could then not be recovered.
+            if !has_disk_space(self.disk_space, &open.database) {
+                let full = std::io::ErrorKind::StorageFull.into();
+                return Err(Error::io("save a checkpoint record")(full));
+            }
+            tracing::warn!(%error, "replacing the checkpoint record; check the disk");
+            found.push(error.to_string());
+            open.database.rewrite_hashes();
+            self.record_wal(open, &self.applied_state.state())?;
+            self.recorder.wait();
+            self.force();
+        }
+        // Recovery might reject a log that is still corrupt, while the open files can serve.
+        if let Some(page_check) = self.repairs.page_check()
+            && page_check.is_unlinked()
+            && self.log.corrupt_segment().is_none()
+        {
+            let finding = "the database file or its WAL was deleted or replaced";
+            tracing::warn!("{finding}; restoring it from the open file");
+            page_check.relink()?;
+            found.push(finding.to_owned());
+            self.health.reopen(finding);
+        }
+        Ok(found)
     }
 
     /// Runs the last checkpoint in a single step, since no other job is waiting.

@@ -9,6 +9,7 @@ mod promises;
 mod repair;
 mod resources;
 mod routing;
+mod scrub;
 mod sleep;
 mod statistics;
 mod tenants;

@@ -12,7 +12,7 @@ use wal_tests::process::{binary, run};
 use wal_tests::scratch;
 
 /// A command line that succeeds, and a JSON pointer into its last result. They run in this order.
-const EXAMPLES: [(&str, &str); 43] = [
+const EXAMPLES: [(&str, &str); 44] = [
     ("version", "/formats/protocol"),
     ("serve -version", "/sqlite"),
     ("help cluster", "/title"),
@@ -56,6 +56,7 @@ const EXAMPLES: [(&str, &str); 43] = [
     ("database list", "/0/Name"),
     ("database show acme", "/DbId"),
     ("database limit acme 1MB", "/size_limit"),
+    ("scrub", "/intact"),
     ("top", "/missing_nodes"),
     ("token create acme", "/jwt"),
     ("token revoke acme", "/revoked"),

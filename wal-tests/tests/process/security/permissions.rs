@@ -15,7 +15,7 @@ const METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD"];
 const CHALLENGE: Option<&str> = Some("Basic realm=\"rqlite\"");
 
 /// The permissions required for each path: rqlite's, plus those of Wallaby's own endpoints.
-const REQUIRED: [(&str, &[&str]); 44] = [
+const REQUIRED: [(&str, &[&str]); 45] = [
     ("/", &[]),
     ("/boot", &["load"]),
     ("/console", &["ui"]),
@@ -41,6 +41,7 @@ const REQUIRED: [(&str, &[&str]); 44] = [
     ("/readyz", &["ready"]),
     ("/reap", &["snapshot"]),
     ("/remove", &["remove"]),
+    ("/scrub", &["databases", "snapshot"]),
     ("/snapshot", &["snapshot"]),
     ("/statements", &[]),
     ("/statistics", &["statements"]),

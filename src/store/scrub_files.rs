@@ -1,0 +1,107 @@
+//! What a replica's directory records about scrubs, and the scrub of a replica that is closed. All
+//! functions block.
+//!
+//! | File | Content |
+//! |---|---|
+//! | `scrubbed` | the Unix time, in seconds, of the last scrub that left the replica intact |
+//! | `needs-repair` | corruption that was found and not repaired, as text |
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use crate::identity::{self, Identity, write_durably};
+use crate::recovery::check_log_end;
+use crate::{reply_cache, settings};
+use pages::{CheckpointRecord, DiskTarget, disk_call};
+use raft_log::log::{Log, LogIdentity};
+use runtime::error::Error;
+use transport::GroupId;
+use wal::ClusterId;
+
+/// When the replica in `dir` was last found intact. A time in the future proves nothing.
+pub fn scrubbed_at(dir: &Path) -> Option<SystemTime> {
+    let read = || fs::read_to_string(dir.join(SCRUBBED));
+    let seconds = disk_call(DiskTarget::Directory, read).ok()?.parse().ok()?;
+    let time = UNIX_EPOCH.checked_add(Duration::from_secs(seconds))?;
+    time.elapsed().is_ok().then_some(time)
+}
+
+/// Records that the replica is intact now. Losing the file only makes the next scrub due, so it is
+/// not synced.
+pub fn record_scrub(dir: &Path) {
+    let seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let write = || fs::write(dir.join(SCRUBBED), seconds.to_string());
+    if let Err(error) = disk_call(DiskTarget::Directory, write) {
+        tracing::debug!(%error, "cannot record the time of a scrub");
+    }
+}
+
+/// The corruption that awaits its repair. While there is any, recovery verifies every page.
+pub fn finding(dir: &Path) -> Option<String> {
+    let text = disk_call(DiskTarget::Directory, || fs::read(dir.join(NEEDS_REPAIR))).ok()?;
+    Some(String::from_utf8_lossy(&text).into_owned())
+}
+
+/// Records corruption, so that a restart does not hide it.
+pub fn record_finding(dir: &Path, finding: &str) {
+    if let Err(error) = write_durably(dir, NEEDS_REPAIR, finding.as_bytes()) {
+        tracing::warn!(%error, "cannot record corruption; scrub again after the next restart");
+    }
+}
+
+/// Forgets the finding of a replica that has opened, and has no corrupt page.
+pub(crate) fn clear_finding(dir: &Path) {
+    let remove = || fs::remove_file(dir.join(NEEDS_REPAIR));
+    match disk_call(DiskTarget::Directory, remove) {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            tracing::warn!(%error, "cannot remove the file {NEEDS_REPAIR}");
+        }
+        _ => {}
+    }
+}
+
+/// How much of a closed replica is read.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Depth {
+    /// Everything except the pages.
+    SmallFiles,
+    /// Every file.
+    Pages,
+}
+
+/// Verifies a sleeping replica without changing it. Returns `false` if that is incomplete, because
+/// the replica needs recovery, or is so large that a client would wait for the reading to end.
+///
+/// # Errors
+///
+/// The first file that is missing, unreadable or corrupt.
+pub fn verify_closed(dir: &Path, group: GroupId, depth: Depth) -> Result<bool, Error> {
+    let path = dir.join(identity::FILE);
+    let bytes = fs::read(&path).map_err(Error::io(format!("read {}", path.display())))?;
+    let identity = LogIdentity {
+        cluster: ClusterId(group.0),
+        node: Identity::decode(&bytes, &path)?.raft_id,
+    };
+    let record = CheckpointRecord::verify(dir)?;
+    settings::verify(dir)?;
+    reply_cache::verify(dir)?;
+    let segments = dir.join("log").read_dir().into_iter().flatten().flatten();
+    let sizes = segments.filter_map(|segment| Some(segment.metadata().ok()?.len()));
+    if !record.is_closed || sizes.sum::<u64>() > CLOSED_BYTES_MAX {
+        return Ok(false);
+    }
+    check_log_end(dir, &record, Log::verify(&dir.join("log"), identity)?)?;
+    if depth == Depth::SmallFiles || record.stamp.bytes > CLOSED_BYTES_MAX {
+        return Ok(false);
+    }
+    match record.verify_pages(dir) {
+        Err(pages::Error::InUse { .. }) => Ok(false),
+        verified => Ok(verified.map(|()| true)?),
+    }
+}
+
+pub(crate) const SCRUBBED: &str = "scrubbed";
+pub(crate) const NEEDS_REPAIR: &str = "needs-repair";
+const CLOSED_BYTES_MAX: u64 = 16 << 20;

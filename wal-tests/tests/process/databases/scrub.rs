@@ -1,0 +1,244 @@
+//! `wallaby scrub` against corrupt and deleted files of sleeping and open replicas.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+use serde_json::{Value, json};
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::databases::{api, at, client, delete, execute, replica_dir, wait_asleep};
+use wal_tests::process::run;
+
+use super::tenants::{SLEEPY, add, insert, restart, start};
+use super::tenants::{wait_replicated, wait_rows, wait_stored, wait_voters};
+
+const NO_BACKGROUND: &str = "-scrub-rate=0";
+
+/// The file itself, or the last segment or journal of a directory.
+fn file_at(path: &Path) -> PathBuf {
+    let entries = path.read_dir().into_iter().flatten();
+    let files = entries.map(|it| it.unwrap().path());
+    let last = files.filter(|it| !it.ends_with("lock")).max();
+    last.unwrap_or(path.to_owned())
+}
+
+/// Changes a byte as a bad disk does, without changing the time of the file.
+fn rot(path: &Path) {
+    let offset = if path.ends_with("db.sqlite") {
+        8000
+    } else {
+        20
+    };
+    let path = file_at(path);
+    let byte = fs::read(&path).unwrap()[offset];
+    let file = File::options().write(true).open(path).unwrap();
+    let modified = file.metadata().unwrap().modified().unwrap();
+    file.write_all_at(&[!byte], offset as u64).unwrap();
+    file.set_modified(modified).unwrap();
+}
+
+fn remove(path: &Path) {
+    fs::remove_file(path)
+        .or_else(|_| fs::remove_dir_all(path))
+        .unwrap();
+}
+
+fn truncate(path: &Path) {
+    let file = File::options().write(true).open(file_at(path)).unwrap();
+    file.set_len(520).unwrap();
+}
+
+#[track_caller]
+fn scrub(cluster: &ProcessCluster, flags: &[&str]) -> Value {
+    let output = run(&[&["scrub", "-json", "-host", cluster.address(0)], flags].concat());
+    let report: Value = serde_json::from_slice(&output.stdout).expect("no report");
+    assert_eq!(output.status.success(), report["failed"] == 0, "{output:?}");
+    report
+}
+
+#[track_caller]
+fn assert_counts(report: &Value, expected: [usize; 3]) {
+    let counts = ["intact", "repaired", "failed"].map(|key| &report[key]);
+    assert_eq!(json!(counts), json!(expected), "{report:#}");
+}
+
+fn ages(cluster: &mut ProcessCluster) -> Value {
+    cluster.wait("the ages of the scrubs", |cluster| {
+        let ages = client().json(cluster.address(0), "/status?key=health")?["scrub"].take();
+        ages.is_object().then_some(ages).ok_or("unknown".to_owned())
+    })
+}
+
+/// Inserts a row, unless the cached reply of an earlier call is still there.
+fn insert_once(cluster: &ProcessCluster, name: &str) {
+    let (address, key) = (at(cluster.address(0), name), [("Idempotency-Key", "k")]);
+    let body = json!(["INSERT INTO t VALUES('once')"]);
+    let response = client().send("POST", &address, "/db/execute", &key, &body);
+    assert_eq!(
+        response.unwrap().expect_json()["results"][0]["rows_affected"],
+        1
+    );
+}
+
+/// Waits until the databases sleep, and have no reason to wake.
+fn wait_at_rest(cluster: &mut ProcessCluster, records: &[Value]) {
+    cluster.wait("only the catalog to be unsettled", |cluster| {
+        let marks = |node| {
+            cluster
+                .data_dir(node)
+                .join("databases/unsettled")
+                .read_dir()
+        };
+        let is_at_rest = (0..cluster.size()).all(|node| marks(node).unwrap().count() == 1);
+        is_at_rest.then_some(()).ok_or(String::new())
+    });
+    for record in records {
+        wait_asleep(cluster, record);
+    }
+}
+
+#[test]
+fn scrubbed_sleepers_survive_the_loss_of_another_node() {
+    let cases = [
+        ("log", "log", rot as fn(&Path)),
+        ("record", "checkpoint", rot),
+        ("page", "db.sqlite", rot),
+        ("hashes", "pages.hash", rot),
+        ("identity", "identity", rot),
+        ("replies", "receipts", rot),
+        ("short-log", "log", truncate),
+        ("no-record", "checkpoint", remove),
+        ("no-file", "db.sqlite", remove),
+        ("deleted", "settings", remove),
+    ];
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[SLEEPY, NO_BACKGROUND]);
+    wait_voters(&mut cluster, 3);
+    let names = cases.map(|case| case.0);
+    let records = names.map(|name| {
+        let record = add(&cluster, name);
+        insert_once(&cluster, name);
+        record
+    });
+    wait_replicated(&mut cluster, &names);
+    delete(cluster.address(0), "deleted");
+    wait_at_rest(&mut cluster, &records);
+    cluster.stop(1);
+    for ((_, file, damage), record) in cases.iter().zip(&records) {
+        damage(&replica_dir(&cluster, 1, record).join(file));
+    }
+    restart(&mut cluster, &[1]);
+    assert_eq!(ages(&mut cluster)["never_scrubbed"], 36);
+    assert_counts(&scrub(&cluster, &[]), [26, 10, 0]);
+    assert_counts(&scrub(&cluster, &[]), [36, 0, 0]);
+    cluster.stop(2);
+    let time = replica_dir(&cluster, 2, &records[0]).join("scrubbed");
+    fs::write(time, "1000000000").unwrap();
+    restart(&mut cluster, &[2]);
+    let ages = ages(&mut cluster);
+    assert_eq!(ages["never_scrubbed"], 0);
+    assert!(ages["oldest_seconds"].as_u64() > Some(1 << 29), "{ages}");
+
+    let _ = api(cluster.address(0), "POST", "/deleted/undelete", &json!({})).expect_json();
+    cluster.kill(2);
+    assert_counts(&scrub(&cluster, &["-database=log"]), [2, 0, 1]);
+    for name in names {
+        wait_rows(&mut cluster, 1, name, &[name, "once"]);
+        insert(&cluster, 1, name, "later");
+    }
+}
+
+#[test]
+fn only_replica_restores_its_files_while_it_is_open() {
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &[NO_BACKGROUND]);
+    let named = replica_dir(&cluster, 0, &add(&cluster, "acme"));
+    let default = cluster.data_dir(0).to_owned();
+    execute(
+        cluster.address(0),
+        "default",
+        "CREATE TABLE t AS SELECT 'default' AS v",
+    );
+    let checkpoint = |name| {
+        let response = client().post(&at(cluster.address(0), name), "/reap", "", b"");
+        assert_eq!(response.unwrap().status, 200);
+    };
+    for name in ["acme", "default"] {
+        insert_once(&cluster, name);
+        checkpoint(name);
+    }
+    let files = [
+        "identity",
+        "settings",
+        "members",
+        "receipts",
+        "checkpoint",
+        "pages.hash",
+        "log",
+    ];
+    for file in files {
+        for damage in [rot, remove] {
+            // A pending checkpoint would replace some of the files by itself.
+            insert(&cluster, 0, "default", "x");
+            execute(cluster.address(0), "default", "DELETE FROM t WHERE v = 'x'");
+            checkpoint("default");
+            damage(&default.join(file));
+            assert_counts(&scrub(&cluster, &[]), [2, 1, 0]);
+        }
+    }
+    let moved = default.join("moved");
+    fs::rename(default.join("db.sqlite"), &moved).unwrap();
+    assert_counts(&scrub(&cluster, &[]), [2, 0, 1]);
+    remove(&moved);
+    remove(&named);
+    assert_counts(&scrub(&cluster, &[]), [1, 2, 0]);
+    assert_counts(&scrub(&cluster, &[]), [3, 0, 0]);
+    cluster.kill(0);
+    restart(&mut cluster, &[0]);
+    for name in ["acme", "default"] {
+        wait_rows(&mut cluster, 0, name, &[name, "once"]);
+        insert_once(&cluster, name);
+        wait_rows(&mut cluster, 0, name, &[name, "once"]);
+    }
+}
+
+#[test]
+fn corruption_without_a_copy_is_kept_and_outlasts_a_restart() {
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &[SLEEPY, NO_BACKGROUND]);
+    let records = [add(&cluster, "acme")];
+    wait_at_rest(&mut cluster, &records);
+    let file = replica_dir(&cluster, 0, &records[0]).join("checkpoint");
+    rot(&file);
+    assert_counts(&scrub(&cluster, &[]), [2, 0, 1]);
+    cluster.stop(0);
+    restart(&mut cluster, &[0]);
+    cluster.wait("the status to name the database", |cluster| {
+        let output = run(&["status", "-host", cluster.address(0)]);
+        assert!(!output.status.success(), "{output:?}");
+        let text = format!("{output:?}");
+        text.contains("acme").then_some(()).ok_or(text)
+    });
+
+    cluster.stop(0);
+    rot(&file);
+    restart(&mut cluster, &[0]);
+    wait_rows(&mut cluster, 0, "acme", &["acme"]);
+    assert_counts(&scrub(&cluster, &[]), [3, 0, 0]);
+}
+
+#[test]
+fn started_node_checks_small_files_and_overdue_replicas() {
+    let mut cluster = start(3);
+    let records = ["small", "overdue"].map(|name| add(&cluster, name));
+    wait_replicated(&mut cluster, &["small", "overdue"]);
+    wait_at_rest(&mut cluster, &records);
+    cluster.stop(1);
+    let [small, overdue] = records.each_ref().map(|it| replica_dir(&cluster, 1, it));
+    rot(&small.join("log"));
+    fs::write(overdue.join("scrubbed"), "1000000000").unwrap();
+    // The pages return only if the node has noticed a reason to look at them.
+    for dir in [small, overdue] {
+        truncate(&dir.join("db.sqlite"));
+    }
+    restart(&mut cluster, &[1]);
+    wait_stored(&mut cluster, 1, &records[0], "small");
+    wait_stored(&mut cluster, 1, &records[1], "overdue");
+}
