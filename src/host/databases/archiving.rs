@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
 
 use super::messages::Archive;
 use super::nodes::Nodes;
@@ -32,10 +33,16 @@ pub(crate) async fn archive_now(
 
 /// Uploads the last commits of a group, if this node leads it. Serves [`Archive`].
 pub(crate) async fn archive_here(registry: &Registry, key: GroupKey) -> Result<bool> {
-    match registry.get(key) {
-        Some(replica) => Ok(replica.archive(ARCHIVE_TIMEOUT).await),
-        None => Ok(false),
+    let Some(replica) = registry.get(key) else {
+        return Ok(false);
+    };
+    // A follower learns of a new leader before that leader is ready, as on every wake.
+    let deadline = Instant::now() + ARCHIVE_TIMEOUT;
+    while !replica.database().group().has_route() && Instant::now() < deadline {
+        sleep(LEADER_POLL).await;
     }
+    Ok(replica.archive(ARCHIVE_TIMEOUT).await)
 }
 
+const LEADER_POLL: Duration = Duration::from_millis(5);
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(3);
