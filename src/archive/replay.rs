@@ -123,6 +123,8 @@ impl Replay<'_> {
             let last_commit = timeline
                 .head
                 .map_or(index, |head| head.data_index().min(index));
+            let state = catch_defect(log::state_at(&timeline.store, index))?;
+            let last_commit = state.map_or(last_commit, |state| state.data_index());
             if !timeline.has_grown_at(last_commit) {
                 database.state.index = index;
                 return Ok(database);

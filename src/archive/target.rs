@@ -53,7 +53,7 @@ pub(crate) fn resolve<'a>(
             }
             Ok((holder, earliest_equivalent(holder, index)?))
         }
-        Target::Time(time) => resolve_time(&runs(catalog, timeline, end), time, warnings),
+        Target::Time(time) => resolve_time(&runs(catalog, timeline, end)?, time, warnings),
     }
 }
 
@@ -101,7 +101,7 @@ fn resolve_time<'a>(
             flags(*number, best.index)
         ))
     };
-    let next = runs.get(number + 1).map(|run| run.timeline);
+    let next = runs.get(number + 1);
     match (best.next, next) {
         (Next::Gap, _) => return Err(gap()),
         (Next::Commit { is_doubtful: false }, _) => {}
@@ -109,8 +109,10 @@ fn resolve_time<'a>(
             "a clock was ahead after {covered}, so commits made before the target time may be \
              missing; use --index, or omit --at for the newest state"
         )),
-        (Next::End, Some(next)) if next.id() == timeline.id() => {}
-        (Next::End, Some(next)) if follows_gap(next) => return Err(gap()),
+        (Next::End, Some(next)) if next.timeline.id() == timeline.id() => {}
+        (Next::End, Some(next)) if follows_gap(next.timeline, *next.indexes.start()) => {
+            return Err(gap());
+        }
         (Next::End, _) if best.time == time => {}
         (Next::End, _) => warnings.push(format!(
             "the archive is known to be complete only until {covered}; any commits between then \
@@ -128,15 +130,13 @@ fn resolve_time<'a>(
             ));
         }
     }
-    Ok((timeline, best.index))
+    Ok((timeline, earliest_equivalent(timeline, best.index)?))
 }
 
-/// Whether commits are missing between a timeline's parent and its first snapshot.
-pub(crate) fn follows_gap(timeline: &Timeline) -> bool {
+/// Whether commits are missing between a timeline's parent and the index `start` of the timeline.
+pub(crate) fn follows_gap(timeline: &Timeline, start: u64) -> bool {
     let record = timeline.record.as_ref();
-    record.is_some_and(|record| {
-        record.reason == Reason::Gap || timeline.window_start() > record.start_index
-    })
+    record.is_some_and(|record| record.reason == Reason::Gap || start > record.start_index)
 }
 
 /// A range of a timeline in which timestamps ascend.
@@ -168,7 +168,7 @@ enum Next {
 }
 
 /// The runs of a timeline's history, oldest first.
-fn runs<'a>(catalog: &'a Catalog, newest: &'a Timeline, head: u64) -> Vec<Run<'a>> {
+fn runs<'a>(catalog: &'a Catalog, newest: &'a Timeline, head: u64) -> Result<Vec<Run<'a>>, Error> {
     let mut runs = Vec::new();
     for (timeline, branch_index) in catalog.lineage(newest).into_iter().rev() {
         let created_at = timeline
@@ -184,6 +184,14 @@ fn runs<'a>(catalog: &'a Catalog, newest: &'a Timeline, head: u64) -> Vec<Run<'a
         steps.retain(|step| *step <= end);
         steps.sort_unstable();
         let mut start = timeline.window_start();
+        // If the upload of the first snapshot failed, the log still reaches back to the parent.
+        if start > created_at
+            && timeline.parent().is_some()
+            && !timeline.is_expired()
+            && timeline.store.size(Name::Anchor(created_at))?.is_some()
+        {
+            start = created_at;
+        }
         for next in steps.into_iter().chain([end + 1]) {
             if start < next {
                 let indexes = start..=next - 1;
@@ -192,7 +200,7 @@ fn runs<'a>(catalog: &'a Catalog, newest: &'a Timeline, head: u64) -> Vec<Run<'a
             }
         }
     }
-    runs
+    Ok(runs)
 }
 
 impl Run<'_> {

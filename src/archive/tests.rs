@@ -10,8 +10,8 @@ use wal::{
 };
 
 use crate::{
-    Batch, Catalog, Depth, Error, Name, PageFile, Retention, Span, State, Store, Target, Window,
-    expire, restore,
+    Batch, Branch, Catalog, Depth, Error, Name, PageFile, Reason, Record, Retention, Span, State,
+    Store, Tag, TagKind, Target, TimelineId, Window, expire, restore, timestamp,
 };
 
 const SIZE: PageSize = PageSize::DEFAULT;
@@ -125,6 +125,25 @@ impl History {
             self.pages = before;
         }
         entries
+    }
+
+    /// Continues on a new timeline, whose parent ended at the index `branch`.
+    fn branch(&mut self, reason: Reason, branch: u64) {
+        let record = Record {
+            reason,
+            parent: Some(Branch {
+                timeline: TimelineId::FIRST,
+                index: branch,
+            }),
+            start_index: self.index,
+            starts_ahead: self.index > branch,
+            retention_seconds: 0,
+            created_by: String::new(),
+            created_at: timestamp::text(self.state.time),
+            anchor: None,
+        };
+        self.store = Catalog::load(&self.store).unwrap().create(&record).unwrap();
+        self.archive(self.state, self.index, Vec::new());
     }
 
     /// Archives each entry in a batch of its own.
@@ -361,5 +380,26 @@ fn exactly_one_of_several_writers_creates_an_object() {
         let winner = store.get(name).unwrap()[0];
         assert_eq!(results, [0, 1, 2].map(|id| id == winner));
         store.put(name, &[winner; 8]).unwrap();
+    }
+}
+
+#[test]
+fn lost_first_snapshot_is_no_gap() {
+    let mut history = History::new();
+    history.branch(Reason::Recovery, 1);
+    let mut states = Vec::new();
+    for time in [2_000_000, 3_000_000] {
+        states.push((time - 1, history.pages.concat()));
+        let entries = history.commit(1, time, true);
+        history.archive_each(entries);
+    }
+    history.snapshot();
+    Tag::create(&history.store, history.index, TagKind::WindowStart).unwrap();
+    let catalog = Catalog::load(&history.store).unwrap();
+    for (time, pages) in states {
+        let file = history.dir.path().join(time.to_string());
+        let target = Target::Time(CommitTime(time));
+        restore(&catalog, None, target, &file, &mut |_| {}).unwrap();
+        assert!(std::fs::read(file).unwrap() == pages);
     }
 }

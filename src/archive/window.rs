@@ -148,13 +148,13 @@ pub fn windows_json(catalog: &Catalog, windows: &[Window]) -> Value {
             })
         });
         let timeline = catalog.choose(Some(window.timeline)).ok();
+        let child = timeline.filter(|timeline| timeline.parent().is_some());
         json!({
             "timeline": window.timeline.0,
             "default": default == Some(window.timeline),
             "parent": timeline.and_then(Timeline::parent).map(|parent| parent.timeline.0),
             "reason": timeline.and_then(Timeline::reason),
-            "follows_gap": timeline
-                .is_some_and(|timeline| timeline.parent().is_some() && follows_gap(timeline)),
+            "follows_gap": child.is_some_and(|child| follows_gap(child, child.window_start())),
             "snapshot_index": window.snapshot,
             "restorable": spans.collect::<Value>(),
             "defects": defects.collect::<Value>(),
