@@ -212,7 +212,14 @@ impl Catalog {
     pub fn lineage<'a>(&'a self, timeline: &'a Timeline) -> Vec<(&'a Timeline, u64)> {
         let parent = |(child, _): &(&Timeline, u64)| {
             let branch = child.parent()?;
-            Some((self.timelines.get(&branch.timeline)?, branch.index))
+            let record = child.record.as_ref()?;
+            let parent = self.timelines.get(&branch.timeline)?;
+            let end = parent.head.and_then(|head| head.intact());
+            let late = end.filter(|end| record.includes_late(end));
+            Some((
+                parent,
+                branch.index.max(late.map_or(0, |end| end.data_index())),
+            ))
         };
         std::iter::successors(Some((timeline, last_commit(timeline))), parent).collect()
     }

@@ -137,6 +137,7 @@ impl History {
             }),
             start_index: self.index,
             starts_ahead: self.index > branch,
+            continues_parent: reason == Reason::Gap,
             retention_seconds: 0,
             created_by: String::new(),
             created_at: timestamp::text(self.state.time),
@@ -401,5 +402,29 @@ fn lost_first_snapshot_is_no_gap() {
         let target = Target::Time(CommitTime(time));
         restore(&catalog, None, target, &file, &mut |_| {}).unwrap();
         assert!(std::fs::read(file).unwrap() == pages);
+    }
+}
+
+#[test]
+fn late_upload_before_a_gap_is_no_conflict() {
+    for (time, is_conflict) in [(2_000_000, false), (4_000_000, true)] {
+        let mut history = History::new();
+        let begin = history.state;
+        let late = history.commit(1, time, true);
+        let hash = hash(&history.pages);
+        history.state = State::at(
+            begin.cluster,
+            2,
+            Some(position(2)),
+            hash,
+            CommitTime(3_000_000),
+        );
+        history.branch(Reason::Gap, 1);
+        history.snapshot();
+        history.store = history.store.on(TimelineId::FIRST);
+        history.archive(begin, 2, late);
+        let catalog = Catalog::load(&history.store).unwrap();
+        let chosen = catalog.choose(None).ok().map(|timeline| timeline.id().0);
+        assert_eq!(chosen, (!is_conflict).then_some(2));
     }
 }

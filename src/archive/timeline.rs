@@ -49,6 +49,9 @@ pub struct Record {
     /// Whether the first state has already grown past the branch point or, without a parent, past
     /// the empty database.
     pub starts_ahead: bool,
+    /// Whether the creator would have continued the parent if it had still had the log for that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub continues_parent: bool,
     /// The creator's retention. A descendant with a shorter one does not expire this timeline
     /// early.
     pub retention_seconds: u64,
@@ -112,6 +115,15 @@ pub enum Reason {
 }
 
 impl Record {
+    /// Whether the first state includes a commit of the parent that arrived after the branch, as
+    /// the last upload of a failed leader can. A cluster that still writes the parent makes commits
+    /// that are newer than this record.
+    pub(crate) fn includes_late(&self, commit: &State) -> bool {
+        self.continues_parent
+            && commit.data_index() <= self.start_index
+            && Some(commit.time) <= timestamp::parse(&self.created_at)
+    }
+
     pub(crate) fn create(&self, store: &Store) -> Result<(), Error> {
         let json = serde_json::to_string(self).expect("a record has only strings and numbers");
         let text = format!("{json}\n{:08x}\n", crc32fast::hash(json.as_bytes()));

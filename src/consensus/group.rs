@@ -88,7 +88,7 @@ impl RaftGroup {
         let raft_id = membership.raft_id();
         let transfers = Arc::clone(&snapshots.transfers);
         let validator = MessageValidator::new(raft_id, &store.view);
-        let network = network(env, store, &validator, &transfers);
+        let network = network(env, store, &validator, &transfers, hooks);
         let addresses = Arc::clone(&network.addresses);
         let awaited = network.awaited.clone();
         let quorum = network.quorum.clone();
@@ -286,6 +286,7 @@ fn network(
     store: &Store,
     validator: &Arc<MessageValidator>,
     transfers: &Arc<Transfers>,
+    hooks: &Arc<dyn TransferHooks>,
 ) -> Network {
     let quorum = Quorum::default();
     let lease = env.options.election_timeout();
@@ -300,6 +301,7 @@ fn network(
             writer_thread: Arc::clone(&store.writer_thread),
             reply_cache: Arc::clone(&store.reply_cache),
             transfers: Arc::clone(transfers),
+            hooks: Arc::clone(hooks),
             counters: Arc::clone(&env.counters),
         },
         heartbeat_interval: env.options.heartbeat(),

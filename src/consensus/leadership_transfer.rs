@@ -310,7 +310,7 @@ impl LeadershipTransfer {
 
 /// The maximum lag at which writes are paused: the batches of a few heartbeat intervals.
 const NEAR_ENTRIES: u64 = 64;
-const READER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+pub(crate) const READER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The longest write pause. A healthy quorum commits a batch in much less time.
 const WRITE_PAUSE_MAX: Duration = Duration::from_secs(2);

@@ -15,6 +15,7 @@ use super::snapshot_error::SnapshotSendError;
 use super::snapshot_frame::{self as frame, ReceiverFrame};
 use super::transfers::{Transfer, Transfers};
 use super::wire::{SnapshotStream, WireVote};
+use crate::leadership_transfer::{READER_POLL_INTERVAL, TransferHooks};
 use raft_log::Vote;
 use runtime::blocking::blocking;
 use runtime::call;
@@ -33,6 +34,7 @@ pub(crate) struct SnapshotSender {
     pub(crate) writer_thread: Arc<WriterHandle>,
     pub(crate) reply_cache: Arc<ReplyCache>,
     pub(crate) transfers: Arc<Transfers>,
+    pub(crate) hooks: Arc<dyn TransferHooks>,
     pub(crate) counters: Arc<Counters<NodeCounter>>,
 }
 
@@ -106,9 +108,11 @@ impl SnapshotSender {
                 self.compare(snapshot, peer_hashes, transfer, frames),
                 self.write_frames(prepared, &mut writer, acknowledged_bytes),
             )?;
+            snapshot.release();
+            self.wait_for_log_readers(manifest.data.map_or(0, |commit| commit.index))
+                .await;
             send(&mut writer, &frame::end()).await?;
             writer.finish();
-            snapshot.release();
             self.counters
                 .add(NodeCounter::PagesSkipped, pages.saturating_sub(sent));
             let bytes = transfer.bytes() - before;
@@ -124,6 +128,18 @@ impl SnapshotSender {
         let listening = listen(&mut reader, pages, hashes, acknowledged);
         let (result, ()) = tokio::try_join!(listening, sending)?;
         Ok(result)
+    }
+
+    /// Waits until the archive has the snapshot's commits. The peer will not have them in its log,
+    /// and would leave a gap if this leader crashed. The wait is short, because redundancy matters
+    /// more than the gap.
+    async fn wait_for_log_readers(&self, commit_index: u64) {
+        let waiting = async {
+            while self.hooks.needs_log_up_to(commit_index) {
+                tokio::time::sleep(READER_POLL_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(READERS_TIMEOUT, waiting).await;
     }
 
     /// Compares the peer's hashes with the snapshot, then queues the differing pages and the cached
@@ -341,3 +357,4 @@ const HASHES_TIMEOUT: Duration = Duration::from_secs(30);
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// A receiver that accepts no data for this long is stuck; a dead connection times out sooner.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+const READERS_TIMEOUT: Duration = Duration::from_secs(5);

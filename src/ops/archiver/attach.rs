@@ -125,6 +125,7 @@ fn start_timeline(
             (Reason::New, None, has_catalog || snapshot.page_count() > 1)
         }
     };
+    let continues_parent = reason == Reason::Gap;
     if previous == Previous::Deleted {
         reason = Reason::Gap;
     }
@@ -133,6 +134,7 @@ fn start_timeline(
         parent,
         start_index: state.index,
         starts_ahead,
+        continues_parent,
         retention_seconds: context.options.retention.period.as_secs(),
         created_by: context.database.monitor().status().raft_addr,
         created_at: timestamp::text(timestamp::now()),

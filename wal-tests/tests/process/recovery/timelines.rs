@@ -372,3 +372,35 @@ fn move_leader(cluster: &mut ProcessCluster, name: &str) {
             .ok_or(format!("{output:?}"))
     });
 }
+
+/// The receiver has no log of those commits, so it could not archive them as the next leader.
+#[test]
+fn snapshot_is_installed_only_once_its_commits_are_archived() {
+    let archive = Archive::new();
+    let flags = [
+        "-archive",
+        &archive.url,
+        "-log-segment=1048576",
+        "-log-tail=0",
+    ];
+    let mut cluster = ProcessCluster::prepare(2, &Formation::Join, &flags);
+    cluster.start_node(0);
+    insert(&mut cluster, 1);
+    let client = cluster.client().clone();
+    let address = cluster.address(0).to_owned();
+    let filler = "CREATE TABLE filler AS SELECT randomblob(4000000)";
+    let _ = client.execute_sql(&address, filler).expect_success();
+    let _ = client
+        .execute_sql(&address, "DROP TABLE filler")
+        .expect_success();
+    archive.extend(&mut cluster, 2);
+    assert!(client.post(&address, "/snapshot", "", b"").unwrap().status < 300);
+    cluster.wait_purged_beyond(0, 1);
+    // The next upload is now as far away as it can be.
+    archive.extend(&mut cluster, 3);
+    insert(&mut cluster, 4);
+    cluster.start_node(1);
+    cluster.wait_log(0, "all snapshot pages sent");
+    cluster.kill(0);
+    assert_eq!(archive.restore(&[]).unwrap().0, [1, 2, 3, 4]);
+}
