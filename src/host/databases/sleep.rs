@@ -247,7 +247,8 @@ impl Sleep {
         database.archiving().update_archive_status(|status| {
             // While `-archive` is being changed, the leader's archive may not be this node's.
             if let Some((_, index)) = decision.archived.filter(|(url, _)| *url == status.url) {
-                status.index = status.index.max(index);
+                // A lower index means that the leader has found the archive to lack commits.
+                status.index = index;
             }
         });
         database.admin().compact().await;

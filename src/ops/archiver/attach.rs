@@ -99,6 +99,7 @@ fn start_timeline(
     common: Option<Common<'_>>,
     previous: Previous,
 ) -> Result<(Session, Option<SnapshotReader>), ArchiveError> {
+    context.distrust();
     let (snapshot, state) = context.freeze()?;
     if let Some(label) = &context.policy.label {
         context.store.create_label(&label()?)?;

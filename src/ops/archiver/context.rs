@@ -57,6 +57,8 @@ pub(super) struct Progress {
     pub(super) timeline: TimelineId,
     /// The newest archived state.
     pub(super) state: State,
+    /// Whether a restore without `--timeline` returns that state.
+    pub(super) is_restorable: bool,
     /// The difference between this node's clock and the store's.
     pub(super) clock_skew: Duration,
     /// The index of the newest snapshot.
@@ -96,6 +98,17 @@ impl Context {
             monitor.report(check, None);
         } else {
             monitor.report_as_follower(check, None);
+        }
+    }
+
+    /// Withdraws the claim that the archive can be restored, until a step has confirmed it again.
+    pub(super) fn distrust(&self) {
+        if let Some(progress) = &mut *self.progress.lock() {
+            progress.is_restorable = false;
+        }
+        if self.policy.schedule.is_on_demand {
+            let archiving = self.database.archiving();
+            archiving.update_archive_status(|status| status.index = 0);
         }
     }
 

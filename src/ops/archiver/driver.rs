@@ -197,7 +197,10 @@ impl Driver {
             }
             sleep(pause).await;
             pause = (pause * 2).clamp(DRAIN_PAUSE_MIN, UPLOAD_INTERVAL);
-            if !self.context.is_active() || !self.step().await {
+            if !self.context.is_active()
+                || !self.step().await
+                || self.writer.lock().await.has_conflict
+            {
                 return self.restorable_index() >= commit;
             }
         }
@@ -276,10 +279,9 @@ impl Driver {
         Some(self.saved.get_or_init(read).await)
     }
 
-    /// Awaits the writer's running step, and updates the file `archived`.
+    /// Updates the file `archived`.
     async fn save(&self) {
-        let has_conflict = self.writer.lock().await.has_conflict;
-        let text = if has_conflict || self.is_suspect.load(Ordering::Relaxed) {
+        let text = if self.is_suspect.load(Ordering::Relaxed) {
             SUSPECT.to_owned()
         } else {
             format!(
@@ -310,6 +312,7 @@ impl Driver {
             return self.raise_index(0);
         }
         let progress = *self.context.progress.lock();
+        let progress = progress.filter(|progress| progress.is_restorable);
         progress.map_or(0, |progress| progress.state.index)
     }
 

@@ -116,6 +116,11 @@ impl Session {
         Ok(())
     }
 
+    /// Whether a snapshot and an unbroken log lead to the session's state.
+    pub(super) const fn is_restorable(&self) -> bool {
+        self.base.is_some()
+    }
+
     pub(super) const fn head(&self) -> Head {
         let index = self.state.index;
         let sequence = self.sequence;

@@ -118,11 +118,13 @@ impl Writer {
             Err(ArchiveError::Store(archive::Error::OtherCluster { .. })) => {
                 // Without progress, the audit leaves the archive alone too.
                 (self.session, *self.context.progress.lock()) = (None, None);
+                self.context.distrust();
                 return false;
             }
             _ => return false,
         };
         self.session = None;
+        self.context.distrust();
         true
     }
 
@@ -138,6 +140,9 @@ impl Writer {
                 }
                 let (attached, first_state) = attach(context, catalog, self.previous)?;
                 let session = session.insert(attached);
+                if !session.is_restorable() {
+                    context.distrust();
+                }
                 self.pages.is_orphaned = true;
                 self.leader_probes.reset();
                 self.follower_probes.reset();
@@ -168,9 +173,11 @@ impl Writer {
         let timeline = catalog.choose(Some(id))?;
         let requested = timeline.tagged(TagKind::SnapshotRequest);
         self.pages.poll(context, session, requested, watchdog)?;
-        *context.progress.lock() = session.snapshot.map(|snapshot| Progress {
+        let is_restorable = session.is_restorable() && !self.has_conflict;
+        let progress = session.snapshot.map(|snapshot| Progress {
             timeline: id,
             state: session.state,
+            is_restorable,
             clock_skew: session.clock_skew,
             snapshot,
             is_snapshot_own: self.pages.stored_snapshot == Some(snapshot),
@@ -179,16 +186,7 @@ impl Writer {
                 .flat_map(|timeline| timeline.indexes(TagKind::Acknowledged))
                 .count(),
         });
-        context
-            .database
-            .archiving()
-            .update_archive_status(|status| {
-                status.timeline = Some(id.0);
-                // A database may sleep once this index says that it can be restored.
-                let is_early = context.policy.schedule.is_on_demand && session.snapshot.is_none();
-                status.index = if is_early { 0 } else { session.state.index };
-                status.complete_at = session.snapshot.map(|_| SystemTime::now());
-            });
+        publish(context, session, progress);
         Ok(())
     }
 
@@ -216,9 +214,11 @@ impl Writer {
             none => none.insert(Catalog::load(store)?),
         };
         self.follower_probes.finish(true);
-        let needs_snapshot = self.context.policy.schedule.is_on_demand;
+        let is_on_demand = self.context.policy.schedule.is_on_demand;
+        let default = catalog.choose(None).ok().map(Timeline::id);
         let counts = |timeline: &&Timeline| {
-            !needs_snapshot || timeline.tagged(TagKind::WindowStart).is_some()
+            let has_snapshot = timeline.tagged(TagKind::WindowStart).is_some();
+            !is_on_demand || (has_snapshot && default == Some(timeline.id()))
         };
         let timelines = catalog.timelines().filter(counts);
         let heads = timelines.filter_map(|timeline| timeline.head?.state);
@@ -271,6 +271,20 @@ impl Writer {
             .archiving()
             .update_archive_status(|status| status.failure = failure);
     }
+}
+
+/// Tells the other tasks and the status how far a leader's step has got.
+fn publish(context: &Context, session: &Session, progress: Option<Progress>) {
+    *context.progress.lock() = progress;
+    let is_restorable = progress.is_some_and(|progress| progress.is_restorable);
+    let archiving = context.database.archiving();
+    archiving.update_archive_status(|status| {
+        status.timeline = Some(session.store.timeline().0);
+        // A database may sleep once this index says that it can be restored.
+        let is_early = context.policy.schedule.is_on_demand && !is_restorable;
+        status.index = if is_early { 0 } else { session.state.index };
+        status.complete_at = session.snapshot.map(|_| SystemTime::now());
+    });
 }
 
 /// Refreshes the catalog, and checks that the timeline still ends where the session left it. On an
