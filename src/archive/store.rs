@@ -5,7 +5,7 @@ use std::io::{self, BufReader, Read, Write as _};
 use std::ops::{Deref, Range};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
@@ -52,6 +52,8 @@ pub(crate) struct Client {
     root: Path,
     /// When the rate limit allows the next byte of any page file.
     pub(crate) free_at: Mutex<Instant>,
+    /// When the first request since the end of another one was sent.
+    silent_since: parking_lot::Mutex<Option<Instant>>,
     listings: AtomicU64,
     other_requests: AtomicU64,
 }
@@ -87,6 +89,7 @@ impl Store {
                 backend,
                 root: prefix.clone(),
                 free_at: Mutex::new(Instant::now()),
+                silent_since: parking_lot::Mutex::default(),
                 listings: AtomicU64::new(0),
                 other_requests: AtomicU64::new(0),
             }),
@@ -197,6 +200,13 @@ impl Store {
             listings: self.client.listings.load(Ordering::Relaxed),
             others: self.client.other_requests.load(Ordering::Relaxed),
         }
+    }
+
+    /// For how long requests have been waiting without any of them ending.
+    #[must_use]
+    pub fn silence(&self) -> Duration {
+        let since = *self.client.silent_since.lock();
+        since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// The last error of a multipart upload that is still retrying.
@@ -450,7 +460,10 @@ impl Store {
         path: &Path,
         request: impl Future<Output = object_store::Result<T>>,
     ) -> Result<T, Error> {
+        let silent_since = &self.client.silent_since;
+        silent_since.lock().get_or_insert_with(Instant::now);
         let result = self.client.runtime.block_on(request);
+        *silent_since.lock() = None;
         result.map_err(|source| Error::Store {
             object: self.display(path),
             source,

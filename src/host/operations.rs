@@ -2,7 +2,10 @@
 
 use std::fmt::Debug;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::SystemTime;
+
+use tokio::sync::Semaphore;
 
 use crate::catalog::Catalog;
 use crate::error::DatabaseError;
@@ -70,9 +73,18 @@ pub trait Jobs: Send + Sync {
     /// archive. The future may be dropped.
     fn drain(&self) -> BoxFuture<'_, bool>;
 
+    /// Like [`Self::drain`], but gives up soon, and at once if the store is known to be slow.
+    fn drain_if_fast(&self) -> BoxFuture<'_, ()>;
+
+    /// Whether nothing is left to upload.
+    fn is_drained(&self) -> bool;
+
+    /// Whether the replica should stay open for an upload, which holds a permit of `reprieves`.
+    fn defers_eviction(&self, reprieves: &Arc<Semaphore>) -> bool;
+
     /// Does the periodic work that a sleeping database misses.
     fn maintain(&self) -> BoxFuture<'_, ()>;
 
-    /// Ends the jobs within a few seconds. The replica is closed afterwards.
+    /// Ends the jobs without waiting for a slow store. The replica is closed afterwards.
     fn stop(&self) -> BoxFuture<'_, ()>;
 }

@@ -91,7 +91,11 @@ impl Operations for DatabaseOperations {
         let archiver = self.archives.own.as_ref().map(|(store, options)| {
             let catalog = catalog.clone();
             let policy = Policy {
-                limits: Arc::clone(&self.limits),
+                limits: match uuid {
+                    // Deletions and revocations must not wait behind the tenants.
+                    DatabaseId::CATALOG => Arc::new(Limits::new(database.config().memory)),
+                    _ => Arc::clone(&self.limits),
+                },
                 log_object_bytes: SMALL_BYTES,
                 schedule: Schedule::ON_DEMAND,
                 claims_cluster_name: false,

@@ -10,7 +10,7 @@ use super::messages::Evict;
 use super::nodes::Nodes;
 use super::open_replica::OpenReplica;
 use super::opener::Opener;
-use super::sleep::{Reason, Sleep};
+use super::sleep::{Reason, STARVED_IDLE_MIN, Sleep};
 use super::waking::LEADER_TIMEOUT;
 use runtime::tasks::Tasks;
 
@@ -49,7 +49,9 @@ impl Evictor {
             .count();
         let wanted = self.opener.open_max() / 8 + self.opener.waiting();
         let mut shortage = wanted.saturating_sub(self.opener.free_places() + running);
-        let idle_min = if self.opener.waiting() > 0 {
+        let idle_min = if self.opener.is_starved() {
+            STARVED_IDLE_MIN
+        } else if self.opener.waiting() > 0 {
             IDLE_MIN
         } else {
             INSPECTION_INTERVAL
@@ -81,7 +83,9 @@ impl Evictor {
                 let started = Instant::now();
                 this.try_to_close(&replica, reason).await;
                 // An attempt holds up the database's clients, so a slow one is repeated rarely.
-                let pause = INTERVAL * 2 + started.elapsed() * 4;
+                // A wait for the archive holds up none, and must not delay an eviction.
+                let awaits_archive = replica.database().is_leader() && !replica.is_drained();
+                let pause = INTERVAL * 2 + started.elapsed() * if awaits_archive { 0 } else { 4 };
                 replica.postpone_sleep(Instant::now() + pause);
                 this.opener.signal_demand();
             });

@@ -188,6 +188,12 @@ impl OpenReplica {
         self.state.lock().jobs.clone()
     }
 
+    /// Whether the archive, if there is one, is known to have all commits.
+    pub(crate) fn is_drained(&self) -> bool {
+        let is_archived = self.database.config().is_archived;
+        self.jobs().map_or(!is_archived, |jobs| jobs.is_drained())
+    }
+
     /// Uploads the last commits, and returns whether the archive has them all within `limit`. Only
     /// the leader uploads. A leader without an archive returns `true`.
     pub(crate) async fn archive(&self, limit: Duration) -> bool {

@@ -68,6 +68,8 @@ pub(crate) struct Opener {
     /// Wakes the supervisor when a replica needs a place. Each waiting replica holds a clone, so
     /// the reference count gives their number.
     demand: Arc<Notify>,
+    /// When a replica last got a place, or began to wait for one as the first.
+    queue_moved_at: Mutex<Instant>,
     /// When a replica last closed without its leader, or else when the process started. That leader
     /// may rely on its lease for an election timeout, so replicas that open sooner withhold votes.
     closed_alone_at: Mutex<Instant>,
@@ -106,6 +108,7 @@ impl Opener {
             open_max,
             places: Arc::new(Semaphore::new(open_max)),
             demand: Arc::default(),
+            queue_moved_at: Mutex::new(Instant::now()),
             closed_alone_at: Mutex::new(Instant::now()),
         })
     }
@@ -131,6 +134,11 @@ impl Opener {
     /// The number of replicas that wait for a place.
     pub(crate) fn waiting(&self) -> usize {
         Arc::strong_count(&self.demand) - 1
+    }
+
+    /// Whether replicas are waiting, and none has got a place for a while.
+    pub(crate) fn is_starved(&self) -> bool {
+        self.waiting() > 0 && self.queue_moved_at.lock().elapsed() > PLACE_TIMEOUT / 10
     }
 
     pub(crate) async fn lock(&self, key: GroupKey) -> GroupLock {
@@ -208,9 +216,13 @@ impl Opener {
     }
 
     async fn take_place(&self) -> Result<OwnedSemaphorePermit> {
+        if self.waiting() == 0 {
+            *self.queue_moved_at.lock() = Instant::now();
+        }
         let waiting = Arc::clone(&self.demand);
         waiting.notify_one();
         let place = timeout(PLACE_TIMEOUT, Arc::clone(&self.places).acquire_owned()).await;
+        *self.queue_moved_at.lock() = Instant::now();
         place.ok().and_then(Result::ok).ok_or_else(|| {
             DatabaseError::Unavailable(format!(
                 "{} databases are in use on this node (-database-max-open); retry later",
@@ -403,6 +415,8 @@ impl Opener {
     pub(crate) async fn hand_over(&self, deadline: Instant) {
         let open = self.registry.withdraw_all();
         let handovers = open.iter().map(|replica| async {
+            // No other leader may follow to upload the last commits.
+            replica.archive(ARCHIVE_TIMEOUT).await;
             replica.stop_jobs().await;
             if self.config.database.transfers_leadership_on_close {
                 replica.database().group().transfer_leadership(None).await;
@@ -429,3 +443,4 @@ fn campaign(nodes: &Nodes, replica: &OpenReplica) {
 pub(crate) const FAILURE_REMEDY: &str = "Check the node's disk and its log. If you move the \
     replica's directory away, the cluster replaces it.";
 const PLACE_TIMEOUT: Duration = Duration::from_secs(10);
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(2);

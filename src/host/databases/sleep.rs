@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use futures_util::future::{maybe_done, try_join_all};
 use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use super::catalog_store::CatalogStore;
@@ -75,6 +76,9 @@ pub(crate) struct Sleep {
     inventory: Arc<Inventory>,
     opener: Arc<Opener>,
     sleep_after: Duration,
+    /// Evictions pass over this many of the groups that this node leads, until they are archived.
+    /// With a slow store, evictions would otherwise cancel every upload.
+    reprieves: Arc<Semaphore>,
 }
 
 impl Sleep {
@@ -93,6 +97,7 @@ impl Sleep {
             inventory: Arc::clone(inventory),
             opener: Arc::clone(opener),
             sleep_after,
+            reprieves: Arc::new(Semaphore::new((opener.open_max() + 4) / 8)),
         })
     }
 
@@ -113,7 +118,8 @@ impl Sleep {
             || (database.is_leader() && replica.idle_for() >= Some(idle_min)).then_some(());
         is_idle()?;
         self.opener.configure(replica);
-        (replica.archive(ARCHIVE_TIMEOUT).await || !is_patient).then_some(())?;
+        let may_defer = idle_min > STARVED_IDLE_MIN;
+        self.archive(replica, is_patient, may_defer).await?;
         let lock = self.opener.lock(key).await;
         is_idle()?;
         let data = || {
@@ -137,10 +143,9 @@ impl Sleep {
         let have_all = followers
             .iter()
             .all(|follower| matches!(follower, Some((Answer::Ready, ..))));
-        let is_archived = replica.archive(ANSWER_TIMEOUT / 10).await;
         let decision = Decision {
             is_settled: (have_all || mutants::is(Bug::LaggingReplicaForgotten))
-                && is_archived
+                && replica.is_drained()
                 && self.has_listed_voters(replica)
                 && !self.inventory.has_problem(key),
             archived: (database.monitor().status().archive)
@@ -179,6 +184,16 @@ impl Sleep {
             };
             group.members().len() == record.nodes.len() && group.voter_sets().iter().all(has_all)
         })
+    }
+
+    /// Uploads the last commits if that is fast. Returns `None` if the group stays awake for them.
+    async fn archive(&self, leader: &OpenReplica, is_patient: bool, may_defer: bool) -> Option<()> {
+        let jobs = leader.jobs();
+        if let Some(jobs) = &jobs {
+            jobs.drain_if_fast().await;
+        }
+        let defers = || may_defer && jobs.is_some_and(|jobs| jobs.defers_eviction(&self.reprieves));
+        (leader.is_drained() || !(is_patient || defers())).then_some(())
     }
 
     /// Returns the answer of each follower that has one, or `None` as soon as one objects.
@@ -267,7 +282,8 @@ impl Sleep {
     }
 }
 
-const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The idle time in the evictions of a node that has found no other place. No upload defers them.
+pub(crate) const STARVED_IDLE_MIN: Duration = Duration::from_millis(40);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a follower awaits the decision. Its clients wait as long if the leader stops meanwhile.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(4);

@@ -9,14 +9,14 @@
 //! sleep does not hide the problem.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use archive::Store;
 use futures_util::FutureExt as _;
-use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard};
-use tokio::task::JoinSet;
+use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard, Semaphore};
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
 use super::audit::{Audit, Due};
@@ -32,6 +32,8 @@ use runtime::checks::Check;
 pub struct Archiver {
     driver: Arc<Driver>,
     tasks: parking_lot::Mutex<JoinSet<()>>,
+    /// The upload for which evictions are deferred. A replica gets one each time that it opens.
+    reprieve: OnceLock<AbortHandle>,
 }
 
 impl Archiver {
@@ -57,6 +59,7 @@ impl Archiver {
             audit: Arc::new(Mutex::new(Audit::new(&context))),
             saved: OnceCell::new(),
             is_suspect: AtomicBool::new(false),
+            is_uploading: Arc::default(),
             context,
         });
         let mut tasks = JoinSet::new();
@@ -66,12 +69,55 @@ impl Archiver {
         Self {
             driver,
             tasks: tasks.into(),
+            reprieve: OnceLock::new(),
         }
     }
 
     /// Uploads now. Returns whether all commits that were applied before the call are archived.
     pub(crate) async fn drain(&self) -> bool {
         self.driver.drain().await
+    }
+
+    /// Uploads now, unless the store is known to be slow.
+    pub(crate) async fn drain_if_fast(&self) {
+        let driver = &self.driver;
+        driver.load().await;
+        // Draining without work takes no time, and releases the log.
+        if self.is_drained() && driver.drain().now_or_never().is_some() {
+            return;
+        }
+        driver
+            .context
+            .policy
+            .limits
+            .wait_if_fast(driver.drain())
+            .await;
+    }
+
+    /// Whether nothing is left to upload.
+    pub(crate) fn is_drained(&self) -> bool {
+        let applied = self.driver.context.database.archiving().applied_state();
+        applied.is_ok_and(|applied| {
+            self.driver
+                .has_stored(applied.data.map_or(0, |at| at.index))
+        })
+    }
+
+    /// Whether an upload to a store that responds has one of the permits of `reprieves`.
+    pub(crate) fn defers_eviction(&self, reprieves: &Arc<Semaphore>) -> bool {
+        if self.driver.context.store.silence() > SILENCE_MAX {
+            return false;
+        }
+        if let Ok(permit) = Arc::clone(reprieves).try_acquire_owned() {
+            let driver = Arc::clone(&self.driver);
+            let upload = async move {
+                driver.drain().await;
+                drop(permit);
+            };
+            self.reprieve
+                .get_or_init(|| self.tasks.lock().spawn(upload));
+        }
+        self.reprieve.get().is_some_and(|task| !task.is_finished())
     }
 
     /// On the leader, checks the archive although nothing may have been written.
@@ -87,21 +133,27 @@ impl Archiver {
         let mut is_drained = false;
         let finish = async {
             is_drained = driver.drain().await;
-            driver.save().await;
-            // A failed step must not cost the timeline a snapshot that is almost stored.
-            while driver.writer.lock().await.has_upload_thread() {
-                sleep(DRAIN_PAUSE_MIN).await;
-            }
-            // A database that sleeps may reopen at once, and its audits must not overlap.
-            if driver.is_on_demand() {
-                drop(driver.audit.lock().await);
-            }
+            driver.wait_for_uploads().await;
         };
         let _ = timeout(SHUTDOWN_TIMEOUT, finish).await;
         if !is_drained && driver.context.is_active() {
             let url = driver.context.store.url();
             tracing::warn!(url, "stopping before the last uploads have completed");
         }
+    }
+
+    /// Ends the tasks of a replica that will wake again if it has commits left to upload.
+    pub(crate) async fn suspend(&self) {
+        self.tasks.lock().abort_all();
+        let driver = &self.driver;
+        let finish = async {
+            driver.wait_for_uploads().await;
+            // The database may reopen at once, and its audits should not overlap.
+            drop(driver.audit.lock().await);
+            true
+        };
+        driver.context.policy.limits.wait_if_fast(finish).await;
+        driver.save().await;
     }
 }
 
@@ -120,6 +172,8 @@ struct Driver {
     saved: OnceCell<String>,
     /// Whether the last audit has failed, possibly before the last sleep.
     is_suspect: AtomicBool,
+    /// Whether the last step has left a page file to be uploaded. A hung step locks the writer.
+    is_uploading: Arc<AtomicBool>,
 }
 
 impl Driver {
@@ -189,12 +243,7 @@ impl Driver {
         };
         let commit = applied.data.map_or(0, |commit| commit.index);
         let mut pause = Duration::ZERO;
-        loop {
-            // A snapshot that every sleep cancelled would never be stored.
-            let is_uploading = self.writer.lock().await.is_uploading();
-            if !is_uploading && self.restorable_index() >= commit {
-                break;
-            }
+        while !self.has_stored(commit) {
             sleep(pause).await;
             pause = (pause * 2).clamp(DRAIN_PAUSE_MIN, UPLOAD_INTERVAL);
             if !self.context.is_active()
@@ -209,6 +258,18 @@ impl Driver {
             self.raise_index(applied.index);
         }
         true
+    }
+
+    fn has_stored(&self, commit_index: u64) -> bool {
+        // A snapshot that every sleep cancelled would never be stored.
+        !self.is_uploading.load(Ordering::Relaxed) && self.restorable_index() >= commit_index
+    }
+
+    /// Closing the replica would cost the timeline a snapshot that may be almost stored.
+    async fn wait_for_uploads(&self) {
+        while self.writer.lock().await.has_upload_thread() {
+            sleep(DRAIN_PAUSE_MIN).await;
+        }
     }
 
     async fn maintain(&self) {
@@ -232,7 +293,12 @@ impl Driver {
         let context = Arc::clone(&self.context);
         // The watchdog also covers the wait for a permit, because hung steps may hold them all.
         let watchdog = writer::watchdog(&context);
-        let step = move || writer.step(context.is_active(), &watchdog);
+        let is_uploading = Arc::clone(&self.is_uploading);
+        let step = move || {
+            let has_succeeded = writer.step(context.is_active(), &watchdog);
+            is_uploading.store(writer.is_uploading(), Ordering::Relaxed);
+            has_succeeded
+        };
         self.context.policy.limits.small.run(step).await
     }
 
@@ -281,6 +347,7 @@ impl Driver {
 
     /// Updates the file `archived`.
     async fn save(&self) {
+        let saved = self.load().await;
         let text = if self.is_suspect.load(Ordering::Relaxed) {
             SUSPECT.to_owned()
         } else {
@@ -290,7 +357,7 @@ impl Driver {
                 self.restorable_index()
             )
         };
-        if self.load().await.is_some_and(|saved| saved != text) {
+        if saved.is_some_and(|saved| saved != text) {
             let path = self.context.database.config().data_dir.join(FILE);
             drop(blocking(|| std::fs::write(path, text)).await);
         }
@@ -337,3 +404,5 @@ const FOLLOWER_DELAY: Duration = Duration::from_secs(120);
 const CLOCK_INTERVAL: Duration = Duration::from_secs(2);
 const DRAIN_PAUSE_MIN: Duration = Duration::from_millis(10);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// A store that is silent for longer counts as hung.
+const SILENCE_MAX: Duration = Duration::from_secs(5);

@@ -1,8 +1,11 @@
 //! Bounds the threads and the memory that a set of archivers uses together.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
 
 use runtime::blocking::blocking;
 use runtime::memory::MemoryLimit;
@@ -19,6 +22,8 @@ pub(crate) struct Limits {
     pub(crate) audits: Limit,
     /// Listings of a recovery window for a client.
     pub(crate) listings: Limit,
+    /// Whether a wait for the store was in vain, and no upload has been fast since.
+    is_store_slow: AtomicBool,
 }
 
 /// A number of operations that can run at once. Others wait in the order of their arrival.
@@ -33,6 +38,23 @@ impl Limits {
             downloads: limit(4),
             audits: limit(2),
             listings: limit(2),
+            is_store_slow: AtomicBool::new(false),
+        }
+    }
+
+    /// Waits briefly for `work`, which returns whether it has succeeded. Clients wait meanwhile, so
+    /// after one failure no archiver of the set waits until the store has proved fast again.
+    pub(super) async fn wait_if_fast(&self, work: impl Future<Output = bool>) {
+        if !self.is_store_slow.load(Ordering::Relaxed) && timeout(WAIT_MAX, work).await != Ok(true)
+        {
+            self.is_store_slow.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Records the duration of a successful upload.
+    pub(super) fn record_upload(&self, duration: Duration) {
+        if duration < FAST_UPLOAD_MAX {
+            self.is_store_slow.store(false, Ordering::Relaxed);
         }
     }
 }
@@ -59,3 +81,6 @@ impl Limit {
 
 /// The approximate limit of a small upload.
 pub(crate) const SMALL_BYTES: usize = runtime::memory::SMALL_ENTRY_BYTES;
+const WAIT_MAX: Duration = Duration::from_millis(1500);
+/// An upload takes two requests, and archiving a database that has woken takes about twenty.
+const FAST_UPLOAD_MAX: Duration = Duration::from_millis(150);

@@ -12,6 +12,8 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use archive::{Name, PageFile, State, Tag, TagKind};
+use futures_util::future::{Either, select};
+use tokio::sync::watch;
 
 use super::context::{ArchiveError, Context};
 use super::limits::SMALL_BYTES;
@@ -28,6 +30,8 @@ pub(super) struct PageUploads {
     /// Whether the session that started the running upload has ended.
     pub(super) is_orphaned: bool,
     needs_staging: bool,
+    /// Dropping this sender ends an upload that still waits for its turn.
+    owner: watch::Sender<()>,
     /// The index of the last snapshot that was uploaded.
     pub(super) stored_snapshot: Option<u64>,
     /// The error of the last upload, and when it was noticed.
@@ -177,6 +181,7 @@ impl PageUploads {
         let directory = context.database.config().data_dir.clone();
         let limits = Arc::clone(&context.policy.limits);
         let runtime = context.runtime.clone();
+        let mut owner = self.owner.subscribe();
         let upload = move || {
             let is_small = page_count.0 as usize <= SMALL_BYTES / page_size.len();
 
@@ -185,7 +190,11 @@ impl PageUploads {
             } else {
                 &limits.large
             };
-            let _permit = runtime.block_on(limit.acquire());
+            let turn =
+                runtime.block_on(select(Box::pin(limit.acquire()), Box::pin(owner.changed())));
+            let Either::Left((_permit, _)) = turn else {
+                return Outcome::Revoked;
+            };
             let mut result =
                 file.upload(
                     &store,

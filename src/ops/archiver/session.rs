@@ -274,7 +274,9 @@ impl Session {
     fn put(&self, context: &Context, name: Name, batch: &Batch) -> Result<(), archive::Error> {
         let bytes = batch.encode();
         let counters = context.database.counters();
+        let started = Instant::now();
         self.store.put(name, &bytes)?;
+        context.policy.limits.record_upload(started.elapsed());
         counters.add(NodeCounter::ArchivedBytes, bytes.len() as u64);
         counters.count(NodeCounter::ArchivedBatches);
         Ok(())

@@ -1,8 +1,11 @@
 //! The background work of one open replica of a named database.
 
+use std::sync::Arc;
+
 use futures_util::future::BoxFuture;
 use host::Jobs;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use crate::archiver::Archiver;
 use crate::maintenance;
@@ -40,6 +43,22 @@ impl Jobs for ReplicaJobs {
         }
     }
 
+    fn drain_if_fast(&self) -> BoxFuture<'_, ()> {
+        match &self.archiver {
+            Some(archiver) => Box::pin(archiver.drain_if_fast()),
+            None => Box::pin(async {}),
+        }
+    }
+
+    fn is_drained(&self) -> bool {
+        self.archiver.as_ref().is_none_or(Archiver::is_drained)
+    }
+
+    fn defers_eviction(&self, reprieves: &Arc<Semaphore>) -> bool {
+        let archiver = self.archiver.as_ref();
+        archiver.is_some_and(|archiver| archiver.defers_eviction(reprieves))
+    }
+
     fn maintain(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             maintenance::run_all(&self.database, self.options).await;
@@ -53,7 +72,7 @@ impl Jobs for ReplicaJobs {
         *self.maintenance.lock() = None;
         Box::pin(async {
             if let Some(archiver) = &self.archiver {
-                archiver.stop().await;
+                archiver.suspend().await;
             }
         })
     }

@@ -165,3 +165,27 @@ fn missing_mount_is_not_an_empty_archive() {
     assert!(!cluster.wait_end(0).success());
     assert_contains(&cluster.log_text(0), "mount or create");
 }
+
+/// The listener accepts connections, and never responds.
+#[test]
+fn hung_store_does_not_prevent_evictions() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = url(listener.local_addr().unwrap().port());
+    let flags = ["-archive", &url, "-database-max-open=2"];
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &flags);
+    for (name, value) in NO_PROXIES {
+        cluster.set_variable(name, value);
+    }
+    cluster.start_all(&Formation::Join);
+    let address = cluster.address(0);
+    let names = Vec::from_iter((0..12).map(|number| format!("tenant{number}")));
+    // Requests fail with status 503 if they wait too long for a place.
+    for name in &names {
+        databases::create(address, name);
+    }
+    std::thread::scope(|scope| {
+        for name in &names {
+            scope.spawn(move || databases::execute(address, name, "CREATE TABLE t(v)"));
+        }
+    });
+}
