@@ -12,6 +12,7 @@ use wal::{RestoredFrom, Settings};
 
 use crate::error::{Error, catch_defect};
 use crate::log;
+use crate::mark::Mark;
 use crate::name::TimelineId;
 use crate::store::Store;
 use crate::tag::{Tag, TagKind};
@@ -21,6 +22,7 @@ use crate::timeline::{Branch, RECORD_SUFFIX, Record, Timeline};
 pub struct Catalog {
     store: Store,
     timelines: BTreeMap<TimelineId, Timeline>,
+    marks: BTreeSet<Mark>,
 }
 
 impl Catalog {
@@ -33,6 +35,7 @@ impl Catalog {
         let mut catalog = Self {
             store: store.clone(),
             timelines: BTreeMap::new(),
+            marks: BTreeSet::new(),
         };
         catalog.refresh()?;
         Ok(catalog)
@@ -63,6 +66,7 @@ impl Catalog {
             }
         }
         self.timelines = timelines;
+        self.marks = files.iter().filter_map(|file| Mark::parse(file)).collect();
         // Other timelines may use a retired key.
         let mut heads = self
             .tips()
@@ -106,6 +110,12 @@ impl Catalog {
         if let Some(timeline) = self.timelines.get_mut(&id) {
             timeline.head = Some(head);
         }
+    }
+
+    /// The marks of the whole archive, if this is the catalog of its default database.
+    #[must_use]
+    pub const fn marks(&self) -> &BTreeSet<Mark> {
+        &self.marks
     }
 
     /// All timelines, oldest first.

@@ -13,6 +13,7 @@ use object_store::path::Path;
 use crate::address::Backend;
 use crate::encryption::decrypt;
 use crate::error::{Error, catch_defect};
+use crate::mark::Mark;
 use crate::store::Store;
 
 impl Store {
@@ -23,6 +24,34 @@ impl Store {
         let (location, query) = url.split_at(url.find('?').unwrap_or(url.len()));
         let url = format!("{location}/{FOLDER}/{id}{query}");
         self.moved_to(self.prefix.clone().join(FOLDER).join(id), &url)
+    }
+
+    /// Like [`Self::open`], but the URL of a named database keeps access to its whole archive.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::open`].
+    pub fn open_database(address: &str) -> Result<Self, Error> {
+        let (location, query) = address.split_at(address.find('?').unwrap_or(address.len()));
+        let is_uuid = |id: &str| id.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
+        if let Some((folder, id)) = location.trim_end_matches('/').rsplit_once('/')
+            && let Some((root, FOLDER)) = folder.rsplit_once('/')
+            && is_uuid(id)
+        {
+            let database = Self::open(&format!("{root}{query}"))?.database(id);
+            // The URL of a whole archive can look the same.
+            if database.head_at(&database.label_path())?.is_some() {
+                return Ok(database);
+            }
+        }
+        Self::open(address)
+    }
+
+    /// The ID of this handle's database, or `default`.
+    #[must_use]
+    pub fn database_id(&self) -> &str {
+        let id = self.prefix.filename().filter(|_| !self.is_default());
+        id.unwrap_or("default")
     }
 
     /// The IDs of the archive's databases.
@@ -117,7 +146,8 @@ impl Store {
     /// Returns [`Error::Store`] or [`Error::File`] if a deletion fails.
     pub fn remove_database(&self, id: &str) -> Result<(), Error> {
         let database = self.database(id);
-        self.remove_at(vec![database.label_path()])?;
+        self.remove_at(vec![database.label_path(), database.verification_path()])?;
+        Mark::damaged(&database).remove(self)?;
         if let Backend::Directory(root) = &self.client.backend {
             // Deleting only the objects would leave their directories.
             let path = root.join(database.prefix.as_ref());

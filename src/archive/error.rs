@@ -125,6 +125,20 @@ impl Error {
         )
     }
 
+    /// Whether a verification that fails with this error has found damage, and not merely failed
+    /// to read the archive.
+    #[must_use]
+    pub const fn is_damage(&self) -> bool {
+        matches!(
+            self,
+            Self::Ambiguous(_)
+                | Self::Corrupt { .. }
+                | Self::Integrity(sql::IntegrityError::Corrupt(_))
+                | Self::Missing(_)
+                | Self::OutOfReach(_)
+        )
+    }
+
     pub(crate) fn file(file: &Path) -> impl FnOnce(io::Error) -> Self {
         let file = file.to_owned();
         move |source| Self::File { file, source }

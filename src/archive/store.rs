@@ -181,6 +181,12 @@ impl Store {
         }
     }
 
+    /// Whether this handle refers to the default database.
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        self.prefix == self.client.root
+    }
+
     /// The timeline that names refer to.
     #[must_use]
     pub const fn timeline(&self) -> TimelineId {
@@ -425,7 +431,7 @@ impl Store {
         self.request(&self.prefix, removed.try_for_each(async |_| Ok(())))
     }
 
-    fn head_at(&self, path: &Path) -> Result<Option<ObjectMeta>, Error> {
+    pub(crate) fn head_at(&self, path: &Path) -> Result<Option<ObjectMeta>, Error> {
         let head = async { optional(self.client.objects.head(path).await) };
         self.request(path, head)
     }
@@ -446,7 +452,7 @@ impl Store {
         self.wait(path, request)
     }
 
-    fn listing<T>(
+    pub(crate) fn listing<T>(
         &self,
         path: &Path,
         request: impl Future<Output = object_store::Result<T>>,

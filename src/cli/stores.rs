@@ -99,11 +99,11 @@ impl Stores {
         database: &Database,
         operations: &DatabaseOperations,
     ) -> (Option<Archiver>, Vec<BackgroundThread>) {
-        operations.attach(database);
         let upload_bytes = database.config().memory.upload_bytes();
         let archiver = self.archive.map(|(store, options)| {
             ops::archive(database, store.with_upload_memory(upload_bytes), options)
         });
+        operations.attach(database, archiver.as_ref());
         let backup = self.backup.map(|(backup_store, options)| {
             ops::back_up(
                 database,

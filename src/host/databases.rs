@@ -14,6 +14,7 @@
 //! | `moves`, `seeds`, `founding`, `survivors` | changing a group's members; starting a group |
 //! | `eviction`, `supervisor`, `sleepers` | the tasks for open and for sleeping replicas |
 //! | `local_scrub`, `scrub` | scrubbing this node's replicas; scrubbing those of all nodes |
+//! | `reviews` | waking databases to compare them with the archive |
 //! | `placement`, `catalog_group`, `reconciler` | the decisions of the catalog's leader |
 //! | `top`, `summary` | the statement statistics and the replicas of all nodes |
 //! | `standing`, `promises`, `assessor` | the health of the cluster |
@@ -42,6 +43,7 @@ mod placement;
 mod promises;
 mod reconciler;
 mod reporter;
+mod reviews;
 pub(crate) mod scrub;
 mod seeds;
 mod service;

@@ -70,6 +70,6 @@ pub use databases::top::ClusterStatistics;
 pub use databases::{Databases, Location};
 pub use error::DatabaseError;
 pub use host::Host;
-pub use operations::{Download, Downloaded, Jobs, Operations};
+pub use operations::{Download, Downloaded, Jobs, Operations, ReviewRequest};
 pub use record::{DatabaseId, DatabaseName, DatabaseRecord, DatabaseState};
 pub use sizing::size_for_named;

@@ -43,8 +43,25 @@ pub trait Operations: Debug + Send + Sync {
     /// Lets `group`, which starts from a surviving replica, continue the database's archive.
     fn record_recovery(&self, uuid: DatabaseId, group: GroupId) -> BoxFuture<'_, ()>;
 
+    /// The requests that are stored in the archive, if this node leads the default database.
+    fn review_requests(&self) -> Vec<ReviewRequest>;
+
+    /// Deletes the request with this name.
+    fn remove_request(&self, name: &str) -> BoxFuture<'_, Result<(), DatabaseError>>;
+
     /// Deletes everything that is archived of a database.
     fn remove(&self, uuid: DatabaseId) -> BoxFuture<'_, Result<(), DatabaseError>>;
+}
+
+/// A request to run [`Jobs::review`].
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub struct ReviewRequest {
+    /// Identifies the request.
+    pub name: String,
+    /// The database, or with `None` all named ones and the catalog.
+    pub database: Option<DatabaseId>,
+    /// Whether the request stays until the database passes a verification.
+    pub is_damaged: bool,
 }
 
 /// The request of [`Operations::download`].
@@ -81,6 +98,10 @@ pub trait Jobs: Send + Sync {
 
     /// Whether the replica should stay open for an upload, which holds a permit of `reprieves`.
     fn defers_eviction(&self, reprieves: &Arc<Semaphore>) -> bool;
+
+    /// On the leader, compares the archive with the database, uploads what is missing or was
+    /// requested, and optionally verifies the archive. Returns whether the uploads are complete.
+    fn review(&self, verifies: bool) -> BoxFuture<'_, bool>;
 
     /// Does the periodic work that a sleeping database misses.
     fn maintain(&self) -> BoxFuture<'_, ()>;

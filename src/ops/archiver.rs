@@ -10,6 +10,7 @@
 //! | `attach`, `history` | choosing the timeline to continue, or starting a new one |
 //! | `session`, `page_upload` | uploading log objects and page files |
 //! | `audit` | retention, and the checks `archive_integrity` and `archive_verification` |
+//! | `marks` | damage and losses that are recorded in the archive, for all databases |
 //! | `lag` | the age of the oldest unarchived commit, and the check `clock` |
 
 mod attach;
@@ -19,6 +20,7 @@ mod driver;
 mod history;
 mod lag;
 pub(crate) mod limits;
+mod marks;
 mod page_upload;
 pub(crate) mod policy;
 mod session;
@@ -31,6 +33,7 @@ use archive::Store;
 pub use context::ArchiveOptions;
 pub use driver::Archiver;
 use limits::Limits;
+pub(crate) use marks::Findings;
 use policy::{Policy, Schedule};
 use replica::Database;
 

@@ -7,16 +7,18 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use archive::{Store, timestamp};
+use archive::{Mark, Store, timestamp};
 use futures_util::future::BoxFuture;
 use host::{
     Catalog, DatabaseError, DatabaseId, DatabaseName, Download, Downloaded, Jobs, Operations,
+    ReviewRequest,
 };
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::archiver::limits::{Limit, Limits, SMALL_BYTES};
 use crate::archiver::policy::{Policy, Schedule};
-use crate::archiver::{ArchiveOptions, Archiver};
+use crate::archiver::{ArchiveOptions, Archiver, Findings};
 use crate::maintenance::MaintenanceOptions;
 use archives::Archives;
 pub use archives::SourceArchive;
@@ -33,6 +35,7 @@ pub struct DatabaseOperations {
     maintenance: MaintenanceOptions,
     /// Set by [`Self::attach`], because the host is opened with this value.
     default: OnceLock<Database>,
+    findings: OnceLock<Arc<Mutex<Findings>>>,
 }
 
 impl DatabaseOperations {
@@ -49,11 +52,15 @@ impl DatabaseOperations {
             limits: Arc::new(Limits::new(memory)),
             maintenance,
             default: OnceLock::new(),
+            findings: OnceLock::new(),
         }
     }
 
-    /// Supplies the default database, once the host is open.
-    pub fn attach(&self, default: &Database) {
+    /// Supplies the default database and its archiver, once the host is open.
+    pub fn attach(&self, default: &Database, archiver: Option<&Archiver>) {
+        if let Some(archiver) = archiver {
+            self.findings.get_or_init(|| archiver.findings());
+        }
         self.default.get_or_init(|| default.clone());
     }
 
@@ -160,6 +167,34 @@ impl Operations for DatabaseOperations {
         let archives = Arc::clone(&self.archives);
         let record = move || archives.record_recovery(uuid, group);
         Box::pin(self.limits.small.run(record))
+    }
+
+    fn review_requests(&self) -> Vec<ReviewRequest> {
+        let request = |mark: &Mark| {
+            let database = match mark {
+                Mark::Damaged(id) | Mark::Review(_, Some(id)) => Some(id.parse().ok()?),
+                Mark::Lost(_) | Mark::Review(_, None) => None,
+                Mark::Verified => return None,
+            };
+            Some(ReviewRequest {
+                name: mark.file(),
+                database,
+                is_damaged: matches!(mark, Mark::Damaged(_)),
+            })
+        };
+        self.findings.get().map_or_else(Vec::new, |findings| {
+            findings.lock().marks.iter().filter_map(request).collect()
+        })
+    }
+
+    fn remove_request(&self, name: &str) -> BoxFuture<'_, Result<(), DatabaseError>> {
+        let mark = Mark::parse(name);
+        Box::pin(self.run(&self.limits.small, move |archives| {
+            match (mark, &archives.own) {
+                (Some(mark), Some((store, _))) => mark.remove(store).map(drop),
+                _ => Ok(()),
+            }
+        }))
     }
 
     fn remove(&self, uuid: DatabaseId) -> BoxFuture<'_, Result<(), DatabaseError>> {

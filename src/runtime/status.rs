@@ -1,5 +1,6 @@
 //! Status types that describe a node and the other cluster members.
 
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -123,6 +124,9 @@ pub struct ArchiveStatus {
     pub failure: Option<String>,
     /// The result of the last verification restore.
     pub verification: Option<ArchiveVerification>,
+    /// When each database last passed a verification, by its ID or `default`. Set on the leader of
+    /// the default database.
+    pub verified_at: Option<Arc<BTreeMap<String, SystemTime>>>,
 }
 
 /// The result of a test restore that verifies the archive.

@@ -75,6 +75,7 @@ calls! {
     Inspect, Control, Inspect => Option<Survivor>;
     Archive, Control, Archive => bool;
     Scrub, Control, Scrub => Scrubbed;
+    Review, Control, Review => bool;
     // A large listing must not delay heartbeats.
     Statistics, Data, Statistics => Listing;
     Evidence, Data, GetEvidence => Evidence;
@@ -134,6 +135,14 @@ pub(crate) struct Inspect(pub(crate) GroupKey);
 /// has all commits.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Archive(pub(crate) GroupKey);
+
+/// Has a node wake a database and, if the node leads it, review its archive. The response is
+/// whether this node has completed the review.
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub(crate) struct Review {
+    pub(crate) uuid: DatabaseId,
+    pub(crate) verifies: bool,
+}
 
 /// Lists or resets a node's statement statistics. The response to a reset is empty.
 #[derive(Clone, Deserialize, Serialize)]

@@ -27,6 +27,7 @@ use super::nodes::Nodes;
 use super::opener::Opener;
 use super::reconciler::Reconciler;
 use super::reporter::Reporter;
+use super::reviews::Reviewer;
 use super::scrub::ClusterScrub;
 use super::seeds::Seeds;
 use super::sleep::Sleep;
@@ -114,6 +115,7 @@ impl Databases {
         let local_scrub = LocalScrub::new(
             default, &catalog, &nodes, registry, &inventory, &opener, &waker,
         );
+        let reviewer = Reviewer::new(&catalog, &nodes, registry, &waker, opener.open_max());
         let catalog_founder = CatalogFounder::new(
             default, &catalog, &nodes, &reporter, &survivors, &founder, &tasks,
         );
@@ -145,6 +147,7 @@ impl Databases {
             reporter: Arc::clone(&reporter),
             waker: Arc::clone(&waker),
             sleep,
+            reviewer: Arc::clone(&reviewer),
             mover: Arc::clone(&mover),
             founder,
             survivors,
@@ -176,6 +179,7 @@ impl Databases {
         let default = default.clone();
         let registry = Arc::clone(registry);
         let archive = default.config().backups.archive.clone();
+        let operations = operations.clone().filter(|_| default.config().is_archived);
         databases.tasks.spawn("await the catalog", async move {
             default.group().wait_catalog(None).await;
             nodes.update();
@@ -189,6 +193,9 @@ impl Databases {
             // The remaining tasks would take a catalog that is not loaded yet for an empty one.
             let loaded = changes.wait_for(|records| records.token_secret.is_some());
             drop(loaded.await);
+            if let Some(operations) = operations {
+                tasks.spawn("review archives", reviewer.run(operations));
+            }
             tasks.spawn("reconcile", reconciler.run());
             let scanning = Arc::clone(&sleepers).take_inventory(directory, archive);
             tasks.spawn("take inventory", scanning);
@@ -245,6 +252,7 @@ struct Handlers {
     reporter: Arc<Reporter>,
     waker: Arc<Waker>,
     sleep: Arc<Sleep>,
+    reviewer: Arc<Reviewer>,
     mover: Arc<Mover>,
     founder: Arc<Founder>,
     survivors: Arc<Survivors>,
@@ -275,6 +283,7 @@ impl Handlers {
             Request::Move(call) => respond(call, |Move(uuid)| self.mover.complete(uuid)),
             Request::Flush(call) => respond(call, |Flush(key)| self.mover.flush(key)),
             Request::Inspect(call) => respond(call, |Inspect(key)| self.survivors.inspect(key)),
+            Request::Review(call) => respond(call, |review| self.reviewer.serve(review)),
             Request::Archive(call) => {
                 respond(call, |Archive(key)| archive_here(&self.registry, key))
             }

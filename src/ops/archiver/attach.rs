@@ -6,6 +6,7 @@ use archive::{
 
 use super::context::{ArchiveError, Context};
 use super::history::{self, Common, Match};
+use super::marks;
 use super::session::Session;
 use replica::SnapshotReader;
 use runtime::counters::NodeCounter;
@@ -101,9 +102,7 @@ fn start_timeline(
 ) -> Result<(Session, Option<SnapshotReader>), ArchiveError> {
     context.distrust();
     let (snapshot, state) = context.freeze()?;
-    if let Some(label) = &context.policy.label {
-        context.store.create_label(&label()?)?;
-    }
+    context.store_label()?;
     let (.., started_empty) = context.database.archiving().provenance()?;
     let settings = context.database.archiving().applied_state()?.settings;
     let restored =
@@ -129,6 +128,9 @@ fn start_timeline(
     let continues_parent = reason == Reason::Gap;
     if previous == Previous::Deleted {
         reason = Reason::Gap;
+    }
+    if matches!(reason, Reason::Gap | Reason::New) {
+        marks::record_loss(context, catalog)?;
     }
     let store = catalog.create(&Record {
         reason,

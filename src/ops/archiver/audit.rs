@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use archive::{
-    Catalog, Defect, Depth, Name, PageFile, Tag, TagKind, Target, Timeline, TimelineId, Window,
-    timestamp,
+    Catalog, Defect, Depth, Mark, Name, PageFile, Tag, TagKind, Target, Timeline, TimelineId,
+    Window, timestamp,
 };
 
 use super::context::{ArchiveError, Context, Progress};
@@ -27,6 +27,8 @@ pub(super) struct Audit {
     seen: Option<Progress>,
     has_audit_failed: bool,
     has_verify_failed: bool,
+    /// Whether the database was last seen to be marked as damaged.
+    was_marked: bool,
 }
 
 /// The checks to run.
@@ -34,6 +36,8 @@ pub(super) struct Audit {
 pub(super) struct Due {
     pub(super) integrity: bool,
     pub(super) verification: bool,
+    /// Whether to read when each database was last verified.
+    pub(super) times: bool,
 }
 
 impl Audit {
@@ -52,6 +56,7 @@ impl Audit {
             seen: None,
             has_audit_failed: false,
             has_verify_failed: false,
+            was_marked: false,
         }
     }
 
@@ -59,10 +64,11 @@ impl Audit {
     pub(super) fn suspend(&mut self, context: &Context) {
         let database = &context.database;
         context.clear_leader_check(Check::ArchiveIntegrity);
-        database.monitor().report(Check::ArchiveVerification, None);
+        context.update_findings(|findings| findings.own = None);
         database.archiving().update_archive_status(|status| {
             status.recovery_window = None;
             status.verification = None;
+            status.verified_at = None;
         });
         self.seen = None;
     }
@@ -81,11 +87,27 @@ impl Audit {
             seen.timeline != progress.timeline || seen.snapshot != progress.snapshot
         });
         let is_scheduled = self.backoff.is_due(&context.database) && now >= self.audit_at;
+        let is_marked = context.has_mark(&Mark::damaged(&context.store));
+        let is_cleared = std::mem::replace(&mut self.was_marked, is_marked) && !is_marked;
+        let has_news = if self.has_verify_failed {
+            is_acknowledged || is_cleared
+        } else {
+            is_marked
+        };
         Due {
             integrity: is_scheduled || has_new_snapshot || is_acknowledged,
-            verification: self
-                .verify_at
-                .is_some_and(|at| now >= at || (self.has_verify_failed && is_acknowledged)),
+            verification: has_news || self.verify_at.is_some_and(|at| now >= at),
+            times: context.store.is_default()
+                && (has_new_snapshot || context.has_mark(&Mark::Verified)),
+        }
+    }
+
+    /// The checks of a review. Only a verification can clear the failure of another.
+    pub(super) const fn for_review(&self, verifies: bool) -> Due {
+        Due {
+            integrity: true,
+            verification: verifies || self.has_verify_failed,
+            times: false,
         }
     }
 
@@ -100,6 +122,9 @@ impl Audit {
             let result = self.integrity.check(context, &progress);
             let listing_pause = self.integrity.listing_duration * AUDIT_IDLE_FACTOR;
             self.has_audit_failed = !matches!(result, Ok(None));
+            if schedule.is_on_demand && matches!(result, Ok(Some(_))) {
+                mark_damaged(context);
+            }
             self.backoff.finish(!self.has_audit_failed);
             let pause = match &result {
                 Ok(None) => listing_pause.max(schedule.audit_interval_min),
@@ -115,15 +140,39 @@ impl Audit {
         }
         if due.verification {
             self.has_verify_failed = !verify_and_report(context, progress.timeline);
-            let delay_max = if self.has_verify_failed {
-                VERIFY_RETRY
-            } else {
-                Duration::MAX
-            };
-            let interval = context.options.verify_interval;
-            self.verify_at = interval.map(|interval| Instant::now() + interval.min(delay_max));
+            self.was_marked = context.has_mark(&Mark::damaged(&context.store));
+            let retry = self.has_verify_failed.then_some(VERIFY_RETRY);
+            let delay = retry
+                .into_iter()
+                .chain(context.options.verify_interval)
+                .min();
+            self.verify_at = delay.map(|delay| Instant::now() + delay);
+        }
+        if due.times
+            && let Err(error) = read_verification_times(context)
+        {
+            tracing::info!(%error, "cannot read when the archive was verified");
         }
         !self.has_audit_failed && !self.has_verify_failed
+    }
+}
+
+fn read_verification_times(context: &Context) -> Result<(), archive::Error> {
+    context.update_findings(|findings| findings.marks.remove(&Mark::Verified));
+    // The mark goes first, so that a verification during the listing leaves a new one.
+    let removed = Mark::Verified.remove(&context.store);
+    let times = Arc::new(context.store.verification_times()?);
+    let archiving = context.database.archiving();
+    archiving.update_archive_status(|status| status.verified_at = Some(times));
+    removed.map(drop)
+}
+
+/// Keeps the status failing when this replica has closed. If the store rejects the mark, the next
+/// attempt of the failed check tries again.
+fn mark_damaged(context: &Context) {
+    let mark = Mark::damaged(&context.store);
+    if mark.create(&context.store).is_ok() && context.store.is_default() {
+        context.update_findings(|findings| findings.marks.insert(mark));
     }
 }
 
@@ -218,7 +267,7 @@ impl Integrity {
             own.defects.insert(0, defect.clone());
         }
         match describe(&windows) {
-            Some(cause) => Ok(Some(Problem::warning(cause, remedy(context)))),
+            Some(cause) => Ok(Some(Problem::warning(cause, context.damage_remedy()))),
             None => expiry.map(|()| None),
         }
     }
@@ -259,14 +308,6 @@ fn describe(windows: &[Window]) -> Option<String> {
     })
 }
 
-fn remedy(context: &Context) -> String {
-    let url = context.store.url();
-    format!(
-        "The leader takes a new snapshot if one is needed. Run `wallaby verify '{url}'` to see \
-         what can be restored, find the cause, then run `wallaby archive acknowledge '{url}'`."
-    )
-}
-
 /// Returns whether the verification passed.
 fn verify_and_report(context: &Context, timeline: TimelineId) -> bool {
     let database = &context.database;
@@ -276,12 +317,16 @@ fn verify_and_report(context: &Context, timeline: TimelineId) -> bool {
             format!("verification could not run: {error}"),
             "Free disk space for a second copy of the database, or run `wallaby verify` elsewhere.",
         ),
-        _ => Problem::critical(format!("verification failed: {error}"), remedy(context)),
+        _ => Problem::critical(
+            format!("verification failed: {error}"),
+            context.damage_remedy(),
+        ),
     });
     let has_passed = problem.is_none();
-    database
-        .monitor()
-        .report(Check::ArchiveVerification, problem);
+    if matches!(&result, Err(ArchiveError::Store(error)) if error.is_damage()) {
+        mark_damaged(context);
+    }
+    context.update_findings(|findings| findings.own = problem);
     database.counters().count(if has_passed {
         NodeCounter::ArchiveVerifications
     } else {
@@ -310,6 +355,9 @@ fn verify(context: &Context, id: TimelineId) -> Result<(u64, Duration), ArchiveE
         scratch.path(),
         &mut |_| {},
     )?;
+    context.store.record_verification()?;
+    context.update_findings(|findings| findings.marks.remove(&Mark::damaged(&context.store)));
+    Mark::Verified.create(&context.store)?;
     let restored = verified.restored;
     let duration = verified.duration;
     for warning in &restored.warnings {

@@ -7,6 +7,7 @@ use archive::{ClusterName, Retention, State, Store, TimelineId};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
+use super::marks::Findings;
 use super::policy::Policy;
 use replica::{Database, SnapshotReader};
 use runtime::checks::Check;
@@ -49,6 +50,7 @@ pub(super) struct Context {
     pub(super) policy: Policy,
     /// Set while this node leads and its timeline has a snapshot.
     pub(super) progress: Mutex<Option<Progress>>,
+    pub(super) findings: Arc<Mutex<Findings>>,
 }
 
 /// What can be restored from the timeline that this node writes.
@@ -83,6 +85,7 @@ impl Context {
             runtime: Handle::current(),
             policy,
             progress: Mutex::default(),
+            findings: Arc::default(),
         })
     }
 
@@ -124,6 +127,14 @@ impl Context {
         let name = self.options.cluster_name.as_ref();
         let name = name.filter(|_| self.policy.claims_cluster_name);
         name.map_or(Ok(()), |name| name.claim(&self.store))
+    }
+
+    /// Stores the database's name beside its timelines, if they need one and have none.
+    pub(super) fn store_label(&self) -> Result<(), ArchiveError> {
+        if let Some(label) = &self.policy.label {
+            self.store.create_label(&label()?)?;
+        }
+        Ok(())
     }
 
     pub(super) fn barrier(&self) -> Result<(), RequestError> {

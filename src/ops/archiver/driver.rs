@@ -22,6 +22,7 @@ use tokio::time::{sleep, timeout};
 use super::audit::{Audit, Due};
 use super::context::{ArchiveOptions, Context};
 use super::lag::Lag;
+use super::marks::Findings;
 use super::policy::Policy;
 use super::writer::{self, Writer};
 use replica::Database;
@@ -123,6 +124,16 @@ impl Archiver {
     /// On the leader, checks the archive although nothing may have been written.
     pub(crate) async fn maintain(&self) {
         self.driver.maintain().await;
+    }
+
+    /// On the leader, compares the archive with the database, and uploads what is missing or was
+    /// requested. Returns whether that is done. The checks report the defects that remain.
+    pub(crate) async fn review(&self, verifies: bool) -> bool {
+        self.driver.review(verifies).await
+    }
+
+    pub(crate) fn findings(&self) -> Arc<parking_lot::Mutex<Findings>> {
+        Arc::clone(&self.driver.context.findings)
     }
 
     /// Ends the tasks, and uploads the last commits, because no other leader may follow to do so.
@@ -230,7 +241,7 @@ impl Driver {
             };
             follower_pause = pause;
             let due = audit.due(context, &progress, self.is_suspect.load(Ordering::Relaxed));
-            if due.integrity || due.verification {
+            if due.integrity || due.verification || due.times {
                 self.run_audit(audit, due).await;
             }
         }
@@ -248,7 +259,7 @@ impl Driver {
             pause = (pause * 2).clamp(DRAIN_PAUSE_MIN, UPLOAD_INTERVAL);
             if !self.context.is_active()
                 || !self.step().await
-                || self.writer.lock().await.has_conflict
+                || self.writer.lock().await.is_stuck()
             {
                 return self.restorable_index() >= commit;
             }
@@ -273,18 +284,29 @@ impl Driver {
     }
 
     async fn maintain(&self) {
-        if self.context.is_active() && self.step().await && self.drain().await {
-            let due = Due {
-                integrity: true,
-                verification: self.context.options.verify_interval.is_some(),
-            };
-            let audit = Arc::clone(&self.audit).lock_owned().await;
-            if !self.run_audit(audit, due).await {
-                // The audit may have requested a snapshot.
-                self.writer.lock().await.probe_next();
-                self.step().await;
-            }
+        self.review(self.context.options.verify_interval.is_some())
+            .await;
+    }
+
+    async fn review(&self, verifies: bool) -> bool {
+        // The saved index must not override what the review finds.
+        self.load().await;
+        if !self.probe_and_drain().await {
+            return false;
         }
+        let audit = Arc::clone(&self.audit).lock_owned().await;
+        let due = audit.for_review(verifies);
+        // An audit that fails may have requested a snapshot.
+        self.run_audit(audit, due).await || self.probe_and_drain().await
+    }
+
+    async fn probe_and_drain(&self) -> bool {
+        self.writer.lock().await.probe_next();
+        self.context.is_active()
+            && self.step().await
+            && self.drain().await
+            && !self.writer.lock().await.is_stuck()
+            && self.context.is_active()
     }
 
     /// Runs a step of the writer, and returns whether it succeeded.

@@ -162,6 +162,10 @@ impl PageUploads {
         if self.running.is_some() {
             return Ok(());
         }
+        if is_snapshot && !session.is_new {
+            // The snapshot may be needed because the store has lost objects.
+            context.store_label()?;
+        }
         let (name, changed) = session.begin_page_file(context, is_snapshot)?;
         let (page_size, page_count) = match &source {
             Source::Frozen(snapshot) => (

@@ -4,13 +4,13 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use archive::{Catalog, TagKind, Timeline};
+use archive::{Catalog, Mark, TagKind, Timeline};
 
 use super::attach::{Previous, attach};
 use super::context::{ArchiveError, Context, Progress};
-use super::history;
 use super::page_upload::{PageUploads, Source};
 use super::session::Session;
+use super::{history, marks};
 use crate::idle_backoff::IdleBackoff;
 use runtime::checks::{Check, Problem};
 use runtime::counters::NodeCounter;
@@ -30,8 +30,8 @@ pub(super) struct Writer {
     context: Arc<Context>,
     /// Whether the last step was a leader's.
     pub(super) is_leading: bool,
-    /// Whether the last probe has failed the check `archive_timeline`.
-    pub(super) has_conflict: bool,
+    /// Whether the last probe has found that a restore would not return this cluster's data.
+    has_conflict: bool,
     catalog: Option<Catalog>,
     leader_probes: IdleBackoff,
     follower_probes: IdleBackoff,
@@ -86,6 +86,11 @@ impl Writer {
     /// Whether the upload of a page file has started, and no step has seen its end.
     pub(super) const fn is_uploading(&self) -> bool {
         self.pages.is_running()
+    }
+
+    /// Whether further steps would not complete the archive for now.
+    pub(super) const fn is_stuck(&self) -> bool {
+        self.has_conflict || (self.pages.failure.is_some() && !self.pages.is_running())
     }
 
     /// Makes a leader's next step read the tags again.
@@ -157,18 +162,18 @@ impl Writer {
         let id = session.store.timeline();
         if self.leader_probes.is_due(&context.database) {
             let has_cluster_name = context.check_name()?;
-            probe(catalog, session)?;
+            probe(context, catalog, session)?;
             let problem = timeline_problem(catalog, catalog.choose(Some(id))?);
             // An archive with data is named only by the cluster whose data a restore would return.
             if !has_cluster_name && problem.is_none() {
                 context.claim_name()?;
             }
             self.has_conflict = problem.is_some();
-            self.leader_probes.finish(problem.is_none());
-            context
-                .database
-                .monitor()
-                .report(Check::ArchiveTimeline, problem);
+            let requested = catalog.choose(Some(id))?.tagged(TagKind::SnapshotRequest);
+            let has_work = requested >= session.snapshot
+                || catalog.marks().iter().any(|mark| *mark != Mark::Verified);
+            self.leader_probes.finish(problem.is_none() && !has_work);
+            report_probe(context, catalog, problem);
         }
         let timeline = catalog.choose(Some(id))?;
         let requested = timeline.tagged(TagKind::SnapshotRequest);
@@ -200,6 +205,8 @@ impl Writer {
         self.session = None;
         self.previous = Previous::None;
         self.pages.discard();
+        self.context
+            .update_findings(|findings| findings.marks.clear());
         *progress.lock() = None;
         self.context.clear_leader_check(Check::ArchiveTimeline);
         database
@@ -273,6 +280,17 @@ impl Writer {
     }
 }
 
+fn report_probe(context: &Context, catalog: &Catalog, conflict: Option<Problem>) {
+    // In a conflict, the marks may be meant for the other cluster.
+    let own = conflict.is_none().then(|| catalog.marks().clone());
+    context.update_findings(|findings| findings.marks = own.unwrap_or_default());
+    let problem = conflict.or_else(|| marks::loss_problem(catalog));
+    context
+        .database
+        .monitor()
+        .report(Check::ArchiveTimeline, problem);
+}
+
 /// Tells the other tasks and the status how far a leader's step has got.
 fn publish(context: &Context, session: &Session, progress: Option<Progress>) {
     *context.progress.lock() = progress;
@@ -289,7 +307,11 @@ fn publish(context: &Context, session: &Session, progress: Option<Progress>) {
 
 /// Refreshes the catalog, and checks that the timeline still ends where the session left it. On an
 /// idle cluster this is also what detects an outage of the store.
-fn probe(catalog: &mut Catalog, session: &mut Session) -> Result<(), ArchiveError> {
+fn probe(
+    context: &Context,
+    catalog: &mut Catalog,
+    session: &mut Session,
+) -> Result<(), ArchiveError> {
     let id = session.store.timeline();
     let is_listed = |timeline: &Timeline| {
         timeline.record.is_some() || timeline.tagged(TagKind::WindowStart).is_some()
@@ -298,6 +320,10 @@ fn probe(catalog: &mut Catalog, session: &mut Session) -> Result<(), ArchiveErro
     let is_stored = session.check_stored()?;
     catalog.set_head(id, session.head());
     catalog.refresh()?;
+    if !is_stored {
+        context.distrust();
+        marks::record_loss(context, catalog)?;
+    }
     match catalog.choose(Some(id)) {
         Ok(timeline) if timeline.is_expired() => Err(ArchiveError::Deleted),
         Ok(timeline) if is_listed(timeline) || !was_listed => {

@@ -59,6 +59,13 @@ impl Jobs for ReplicaJobs {
         archiver.is_some_and(|archiver| archiver.defers_eviction(reprieves))
     }
 
+    fn review(&self, verifies: bool) -> BoxFuture<'_, bool> {
+        match &self.archiver {
+            Some(archiver) => Box::pin(archiver.review(verifies)),
+            None => Box::pin(async { false }),
+        }
+    }
+
     fn maintain(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             maintenance::run_all(&self.database, self.options).await;

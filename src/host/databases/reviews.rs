@@ -1,0 +1,169 @@
+//! Wakes databases so that their leaders compare them with the archive.
+//!
+//! The requests are stored in the archive, where the leader of the default database finds them. A
+//! request is deleted after its last review, so a new leader starts an unfinished one again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
+use tokio::time::sleep;
+
+use super::catalog_store::CatalogStore;
+use super::founding::COPY_TIMEOUT;
+use super::messages::{Purpose, Review};
+use super::nodes::Nodes;
+use super::waking::Waker;
+use crate::error::Result;
+use crate::operations::{Operations, ReviewRequest};
+use crate::record::DatabaseId;
+use crate::registry::Registry;
+
+/// Requests and serves reviews.
+pub(crate) struct Reviewer {
+    catalog: Arc<CatalogStore>,
+    nodes: Arc<Nodes>,
+    registry: Arc<Registry>,
+    waker: Arc<Waker>,
+    /// How many reviews run at once. Each takes a place that clients may need.
+    reviews_max: usize,
+}
+
+/// The databases that each request still waits for.
+type Pending = BTreeMap<ReviewRequest, BTreeSet<DatabaseId>>;
+
+impl Reviewer {
+    pub(crate) fn new(
+        catalog: &Arc<CatalogStore>,
+        nodes: &Arc<Nodes>,
+        registry: &Arc<Registry>,
+        waker: &Arc<Waker>,
+        open_max: usize,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            catalog: Arc::clone(catalog),
+            nodes: Arc::clone(nodes),
+            registry: Arc::clone(registry),
+            waker: Arc::clone(waker),
+            reviews_max: (open_max / 4).clamp(1, 8),
+        })
+    }
+
+    /// Works on the requests in the archive. Runs until the host closes.
+    pub(crate) async fn run(self: Arc<Self>, operations: Arc<dyn Operations>) {
+        let mut pending = Pending::new();
+        let mut pause = INTERVAL;
+        loop {
+            sleep(pause).await;
+            let requests = BTreeSet::from_iter(operations.review_requests());
+            pending.retain(|request, _| requests.contains(request));
+            if requests.len() > pending.len() && self.catalog.refresh().await.is_ok() {
+                for request in requests {
+                    pending
+                        .entry(request)
+                        .or_insert_with_key(|request| self.subjects(request));
+                }
+            }
+            let failed = self.review_all(&pending).await;
+            for (request, left) in &mut pending {
+                left.retain(|uuid| failed.contains(uuid));
+                let is_gone =
+                    |uuid| uuid != DatabaseId::CATALOG && self.catalog.by_uuid(uuid).is_none();
+                if left.is_empty()
+                    && (!request.is_damaged || request.database.is_some_and(is_gone))
+                    && let Err(error) = operations.remove_request(&request.name).await
+                {
+                    tracing::info!(%error, "cannot delete a completed request from the archive");
+                }
+            }
+            pause = if failed.is_empty() {
+                INTERVAL
+            } else {
+                (pause * 2).min(PAUSE_MAX)
+            };
+        }
+    }
+
+    fn subjects(&self, request: &ReviewRequest) -> BTreeSet<DatabaseId> {
+        if let Some(uuid) = request.database {
+            return [uuid].into();
+        }
+        let records = self.catalog.select(|_| true).into_iter();
+        records
+            .map(|record| record.uuid)
+            .chain([DatabaseId::CATALOG])
+            .collect()
+    }
+
+    /// Tries each pending review once, and returns the databases for which it has failed.
+    async fn review_all(&self, pending: &Pending) -> BTreeSet<DatabaseId> {
+        let damaged: BTreeSet<DatabaseId> = pending
+            .keys()
+            .filter_map(|request| request.database.filter(|_| request.is_damaged))
+            .collect();
+        let due: BTreeSet<DatabaseId> = pending.values().flatten().copied().collect();
+        let reviews = stream::iter(due).map(|uuid| {
+            let verifies = damaged.contains(&uuid);
+            async move { (!self.request(Review { uuid, verifies }).await).then_some(uuid) }
+        });
+        reviews
+            .buffer_unordered(self.reviews_max)
+            .filter_map(ready)
+            .collect()
+            .await
+    }
+
+    /// Asks every node that may lead the database. Returns whether nothing is left to do.
+    async fn request(&self, review: Review) -> bool {
+        let mut names: Vec<String> = match self.catalog.by_uuid(review.uuid) {
+            _ if review.uuid == DatabaseId::CATALOG => {
+                self.nodes.list().0.keys().cloned().collect()
+            }
+            Some(record) if record.key().is_some() => record.holders().cloned().collect(),
+            // A group that is founded later starts with a look at the archive.
+            _ => return true,
+        };
+        names.retain(|name| self.nodes.list().is_reachable(name));
+        let mut calls = FuturesUnordered::new();
+        for name in &names {
+            let local = Box::pin(self.serve(review));
+            calls.push(self.nodes.call_or(name, &review, COPY_TIMEOUT, local));
+        }
+        let mut failure = None;
+        while let Some(response) = calls.next().await {
+            if response == Ok(true) {
+                return true;
+            }
+            failure = response.err().or(failure);
+        }
+        let database = self.catalog.describe(review.uuid);
+        tracing::info!(
+            database,
+            ?failure,
+            "cannot bring the archive up to date yet"
+        );
+        false
+    }
+
+    /// Serves [`Review`].
+    pub(crate) async fn serve(&self, Review { uuid, verifies }: Review) -> Result<bool> {
+        let (key, _guard) = match self.catalog.by_uuid(uuid) {
+            Some(record) => (
+                record.key(),
+                Some(self.waker.wake(&record, Purpose::Maintenance).await?),
+            ),
+            None => (self.catalog.key().filter(|key| key.uuid == uuid), None),
+        };
+        let replica = key.and_then(|key| self.registry.get(key));
+        let leader = replica.filter(|replica| replica.database().is_leader());
+        match leader.and_then(|leader| leader.jobs()) {
+            Some(jobs) => Ok(jobs.review(verifies).await),
+            None => Ok(false),
+        }
+    }
+}
+
+const INTERVAL: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(16);

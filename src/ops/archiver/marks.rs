@@ -1,0 +1,70 @@
+//! The archive's [marks](Mark) as the leader of the default database knows them, and the checks
+//! that they fail.
+
+use std::collections::BTreeSet;
+
+use archive::{Catalog, Mark, timestamp};
+
+use super::context::{ArchiveError, Context};
+use runtime::checks::{Check, Problem};
+
+/// What decides the check `archive_verification`.
+#[derive(Default)]
+pub(crate) struct Findings {
+    /// Empty unless this node leads the default database, and writes the default timeline.
+    pub(crate) marks: BTreeSet<Mark>,
+    /// The problem of this archiver's last verification.
+    pub(super) own: Option<Problem>,
+}
+
+impl Context {
+    /// Changes the findings, and reports the check.
+    pub(super) fn update_findings<T>(&self, change: impl FnOnce(&mut Findings) -> T) {
+        let mut findings = self.findings.lock();
+        change(&mut findings);
+        let marks = findings.marks.iter();
+        let count = marks
+            .filter(|mark| matches!(mark, Mark::Damaged(_)))
+            .count();
+        let marked = (count > 0).then(|| {
+            let cause = format!("the archive of {count} of the databases has failed verification");
+            Problem::critical(cause, self.damage_remedy())
+        });
+        let monitor = self.database.monitor();
+        monitor.report(Check::ArchiveVerification, findings.own.clone().or(marked));
+    }
+
+    pub(super) fn has_mark(&self, mark: &Mark) -> bool {
+        self.findings.lock().marks.contains(mark)
+    }
+
+    pub(super) fn damage_remedy(&self) -> String {
+        let url = self.store.url();
+        format!(
+            "The leader takes a new snapshot if one is needed. Run `wallaby verify '{url}'` to see \
+             what can be restored, find the cause, then run `wallaby archive acknowledge '{url}'`."
+        )
+    }
+}
+
+/// Records that the store may have lost objects of the default database. The named databases
+/// would not notice that they have lost theirs too.
+pub(super) fn record_loss(context: &Context, catalog: &Catalog) -> Result<(), ArchiveError> {
+    let settings = context.database.archiving().applied_state()?.settings;
+    if context.store.is_default() && settings.catalog.is_some() && loss_problem(catalog).is_none() {
+        Mark::Lost(timestamp::now().0).create(&context.store)?;
+    }
+    Ok(())
+}
+
+/// Reports a problem until all databases have been reviewed after a loss.
+pub(super) fn loss_problem(catalog: &Catalog) -> Option<Problem> {
+    let mut marks = catalog.marks().iter();
+    marks.any(|mark| matches!(mark, Mark::Lost(_))).then(|| {
+        Problem::critical(
+            "the archive is new or has lost objects, and may lack named databases",
+            "Wait while the cluster wakes each database and uploads what is missing. The log of \
+             this node names those that fail. Upgrade any node that runs 0.3.",
+        )
+    })
+}
