@@ -3,16 +3,19 @@
 //! The commands write to the archive, not to a node. They therefore also work when the cluster is
 //! lost, and a request survives a leader change.
 
+use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use archive::{ArchiveKey, Catalog, Depth, Folder, Store, Tag, TagKind, Timeline, Window};
+use archive::{ArchiveKey, Catalog, Depth, Folder, Mark, Store, Tag, TagKind, TimelineId, Window};
 use serde_json::json;
 
+use crate::archive_databases::{Named, Outcomes, Output, in_parallel};
 use crate::archive_flags::{TimelineFlags, with_spinner};
 use crate::error::{ClientError, UsageError};
-use crate::output::{print_json, print_line, report};
+use crate::output::{note, report};
 
 /// The flags of `wallaby archive`.
 #[derive(clap::Args)]
@@ -20,7 +23,8 @@ pub struct ArchiveFlags {
     /// The timeline.
     #[command(flatten)]
     pub source: TimelineFlags,
-    /// The named database in the archive (default: the default database).
+    /// The database in the archive, which may be `default` (default: all for `snapshot` and
+    /// `acknowledge`, and otherwise the default database).
     #[arg(
         long,
         env = "WALLABY_DATABASE",
@@ -28,7 +32,7 @@ pub struct ArchiveFlags {
         value_name = "NAME"
     )]
     pub database: Option<String>,
-    /// How long `snapshot` waits for the upload.
+    /// How long `snapshot` waits for the next upload.
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     pub wait: u64,
     /// Action to perform.
@@ -41,7 +45,7 @@ pub struct ArchiveFlags {
 /// An action of `wallaby archive`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, clap::ValueEnum)]
 pub enum Action {
-    /// Have the leader upload a new snapshot, and wait for it.
+    /// Have the cluster upload a new snapshot of each database, and wait for them.
     Snapshot,
     /// Make --timeline the default for restores. Deletes nothing.
     Select,
@@ -63,22 +67,17 @@ pub fn run(flags: &ArchiveFlags) -> Result<(), ClientError> {
     let ArchiveFlags {
         source, subject, ..
     } = flags;
-    let open = || source.open(subject, flags.database.as_deref());
     match flags.action {
-        Action::Snapshot => {
-            let timeout = Duration::from_secs(flags.wait);
-            snapshot(open()?.choose(source.id())?, timeout)?;
-        }
+        Action::Snapshot => snapshot(flags)?,
         Action::Select => {
             let id = source.id().ok_or(UsageError::MissingTimeline)?;
-            open()?.select(id)?;
+            source
+                .open(subject, flags.database.as_deref())?
+                .select(id)?;
             let text = format!("Timeline {id} is now the default for restores.");
             report(text, &json!({ "timeline": id.0 }));
         }
-        Action::Acknowledge => {
-            let catalog = open()?;
-            acknowledge(&catalog, catalog.choose(source.id())?)?;
-        }
+        Action::Acknowledge => acknowledge_all(flags)?,
         Action::Rename => {
             let name = source
                 .cluster_name
@@ -105,11 +104,36 @@ pub fn run(flags: &ArchiveFlags) -> Result<(), ClientError> {
     Ok(())
 }
 
-fn acknowledge(catalog: &Catalog, timeline: &Timeline) -> Result<(), ClientError> {
-    let windows = with_spinner(|progress| {
+fn acknowledge_all(flags: &ArchiveFlags) -> Result<(), ClientError> {
+    let database = flags.database.as_deref();
+    let store = flags.source.store(&flags.subject, database)?;
+    let mut outcomes = Outcomes::begin(|output, progress| {
         progress("checking the recovery window");
-        Window::of_lineage(catalog, timeline, Depth::Content)
-    })?;
+        acknowledge(&store, flags.source.id(), output)
+    });
+    if flags.source.covers_all(&store, database) {
+        outcomes.cover_named(&store, None, |outcomes, all| {
+            outcomes.run(&all, |named, output| {
+                acknowledge(&named.store, None, output)
+            });
+        });
+    }
+    outcomes.finish()
+}
+
+fn acknowledge(
+    store: &Store,
+    id: Option<TimelineId>,
+    output: &mut Output,
+) -> Result<(), ClientError> {
+    let catalog = &Catalog::load(&store.cached())?;
+    let timeline = match catalog.choose(id) {
+        Err(archive::Error::Empty) if !store.is_default() => {
+            return Err(ClientError::ArchiveLacksDatabase);
+        }
+        timeline => timeline?,
+    };
+    let windows = Window::of_lineage(catalog, timeline, Depth::Content)?;
     if windows.last().is_some_and(Window::needs_snapshot) {
         return Err(ClientError::SnapshotRequired);
     }
@@ -122,12 +146,14 @@ fn acknowledge(catalog: &Catalog, timeline: &Timeline) -> Result<(), ClientError
             .retain(|defect| !window.defects.contains(defect));
         window.defects.extend(listed.defects);
         if window.defects.is_empty() {
-            print_line(format_args!("Timeline {} has no defects.", window.timeline));
+            output
+                .lines
+                .push(format!("Timeline {} has no defects.", window.timeline));
         }
         let store = &catalog.choose(Some(window.timeline))?.store;
         for defect in &window.defects {
             Tag::create(store, defect.index, TagKind::Acknowledged)?;
-            print_line(format_args!(
+            output.lines.push(format!(
                 "Acknowledged on timeline {}: {}",
                 window.timeline, defect.description
             ));
@@ -138,30 +164,147 @@ fn acknowledge(catalog: &Catalog, timeline: &Timeline) -> Result<(), ClientError
             }));
         }
     }
-    print_json(&json!({ "acknowledged": acknowledged }));
+    if !acknowledged.is_empty() {
+        request_review(store)?;
+    }
+    output.json = json!({ "acknowledged": acknowledged });
     Ok(())
 }
 
-fn snapshot(timeline: &Timeline, timeout: Duration) -> Result<(), ClientError> {
-    let store = &timeline.store;
-    let started = Instant::now();
-    let index = timeline.head.map_or(0, |head| head.index);
-    Tag::create(store, index, TagKind::SnapshotRequest)?;
-    let name = with_spinner(|progress| {
-        loop {
-            progress("waiting for the leader to upload a snapshot");
-            if let Some(name) = store.list(Folder::Snapshots, index + 1..u64::MAX)?.pop() {
-                return Ok(name);
-            }
-            if started.elapsed() >= timeout {
-                let timeline = timeline.id();
-                return Err(ClientError::SnapshotTimeout { timeout, timeline });
-            }
-            sleep(Duration::from_millis(500));
-        }
-    })?;
-    let key = store.key_of(name);
-    let json = json!({ "snapshot": key });
-    report(format_args!("Uploaded the snapshot {key}."), &json);
-    Ok(())
+/// Has the cluster wake a named database, which otherwise would not see its new tags.
+fn request_review(store: &Store) -> Result<(), archive::Error> {
+    if store.is_default() {
+        return Ok(());
+    }
+    Mark::review(Some(store.database_id())).create(store)
 }
+
+fn snapshot(flags: &ArchiveFlags) -> Result<(), ClientError> {
+    let database = flags.database.as_deref();
+    let store = flags.source.store(&flags.subject, database)?;
+    let snapshots = Snapshots {
+        timeline: flags.source.id(),
+        timeout: Duration::from_secs(flags.wait),
+        started: Instant::now(),
+        progress_seconds: AtomicU64::new(0),
+    };
+    let mut outcomes = Outcomes::begin(|output, progress| {
+        progress("waiting for the leader to upload a snapshot");
+        snapshots.take(&store, output)
+    });
+    if flags.source.covers_all(&store, database) {
+        // The catalog comes first, so that the list of databases is current.
+        outcomes.cover_named(&store, None, |outcomes, mut all| {
+            all.retain(|named| named.is_listed);
+            snapshots.take_all(&store, &all, outcomes);
+        });
+    }
+    outcomes.finish()
+}
+
+/// Requests snapshots, and waits for as long as some of them arrive.
+struct Snapshots {
+    timeline: Option<TimelineId>,
+    timeout: Duration,
+    started: Instant,
+    /// The time from `started` to the last request or arrival.
+    progress_seconds: AtomicU64,
+}
+
+/// The end of the archive when a snapshot was requested, unless the archive lacked the database.
+type Requested = Option<(TimelineId, u64)>;
+
+impl Snapshots {
+    fn take(&self, store: &Store, output: &mut Output) -> Result<(), ClientError> {
+        let requested = self.request(store)?;
+        if requested.is_none() && store.is_default() {
+            note("The archive is empty. A cluster that uses it notices that within two minutes.");
+        }
+        request_review(store)?;
+        self.wait(store, requested, output)
+    }
+
+    fn take_all(&self, root: &Store, all: &[Named], outcomes: &mut Outcomes) {
+        let mut requests = BTreeMap::new();
+        if all.len() > 1 {
+            with_spinner(|progress| {
+                let request = |named: &Named| self.request(&named.store).ok();
+                in_parallel(all, request, |named, requested| {
+                    requests.extend(requested.map(|end| (named.store.database_id(), end)));
+                    progress(&format!(
+                        "requested {} of {} snapshots",
+                        requests.len(),
+                        all.len()
+                    ));
+                });
+            });
+            if Mark::review(None).create(root).is_err() {
+                requests.clear();
+            }
+        }
+        // A database whose request has failed tries again alone, and reports its error.
+        outcomes.run(all, |Named { store, .. }, output| {
+            match requests.get(store.database_id()) {
+                Some(requested) => self.wait(store, *requested, output),
+                None => self.take(store, output),
+            }
+        });
+    }
+
+    fn request(&self, store: &Store) -> Result<Requested, archive::Error> {
+        let end = self.end(store)?;
+        if let Some((timeline, index)) = end {
+            Tag::create(&store.on(timeline), index, TagKind::SnapshotRequest)?;
+        }
+        self.record_progress();
+        Ok(end)
+    }
+
+    fn end(&self, store: &Store) -> Result<Requested, archive::Error> {
+        match Catalog::load(store)?.choose(self.timeline) {
+            Ok(timeline) => Ok(Some((
+                timeline.id(),
+                timeline.head.map_or(0, |head| head.index),
+            ))),
+            Err(archive::Error::Empty) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn wait(
+        &self,
+        store: &Store,
+        requested: Requested,
+        output: &mut Output,
+    ) -> Result<(), ClientError> {
+        loop {
+            // A leader that finds its timeline damaged starts another, with a snapshot.
+            if let Some((id, _)) = self.end(store)? {
+                let old = requested.filter(|(timeline, _)| *timeline == id);
+                let start = old.map_or(0, |(_, index)| index + 1);
+                if let Some(name) = store.on(id).list(Folder::Snapshots, start..u64::MAX)?.pop() {
+                    let key = store.on(id).key_of(name);
+                    output.lines.push(format!("Uploaded the snapshot {key}."));
+                    output.json = json!({ "snapshot": key });
+                    self.record_progress();
+                    return Ok(());
+                }
+            }
+            let progress = Duration::from_secs(self.progress_seconds.load(Ordering::Relaxed));
+            let waited = self.started.elapsed().saturating_sub(progress);
+            if waited >= self.timeout {
+                return Err(ClientError::SnapshotTimeout {
+                    timeout: self.timeout,
+                });
+            }
+            sleep((waited / 16).clamp(POLL_MIN, POLL_MIN * 10));
+        }
+    }
+
+    fn record_progress(&self) {
+        self.progress_seconds
+            .fetch_max(self.started.elapsed().as_secs(), Ordering::Relaxed);
+    }
+}
+
+const POLL_MIN: Duration = Duration::from_millis(500);

@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::error::{ClientError, UsageError};
-use crate::output::print_line;
 
 /// Flags that identify a timeline of an archive.
 #[derive(clap::Args)]
@@ -30,19 +29,32 @@ pub struct TimelineFlags {
 impl TimelineFlags {
     /// Reads the timelines of a named database, or of the default one.
     pub(crate) fn open(&self, url: &str, database: Option<&str>) -> Result<Catalog, ClientError> {
-        let key = self.archive_key.as_deref().map(ArchiveKey::read);
-        let store = Store::open(url)?.with_key(key.transpose()?);
+        let store = self.store(url, database)?;
         with_spinner(|progress| {
             progress("reading the archive's timelines");
-            if let Some(name) = &self.cluster_name {
-                ClusterName::check(ClusterName::of(&store)?.as_ref(), Some(name))?;
-            }
-            let store = match database {
-                None | Some("" | "default") => store,
-                Some(name) => store.find_database(name)?,
-            };
             Ok(Catalog::load(&store.cached())?)
         })
+    }
+
+    /// Finds a named database, or the default one.
+    pub(crate) fn store(&self, url: &str, database: Option<&str>) -> Result<Store, ClientError> {
+        let key = self.archive_key.as_deref().map(ArchiveKey::read);
+        let store = Store::open_database(url)?.with_key(key.transpose()?);
+        with_spinner(|progress| {
+            progress("finding the database");
+            if let Some(name) = self.cluster_name.as_ref().filter(|_| store.is_default()) {
+                ClusterName::check(ClusterName::of(&store)?.as_ref(), Some(name))?;
+            }
+            Ok(match database {
+                None | Some("" | "default") => store,
+                Some(name) => store.find_database(name)?,
+            })
+        })
+    }
+
+    /// Whether neither the flags nor the URL of `store` select one database.
+    pub(crate) fn covers_all(&self, store: &Store, database: Option<&str>) -> bool {
+        store.is_default() && self.timeline.is_none() && database.is_none_or(str::is_empty)
     }
 
     pub(crate) fn id(&self) -> Option<TimelineId> {
@@ -89,17 +101,26 @@ impl RestorePointFlags {
     }
 
     pub(crate) fn scratch_dir(&self) -> Result<TempDir, ClientError> {
-        let create = |parent: &Path| TempDir::with_prefix_in("wallaby-restore-", parent);
-        let created = match &self.scratch {
-            Some(parent) => create(parent),
-            None => create(&std::env::temp_dir()).or_else(|_| create(Path::new("."))),
-        };
-        Ok(created.map_err(UsageError::ScratchDir)?)
+        scratch_dir(self.scratch.as_deref())
     }
 }
 
+/// Creates a temporary directory, by default in the system's or else in the current one.
+pub(crate) fn scratch_dir(parent: Option<&Path>) -> Result<TempDir, ClientError> {
+    let create = |parent: &Path| TempDir::with_prefix_in("wallaby-restore-", parent);
+    let created = match parent {
+        Some(parent) => create(parent),
+        None => create(&std::env::temp_dir()).or_else(|_| create(Path::new("."))),
+    };
+    Ok(created.map_err(UsageError::ScratchDir)?)
+}
+
 /// Prints the recovery windows of timelines. Fails if one has a defect that is not acknowledged.
-pub(crate) fn print_windows(catalog: &Catalog, windows: &[Window]) -> Result<(), ClientError> {
+pub(crate) fn print_windows(
+    catalog: &Catalog,
+    windows: &[Window],
+    mut print_line: impl FnMut(String),
+) -> Result<(), ClientError> {
     let default = catalog.choose(None).ok().map(archive::Timeline::id);
     for window in windows {
         let mark = if default == Some(window.timeline) {
@@ -107,17 +128,14 @@ pub(crate) fn print_windows(catalog: &Catalog, windows: &[Window]) -> Result<(),
         } else {
             ""
         };
-        print_line(format_args!(
-            "{}{mark}",
-            catalog.choose(Some(window.timeline))?
-        ));
+        print_line(format!("{}{mark}", catalog.choose(Some(window.timeline))?));
         for span in &window.spans {
             let [first, last] = [span.first, span.last]
                 .map(|point| format!("{} (index {})", timestamp::text(point.time), point.index));
-            print_line(format_args!("  restorable from {first} to {last}"));
+            print_line(format!("  restorable from {first} to {last}"));
         }
         if window.snapshot.is_none() {
-            print_line("  no usable snapshot");
+            print_line("  no usable snapshot".to_owned());
         }
         for defect in &window.defects {
             let label = if defect.is_acknowledged {
@@ -125,7 +143,7 @@ pub(crate) fn print_windows(catalog: &Catalog, windows: &[Window]) -> Result<(),
             } else {
                 "problem"
             };
-            print_line(format_args!("  {label}: {}", defect.description));
+            print_line(format!("  {label}: {}", defect.description));
         }
     }
     let mut defects = windows.iter().flat_map(|window| &window.defects);

@@ -4,7 +4,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use archive::TimelineId;
 use ureq::http::StatusCode;
 
 /// The reason a command failed.
@@ -16,6 +15,23 @@ pub enum ClientError {
     /// The recovery window has a gap or an unusable object; carries the first one.
     #[error("the recovery window has a problem: {0}; see `wallaby help recovery`")]
     ArchiveDefect(String),
+    /// A command for all databases of an archive has failed for some.
+    #[error(
+        "{failed} of {total} databases failed; see \"The archive has a gap\" in \
+         `wallaby help recovery`"
+    )]
+    ArchiveIncomplete {
+        /// The number of failures.
+        failed: usize,
+        /// The number of databases, with the default one and the catalog.
+        total: usize,
+    },
+    /// The archive lacks a database that belongs to it.
+    #[error("the archive lacks this database; run `wallaby archive snapshot URL`")]
+    ArchiveLacksDatabase,
+    /// The archived catalog cannot be queried.
+    #[error("cannot read the archived catalog of databases: {0}")]
+    ArchivedCatalog(#[from] rusqlite::Error),
     /// The user pressed Ctrl-C.
     #[error("cancelled by Ctrl-C{}", if *is_confirmed { "" } else { MAY_HAVE_COMMITTED })]
     Cancelled {
@@ -117,13 +133,12 @@ pub enum ClientError {
     /// The leader did not upload the requested snapshot in time.
     #[error(
         "no snapshot arrived within {timeout:?}. The request remains pending; check with `wallaby \
-         status` that a cluster archives to timeline {timeline}"
+         status` that a cluster archives to this URL and timeline. A sleeping database also \
+         needs all nodes to be newer than 0.3"
     )]
     SnapshotTimeout {
         /// How long the command waited.
         timeout: Duration,
-        /// The timeline that the snapshot was requested for.
-        timeline: TimelineId,
     },
     /// A response with status 200 has an `error` field; carries the text of that field.
     #[error("{0}")]

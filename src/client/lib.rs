@@ -6,6 +6,7 @@
 
 mod address;
 pub mod archive_admin;
+mod archive_databases;
 mod archive_flags;
 pub mod backup;
 pub mod changes;

@@ -235,7 +235,7 @@ fn list(url: &str, catalog: &Catalog, timeline: Option<TimelineId>) -> Result<Va
     if let Some(name) = &name {
         print_line(format_args!("cluster name {name}"));
     }
-    print_windows(catalog, &windows).unwrap_or_else(warn);
+    print_windows(catalog, &windows, print_line).unwrap_or_else(warn);
     conflict.iter().for_each(warn);
     Ok(json!({ "cluster_name": name, "timelines": windows_json(catalog, &windows) }))
 }

@@ -1,11 +1,16 @@
-//! `wallaby verify`: checks an archive's whole recovery window, and runs a trial restore.
+//! `wallaby verify`: checks the recovery window of each database of an archive, and runs a trial
+//! restore.
 
-use archive::{Depth, Verified, Window, timestamp, windows_json};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use archive::{Catalog, Depth, Mark, Store, Target, Verified, Window, timestamp, windows_json};
 use serde_json::json;
 
-use crate::archive_flags::{RestorePointFlags, print_windows, restored_json, with_spinner};
+use crate::archive_databases::{Outcomes, Output};
+use crate::archive_flags::{RestorePointFlags, print_windows, restored_json};
 use crate::error::ClientError;
-use crate::output::{print_json, print_line, warn};
+use crate::output::{note, warn};
 use crate::switch::switch;
 
 /// The flags of `wallaby verify`.
@@ -14,7 +19,7 @@ pub struct VerifyFlags {
     /// The state for the trial restore.
     #[command(flatten)]
     pub point: RestorePointFlags,
-    /// The named database in the archive (default: the default database).
+    /// The only database to verify, which may be `default` (default: all, and their catalog).
     #[arg(
         long,
         env = "WALLABY_DATABASE",
@@ -30,42 +35,124 @@ pub struct VerifyFlags {
     pub archive: String,
 }
 
-/// Verifies a timeline and its ancestors.
+/// Verifies the selected databases, and records the results in the archive.
 ///
 /// # Errors
-/// The trial restore failed, or the recovery window has a defect.
+/// A database is missing, its trial restore failed, or its recovery window has a defect.
 pub fn run(flags: &VerifyFlags) -> Result<(), ClientError> {
-    let target = flags.point.target()?;
-    let id = flags.point.source.id();
-    let database = flags.database.as_deref();
-    let catalog = flags.point.source.open(&flags.archive, database)?;
-    let directory = flags.point.scratch_dir()?;
-    let depth = if flags.quick {
-        Depth::Listing
-    } else {
-        Depth::Content
+    let source = &flags.point.source;
+    let verifier = Verifier {
+        flags,
+        target: flags.point.target()?,
+        has_new_times: AtomicBool::new(false),
+        write_error: OnceLock::new(),
     };
-    let windows = with_spinner(|progress| {
+    let database = flags.database.as_deref();
+    let store = source.store(&flags.archive, database)?;
+    let mut outcomes = Outcomes::begin(|output, progress| {
+        verifier.record(&store, verifier.verify(&store, output, progress))
+    });
+    if source.covers_all(&store, database) && verifier.target == Target::Newest {
+        outcomes.cover_named(&store, flags.point.scratch.as_deref(), |outcomes, all| {
+            outcomes.run(&all, |named, output| {
+                let result = match verifier.verify(&named.store, output, &mut |_| {}) {
+                    Err(ClientError::Archive(archive::Error::Empty)) => {
+                        Err(ClientError::ArchiveLacksDatabase)
+                    }
+                    result => result.inspect(|()| output.lines.clear()),
+                };
+                verifier.record(&named.store, result)
+            });
+        });
+    } else if store.is_default() && database.is_none() {
+        note("With --at, --index or --timeline, only the default database is verified.");
+    }
+    if verifier.has_new_times.load(Ordering::Relaxed) {
+        verifier.write(|| Mark::Verified.create(&store));
+    }
+    if let Some(error) = verifier.write_error.get() {
+        warn(format_args!(
+            "cannot record the result for `wallaby status`: {error}"
+        ));
+    }
+    outcomes.finish()
+}
+
+struct Verifier<'a> {
+    flags: &'a VerifyFlags,
+    target: Target,
+    has_new_times: AtomicBool,
+    /// The first failure to record a result. A verification needs no permission to write.
+    write_error: OnceLock<archive::Error>,
+}
+
+impl Verifier<'_> {
+    /// Verifies a timeline and its ancestors.
+    fn verify(
+        &self,
+        store: &Store,
+        output: &mut Output,
+        progress: &mut dyn FnMut(&str),
+    ) -> Result<(), ClientError> {
+        let id = self.flags.point.source.id();
+        let depth = if self.flags.quick {
+            Depth::Listing
+        } else {
+            Depth::Content
+        };
         progress("checking the recovery window");
-        Window::of_lineage(&catalog, catalog.choose(id)?, depth)
-    })?;
-    let window_result = print_windows(&catalog, &windows);
-    let file = directory.path().join("restored.db");
-    let trial = with_spinner(|progress| archive::verify(&catalog, id, target, &file, progress));
-    print_json(&json!({
-        "timelines": windows_json(&catalog, &windows),
-        "trial_restore": trial.as_ref().ok().map(|trial| restored_json(&trial.restored)),
-    }));
-    let Verified { restored, duration } = trial?;
-    print_line(format_args!(
-        "Trial restore of timeline {}, index {} (last commit {}): {} bytes in {:.1} s. The hash \
-         matches, and SQLite's integrity check found no corruption.",
-        restored.timeline,
-        restored.index,
-        timestamp::text(restored.time),
-        restored.bytes,
-        duration.as_secs_f64()
-    ));
-    restored.warnings.iter().for_each(warn);
-    window_result
+        let catalog = Catalog::load(&store.cached())?;
+        let directory = self.flags.point.scratch_dir()?;
+        let windows = Window::of_lineage(&catalog, catalog.choose(id)?, depth)?;
+        let window_result = print_windows(&catalog, &windows, |line| output.lines.push(line));
+        let file = directory.path().join("restored.db");
+        let trial = archive::verify(&catalog, id, self.target, &file, progress);
+        output.json = json!({
+            "timelines": windows_json(&catalog, &windows),
+            "trial_restore": trial.as_ref().ok().map(|trial| restored_json(&trial.restored)),
+        });
+        let Verified { restored, duration } = trial?;
+        output.lines.push(format!(
+            "Trial restore of timeline {}, index {} (last commit {}): {} bytes in {:.1} s. The \
+             hash matches, and SQLite's integrity check found no corruption.",
+            restored.timeline,
+            restored.index,
+            timestamp::text(restored.time),
+            restored.bytes,
+            duration.as_secs_f64()
+        ));
+        for warning in &restored.warnings {
+            warn(format_args!("{warning} (database {})", store.database_id()));
+        }
+        window_result
+    }
+
+    /// Tells the cluster of a result that applies to a restore without flags, and returns it.
+    fn record(&self, store: &Store, result: Result<(), ClientError>) -> Result<(), ClientError> {
+        let is_plain = self.target == Target::Newest && self.flags.point.source.id().is_none();
+        let is_damaged = match &result {
+            Err(ClientError::Archive(error)) => is_plain && error.is_damage(),
+            Err(ClientError::ArchiveDefect(_) | ClientError::ArchiveLacksDatabase) => true,
+            _ => false,
+        };
+        if is_damaged {
+            self.write(|| Mark::damaged(store).create(store));
+        } else if result.is_ok() && is_plain && !self.flags.quick {
+            self.has_new_times.store(true, Ordering::Relaxed);
+            self.write(|| {
+                // The database's own checks fail until its leader repeats them.
+                if store.record_verification()? && !store.is_default() {
+                    Mark::review(Some(store.database_id())).create(store)?;
+                }
+                Ok(())
+            });
+        }
+        result
+    }
+
+    fn write(&self, write: impl FnOnce() -> Result<(), archive::Error>) {
+        if let Err(error) = write() {
+            self.write_error.get_or_init(|| error);
+        }
+    }
 }

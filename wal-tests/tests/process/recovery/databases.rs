@@ -241,7 +241,7 @@ fn restore_from_a_read_only_archive_continues_its_timelines() {
     archive.wait_rows(&mut cluster, &["-database", "acme"], &[1, 2]);
     fixture::wait_healthy(&mut cluster);
     assert_contains(
-        &archive.run(&["verify"]).unwrap(),
+        &archive.run(&["verify", "-database=default"]).unwrap(),
         "after a restore, branched from timeline 1",
     );
 }
@@ -455,6 +455,80 @@ fn recovered_databases_continue_their_archives() {
     }
     wait_catalog(&archive, &mut cluster, &[], "marker");
     fixture::wait_healthy(&mut cluster);
+}
+
+#[test]
+fn emptied_archive_is_refilled_with_the_sleeping_databases() {
+    let archive = Archive::new();
+    let flags = [&SLEEPY[..], &["-archive-pages-int=1s"]].concat();
+    let mut cluster = archive.start(3, &flags);
+    let tenants = Vec::from_iter((0..3).map(|row| (format!("tenant{row}"), row)));
+    for (name, row) in &tenants {
+        create_archived(&archive, &mut cluster, name, *row);
+    }
+    for follows_manual in [false, true] {
+        for (name, _) in &tenants {
+            let tenant = record(cluster.address(0), name);
+            wait_asleep(&mut cluster, &tenant);
+        }
+        fs::rename(
+            archive.path("archive"),
+            archive.path(&follows_manual.to_string()),
+        )
+        .unwrap();
+        fs::create_dir_all(archive.path("archive")).unwrap();
+        if follows_manual {
+            archive.run(&["archive", "snapshot", "--wait=60"]).unwrap();
+            archive.run(&["archive", "acknowledge"]).unwrap();
+            assert_contains(&archive.run(&["verify"]).unwrap(), "all 5 databases");
+        } else {
+            for (name, row) in &tenants {
+                archive.wait_rows(&mut cluster, &["-database", name], &[*row]);
+            }
+            cluster.wait("the catalog", |_| archive.run(&["archive", "acknowledge"]));
+        }
+        fixture::wait_healthy(&mut cluster);
+    }
+    wipe_all(&mut cluster);
+    (0..3).for_each(|node| cluster.start_node(node));
+    for (name, row) in &tenants {
+        expect_rows(&mut cluster, name, &[*row]);
+    }
+}
+
+#[test]
+fn damage_of_sleeping_databases_is_reported_until_it_is_repaired() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(1, &[&SLEEPY[..], &["-archive-pages-int=1s"]].concat());
+    let [missing, corrupt] =
+        ["missing", "corrupt"].map(|name| create_archived(&archive, &mut cluster, name, 1));
+    wait_asleep(&mut cluster, &missing);
+    wait_asleep(&mut cluster, &corrupt);
+    cluster.stop(0);
+    fs::remove_dir_all(directory(&archive, &missing)).unwrap();
+    fixture::flip_bit(
+        &archive.objects(&format!("{}/ltx/9", folder(&corrupt)))[0],
+        120,
+    );
+    let output = archive.run(&["verify"]).unwrap_err();
+    for part in [
+        "missing: FAILED",
+        "corrupt: FAILED",
+        "_catalog: ok",
+        "2 of 4",
+    ] {
+        assert_contains(&output, part);
+    }
+    start(&mut cluster);
+    for name in ["missing", "corrupt"] {
+        archive.wait_rows(&mut cluster, &["-database", name], &[1]);
+    }
+    cluster.kill(0);
+    start(&mut cluster);
+    fixture::wait_problem(&mut cluster, "archive_verification", "1 of the databases");
+    archive.run(&["archive", "acknowledge"]).unwrap();
+    fixture::wait_healthy(&mut cluster);
+    archive.run(&["verify"]).unwrap();
 }
 
 #[test]
