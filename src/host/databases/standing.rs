@@ -298,6 +298,13 @@ impl<'a> Replicas<'a> {
     pub(super) fn archive(&self) -> (Verdict, Option<Duration>) {
         let witnesses = || self.witnesses.iter();
         let archived = witnesses().map(|replica| replica.archived_index).max();
+        // Followers do not notice that their leader has found the timeline deleted or unusable.
+        let is_withdrawn = witnesses().any(|replica| {
+            replica.is_leader
+                && replica.archived_index == 0
+                && replica.unarchived_for >= Some(RECENT)
+        });
+        let archived = if is_withdrawn { Some(0) } else { archived };
         let informed = witnesses().filter(|replica| Some(replica.archived_index) == archived);
         let age = informed.filter_map(|replica| replica.unarchived_for).max();
         let archived = archived.unwrap_or(0);
