@@ -380,8 +380,17 @@ fn archive(archive: &Value) -> String {
     };
     let age = archive["oldest_unarchived_seconds"].as_f64();
     let age = age.map_or_else(|| "none".to_owned(), |age| format!("{age:.1} s old"));
+    let oldest = archive["oldest_verification_seconds"].as_u64();
+    let oldest = oldest.map(|seconds| indicatif::HumanDuration(Duration::from_secs(seconds)));
+    let verified = match (archive["never_verified"].as_u64(), oldest) {
+        (None, _) => "unknown".to_owned(),
+        (_, None) => "never".to_owned(),
+        (Some(0), Some(age)) => format!("{age} ago"),
+        (Some(count), Some(age)) => format!("never for {count} databases, otherwise {age} ago"),
+    };
     format!(
-        "Archive: {}{}\nRecovery window: {window}\nOldest unarchived commit: {age}",
+        "Archive: {}{}\nRecovery window: {window}\nOldest unarchived commit: {age}\n\
+         Oldest verification: {verified}",
         text(&archive["url"]),
         timeline.unwrap_or_default(),
     )

@@ -73,6 +73,7 @@ use nodes::Nodes;
 use open_replica::DatabaseGuard;
 use opener::Opener;
 use replica::Database;
+use reviews::Reviewer;
 use runtime::health_report::ClusterHealth;
 use runtime::tasks::Tasks;
 use scrub::{ClusterScrub, ScrubReport, ScrubTarget};
@@ -95,6 +96,7 @@ pub struct Databases {
     assessor: Arc<Assessor>,
     gatherer: Arc<Gatherer>,
     scrub: ClusterScrub,
+    reviewer: Arc<Reviewer>,
     admin: DatabasesAdmin,
     tasks: Tasks,
 }
@@ -234,6 +236,16 @@ impl Databases {
         record.planned().contains(own)
             || open().is_some_and(|database| database.is_leader())
             || !record.nodes.iter().any(stays)
+    }
+
+    /// Lets the next assessment reflect a verification that has just ended. An idle leader looks
+    /// for its results only every two minutes, because the store bills each request.
+    pub fn probe_archive(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            if let Some(leader) = self.default.monitor().leader() {
+                self.reviewer.probe(&leader.name).await;
+            }
+        })
     }
 
     pub(crate) async fn health(&self) -> Arc<ClusterHealth> {

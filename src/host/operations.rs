@@ -46,6 +46,9 @@ pub trait Operations: Debug + Send + Sync {
     /// The requests that are stored in the archive, if this node leads the default database.
     fn review_requests(&self) -> Vec<ReviewRequest>;
 
+    /// On the leader of the default database, reads what commands have recorded in the archive.
+    fn probe(&self) -> BoxFuture<'_, ()>;
+
     /// Deletes the request with this name.
     fn remove_request(&self, name: &str) -> BoxFuture<'_, Result<(), DatabaseError>>;
 

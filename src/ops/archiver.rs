@@ -32,8 +32,8 @@ use archive::Store;
 
 pub use context::ArchiveOptions;
 pub use driver::Archiver;
+pub(crate) use driver::ArchiverHandle;
 use limits::Limits;
-pub(crate) use marks::Findings;
 use policy::{Policy, Schedule};
 use replica::Database;
 

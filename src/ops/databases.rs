@@ -13,12 +13,11 @@ use host::{
     Catalog, DatabaseError, DatabaseId, DatabaseName, Download, Downloaded, Jobs, Operations,
     ReviewRequest,
 };
-use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::archiver::limits::{Limit, Limits, SMALL_BYTES};
 use crate::archiver::policy::{Policy, Schedule};
-use crate::archiver::{ArchiveOptions, Archiver, Findings};
+use crate::archiver::{ArchiveOptions, Archiver, ArchiverHandle};
 use crate::maintenance::MaintenanceOptions;
 use archives::Archives;
 pub use archives::SourceArchive;
@@ -35,7 +34,7 @@ pub struct DatabaseOperations {
     maintenance: MaintenanceOptions,
     /// Set by [`Self::attach`], because the host is opened with this value.
     default: OnceLock<Database>,
-    findings: OnceLock<Arc<Mutex<Findings>>>,
+    archiver: OnceLock<ArchiverHandle>,
 }
 
 impl DatabaseOperations {
@@ -52,14 +51,14 @@ impl DatabaseOperations {
             limits: Arc::new(Limits::new(memory)),
             maintenance,
             default: OnceLock::new(),
-            findings: OnceLock::new(),
+            archiver: OnceLock::new(),
         }
     }
 
     /// Supplies the default database and its archiver, once the host is open.
     pub fn attach(&self, default: &Database, archiver: Option<&Archiver>) {
         if let Some(archiver) = archiver {
-            self.findings.get_or_init(|| archiver.findings());
+            self.archiver.get_or_init(|| archiver.handle());
         }
         self.default.get_or_init(|| default.clone());
     }
@@ -182,8 +181,15 @@ impl Operations for DatabaseOperations {
                 is_damaged: matches!(mark, Mark::Damaged(_)),
             })
         };
-        self.findings.get().map_or_else(Vec::new, |findings| {
-            findings.lock().marks.iter().filter_map(request).collect()
+        let marks = self.archiver.get().map(ArchiverHandle::marks);
+        marks.iter().flatten().filter_map(request).collect()
+    }
+
+    fn probe(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            if let Some(archiver) = self.archiver.get() {
+                archiver.probe().await;
+            }
         })
     }
 

@@ -47,6 +47,15 @@ pub struct BackupSettings {
     pub auto_backup: BackupSetting,
 }
 
+/// How long ago the archives of all databases and of the catalog passed a full verification.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub struct VerificationAges {
+    /// The greatest age among those that have been verified.
+    pub oldest: Option<Duration>,
+    /// The number of those that have never been verified.
+    pub never: usize,
+}
+
 /// The state of the archive according to the leader.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct ArchiveSummary {
@@ -152,6 +161,8 @@ pub struct ClusterHealth {
     pub pending: Vec<PendingCheck>,
     /// How long the oldest write in this node's write queue has been waiting.
     pub write_wait: Duration,
+    /// When the archive was verified, if the leader knows.
+    pub verifications: Option<VerificationAges>,
     /// The state of the archive, if there is a reachable leader that archives.
     pub archive: Option<ArchiveSummary>,
     /// The scrubs of all replicas, or `None` unless every member has reported its own.

@@ -101,6 +101,7 @@ impl Assessor {
         let evidence = self.gather(&nodes, &unreachable).await;
         let has_catalog = self.default.group().catalog().is_some();
         let mut checks = monitor.health();
+        checks.verifications = evidence.values().find_map(|node| node.verifications);
         add_reports(&mut checks, &evidence, has_catalog);
         let scrubs = nodes.0.keys().map(|name| evidence.get(name)?.scrubs);
         checks.scrubs = scrubs

@@ -15,7 +15,7 @@ use super::statistics::{Listing, StatisticsAction, StatisticsScope};
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, GroupKey, Source};
 use runtime::checks::{Check, Effect, Problem};
-use runtime::health_report::ScrubAges;
+use runtime::health_report::{ScrubAges, VerificationAges};
 use transport::{GroupId, Priority};
 
 pub(crate) const HOSTS: GroupId = GroupId(u128::MAX);
@@ -63,6 +63,7 @@ calls! {
     without_fields {
         Report, GetReport => Report;
         Refresh, Refresh => ();
+        ProbeArchive, ProbeArchive => ();
     }
     Wake, Control, Wake => ();
     Evict, Control, Evict => ();
@@ -93,6 +94,9 @@ pub(crate) struct GetEvidence {
 
 /// Has a node refresh its copy of the catalog, and apply the copy to its open replicas.
 pub(crate) struct Refresh;
+
+/// Has the leader of the default database read what commands have recorded in the archive.
+pub(crate) struct ProbeArchive;
 
 /// Has a node open its existing replica of a group.
 #[derive(Clone, Deserialize, Serialize)]
@@ -235,6 +239,8 @@ pub(crate) struct Evidence {
     pub(crate) is_archived: bool,
     /// The longest election timeout of the node's replicas.
     pub(crate) election_timeout: Duration,
+    /// Set on the leader of the default database, if it archives.
+    pub(crate) verifications: Option<VerificationAges>,
     /// The Raft IDs of the members that do not respond to the node.
     pub(crate) unreachable: Vec<u64>,
     /// Whether the node has recently compared its directories with an up-to-date catalog. Only then

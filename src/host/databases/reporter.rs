@@ -12,11 +12,12 @@ use super::evidence::{History, RECENT};
 use super::inventory::Inventory;
 use super::messages::{Evidence, GetEvidence, Report};
 use super::nodes::{NodeList, Nodes};
+use crate::catalog::DEFAULT_NAME;
 use crate::config::HostConfig;
 use crate::record::DatabaseId;
 use crate::registry::Registry;
 use replica::Database;
-use runtime::health_report::ScrubAges;
+use runtime::health_report::{ScrubAges, VerificationAges};
 use runtime::timers::Timer;
 use transport::GroupId;
 
@@ -124,6 +125,7 @@ impl Reporter {
             runs_previous_release: false,
             is_archived: self.default.config().is_archived,
             election_timeout: slowest.config().election_timeout(),
+            verifications: self.verifications(),
             unreachable,
             has_current_inventory,
             replicas,
@@ -152,6 +154,21 @@ impl Reporter {
                 never: usize::from(time.is_none()),
             });
         ages.reduce(ScrubAges::merge)
+    }
+
+    fn verifications(&self) -> Option<VerificationAges> {
+        let times = self.default.archiving().status()?.verified_at?;
+        let records = self.catalog.select(|record| record.deleted_at.is_none());
+        let uuids = records.iter().map(|record| record.uuid);
+        let uuids = uuids.chain(self.catalog.key().map(|key| key.uuid));
+        let ids = uuids.map(|uuid| uuid.to_string());
+        let mut ages = VerificationAges::default();
+        for id in ids.chain([DEFAULT_NAME.to_owned()]) {
+            let age = times.get(&id).map(|at| at.elapsed().unwrap_or_default());
+            ages.oldest = ages.oldest.max(age);
+            ages.never += usize::from(age.is_none());
+        }
+        Some(ages)
     }
 
     pub(crate) fn report(&self) -> Report {

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::catalog_store::CatalogStore;
 use super::founding::COPY_TIMEOUT;
-use super::messages::{Purpose, Review};
+use super::messages::{ProbeArchive, Purpose, Review};
 use super::nodes::Nodes;
 use super::waking::Waker;
 use crate::error::Result;
@@ -27,6 +27,8 @@ pub(crate) struct Reviewer {
     nodes: Arc<Nodes>,
     registry: Arc<Registry>,
     waker: Arc<Waker>,
+    /// `None` without an archive.
+    operations: Option<Arc<dyn Operations>>,
     /// How many reviews run at once. Each takes a place that clients may need.
     reviews_max: usize,
 }
@@ -40,6 +42,7 @@ impl Reviewer {
         nodes: &Arc<Nodes>,
         registry: &Arc<Registry>,
         waker: &Arc<Waker>,
+        operations: Option<Arc<dyn Operations>>,
         open_max: usize,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -47,12 +50,16 @@ impl Reviewer {
             nodes: Arc::clone(nodes),
             registry: Arc::clone(registry),
             waker: Arc::clone(waker),
+            operations,
             reviews_max: (open_max / 4).clamp(1, 8),
         })
     }
 
     /// Works on the requests in the archive. Runs until the host closes.
-    pub(crate) async fn run(self: Arc<Self>, operations: Arc<dyn Operations>) {
+    pub(crate) async fn run(self: Arc<Self>) {
+        let Some(operations) = &self.operations else {
+            return;
+        };
         let mut pending = Pending::new();
         let mut pause = INTERVAL;
         loop {
@@ -125,7 +132,8 @@ impl Reviewer {
             // A group that is founded later starts with a look at the archive.
             _ => return true,
         };
-        names.retain(|name| self.nodes.list().is_reachable(name));
+        let nodes = self.nodes.list();
+        names.retain(|name| nodes.is_reachable(name) && !self.nodes.runs_previous_release(name));
         let mut calls = FuturesUnordered::new();
         for name in &names {
             let local = Box::pin(self.serve(review));
@@ -145,6 +153,26 @@ impl Reviewer {
             "cannot bring the archive up to date yet"
         );
         false
+    }
+
+    /// Has `leader` look at the archive, and waits briefly for that.
+    pub(crate) async fn probe(&self, leader: &str) {
+        if self.operations.is_some() && !self.nodes.runs_previous_release(leader) {
+            let local = Box::pin(self.probe_here());
+            drop(
+                self.nodes
+                    .call_or(leader, &ProbeArchive, PROBE_TIMEOUT, local)
+                    .await,
+            );
+        }
+    }
+
+    /// Serves [`ProbeArchive`].
+    pub(crate) async fn probe_here(&self) -> Result<()> {
+        if let Some(operations) = &self.operations {
+            operations.probe().await;
+        }
+        Ok(())
     }
 
     /// Serves [`Review`].
@@ -167,3 +195,4 @@ impl Reviewer {
 
 const INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(16);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(400);

@@ -19,8 +19,8 @@ use super::founding::Founder;
 use super::inventory::Inventory;
 use super::local_scrub::LocalScrub;
 use super::messages::{
-    Archive, Call, Discard, Evict, Flush, GetReport, HOSTS, Inspect, Move, Prepare, Refresh,
-    Request, Statistics, Wake, decode, encode,
+    Archive, Call, Discard, Evict, Flush, GetReport, HOSTS, Inspect, Move, Prepare, ProbeArchive,
+    Refresh, Request, Statistics, Wake, decode, encode,
 };
 use super::moves::Mover;
 use super::nodes::Nodes;
@@ -115,7 +115,14 @@ impl Databases {
         let local_scrub = LocalScrub::new(
             default, &catalog, &nodes, registry, &inventory, &opener, &waker,
         );
-        let reviewer = Reviewer::new(&catalog, &nodes, registry, &waker, opener.open_max());
+        let reviewer = Reviewer::new(
+            &catalog,
+            &nodes,
+            registry,
+            &waker,
+            operations.clone().filter(|_| default.config().is_archived),
+            opener.open_max(),
+        );
         let catalog_founder = CatalogFounder::new(
             default, &catalog, &nodes, &reporter, &survivors, &founder, &tasks,
         );
@@ -170,6 +177,7 @@ impl Databases {
             assessor: Arc::clone(&assessor),
             gatherer,
             scrub: ClusterScrub::new(&catalog, &nodes, &local_scrub),
+            reviewer: Arc::clone(&reviewer),
             admin,
             tasks: tasks.clone(),
         };
@@ -179,7 +187,6 @@ impl Databases {
         let default = default.clone();
         let registry = Arc::clone(registry);
         let archive = default.config().backups.archive.clone();
-        let operations = operations.clone().filter(|_| default.config().is_archived);
         databases.tasks.spawn("await the catalog", async move {
             default.group().wait_catalog(None).await;
             nodes.update();
@@ -193,9 +200,7 @@ impl Databases {
             // The remaining tasks would take a catalog that is not loaded yet for an empty one.
             let loaded = changes.wait_for(|records| records.token_secret.is_some());
             drop(loaded.await);
-            if let Some(operations) = operations {
-                tasks.spawn("review archives", reviewer.run(operations));
-            }
+            tasks.spawn("review archives", reviewer.run());
             tasks.spawn("reconcile", reconciler.run());
             let scanning = Arc::clone(&sleepers).take_inventory(directory, archive);
             tasks.spawn("take inventory", scanning);
@@ -283,6 +288,7 @@ impl Handlers {
             Request::Move(call) => respond(call, |Move(uuid)| self.mover.complete(uuid)),
             Request::Flush(call) => respond(call, |Flush(key)| self.mover.flush(key)),
             Request::Inspect(call) => respond(call, |Inspect(key)| self.survivors.inspect(key)),
+            Request::ProbeArchive => respond(ProbeArchive, |_| self.reviewer.probe_here()),
             Request::Review(call) => respond(call, |review| self.reviewer.serve(review)),
             Request::Archive(call) => {
                 respond(call, |Archive(key)| archive_here(&self.registry, key))

@@ -16,7 +16,7 @@ use crate::server::body::Body;
 use crate::server::routes::{self, Endpoint};
 use crate::server::state::Server;
 use runtime::checks::{Check, Severity};
-use runtime::health_report::{ArchiveSummary, ClusterHealth};
+use runtime::health_report::{ArchiveSummary, ClusterHealth, VerificationAges};
 use runtime::outcomes::RequestClass;
 use runtime::promises::{Promise, Verdict};
 use sql::RequestKind;
@@ -127,18 +127,20 @@ pub(crate) fn section(health: &ClusterHealth) -> Value {
         "status": health.severity().map_or(passing, Severity::name),
         "pending": pending.collect::<Vec<_>>(),
         "problems": problems.collect::<Vec<_>>(),
-        "archive": health.archive.as_ref().map(archive),
+        "archive": health.archive.as_ref().map(|summary| archive(summary, health.verifications)),
         "backup_flags": health.backup_arguments,
     })
 }
 
-fn archive(archive: &ArchiveSummary) -> Value {
+fn archive(archive: &ArchiveSummary, verified: Option<VerificationAges>) -> Value {
     let time = |micros| timestamp(UNIX_EPOCH + Duration::from_micros(micros));
     let window = archive.recovery_window_us;
     json!({
         "url": archive.url,
         "timeline": archive.timeline,
         "recovery_window": window.map(|(from, to)| json!({ "from": time(from), "to": time(to) })),
+        "oldest_verification_seconds": verified.and_then(|ages| Some(ages.oldest?.as_secs())),
+        "never_verified": verified.map(|ages| ages.never),
         "oldest_unarchived_seconds": archive.unarchived_ms.map(|ms| ms as f64 / 1e3),
     })
 }

@@ -44,6 +44,7 @@ pub(crate) async fn handle(
     let shows_health = matches!(section, None | Some("health" | "databases"))
         && client.permits(&[Permission::Status]);
     let health = if shows_health {
+        server.host.databases().probe_archive().await;
         health::assess(server).await
     } else {
         server.database.monitor().health().into()

@@ -50,7 +50,7 @@ pub(super) struct Context {
     pub(super) policy: Policy,
     /// Set while this node leads and its timeline has a snapshot.
     pub(super) progress: Mutex<Option<Progress>>,
-    pub(super) findings: Arc<Mutex<Findings>>,
+    pub(super) findings: Mutex<Findings>,
 }
 
 /// What can be restored from the timeline that this node writes.
@@ -85,7 +85,7 @@ impl Context {
             runtime: Handle::current(),
             policy,
             progress: Mutex::default(),
-            findings: Arc::default(),
+            findings: Mutex::default(),
         })
     }
 

@@ -8,12 +8,13 @@
 //! costs requests, so it is not synced. After a failed check the file asks for another, so that a
 //! sleep does not hide the problem.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use archive::Store;
+use archive::{Mark, Store};
 use futures_util::FutureExt as _;
 use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard, Semaphore};
 use tokio::task::{AbortHandle, JoinSet};
@@ -22,7 +23,6 @@ use tokio::time::{sleep, timeout};
 use super::audit::{Audit, Due};
 use super::context::{ArchiveOptions, Context};
 use super::lag::Lag;
-use super::marks::Findings;
 use super::policy::Policy;
 use super::writer::{self, Writer};
 use replica::Database;
@@ -132,8 +132,8 @@ impl Archiver {
         self.driver.review(verifies).await
     }
 
-    pub(crate) fn findings(&self) -> Arc<parking_lot::Mutex<Findings>> {
-        Arc::clone(&self.driver.context.findings)
+    pub(crate) fn handle(&self) -> ArchiverHandle {
+        ArchiverHandle(Arc::downgrade(&self.driver))
     }
 
     /// Ends the tasks, and uploads the last commits, because no other leader may follow to do so.
@@ -171,6 +171,35 @@ impl Archiver {
 impl fmt::Debug for Archiver {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str("Archiver")
+    }
+}
+
+/// Access to the archiver of the default database, which does not keep it running.
+pub(crate) struct ArchiverHandle(Weak<Driver>);
+
+impl ArchiverHandle {
+    pub(crate) fn marks(&self) -> BTreeSet<Mark> {
+        let marks = |driver: Arc<Driver>| driver.context.findings.lock().marks.clone();
+        self.0.upgrade().map(marks).unwrap_or_default()
+    }
+
+    /// On the leader, reads the marks now, unless the writer is busy or has just done so.
+    pub(crate) async fn probe(&self) -> Option<()> {
+        let driver = self
+            .0
+            .upgrade()
+            .filter(|driver| driver.context.is_active())?;
+        let is_due = driver.writer.try_lock().ok()?.probe_unless_recent();
+        if is_due && driver.step().await && driver.context.has_mark(&Mark::Verified) {
+            let audit = Arc::clone(&driver.audit).try_lock_owned().ok()?;
+            let due = Due {
+                integrity: false,
+                verification: false,
+                times: true,
+            };
+            driver.run_audit(audit, due).await;
+        }
+        Some(())
     }
 }
 

@@ -10,9 +10,9 @@ use runtime::checks::{Check, Problem};
 
 /// What decides the check `archive_verification`.
 #[derive(Default)]
-pub(crate) struct Findings {
+pub(super) struct Findings {
     /// Empty unless this node leads the default database, and writes the default timeline.
-    pub(crate) marks: BTreeSet<Mark>,
+    pub(super) marks: BTreeSet<Mark>,
     /// The problem of this archiver's last verification.
     pub(super) own: Option<Problem>,
 }

@@ -528,7 +528,17 @@ fn damage_of_sleeping_databases_is_reported_until_it_is_repaired() {
     fixture::wait_problem(&mut cluster, "archive_verification", "1 of the databases");
     archive.run(&["archive", "acknowledge"]).unwrap();
     fixture::wait_healthy(&mut cluster);
+    let wait_unverified = |cluster: &mut ProcessCluster, expected: u64| {
+        cluster.wait("the times of the verifications", |cluster| {
+            let path = "/status?key=health.archive.never_verified";
+            let count = cluster.client().json(cluster.address(0), path)?;
+            (count == expected).then_some(()).ok_or(count.to_string())
+        });
+    };
+    create_archived(&archive, &mut cluster, "new", 1);
+    wait_unverified(&mut cluster, 1);
     archive.run(&["verify"]).unwrap();
+    wait_unverified(&mut cluster, 0);
 }
 
 #[test]
