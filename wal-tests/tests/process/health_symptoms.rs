@@ -242,6 +242,8 @@ fn node_that_cannot_read_its_schema_is_reported() {
 fn idle_node_reports_a_lost_directory_and_still_makes_a_backup() {
     let mut cluster = start(1, &[]);
     wait_problems(&mut cluster, &[]);
+    // A checkpoint without the directory would stop the node.
+    assert!(post(cluster.address(0), "/snapshot", &[], "").status < 300);
     let dir = cluster.data_dir(0).to_owned();
     let moved = dir.with_extension("moved");
     std::fs::rename(&dir, &moved).unwrap();
