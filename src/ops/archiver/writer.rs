@@ -363,6 +363,26 @@ fn timeline_problem(catalog: &Catalog, own: &Timeline) -> Option<Problem> {
             )
         }
     };
+    let recovery = own
+        .record
+        .as_ref()
+        .filter(|record| record.reason == archive::Reason::Recovery);
+    if let Some(archive::Branch { timeline, index }) = recovery.and_then(|record| record.parent)
+        && tips.iter().any(|tip| tip.id() == timeline)
+    {
+        return Some(Problem::critical(
+            format!(
+                "this cluster archives to timeline {id}, but {cause}. The nodes in peers.json lack \
+                 the commits of timeline {timeline} after index {index}"
+            ),
+            format!(
+                "If the old cluster still runs, give this one its own -archive URL. To get those \
+                 commits back in place of the writes since the recovery, run `wallaby restore \
+                 '{url}' --timeline {timeline}`. Afterwards, or to discard them, run `wallaby \
+                 archive select '{url}' --timeline {id}`."
+            ),
+        ));
+    }
     Some(Problem::critical(
         format!("this cluster archives to timeline {id}, but {cause}"),
         format!(
