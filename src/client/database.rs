@@ -1,6 +1,7 @@
 //! `wallaby database`: manages named databases through the platform API.
 
 mod create;
+mod recover;
 
 use bytesize::ByteSize;
 use serde_json::{Value, json};
@@ -70,18 +71,7 @@ enum Action {
         size: ByteSize,
     },
     /// Give new replicas to a database that has lost its quorum for good.
-    Recover {
-        /// Name of the database.
-        name: String,
-        /// Where the data comes from: the most advanced surviving replica, or the archive.
-        #[arg(long, value_name = "SOURCE", default_value = "survivor",
-            value_parser = ["survivor", "archive"])]
-        from: String,
-        /// Accept the possible loss of writes without asking for confirmation.
-        #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-            default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
-        yes: bool,
-    },
+    Recover(recover::RecoverFlags),
 }
 
 /// Performs the action, and prints its outcome.
@@ -107,17 +97,7 @@ pub fn run(flags: &DatabaseFlags) -> Result<(), ClientError> {
             let summary = format!("Size limit of {name}: {}", size_limit(&reply));
             (summary, reply)
         }
-        Action::Recover { name, from, yes } => {
-            let path = path(name, "/recover")?;
-            let warning = format!(
-                "Database {name} will continue from the {from}. Acknowledged writes that have not \
-                 reached the {from} will be lost, even if the other nodes return. Those must be \
-                 stopped, and not merely cut off."
-            );
-            confirm(*yes, &warning)?;
-            let reply = cluster.exchange(Method::POST, &path, &json!({ "from": from }))?;
-            (text(&reply["message"]), reply)
-        }
+        Action::Recover(recovery) => recover::run(&cluster, &flags.cluster, recovery)?,
     };
     report(summary, &json);
     Ok(())

@@ -92,6 +92,9 @@ pub enum ClientError {
     /// The node at this URL reports no status of change data capture.
     #[error("{0} is still starting, or the credentials lack the `status` permission")]
     NoChangeCapture(String),
+    /// These databases still have no quorum after `database recover -all`.
+    #[error("not recovered: {}; remove the causes above, and repeat the command", .0.join(", "))]
+    NotRecovered(Vec<String>),
     /// The connection failed after a write was sent and before its response arrived.
     #[error(
         "no response from {url}: {source}; outcome unknown: check whether the request took effect \

@@ -11,7 +11,8 @@
 //! | `directory`, `inventory`, `open_replica`, `opener` | this node's replicas |
 //! | `reporter`, `archiving` | this node's report; uploading a group's commits on demand |
 //! | `waking`, `sleep` | opening and closing a whole group |
-//! | `moves`, `seeds`, `founding`, `survivors` | changing a group's members; starting a group |
+//! | `survivors`, `comparison`, `adoption` | the copies that a recovery can start from |
+//! | `moves`, `seeds`, `founding` | changing a group's members; starting a group |
 //! | `eviction`, `supervisor`, `sleepers` | the tasks for open and for sleeping replicas |
 //! | `local_scrub`, `scrub` | scrubbing this node's replicas; scrubbing those of all nodes |
 //! | `reviews` | waking databases to compare them with the archive |
@@ -23,10 +24,12 @@
 //! | `decoders` | entry points for a fuzz target |
 
 pub(crate) mod admin;
+mod adoption;
 mod archiving;
 mod assessor;
 mod catalog_group;
 mod catalog_store;
+mod comparison;
 pub(crate) mod decoders;
 mod directory;
 mod eviction;
@@ -34,7 +37,7 @@ mod evidence;
 mod founding;
 mod inventory;
 mod local_scrub;
-mod messages;
+pub(crate) mod messages;
 mod moves;
 mod nodes;
 pub(crate) mod open_replica;

@@ -1,10 +1,11 @@
 //! What the host needs from the archive and the background jobs, which are built on top of it.
 
-use std::fmt::Debug;
+use std::fmt::{self, Debug};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
 use crate::catalog::Catalog;
@@ -13,6 +14,7 @@ use crate::record::{DatabaseId, DatabaseName};
 use replica::Database;
 use transport::BoxFuture;
 use transport::GroupId;
+use wal::{ClusterId, CommitTime, DatabaseHash, Position};
 
 /// The archive of the named databases and of their catalog. No method may block.
 pub trait Operations: Debug + Send + Sync {
@@ -40,6 +42,22 @@ pub trait Operations: Debug + Send + Sync {
     fn label(&self, uuid: DatabaseId)
     -> BoxFuture<'_, Result<Option<DatabaseName>, DatabaseError>>;
 
+    /// Describes the state that a restore from the cluster's own archive would return, and looks
+    /// for the commits `sought` in its history. Returns `None` if nothing is archived.
+    fn examine(
+        &self,
+        uuid: DatabaseId,
+        sought: Vec<Commit>,
+    ) -> BoxFuture<'_, Result<Option<ArchivedCopy>, DatabaseError>>;
+
+    /// Restores into `path` the last catalog that a group other than `group` has archived. Returns
+    /// `false` if there is none, or if it is corrupt.
+    fn download_earlier_catalog(
+        &self,
+        group: GroupId,
+        path: PathBuf,
+    ) -> BoxFuture<'_, Result<bool, DatabaseError>>;
+
     /// Lets `group`, which starts from a surviving replica, continue the database's archive.
     fn record_recovery(&self, uuid: DatabaseId, group: GroupId) -> BoxFuture<'_, ()>;
 
@@ -65,6 +83,72 @@ pub struct ReviewRequest {
     pub database: Option<DatabaseId>,
     /// Whether the request stays until the database passes a verification.
     pub is_damaged: bool,
+}
+
+/// Identifies a commit and the state after it, in a replica and in the archive alike.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct Commit {
+    group: GroupId,
+    term: u64,
+    leader: u64,
+    index: u64,
+    hash: u128,
+}
+
+impl Commit {
+    /// The commit at `position` in the log of `group`, after which the database has `hash`.
+    #[must_use]
+    pub const fn new(group: ClusterId, position: Position, hash: DatabaseHash) -> Self {
+        Self {
+            group: GroupId(group.0),
+            term: position.term,
+            leader: position.node,
+            index: position.index,
+            hash: hash.0,
+        }
+    }
+
+    /// The group whose log has the commit.
+    #[must_use]
+    pub const fn group(self) -> GroupId {
+        self.group
+    }
+
+    /// The index in that log.
+    #[must_use]
+    pub const fn index(self) -> u64 {
+        self.index
+    }
+
+    pub(crate) fn has_later_leader_than(self, other: Self) -> bool {
+        self.group == other.group && (self.term, self.leader) > (other.term, other.leader)
+    }
+}
+
+impl fmt::Display for Commit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let hash = self.hash >> 96;
+        write!(
+            f,
+            "commit {} (term {}, hash {hash:08x})",
+            self.index, self.term
+        )
+    }
+}
+
+/// The result of [`Operations::examine`].
+#[derive(Clone, Debug)]
+pub struct ArchivedCopy {
+    /// The number of the timeline.
+    pub timeline: u64,
+    /// The last commit.
+    pub end: Commit,
+    /// The timestamp of that commit.
+    pub time: CommitTime,
+    /// The sought commits that the timeline or its ancestors have.
+    pub found: Vec<Commit>,
+    /// The groups of sought commits that were founded to continue the timeline from its end.
+    pub successors: Vec<GroupId>,
 }
 
 /// The request of [`Operations::download`].

@@ -351,11 +351,16 @@ impl DatabaseRecord {
         if !self.attempt.is_empty() || self.state() == DatabaseState::Creating {
             self.group = self.attempt.first().map(|replica| replica.group);
             self.nodes = self.attempt.drain(..).map(|replica| replica.node).collect();
-            self.source = Some(Source::Undecided);
-            self.failure = Some("the catalog was recovered; use `wallaby database recover`".into());
+            self.await_operator();
         }
         self.tombstones
             .retain(|tombstone| Some(tombstone.group) != self.group);
+    }
+
+    /// Leaves the database without a group until an operator recovers it.
+    pub(crate) fn await_operator(&mut self) {
+        self.source = Some(Source::Undecided);
+        self.failure = Some("the catalog was recovered; use `wallaby database recover`".into());
     }
 
     /// Deletes the database for good.

@@ -4,14 +4,15 @@ mod archives;
 mod jobs;
 
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use archive::{Mark, Store, timestamp};
 use futures_util::future::BoxFuture;
 use host::{
-    Catalog, DatabaseError, DatabaseId, DatabaseName, Download, Downloaded, Jobs, Operations,
-    ReviewRequest,
+    ArchivedCopy, Catalog, Commit, DatabaseError, DatabaseId, DatabaseName, Download, Downloaded,
+    Jobs, Operations, ReviewRequest,
 };
 use tokio::time::{Instant, sleep};
 
@@ -160,6 +161,26 @@ impl Operations for DatabaseOperations {
         uuid: DatabaseId,
     ) -> BoxFuture<'_, Result<Option<DatabaseName>, DatabaseError>> {
         Box::pin(self.run(&self.limits.small, move |archives| archives.label(uuid)))
+    }
+
+    fn examine(
+        &self,
+        uuid: DatabaseId,
+        sought: Vec<Commit>,
+    ) -> BoxFuture<'_, Result<Option<ArchivedCopy>, DatabaseError>> {
+        Box::pin(self.run(&self.limits.small, move |archives| {
+            archives.examine(uuid, &sought)
+        }))
+    }
+
+    fn download_earlier_catalog(
+        &self,
+        group: GroupId,
+        path: PathBuf,
+    ) -> BoxFuture<'_, Result<bool, DatabaseError>> {
+        Box::pin(self.run(&self.limits.downloads, move |archives| {
+            archives.download_earlier_catalog(group, &path)
+        }))
     }
 
     fn record_recovery(&self, uuid: DatabaseId, group: GroupId) -> BoxFuture<'_, ()> {

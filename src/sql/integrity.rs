@@ -55,16 +55,7 @@ impl From<Failure> for IntegrityError {
 ///
 /// See [`IntegrityError`].
 pub fn check_integrity(path: &Path) -> Result<Vec<String>, IntegrityError> {
-    let bytes = path.as_os_str().as_bytes().iter();
-    let escaped: String = bytes.map(|byte| format!("%{byte:02x}")).collect();
-    // SQLite does not evaluate CHECK constraints in a read-only database.
-    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
-    let io = |error: &dyn std::error::Error| {
-        IntegrityError::Io(format!("cannot open {}: {error}", path.display()))
-    };
-    std::fs::File::open(path).map_err(|error| io(&error))?;
-    let connection = Connection::open_with_flags(format!("file:{escaped}?immutable=1"), flags);
-    let mut report = check(connection.map_err(|error| io(&error))?)?;
+    let mut report = check(open_immutable(path)?)?;
     if let Some(first) = report.inconsistencies.into_iter().next() {
         return Err(IntegrityError::Corrupt(first));
     }
@@ -75,6 +66,28 @@ pub fn check_integrity(path: &Path) -> Result<Vec<String>, IntegrityError> {
         report.unchecked.push(line);
     }
     Ok(report.unchecked)
+}
+
+/// Runs a query on a database file that no process is writing, and returns its first column.
+///
+/// # Errors
+///
+/// The file cannot be read, or lacks what the query needs.
+pub fn query_file(path: &Path, sql: &str) -> Result<Vec<String>, IntegrityError> {
+    Ok(strings(&open_immutable(path)?, sql, &[])?)
+}
+
+fn open_immutable(path: &Path) -> Result<Connection, IntegrityError> {
+    let bytes = path.as_os_str().as_bytes().iter();
+    let escaped: String = bytes.map(|byte| format!("%{byte:02x}")).collect();
+    // SQLite does not evaluate CHECK constraints in a read-only database.
+    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
+    let io = |error: &dyn std::error::Error| {
+        IntegrityError::Io(format!("cannot open {}: {error}", path.display()))
+    };
+    std::fs::File::open(path).map_err(|error| io(&error))?;
+    let connection = Connection::open_with_flags(format!("file:{escaped}?immutable=1"), flags);
+    connection.map_err(|error| io(&error))
 }
 
 /// The findings for a database whose page structure is intact.

@@ -99,7 +99,7 @@ pub use client_transaction::Savepoints;
 pub use detached_rows::{DetachedRows, RowsLayout};
 pub use dump::{DumpError, dump, missing_table};
 pub use extensions::{ExtensionError, Extensions};
-pub use integrity::{IntegrityError, check_integrity};
+pub use integrity::{IntegrityError, check_integrity, query_file};
 pub use limits::Limits;
 pub use normalize::{normalize, normalize_invalid};
 pub use packed_rows::{PackedRows, ValueRef, decode_row};

@@ -6,10 +6,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
+use super::adoption::Adopter;
 use super::archiving::archive_now;
 use super::catalog_group::CatalogFounder;
 use super::catalog_store::CatalogStore;
-use super::messages::{FoundCatalog, Refresh};
+use super::comparison::Comparer;
+use super::messages::{FoundCatalog, RecoverCatalog, RecoverFrom, Refresh};
 use super::nodes::Nodes;
 use super::reporter::Reporter;
 use super::supervisor::Supervisor;
@@ -21,7 +23,7 @@ use crate::record::{DatabaseId, DatabaseName, DatabaseRecord, DatabaseState, Gro
 use crate::registry::Registry;
 use replica::Database;
 use runtime::requests::RequestError;
-use transport::BoxFuture;
+use transport::{BoxFuture, GroupId};
 
 /// What a new database starts with.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -39,15 +41,6 @@ pub enum Seed {
     },
 }
 
-/// Where a database that has lost its quorum gets its data.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum RecoverFrom {
-    /// The reachable replica with the longest log.
-    Survivor,
-    /// The newest archived state.
-    Archive,
-}
-
 /// Creates, changes, deletes and recovers named databases. No method checks a permission.
 pub struct DatabasesAdmin {
     default: Database,
@@ -56,6 +49,8 @@ pub struct DatabasesAdmin {
     registry: Arc<Registry>,
     reporter: Arc<Reporter>,
     survivors: Arc<Survivors>,
+    comparer: Arc<Comparer>,
+    adopter: Arc<Adopter>,
     catalog_founder: Arc<CatalogFounder>,
     supervisor: Arc<Supervisor>,
     operations: Option<Arc<dyn Operations>>,
@@ -70,6 +65,8 @@ impl DatabasesAdmin {
         registry: &Arc<Registry>,
         reporter: &Arc<Reporter>,
         survivors: &Arc<Survivors>,
+        comparer: &Arc<Comparer>,
+        adopter: &Arc<Adopter>,
         catalog_founder: &Arc<CatalogFounder>,
         supervisor: &Arc<Supervisor>,
         operations: Option<Arc<dyn Operations>>,
@@ -81,6 +78,8 @@ impl DatabasesAdmin {
             registry: Arc::clone(registry),
             reporter: Arc::clone(reporter),
             survivors: Arc::clone(survivors),
+            comparer: Arc::clone(comparer),
+            adopter: Arc::clone(adopter),
             catalog_founder: Arc::clone(catalog_founder),
             supervisor: Arc::clone(supervisor),
             operations,
@@ -109,7 +108,7 @@ impl DatabasesAdmin {
                 timeout = COPY_TIMEOUT;
             }
             if self.default.group().catalog().is_none() {
-                self.found_catalog(false).await?;
+                self.found_catalog().await?;
             }
             let records_max = self.default.config().memory.databases();
             if self.catalog.count() >= records_max {
@@ -178,17 +177,18 @@ impl DatabasesAdmin {
         Ok(Some(parent))
     }
 
-    async fn found_catalog(&self, is_recovery: bool) -> Result<()> {
+    /// The name of the node that leads the default database.
+    async fn leader(&self) -> Result<String> {
         self.default.catch_up(ANNOUNCE_TIMEOUT).await?;
-        let leader = self
-            .default
-            .monitor()
-            .leader()
-            .ok_or(RequestError::LeaderNotFound)?;
-        let local = Box::pin(self.catalog_founder.found(is_recovery));
-        let request = FoundCatalog { is_recovery };
+        let leader = self.default.monitor().leader();
+        Ok(leader.ok_or(RequestError::LeaderNotFound)?.name)
+    }
+
+    async fn found_catalog(&self) -> Result<()> {
+        let local = Box::pin(async { self.catalog_founder.found(None).await.map(drop) });
+        let request = FoundCatalog { is_recovery: false };
         self.nodes
-            .call_or(&leader.name, &request, COPY_TIMEOUT, local)
+            .call_or(&self.leader().await?, &request, COPY_TIMEOUT, local)
             .await?;
         Ok(self.default.catch_up(ANNOUNCE_TIMEOUT).await?)
     }
@@ -280,76 +280,152 @@ impl DatabasesAdmin {
         .map(drop)
     }
 
-    /// Gives a database that has lost its quorum new replicas. Returns what may have been lost.
+    /// Gives a database that has lost its quorum new replicas: from the copy `from`, or else from
+    /// the one that continues all others. Returns what may have been lost. A database that needs no
+    /// recovery yields `None` with `if_needed`, and otherwise an error.
     pub fn recover<'a>(
         &'a self,
         name: &'a str,
-        from: RecoverFrom,
-    ) -> BoxFuture<'a, Result<String>> {
+        from: Option<RecoverFrom>,
+        if_needed: bool,
+    ) -> BoxFuture<'a, Result<Option<String>>> {
         Box::pin(async move {
-            let invalid =
-                |why: &str| DatabaseError::Invalid(format!("cannot recover {name:?}: {why}"));
-            if name == CATALOG_NAME {
-                if matches!(from, RecoverFrom::Archive) {
-                    return Err(invalid(
-                        "the source of the catalog cannot be chosen; omit it",
-                    ));
-                }
-                self.found_catalog(true).await?;
-                return Ok(CATALOG_RECOVERED.to_owned());
-            }
-            let record = self.catalog.current(name).await?;
-            let group = record.group;
-            let mut best = None;
-            if let Some(id) = group {
-                let key = GroupKey {
-                    uuid: record.uuid,
-                    id,
-                };
-                best = self
-                    .survivors
-                    .best(key, record.holders().cloned().collect())
-                    .await?;
-                let is_intact = record.target.is_empty()
-                    && self.reporter.poll().await.has_quorum(&record.nodes, id);
-                if record.source.is_none()
-                    && (is_intact || best.as_ref().is_some_and(|survivor| survivor.1.has_quorum))
-                {
-                    return Err(invalid("it has a quorum"));
-                }
-            } else if record.state() == DatabaseState::Creating {
-                return Err(invalid("it is being created"));
-            }
-            let (origin, source) = match (best.zip(group), from) {
-                (_, RecoverFrom::Archive) => ("the archive".to_owned(), Source::Archive),
-                (Some(((node, _), group)), _) => (
-                    format!("the replica on node {node}"),
-                    Source::Survivor { group, node },
-                ),
-                (None, _) => {
-                    return Err(invalid("no intact replica is reachable; use the archive"));
-                }
+            let message = match name {
+                CATALOG_NAME => self.recover_catalog(RecoverCatalog(from)).await?,
+                _ => self.recover_named(name, from, if_needed).await?,
             };
-            let replace = |record: &mut DatabaseRecord| {
-                if record.group == group {
-                    record.tombstones.append(&mut record.attempt);
-                    record.source = Some(source.clone());
-                    record.is_wanted = true;
-                    record.failure = None;
-                }
-            };
-            let record = self.change(record.uuid, &replace).await?;
-            let record = self.catalog.wait_founded(&record, COPY_TIMEOUT).await?;
-            if record.group == group || record.deleted_at.is_some() {
-                return Err(invalid(
-                    record.failure.as_deref().unwrap_or("it was deleted"),
-                ));
+            if message.is_none() && !if_needed {
+                return Err(DatabaseError::Invalid(format!(
+                    "{name:?} has a quorum or is not created yet, and needs no recovery"
+                )));
             }
-            Ok(format!(
-                "Recovered {name} from {origin}. Acknowledged writes that had not reached \
-                 {origin} are lost."
-            ))
+            Ok(message)
         })
+    }
+
+    async fn recover_catalog(&self, request: RecoverCatalog) -> Result<Option<String>> {
+        let leader = self.leader().await?;
+        if self.nodes.runs_previous_release(&leader) {
+            return Err(DatabaseError::Invalid(format!(
+                "the leader, node {leader}, runs version 0.3, which cannot compare the copies of \
+                 the catalog; upgrade that node first"
+            )));
+        }
+        let local = Box::pin(self.catalog_founder.found(Some(request)));
+        let message = self
+            .nodes
+            .call_or(&leader, &request, COPY_TIMEOUT, local)
+            .await?;
+        self.default.catch_up(ANNOUNCE_TIMEOUT).await?;
+        let (None, Some(key)) = (&message, self.catalog.key()) else {
+            return Ok(message);
+        };
+        // The catalog needs no recovery, but an earlier one may have left work.
+        let mut notes = Vec::new();
+        let merged = tokio::time::timeout(MERGE_TIMEOUT, self.adopter.merge_archive(key)).await;
+        let adopted = self.adopter.adopt_held().await?.join(", ");
+        if !adopted.is_empty() {
+            notes.push(format!(
+                "Adopted databases, which need new tokens: {adopted}."
+            ));
+        }
+        if merged != Ok(Ok(())) {
+            notes.push(NOT_MERGED.to_owned());
+        }
+        Ok((!notes.is_empty()).then(|| notes.join(" ")))
+    }
+
+    async fn recover_named(
+        &self,
+        name: &str,
+        from: Option<RecoverFrom>,
+        if_needed: bool,
+    ) -> Result<Option<String>> {
+        let record = self
+            .catalog
+            .current(name)
+            .await
+            .map_err(|error| match error {
+                DatabaseError::Unavailable(cause) => DatabaseError::Unavailable(format!(
+                    "{cause}; if that lasts, run `wallaby database recover _catalog` first"
+                )),
+                error => error,
+            })?;
+        let group = record.group;
+        // No node has a directory for the default group, so a record without a group finds none.
+        let key = GroupKey {
+            uuid: record.uuid,
+            id: group.unwrap_or(GroupId::DEFAULT),
+        };
+        let is_at_rest = record.source.is_none() && record.target.is_empty();
+        if record.state() == DatabaseState::Creating
+            || (if_needed && is_at_rest && self.survivors.has_majority(key, &record.nodes).await)
+        {
+            return Ok(None);
+        }
+        let found = self.survivors.find(key).await?;
+        let intact = found
+            .iter()
+            .filter(|(node, _)| record.nodes.contains(node))
+            .count();
+        let has_quorum = found.iter().any(|(_, survivor)| survivor.has_quorum);
+        if (is_at_rest && intact * 2 > record.nodes.len())
+            || (record.source.is_none() && has_quorum)
+        {
+            return Ok(None);
+        }
+        // A database that awaits its restore may be only in the archive of `-auto-restore`.
+        let awaits_restore = group.is_none() && record.source == Some(Source::Archive);
+        let from = from.or(awaits_restore.then_some(RecoverFrom::Archive));
+        let choice = self.comparer.choose(name, key, &found, from).await?;
+        let replace = |record: &mut DatabaseRecord| {
+            if record.group != group {
+                return;
+            }
+            for (node, _) in &found {
+                // Only a listed replica is removed after the recovery.
+                if !record.lists_replica(key.id, node) {
+                    record.joining.push(node.clone());
+                }
+            }
+            record.tombstones.append(&mut record.attempt);
+            record.source = Some(choice.source.clone());
+            record.is_wanted = true;
+            record.failure = None;
+        };
+        let record = self.change(record.uuid, &replace).await?;
+        self.wait_recovered(&record, group).await?;
+        Ok(Some(format!(
+            "Recovered {name} from {}",
+            choice.explanation
+        )))
+    }
+
+    /// Waits until the reconciler has replaced `group`.
+    async fn wait_recovered(&self, record: &DatabaseRecord, group: Option<GroupId>) -> Result<()> {
+        let name = record.name.as_str();
+        let founded = self.catalog.wait_founded(record, COPY_TIMEOUT).await;
+        let failure = self
+            .catalog
+            .by_uuid(record.uuid)
+            .and_then(|record| record.failure.clone());
+        let cause = match (founded, failure) {
+            (Ok(record), _) if record.group != group && record.deleted_at.is_none() => {
+                return Ok(());
+            }
+            (Ok(_), None) => "it was deleted".to_owned(),
+            (Ok(_), Some(failure)) => format!("{failure}; choose another copy with -from"),
+            (Err(error), None) => return Err(error),
+            (Err(_), Some(failure)) => {
+                return Err(DatabaseError::Pending(format!(
+                    "cannot recover {name:?} yet: {failure}; the cluster keeps trying, unless you \
+                     choose another copy with -from"
+                )));
+            }
+        };
+        Err(DatabaseError::Invalid(format!(
+            "cannot recover {name:?}: {cause}"
+        )))
     }
 
     /// Waits until a member can be removed without harm to a named database. A reachable node has
@@ -490,8 +566,9 @@ impl DatabasesAdmin {
     }
 }
 
-const CATALOG_RECOVERED: &str = "Recovered the catalog. Its last changes may be lost: check the \
-                                 list of databases, and repeat recent revocations of tokens.";
+const NOT_MERGED: &str = "The catalog may still lack changes that only the archive has; repeat the \
+                          command when the object store responds.";
+const MERGE_TIMEOUT: Duration = Duration::from_secs(10);
 const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a client waits for a fork or a recovery. A slower one continues without the client.
 const COPY_TIMEOUT: Duration = Duration::from_secs(10 * 60);

@@ -187,7 +187,8 @@ impl Assessor {
         let error = error.map(|error| format!(": {error}")).unwrap_or_default();
         Problem::critical(
             format!("The catalog of databases is not restored yet{error}."),
-            "Start all voters, with -auto-restore if the cluster comes from an archive.",
+            "Start all voters, with -auto-restore if the cluster comes from an archive. If this \
+             lasts after peers.json, run `wallaby database recover -all`.",
         )
     }
 }

@@ -10,15 +10,18 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::catalog_store::CatalogStore;
+use super::comparison::{Choice, Comparer};
 use super::founding::Founder;
-use super::messages::{Discard, Founding, Purpose};
+use super::messages::{Discard, Founding, Purpose, RecoverCatalog, RecoverFrom};
 use super::moves::Mover;
 use super::nodes::{NodeList, Nodes};
 use super::open_replica::DatabaseGuard;
 use super::opener::{IfBroken, Opener};
 use super::reporter::Reporter;
+use super::seeds::is_recovered;
 use super::survivors::Survivors;
 use super::waking;
+use crate::catalog::CATALOG_NAME;
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, GroupKey, Source};
 use crate::registry::Registry;
@@ -35,19 +38,25 @@ pub(crate) struct CatalogFounder {
     nodes: Arc<Nodes>,
     reporter: Arc<Reporter>,
     survivors: Arc<Survivors>,
+    comparer: Arc<Comparer>,
     founder: Arc<Founder>,
     tasks: Tasks,
-    /// The error of the last attempt. The lock is held during each attempt.
-    last_error: tokio::sync::Mutex<Option<DatabaseError>>,
+    /// The lock is held during each attempt.
+    attempt: tokio::sync::Mutex<()>,
+    /// Ends an automatic attempt's wait for the store, because an operator has asked.
+    preempted: tokio::sync::Notify,
+    last_error: parking_lot::Mutex<Option<DatabaseError>>,
 }
 
 impl CatalogFounder {
+    #[expect(clippy::too_many_arguments, reason = "each has a type of its own")]
     pub(crate) fn new(
         default: &Database,
         catalog: &Arc<CatalogStore>,
         nodes: &Arc<Nodes>,
         reporter: &Arc<Reporter>,
         survivors: &Arc<Survivors>,
+        comparer: &Arc<Comparer>,
         founder: &Arc<Founder>,
         tasks: &Tasks,
     ) -> Arc<Self> {
@@ -57,20 +66,30 @@ impl CatalogFounder {
             nodes: Arc::clone(nodes),
             reporter: Arc::clone(reporter),
             survivors: Arc::clone(survivors),
+            comparer: Arc::clone(comparer),
             founder: Arc::clone(founder),
             tasks: tasks.clone(),
-            last_error: tokio::sync::Mutex::default(),
+            attempt: tokio::sync::Mutex::default(),
+            preempted: tokio::sync::Notify::new(),
+            last_error: parking_lot::Mutex::default(),
         })
     }
 
     /// Founds the catalog, unless it exists and needs no recovery. This node must lead the default
-    /// database. Serves `FoundCatalog`.
-    pub(crate) async fn found(self: &Arc<Self>, is_recovery: bool) -> Result<()> {
+    /// database. Returns what may be lost, if a catalog was founded. Serves `FoundCatalog` and
+    /// [`RecoverCatalog`].
+    pub(crate) async fn found(
+        self: &Arc<Self>,
+        recovery: Option<RecoverCatalog>,
+    ) -> Result<Option<String>> {
+        if recovery.is_some() {
+            self.preempted.notify_waiters();
+        }
         let this = Arc::clone(self);
         let founding = async move {
-            let mut last_error = this.last_error.lock().await;
-            let founded = this.found_unless_present(is_recovery).await;
-            *last_error = founded.clone().err();
+            let _attempt = this.attempt.lock().await;
+            let founded = this.found_unless_present(recovery).await;
+            *this.last_error.lock() = founded.clone().err();
             founded
         };
         // The founding runs as a task, so that a client's disconnect leaves no half-founded group.
@@ -79,13 +98,16 @@ impl CatalogFounder {
             .await?
     }
 
-    async fn found_unless_present(&self, is_recovery: bool) -> Result<()> {
+    async fn found_unless_present(
+        &self,
+        recovery: Option<RecoverCatalog>,
+    ) -> Result<Option<String>> {
         let default = &self.default;
         default.catch_up(waking::LEADER_TIMEOUT).await?;
         default.restoring().check_restored()?;
         let old = default.group().catalog();
-        if self.catalog.key().is_some() && !is_recovery {
-            return Ok(());
+        if self.catalog.key().is_some() && recovery.is_none() {
+            return Ok(None);
         }
         let list = self.reporter.poll().await;
         let voters = list.0.values().filter(|node| node.member.voter);
@@ -98,24 +120,28 @@ impl CatalogFounder {
         } else if nodes.len() * 2 <= voters.count() {
             return Err(DatabaseError::unavailable(super::placement::TOO_FEW_VOTERS));
         }
-        let source = match old {
+        let chosen = match old {
             Some(old) => {
-                self.source_of(GroupId(old.group.0), &list, is_recovery)
+                self.choose_copy(GroupId(old.group.0), &list, recovery)
                     .await?
             }
-            None => Source::Empty,
+            None => self.choose_first(recovery).await?,
         };
-        let founder = match &source {
-            Source::Survivor { node, .. } => node,
-            _ => self.nodes.own(),
+        let Some((founder, choice)) = chosen else {
+            return Ok(None);
         };
-        nodes.retain(|name| name != founder);
+        let explanation = choice.explanation;
+        nodes.retain(|name| *name != founder);
         nodes.insert(0, founder.clone());
         let key = GroupKey::generate(DatabaseId::CATALOG);
-        tracing::info!(?source, "founding the catalog of databases");
+        tracing::info!(
+            source = ?choice.source,
+            copies = old.map(|_| &explanation),
+            "founding the catalog of databases"
+        );
         let plan = Founding {
             key,
-            source,
+            source: choice.source,
             nodes: nodes.clone(),
         };
         if let Err(error) = self.founder.delegate(plan).await {
@@ -134,15 +160,66 @@ impl CatalogFounder {
             cluster,
             group: ClusterId(key.id.0),
         };
-        Ok(default.group().set_catalog(old, location).await?)
+        default.group().set_catalog(old, location).await?;
+        Ok(Some(format!(
+            "Recovered the catalog from {explanation} Check the list of databases, and repeat \
+             recent deletions and revocations. The log of node {founder} names any adopted \
+             databases, which need new tokens."
+        )))
     }
 
-    async fn source_of(
+    /// Chooses the founder and the source if the default database knows of no catalog. The nodes in
+    /// `peers.json` may have missed its founding.
+    async fn choose_first(
+        &self,
+        recovery: Option<RecoverCatalog>,
+    ) -> Result<Option<(String, Choice)>> {
+        let unknown = |error| {
+            DatabaseError::Unavailable(format!(
+                "the archive may have databases that the nodes in peers.json lack, and cannot be \
+                 read ({error}); repair it, or run `wallaby database recover _catalog -from \
+                 survivor`"
+            ))
+        };
+        if self.default.config().is_archived && is_recovered(&self.default).await? {
+            if matches!(recovery, Some(RecoverCatalog(Some(RecoverFrom::Survivor)))) {
+                return Ok(Some(self.without_survivor(Source::Empty)));
+            } else if self
+                .comparer
+                .has_archived_databases()
+                .await
+                .map_err(unknown)?
+            {
+                return Ok(Some(self.without_survivor(Source::Archive)));
+            }
+        }
+        Ok(recovery
+            .is_none()
+            .then(|| self.without_survivor(Source::Empty)))
+    }
+
+    fn without_survivor(&self, source: Source) -> (String, Choice) {
+        let explanation = match source {
+            Source::Archive => "the archive, because no replica of it is reachable.",
+            _ => "an empty one, with a new key for tokens.",
+        };
+        let explanation = explanation.to_owned();
+        (
+            self.nodes.own().clone(),
+            Choice {
+                source,
+                explanation,
+            },
+        )
+    }
+
+    /// Chooses the founder and the source that replace `group`, unless that has a quorum.
+    async fn choose_copy(
         &self,
         group: GroupId,
         nodes: &NodeList,
-        is_recovery: bool,
-    ) -> Result<Source> {
+        recovery: Option<RecoverCatalog>,
+    ) -> Result<Option<(String, Choice)>> {
         let key = GroupKey {
             uuid: DatabaseId::CATALOG,
             id: group,
@@ -151,29 +228,66 @@ impl CatalogFounder {
             .0
             .values()
             .all(|node| node.is_reachable || !node.member.voter);
-        if !is_complete && !is_recovery {
+        if !is_complete && recovery.is_none() {
             return Err(DatabaseError::unavailable(
                 "a voter that may have the catalog is unreachable",
             ));
         }
-        match self
-            .survivors
-            .best(key, nodes.0.keys().cloned().collect())
-            .await?
-        {
-            Some((_, survivor)) if survivor.has_quorum && self.catalog.key().is_some() => {
-                Err(DatabaseError::Invalid(
-                    "the catalog has a quorum, and needs no recovery".to_owned(),
-                ))
+        let preempted = self.preempted.notified();
+        let from = recovery.and_then(|recovery| recovery.0);
+        let found = self.survivors.find(key).await?;
+        let is_current = self.catalog.key().is_some();
+        let Some((node, best)) = found.first() else {
+            let source = match from {
+                Some(RecoverFrom::Survivor) => Source::Empty,
+                None if is_current && !self.default.config().is_archived => {
+                    return Err(DatabaseError::Invalid(
+                        "no replica of the catalog is reachable; start a node that has one, or add \
+                         `-from survivor` to rebuild it from the databases, without their tokens"
+                            .to_owned(),
+                    ));
+                }
+                _ => Source::Archive,
+            };
+            return Ok(Some(self.without_survivor(source)));
+        };
+        if best.has_quorum && is_current {
+            return Ok(None);
+        }
+        let choice = tokio::select! {
+            choice = self.comparer.choose(CATALOG_NAME, key, &found, from) => choice?,
+            () = preempted, if recovery.is_none() => {
+                return Err(DatabaseError::unavailable("an operator is recovering the catalog"));
             }
-            Some((node, _)) => Ok(Source::Survivor { group, node }),
-            None => Ok(Source::Archive),
+        };
+        Ok(Some((node.clone(), choice)))
+    }
+
+    /// After `peers.json`, recovers a catalog that was founded while the listed nodes were down.
+    /// Ends as soon as the cluster is known to have a catalog, or to need none.
+    pub(crate) async fn recover_missed(self: Arc<Self>) {
+        while self.default.config().is_archived {
+            self.default.wait_elected().await;
+            let is_missed = async {
+                Result::<_>::Ok(
+                    self.default.group().catalog().is_none()
+                        && is_recovered(&self.default).await?
+                        && self.comparer.has_archived_databases().await?,
+                )
+            };
+            match is_missed.await {
+                Ok(false) => return,
+                Ok(true) => drop(self.found(None).await),
+                // The checks of the archive report the store's failure.
+                Err(_) => {}
+            }
+            sleep(INTERVAL * 3).await;
         }
     }
 
-    /// Why the last attempt has failed, unless another attempt is running.
+    /// Why the last attempt has failed.
     pub(crate) fn last_error(&self) -> Option<DatabaseError> {
-        self.last_error.try_lock().ok()?.clone()
+        self.last_error.lock().clone()
     }
 }
 
@@ -197,7 +311,7 @@ pub(crate) async fn follow(
                     }
                 }
                 // The error needs no logging, because the health check reports it.
-                None if default.is_leader() && founder.found(false).await.is_err() => {
+                None if default.is_leader() && founder.found(None).await.is_err() => {
                     sleep(INTERVAL * 3).await;
                 }
                 None => {}

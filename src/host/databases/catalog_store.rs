@@ -89,7 +89,7 @@ impl CatalogStore {
         self.attached().is_some_and(|catalog| catalog.is_leader())
     }
 
-    async fn replica(&self) -> Result<Database> {
+    pub(crate) async fn replica(&self) -> Result<Database> {
         let mut replica = self.replica.subscribe();
         drop(timeout(TIMEOUT, replica.wait_for(Option::is_some)).await);
         self.attached()

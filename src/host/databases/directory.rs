@@ -3,6 +3,7 @@
 //! | Path | Content |
 //! |---|---|
 //! | `GROUP/` | a replica, laid out like the data directory itself |
+//! | `GROUP/record` | the XXH3-64 of the rest, little-endian; a [`ReplicaRecord`] as JSON |
 //! | `unsettled/UUID.GROUP` | empty; the group is open, or left work undone when it closed |
 //! | `archive` | the value of `-archive` under which the other replicas have settled |
 //! | `trash/TIME.GROUP/` | a replica that was removed at that Unix time |
@@ -14,7 +15,11 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::record::GroupKey;
+use tokio::runtime::Handle;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::messages::{ReplicaRecord, decode, encode};
+use crate::record::{DatabaseRecord, GroupKey};
 use pages::{DiskTarget, disk_call};
 use transport::GroupId;
 
@@ -45,6 +50,43 @@ impl Directory {
             .iter()
             .filter_map(|name| parse_id(name))
             .collect())
+    }
+
+    /// Stores a record beside the replica of its published group. The file is not synced, because
+    /// the next start of the node writes it again.
+    pub(crate) fn save_record(&self, record: &DatabaseRecord) -> io::Result<()> {
+        let Some(key) = record.key() else {
+            return Ok(());
+        };
+        let path = self.replica(key.id).join(RECORD);
+        let json = encode(&(record.version, record));
+        let content = [&xxh3_64(&json).to_le_bytes(), &json[..]].concat();
+        disk_call(DiskTarget::Directory, || {
+            if fs::read(&path).is_ok_and(|old| old == content) || !self.has_replica(key.id)? {
+                return Ok(());
+            }
+            let staged = path.with_extension("new");
+            fs::write(&staged, &content)?;
+            fs::rename(staged, &path)
+        })
+    }
+
+    /// The readable records of up to `limit` replicas whose group follows `after`.
+    pub(crate) fn records(
+        &self,
+        after: Option<GroupId>,
+        limit: usize,
+    ) -> io::Result<Vec<ReplicaRecord>> {
+        let read = |id| {
+            let path = self.replica(id).join(RECORD);
+            let content = disk_call(DiskTarget::Directory, || fs::read(path)).ok()?;
+            let (checksum, json) = content.split_first_chunk()?;
+            let saved: ReplicaRecord = decode(json).ok()?;
+            (u64::from_le_bytes(*checksum) == xxh3_64(json) && saved.1.group == Some(id))
+                .then_some(saved)
+        };
+        let groups = self.replicas()?.into_iter().filter(|id| Some(*id) > after);
+        Ok(groups.filter_map(read).take(limit).collect())
     }
 
     /// Creates an empty directory for a replica durably, in place of whatever is there.
@@ -164,6 +206,27 @@ impl Directory {
     }
 }
 
+/// A directory for initial data, which is deleted in the background when this value is dropped.
+pub(crate) struct Scratch(PathBuf, Handle);
+
+impl Scratch {
+    pub(crate) fn new(dir: PathBuf) -> Self {
+        Self(dir, Handle::current())
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        let dir = std::mem::take(&mut self.0);
+        // If the deletion fails, the next start of the host repeats it.
+        self.1.spawn_blocking(|| fs::remove_dir_all(dir));
+    }
+}
+
 /// Copies a directory with everything in it.
 pub(crate) fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
     if !from.is_dir() {
@@ -191,6 +254,7 @@ fn sync(path: &Path) -> io::Result<()> {
     disk_call(DiskTarget::Directory, || File::open(path)?.sync_all())
 }
 
+const RECORD: &str = "record";
 const TRASH: &str = "trash";
 const UNSETTLED: &str = "unsettled";
 /// How long a removed replica stays in the trash, so that an operator can notice a mistake. A move

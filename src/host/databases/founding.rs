@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use chrono::{DateTime, Utc};
-use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
 
 use super::catalog_store::CatalogStore;
+use super::directory::Scratch;
 use super::messages::{Founding, Purpose};
 use super::moves::Mover;
 use super::nodes::Nodes;
@@ -22,17 +22,6 @@ use super::tables::Tables;
 use super::waking;
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, GroupKey, Source};
-
-/// A directory for initial data, which is deleted with this value.
-struct Scratch(PathBuf, Handle);
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let dir = std::mem::take(&mut self.0);
-        // If the deletion fails, the next start of the host repeats it.
-        self.1.spawn_blocking(|| std::fs::remove_dir_all(dir));
-    }
-}
 
 /// Founds groups, on this node or through another one.
 pub(crate) struct Founder {
@@ -79,8 +68,8 @@ impl Founder {
         let key = plan.key;
         let is_catalog = plan.key.uuid == DatabaseId::CATALOG;
         let dir = self.scratch.join(key.id.to_string());
-        let scratch = Scratch(dir, Handle::current());
-        let data = self.seeds.fetch(&plan, &scratch.0).await?;
+        let scratch = Scratch::new(dir);
+        let data = self.seeds.fetch(&plan, scratch.path()).await?;
         if data.is_none() && plan.source != Source::Empty && !is_catalog {
             return Err(DatabaseError::Invalid(
                 "the archive has no state of the database".to_owned(),
@@ -114,7 +103,7 @@ impl Founder {
         }
         if is_catalog {
             self.seeds
-                .initialize_catalog(Tables(&guard), &plan.source)
+                .initialize_catalog(Tables(&guard), &plan, scratch.path())
                 .await?;
         } else if let Some(text) = describe(&plan.source) {
             guard.restoring().record_event(&text);

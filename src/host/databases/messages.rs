@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use super::evidence::ReplicaEvidence;
 use super::statistics::{Listing, StatisticsAction, StatisticsScope};
 use crate::error::{DatabaseError, Result};
-use crate::record::{DatabaseId, GroupKey, Source};
+use crate::operations::Commit;
+use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
 use runtime::checks::{Check, Effect, Problem};
 use runtime::health_report::{ScrubAges, VerificationAges};
 use transport::{GroupId, Priority};
@@ -74,6 +75,10 @@ calls! {
     Move, Control, Move => Option<String>;
     Flush, Control, Flush => ();
     Inspect, Control, Inspect => Option<Survivor>;
+    HasReplica, Control, HasReplica => bool;
+    Examine, Control, Examine => Option<Survivor>;
+    RecoverCatalog, Control, RecoverCatalog => Option<String>;
+    ListRecords, Data, ListRecords => Vec<ReplicaRecord>;
     Archive, Control, Archive => bool;
     Scrub, Control, Scrub => Scrubbed;
     Review, Control, Review => bool;
@@ -134,6 +139,43 @@ pub(crate) struct Flush(pub(crate) GroupKey);
 /// Asks a node whether it has an intact replica of a group, and how long the log is.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Inspect(pub(crate) GroupKey);
+
+/// Asks a node whether it has the files of a replica, without opening it. Version 0.3.0 rejects
+/// this request and the next three.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct HasReplica(pub(crate) GroupKey);
+
+/// Like [`Inspect`], with options.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Examine {
+    pub(crate) key: GroupKey,
+    /// Whether no other replica is being opened, so that waiting for an election is futile.
+    pub(crate) is_alone: bool,
+    /// An earlier commit to look for in the log.
+    pub(crate) sought: Option<Commit>,
+}
+
+/// Asks the leader of the default database to replace a catalog that has lost its quorum. The
+/// response says what may be lost, unless the catalog needs no recovery.
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub(crate) struct RecoverCatalog(pub(crate) Option<RecoverFrom>);
+
+/// Asks a node for the next records beside its replicas, in the order of their groups.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct ListRecords(pub(crate) Option<GroupId>);
+
+/// A record with its version, which the record's own encoding omits.
+pub(crate) type ReplicaRecord = (i64, DatabaseRecord);
+
+/// Where a database that has lost its quorum gets its data.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RecoverFrom {
+    /// The reachable replica with the longest log.
+    Survivor,
+    /// The newest archived state.
+    Archive,
+}
 
 /// Has a node upload the last commits of a group that it leads. The response is whether the archive
 /// has all commits.
@@ -203,6 +245,22 @@ pub(crate) struct Survivor {
     /// The term, leader and index of the last entry in the replica's log.
     pub(crate) last: (u64, u64, u64),
     pub(crate) has_quorum: bool,
+    /// Version 0.3.0 reports none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) history: Option<History>,
+}
+
+/// The commits by which a replica is compared with other copies.
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub(crate) struct History {
+    /// The last commit that the replica has applied.
+    pub(crate) applied: Commit,
+    /// The last commit in the log, which the lost quorum may have acknowledged.
+    pub(crate) end: Commit,
+    /// The timestamp of `end`, or 0 if it is unknown.
+    pub(crate) time_us: u64,
+    /// Whether the log continues from [`Examine::sought`].
+    pub(crate) has_sought: bool,
 }
 
 /// What each node tells the others once per second.

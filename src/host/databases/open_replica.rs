@@ -231,6 +231,11 @@ impl DatabaseGuard {
         &self.replica
     }
 
+    /// Releases the guard.
+    pub(crate) fn into_replica(self) -> Arc<OpenReplica> {
+        Arc::clone(&self.replica)
+    }
+
     /// Another guard, for which [`OpenReplica::wait_queued_writes`] waits.
     pub(crate) fn for_queued_write(&self) -> Self {
         let mut guard = self.clone();

@@ -269,7 +269,7 @@ impl<'a> Judge<'a> {
             _ => Problem::critical(
                 "No majority of the replicas is reachable and intact.",
                 "Start their nodes, or solve the other problems of those. Only if their data is \
-                 lost for good, use `wallaby database recover`; see `wallaby help recovery`.",
+                 lost for good, use `wallaby database recover -all`; see `wallaby help recovery`.",
             ),
         };
         let node = worst.map_or(self.own, |(node, _)| node);

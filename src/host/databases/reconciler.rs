@@ -19,6 +19,7 @@ use super::moves::Mover;
 use super::nodes::{NodeList, Nodes};
 use super::placement::Placement;
 use super::reporter::Reporter;
+use super::tables::Tables;
 use crate::catalog::Catalog;
 use crate::config::DatabasesConfig;
 use crate::error::{DatabaseError, Result};
@@ -43,7 +44,9 @@ struct Schedule {
     deleted_retention: Duration,
     /// For each running step, whether a client waits for it.
     running: BTreeMap<DatabaseId, bool>,
-    backoffs: BTreeMap<DatabaseId, Backoff>,
+    /// The failures of each database, and the source that it had then. They do not delay a recovery
+    /// from another source.
+    backoffs: BTreeMap<DatabaseId, (Option<Source>, Backoff)>,
     /// The last database that got a background step. The next search starts there.
     cursor: Option<DatabaseId>,
     /// When the search for background steps last found none, and in which state of the cluster.
@@ -112,11 +115,11 @@ impl Reconciler {
                 std::mem::take(&mut searches),
             ) {
                 let uuid = record.uuid;
-                let failures = schedule
+                let backoff = schedule.backoff(&record);
+                schedule
                     .backoffs
-                    .get(&uuid)
-                    .map_or(0, |backoff| backoff.failures());
-                let performing = self.perform(record, step, failures);
+                    .insert(uuid, (record.source.clone(), backoff));
+                let performing = self.perform(record, step, backoff.failures());
                 steps.push(performing.map(move |is_done| (uuid, is_done)).boxed());
             }
             tokio::select! {
@@ -125,7 +128,7 @@ impl Reconciler {
                     if is_done {
                         schedule.backoffs.remove(&uuid);
                     } else {
-                        schedule.backoffs.entry(uuid).or_default().fail();
+                        schedule.backoffs.entry(uuid).or_default().1.fail();
                     }
                 }
                 _ = changes.changed() => schedule.idle = None,
@@ -137,15 +140,23 @@ impl Reconciler {
     /// Performs a step, and returns whether it has succeeded. A lasting failure is stored in the
     /// database's record.
     async fn perform(&self, record: Arc<DatabaseRecord>, step: Step, failures: u32) -> bool {
-        let mut next = DatabaseRecord::clone(&record);
+        let next = DatabaseRecord::clone(&record);
         let result = match step {
             Step::Found(Ok(nodes)) => self.found(next, nodes).await,
             Step::Found(Err(error)) => Err(error),
-            Step::Move(target) => self.move_to(next, target).await,
-            Step::Purge => {
-                next.purge();
-                self.catalog.put(&next).await.map(drop)
+            Step::Move(target) => {
+                // A move without a quorum would hold up the recovery until it times out.
+                let mut changes = self.catalog.subscribe();
+                let recovering = changes.wait_for(|records| {
+                    let current = records.by_uuid.get(&record.uuid);
+                    current.is_some_and(|current| current.source.is_some())
+                });
+                tokio::select! {
+                    moved = self.move_to(next, target) => moved,
+                    () = recovering.map(drop) => Ok(()),
+                }
             }
+            Step::Purge => self.purge(next).await,
             Step::Forget => self.forget(record.uuid).await,
         };
         let Err(error) = result else {
@@ -246,6 +257,21 @@ impl Reconciler {
         Err(failure.unwrap_or_else(|| DatabaseError::unavailable("the database has no leader")))
     }
 
+    async fn purge(&self, mut record: DatabaseRecord) -> Result<()> {
+        // The archived catalog may show that the database was brought back.
+        if Tables(&self.catalog.replica().await?)
+            .unmerged()
+            .await?
+            .is_some()
+        {
+            return Err(DatabaseError::unavailable(
+                "the archived catalog is not merged yet",
+            ));
+        }
+        record.purge();
+        self.catalog.put(&record).await.map(drop)
+    }
+
     async fn forget(&self, uuid: DatabaseId) -> Result<()> {
         if let Some(operations) = &self.operations {
             // A restored catalog must not list a database whose archive is gone.
@@ -265,6 +291,13 @@ impl Reconciler {
 }
 
 impl Schedule {
+    fn backoff(&self, record: &DatabaseRecord) -> Backoff {
+        match self.backoffs.get(&record.uuid) {
+            Some((source, backoff)) if *source == record.source => *backoff,
+            _ => Backoff::default(),
+        }
+    }
+
     /// Chooses the next steps, and records them as running: those that clients wait for, and with
     /// `searches` also background steps.
     fn plan(
@@ -305,10 +338,7 @@ impl Schedule {
                 };
                 if running >= limit
                     || self.running.contains_key(&record.uuid)
-                    || self
-                        .backoffs
-                        .get(&record.uuid)
-                        .is_some_and(|backoff| !backoff.is_due())
+                    || !self.backoff(record).is_due()
                 {
                     continue;
                 }
@@ -336,7 +366,7 @@ impl Schedule {
         }
         if searches
             && self.running.is_empty()
-            && self.backoffs.values().all(|backoff| backoff.is_due())
+            && self.backoffs.values().all(|(_, backoff)| backoff.is_due())
         {
             self.backoffs.clear();
             self.idle = Some((Instant::now(), Arc::clone(nodes)));

@@ -3,21 +3,26 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use tokio::time::timeout;
+
+use super::adoption::{Adopter, Findings, merge};
 use super::archiving::archive_now;
 use super::catalog_store::CatalogStore;
+use super::comparison::OPTIONAL_STORE_TIMEOUT;
 use super::directory::copy_all;
 use super::messages::{Founding, Purpose};
 use super::nodes::Nodes;
 use super::opener::Opener;
-use super::tables::Tables;
+use super::tables::{Tables, read_file};
 use super::waking;
 use super::waking::Waker;
 use crate::error::{DatabaseError, Result};
 use crate::operations::{Download, Operations};
-use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
+use crate::record::{DatabaseRecord, GroupKey, Source};
 use crate::registry::Registry;
 use replica::{BackupFormat, BackupRequest, Database};
 use runtime::blocking::blocking;
+use transport::GroupId;
 use wal::{ClusterId, RestoredFrom, Settings};
 
 /// A SQLite file, and the settings that belong to it.
@@ -31,10 +36,12 @@ pub(crate) struct Seeds {
     registry: Arc<Registry>,
     opener: Arc<Opener>,
     waker: Arc<Waker>,
+    adopter: Arc<Adopter>,
     operations: Option<Arc<dyn Operations>>,
 }
 
 impl Seeds {
+    #[expect(clippy::too_many_arguments, reason = "each has a type of its own")]
     pub(crate) fn new(
         default: &Database,
         catalog: &Arc<CatalogStore>,
@@ -42,6 +49,7 @@ impl Seeds {
         registry: &Arc<Registry>,
         opener: &Arc<Opener>,
         waker: &Arc<Waker>,
+        adopter: &Arc<Adopter>,
         operations: Option<Arc<dyn Operations>>,
     ) -> Self {
         Self {
@@ -51,6 +59,7 @@ impl Seeds {
             registry: Arc::clone(registry),
             opener: Arc::clone(opener),
             waker: Arc::clone(waker),
+            adopter: Arc::clone(adopter),
             operations,
         }
     }
@@ -78,7 +87,8 @@ impl Seeds {
             Source::Survivor { group, .. } => {
                 let data = self.salvage(GroupKey { id: group, ..key }, dir).await?;
                 if let Ok(operations) = self.operations() {
-                    operations.record_recovery(key.uuid, key.id).await;
+                    let recording = operations.record_recovery(key.uuid, key.id);
+                    let _ = timeout(OPTIONAL_STORE_TIMEOUT, recording).await;
                 }
                 Ok(Some(data))
             }
@@ -176,47 +186,71 @@ impl Seeds {
         let old = self.default.group().catalog();
         let cluster = default.archiving().applied_state()?.cluster;
         let before = blocking(move || default.archiving().recovered_from(cluster)).await;
-        Ok([Some(cluster), before].contains(&old.map(|location| location.cluster)))
+        Ok(old.is_some_and(|old| [Some(cluster), before].contains(&Some(old.cluster))))
     }
 
+    /// Creates the tables of a new catalog, or adds to a recovered one what other copies know.
     pub(crate) async fn initialize_catalog(
         &self,
         tables: Tables<'_>,
-        source: &Source,
+        plan: &Founding,
+        dir: &Path,
     ) -> Result<()> {
         tables.create().await?;
-        if *source == Source::Archive && !self.has_kept_nodes().await? {
-            tables.mark_all_for_restore().await?;
-        } else {
-            tables.change_all(DatabaseRecord::distrust).await?;
-        }
-        if *source != Source::Archive {
+        let old = self.default.group().catalog();
+        if plan.source == Source::Empty && old.is_none() && !is_recovered(&self.default).await? {
             return Ok(());
         }
-        // The archive may hold databases that were created after the catalog's last upload.
-        let known = tables.uuids().await?;
-        let operations = self.operations()?;
-        let mut unknown = operations.list().await?;
-        unknown.retain(|uuid| *uuid != DatabaseId::CATALOG && !known.contains(uuid));
-        for uuid in unknown {
-            let Some(name) = operations.label(uuid).await? else {
-                continue;
-            };
-            let mut record = DatabaseRecord::new(uuid, name, Source::Archive);
-            if !tables.put(&record).await? {
-                let taken =
-                    std::mem::replace(&mut record.name, format!("restored-{uuid}").parse()?);
-                tracing::warn!(%taken, name = %record.name, "two archived databases have one name");
-                tables.put(&record).await?;
+        let version = tables.version().await?;
+        let held = self.adopter.held().await;
+        let mut findings = Findings::default();
+        if plan.source == Source::Archive {
+            // The founder has the best surviving replica, if there is any.
+            let mut salvaged = None;
+            if let Some(old) = old {
+                let key = GroupKey {
+                    id: GroupId(old.group.0),
+                    ..plan.key
+                };
+                salvaged = self.salvage(key, &dir.join("survivor")).await.ok();
+            }
+            let has_kept_nodes =
+                salvaged.is_some() || !held.is_empty() || self.has_kept_nodes().await?;
+            if !has_kept_nodes {
+                tables.mark_all_for_restore().await?;
+            }
+            if let Some((file, _)) = salvaged {
+                // A replica that was lost before it had the tables knows of no database.
+                findings.copied = read_file(file).await.unwrap_or_default();
+            }
+            findings.archived = self.adopter.archived(tables, has_kept_nodes).await?;
+        } else if self.default.config().is_archived {
+            let reading = self.adopter.read_archive(tables, plan.key.id, dir);
+            match timeout(OPTIONAL_STORE_TIMEOUT, reading).await {
+                Ok(Ok(read)) => findings = read,
+                _ => tables.mark_unmerged().await?,
             }
         }
-        Ok(())
+        findings.held = held;
+        tables.change_all(DatabaseRecord::distrust).await?;
+        merge(tables, version, findings).await.map(drop)
     }
 
     fn operations(&self) -> Result<&dyn Operations> {
         let missing = || DatabaseError::Invalid("this node has no archive".to_owned());
         self.operations.as_deref().ok_or_else(missing)
     }
+}
+
+/// Whether this node has formed its cluster with `peers.json`.
+pub(crate) async fn is_recovered(default: &Database) -> Result<bool> {
+    let default = default.clone();
+    let cluster = default.archiving().applied_state()?.cluster;
+    Ok(
+        blocking(move || default.archiving().recovered_from(cluster))
+            .await
+            .is_some(),
+    )
 }
 
 async fn back_up(database: &Database, path: PathBuf) -> Result<Data> {

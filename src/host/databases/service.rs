@@ -9,18 +9,21 @@ use futures_util::FutureExt as _;
 
 use super::Databases;
 use super::admin::DatabasesAdmin;
+use super::adoption::Adopter;
 use super::archiving::archive_here;
 use super::assessor::Assessor;
 use super::catalog_group::{CatalogFounder, follow, mirror_members};
 use super::catalog_store::CatalogStore;
+use super::comparison::Comparer;
 use super::directory::Directory;
 use super::eviction::Evictor;
 use super::founding::Founder;
 use super::inventory::Inventory;
 use super::local_scrub::LocalScrub;
 use super::messages::{
-    Archive, Call, Discard, Evict, Flush, GetReport, HOSTS, Inspect, Move, Prepare, ProbeArchive,
-    Refresh, Request, Statistics, Wake, decode, encode,
+    Archive, Call, Discard, Evict, Examine, Flush, GetReport, HOSTS, HasReplica, Inspect,
+    ListRecords, Move, Prepare, ProbeArchive, RecoverCatalog, Refresh, Request, Statistics, Wake,
+    decode, encode,
 };
 use super::moves::Mover;
 use super::nodes::Nodes;
@@ -38,7 +41,7 @@ use super::survivors::Survivors;
 use super::top::Gatherer;
 use super::waking::Waker;
 use crate::config::HostConfig;
-use crate::error::Result;
+use crate::error::{DatabaseError, Result};
 use crate::registry::Registry;
 use replica::{Database, Resources};
 use runtime::blocking::blocking;
@@ -89,6 +92,7 @@ impl Databases {
         let waker = Waker::new(&catalog, &nodes, registry, &inventory, &opener, &tasks);
         let sleep = Sleep::new(&catalog, &nodes, registry, &inventory, &opener, sleep_after);
         let mover = Mover::new(&catalog, &nodes, registry, &opener, &waker);
+        let adopter = Adopter::new(&catalog, &nodes, &directory, operations.clone());
         let seeds = Seeds::new(
             default,
             &catalog,
@@ -96,6 +100,7 @@ impl Databases {
             registry,
             &opener,
             &waker,
+            &adopter,
             operations.clone(),
         );
         let founder = Founder::new(
@@ -106,7 +111,8 @@ impl Databases {
             seeds,
             directory.scratch(),
         );
-        let survivors = Survivors::new(&nodes, &inventory, &reporter, &opener);
+        let survivors = Survivors::new(&nodes, &inventory, &reporter, &opener, &directory);
+        let comparer = Comparer::new(&survivors, operations.clone());
         let evictor = Evictor::new(&nodes, &opener, &sleep, &tasks, sleep_after);
         let supervisor = Supervisor::new(
             &catalog, &nodes, registry, &inventory, &opener, &waker, &tasks,
@@ -124,7 +130,7 @@ impl Databases {
             opener.open_max(),
         );
         let catalog_founder = CatalogFounder::new(
-            default, &catalog, &nodes, &reporter, &survivors, &founder, &tasks,
+            default, &catalog, &nodes, &reporter, &survivors, &comparer, &founder, &tasks,
         );
         let reconciler = Reconciler::new(
             &catalog,
@@ -144,6 +150,8 @@ impl Databases {
             registry,
             &reporter,
             &survivors,
+            &comparer,
+            &adopter,
             &catalog_founder,
             &supervisor,
             operations.clone(),
@@ -158,6 +166,7 @@ impl Databases {
             mover: Arc::clone(&mover),
             founder,
             survivors,
+            adopter: Arc::clone(&adopter),
             supervisor: Arc::clone(&supervisor),
             catalog_founder: Arc::clone(&catalog_founder),
             gatherer: Arc::clone(&gatherer),
@@ -187,6 +196,10 @@ impl Databases {
         let default = default.clone();
         let registry = Arc::clone(registry);
         let archive = default.config().backups.archive.clone();
+        tasks.spawn(
+            "recover a missed catalog",
+            Arc::clone(&catalog_founder).recover_missed(),
+        );
         databases.tasks.spawn("await the catalog", async move {
             default.group().wait_catalog(None).await;
             nodes.update();
@@ -202,6 +215,8 @@ impl Databases {
             drop(loaded.await);
             tasks.spawn("review archives", reviewer.run());
             tasks.spawn("reconcile", reconciler.run());
+            tasks.spawn("save records", Arc::clone(&adopter).save_records());
+            tasks.spawn("merge the archived catalog", adopter.merge_late());
             let scanning = Arc::clone(&sleepers).take_inventory(directory, archive);
             tasks.spawn("take inventory", scanning);
             tasks.spawn("remove replicas", Arc::clone(&sleepers).remove_tombstoned());
@@ -261,6 +276,7 @@ struct Handlers {
     mover: Arc<Mover>,
     founder: Arc<Founder>,
     survivors: Arc<Survivors>,
+    adopter: Arc<Adopter>,
     supervisor: Arc<Supervisor>,
     catalog_founder: Arc<CatalogFounder>,
     gatherer: Arc<Gatherer>,
@@ -281,15 +297,37 @@ impl Handlers {
             }),
             Request::Prepare(call) => respond(call, |Prepare(key)| self.mover.prepare(key)),
             Request::Found(call) => respond(call, |plan| self.founder.found(plan)),
-            Request::FoundCatalog(call) => {
-                respond(call, |call| self.catalog_founder.found(call.is_recovery))
+            Request::FoundCatalog(call) => respond(call, |call| async move {
+                let recovery = call.is_recovery.then_some(RecoverCatalog(None));
+                match self.catalog_founder.found(recovery).await? {
+                    None if call.is_recovery => Err(DatabaseError::Invalid(
+                        "the catalog needs no recovery".to_owned(),
+                    )),
+                    _ => Ok(()),
+                }
+            }),
+            Request::RecoverCatalog(call) => {
+                respond(call, |call| self.catalog_founder.found(Some(call)))
             }
             Request::Discard(call) => respond(call, |Discard(key)| self.founder.discard(key)),
             Request::Move(call) => respond(call, |Move(uuid)| self.mover.complete(uuid)),
             Request::Flush(call) => respond(call, |Flush(key)| self.mover.flush(key)),
-            Request::Inspect(call) => respond(call, |Inspect(key)| self.survivors.inspect(key)),
             Request::ProbeArchive => respond(ProbeArchive, |_| self.reviewer.probe_here()),
             Request::Review(call) => respond(call, |review| self.reviewer.serve(review)),
+            Request::Inspect(call) => respond(call, |Inspect(key)| {
+                self.survivors.examine(Examine {
+                    key,
+                    is_alone: false,
+                    sought: None,
+                })
+            }),
+            Request::Examine(call) => respond(call, |call| self.survivors.examine(call)),
+            Request::HasReplica(call) => {
+                respond(call, |HasReplica(key)| self.survivors.has_replica(key))
+            }
+            Request::ListRecords(call) => {
+                respond(call, |ListRecords(after)| self.adopter.list(after))
+            }
             Request::Archive(call) => {
                 respond(call, |Archive(key)| archive_here(&self.registry, key))
             }

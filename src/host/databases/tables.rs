@@ -3,12 +3,15 @@
 //! Every change increments the catalog's version, and stamps it on the record. A node therefore
 //! reads only what is new, and a change applies only to the version that it was derived from.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::time::Duration;
 
+use super::messages::{ReplicaRecord, decode};
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, DatabaseRecord};
 use replica::Database;
+use runtime::blocking::blocking;
 use runtime::requests::{Level, RequestError, SqlRequest};
 use sql::{Parameter, RequestKind, RqliteProgram};
 use sql::{Statement, StatementResult, Value};
@@ -61,21 +64,72 @@ impl Tables<'_> {
 
     /// Applies an idempotent `change` to every record of a catalog that is not published yet.
     pub(crate) async fn change_all(self, change: fn(&mut DatabaseRecord)) -> Result<()> {
+        for old in self.records().await?.into_values() {
+            let mut new = old.clone();
+            change(&mut new);
+            if new != old {
+                self.put(&new).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads all records from this node's copy.
+    pub(crate) async fn records(self) -> Result<BTreeMap<DatabaseId, DatabaseRecord>> {
+        let mut records = BTreeMap::new();
         let mut version = 0;
         loop {
             let changes = self.changes(version).await?;
-            for old in changes.records {
-                let mut new = old.clone();
-                change(&mut new);
-                if new != old {
-                    self.put(&new).await?;
-                }
-                version = old.version;
+            for record in changes.records {
+                version = record.version;
+                records.insert(record.uuid, record);
             }
             if !changes.has_more {
-                return Ok(());
+                return Ok(records);
             }
         }
+    }
+
+    pub(crate) async fn version(self) -> Result<i64> {
+        let version = self.integer("SELECT version FROM catalog").await?;
+        version.ok_or_else(|| DatabaseError::unavailable(UNREADABLE))
+    }
+
+    /// Makes later changes outrank the records that another copy has written up to `version`.
+    pub(crate) async fn raise_version(self, version: i64) -> Result<()> {
+        let update = "UPDATE catalog SET version = ?1 WHERE version < ?1";
+        let update = statement(update, [Value::Integer(version)]);
+        self.run(RequestKind::Execute, [update]).await.map(drop)
+    }
+
+    /// Notes that the archive may have changes after the current version. An earlier note remains.
+    pub(crate) async fn mark_unmerged(self) -> Result<()> {
+        let create = "CREATE TABLE IF NOT EXISTS unmerged AS SELECT version FROM catalog";
+        self.run(RequestKind::Execute, [statement(create, [])])
+            .await
+            .map(drop)
+    }
+
+    /// The version that [`Self::mark_unmerged`] has noted.
+    pub(crate) async fn unmerged(self) -> Result<Option<i64>> {
+        let exists = "SELECT 1 FROM sqlite_schema WHERE name = 'unmerged'";
+        match self.integer(exists).await? {
+            Some(_) => self.integer("SELECT version FROM unmerged").await,
+            None => Ok(None),
+        }
+    }
+
+    pub(crate) async fn mark_merged(self) -> Result<()> {
+        let remove = statement("DROP TABLE IF EXISTS unmerged", []);
+        self.run(RequestKind::Execute, [remove]).await.map(drop)
+    }
+
+    async fn integer(self, query: &str) -> Result<Option<i64>> {
+        let [rows] = self.run(RequestKind::Query, [statement(query, [])]).await?;
+        Ok(match rows.first().and_then(|row| row.first()) {
+            Some(Value::Integer(number)) => Some(*number),
+            _ => None,
+        })
     }
 
     /// Stores a record. Returns `false` if its version is out of date, or its name is taken.
@@ -188,6 +242,20 @@ impl Tables<'_> {
             _ => Vec::new(),
         }))
     }
+}
+
+/// Reads all records from a copy of the catalog that is not a replica.
+pub(crate) async fn read_file(path: PathBuf) -> Result<Vec<DatabaseRecord>> {
+    let query = "SELECT '[' || version || ',' || record || ']' FROM databases";
+    let parse = |row: &String| {
+        let (version, record): ReplicaRecord = decode(row.as_bytes())?;
+        Ok(DatabaseRecord { version, ..record })
+    };
+    blocking(move || {
+        let rows = sql::query_file(&path, query).map_err(DatabaseError::unavailable)?;
+        rows.iter().map(parse).collect()
+    })
+    .await
 }
 
 pub(crate) fn unavailable(cause: &dyn std::fmt::Display) -> DatabaseError {

@@ -52,10 +52,11 @@ pub(crate) struct Configuration {
 }
 
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "snake_case", tag = "from")]
-enum Recovery {
-    Survivor {},
-    Archive {},
+#[serde(deny_unknown_fields)]
+pub(crate) struct Recovery {
+    pub(crate) from: Option<RecoverFrom>,
+    #[serde(default)]
+    pub(crate) if_needed: bool,
 }
 
 impl Creation {
@@ -79,13 +80,6 @@ impl Creation {
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, DatabaseError> {
     let rejected = |error| format!("the request body is invalid or not supported: {error}");
     serde_json::from_slice(body).map_err(|error| DatabaseError::Invalid(rejected(error)))
-}
-
-pub(crate) fn recovery(body: &[u8]) -> Result<RecoverFrom, DatabaseError> {
-    Ok(match parse(body)? {
-        Recovery::Survivor {} => RecoverFrom::Survivor,
-        Recovery::Archive {} => RecoverFrom::Archive,
-    })
 }
 
 pub(crate) fn check_group(group: Option<&str>) -> Result<(), DatabaseError> {

@@ -12,7 +12,7 @@ use host::{DatabaseError, DatabaseRecord};
 use crate::auth::origin::request_authority;
 use crate::encoding::date::timestamp;
 use crate::encoding::json;
-use crate::encoding::platform::{self, Configuration, Creation};
+use crate::encoding::platform::{self, Configuration, Creation, Recovery};
 use crate::server::body::{self, Body};
 use crate::server::forward::Dispatched;
 use crate::server::parameters::Parameters;
@@ -172,7 +172,8 @@ impl Call<'_> {
                 json!({ "database": self.describe(&*admin.undelete(name).await?) })
             }
             Operation::Recover => {
-                json!({ "message": admin.recover(name, platform::recovery(body)?).await? })
+                let Recovery { from, if_needed } = platform::parse(body)?;
+                json!({ "message": admin.recover(name, from, if_needed).await? })
             }
         }))
     }

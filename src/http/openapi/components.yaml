@@ -127,8 +127,13 @@ components:
         application/json:
           schema:
             type: object
-            required: [from]
-            properties: {from: {enum: [survivor, archive]}}
+            properties:
+              from:
+                enum: [survivor, archive]
+                description: By default, the copy that provably continues the others
+              if_needed:
+                type: boolean
+                description: A database with a quorum yields a null `message` instead of status 400
     Statements:
       required: true
       content: {application/json: {schema: {$ref: '#/components/schemas/Statements'}}}

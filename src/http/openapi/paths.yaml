@@ -584,7 +584,7 @@ paths:
       - $ref: '#/components/parameters/database'
     post:
       operationId: recoverDatabase
-      summary: Recover a database that has lost its quorum; `message` states the possible loss
+      summary: Recover a database or `_catalog` without a quorum; `message` states the possible loss
       security: [bearer: [databases], basic: [databases], {}]
       requestBody: {$ref: '#/components/requestBodies/Recovery'}
       responses:

@@ -1,13 +1,13 @@
 //! Finds and downloads named databases in the archives of `-archive` and `-auto-restore`. Blocks.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use archive::{
-    ArchiveKey, Catalog, ClusterName, Depth, Error, Store, Tag, TagKind, Target, TimelineId,
-    Window, timestamp, windows_json,
+    ArchiveKey, Catalog, ClusterName, Depth, Error, State, Store, Tag, TagKind, Target, Timeline,
+    TimelineId, Window, log, timestamp, windows_json,
 };
-use host::{DatabaseId, DatabaseName, Download, Downloaded};
+use host::{ArchivedCopy, Commit, DatabaseId, DatabaseName, Download, Downloaded};
 use serde_json::{Value, json};
 use wal::{ClusterId, CommitTime};
 
@@ -69,6 +69,70 @@ impl Archives {
         }
         windows.sort_by_key(|window| window.timeline);
         Ok(Some(windows_json(&catalog, &windows)))
+    }
+
+    pub(super) fn examine(
+        &self,
+        uuid: DatabaseId,
+        sought: &[Commit],
+    ) -> Result<Option<ArchivedCopy>, Error> {
+        let Some(catalog) = timelines(self.own()?, Some(uuid))? else {
+            return Ok(None);
+        };
+        let Some(id) = restorable(&catalog)? else {
+            return Ok(None);
+        };
+        let timeline = catalog.choose(Some(id))?;
+        let corrupt =
+            || Error::OutOfReach(format!("the end of timeline {id} is corrupt or missing"));
+        let state = timeline
+            .head
+            .and_then(|head| head.intact())
+            .ok_or_else(corrupt)?;
+        let end = last_commit(&state).ok_or_else(corrupt)?;
+        let mut found = Vec::new();
+        for commit in sought {
+            if *commit == end || has_commit(&catalog, timeline, *commit)? {
+                found.push(*commit);
+            }
+        }
+        let is_successor = |group: &GroupId| {
+            timeline.tagged(TagKind::Restored(ClusterId(group.0))) == Some(end.index())
+        };
+        let groups = sought.iter().map(|commit| commit.group());
+        Ok(Some(ArchivedCopy {
+            timeline: id.0.into(),
+            end,
+            time: state.time,
+            found,
+            successors: groups.filter(is_successor).collect(),
+        }))
+    }
+
+    pub(super) fn download_earlier_catalog(
+        &self,
+        group: GroupId,
+        path: &Path,
+    ) -> Result<bool, Error> {
+        let Some(catalog) = timelines(self.own()?, Some(DatabaseId::CATALOG))? else {
+            return Ok(false);
+        };
+        let mut earlier = Vec::new();
+        for timeline in catalog.timelines() {
+            if writer(timeline).is_some_and(|writer| writer != group) && timeline.had_snapshot()? {
+                earlier.push((catalog.is_eligible(timeline), timeline.id()));
+            }
+        }
+        let Some((_, id)) = earlier.into_iter().max() else {
+            return Ok(false);
+        };
+        match archive::restore(&catalog, Some(id), Target::Newest, path, &mut |_| {}) {
+            Err(error) if error.is_defect() || matches!(error, Error::OutOfReach(_)) => {
+                tracing::warn!(%error, "the archived catalog is unusable; repeat recent deletions");
+                Ok(false)
+            }
+            restored => restored.map(|_| true),
+        }
     }
 
     pub(super) fn record_recovery(&self, uuid: DatabaseId, group: GroupId) {
@@ -192,6 +256,33 @@ fn restore(catalog: Option<&Catalog>, request: &Download) -> Result<Option<Downl
     );
     let settings = Some(catalog.with_origin(restored.settings));
     Ok(Some(Downloaded { settings }))
+}
+
+/// The group whose log a timeline holds.
+fn writer(timeline: &Timeline) -> Option<GroupId> {
+    Some(GroupId(timeline.head?.state?.cluster.0))
+}
+
+fn last_commit(state: &State) -> Option<Commit> {
+    Some(Commit::new(state.cluster, state.data()?, state.hash))
+}
+
+/// Whether the history of `newest` provably has `commit`.
+fn has_commit(catalog: &Catalog, newest: &Timeline, commit: Commit) -> Result<bool, Error> {
+    for (timeline, end) in catalog.lineage(newest) {
+        if writer(timeline) != Some(commit.group()) || commit.index() > end {
+            continue;
+        }
+        // The oldest state names its last commit, although the log of that commit is not stored.
+        let created_at = timeline.record.as_ref().map(|record| record.start_index);
+        let oldest = created_at.max(timeline.tagged(TagKind::WindowStart));
+        match log::state_at(&timeline.store, commit.index().max(oldest.unwrap_or(0))) {
+            Ok(state) if last_commit(&state) == Some(commit) => return Ok(true),
+            Err(error) if !error.is_defect() => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(false)
 }
 
 /// The default timeline or, if that was lost during its first upload, its nearest ancestor.

@@ -63,8 +63,31 @@ impl Archiving<'_> {
         upto: u64,
         bytes_max: usize,
     ) -> Result<Option<Deltas>, RequestError> {
+        let applied = self.slot.replica()?.store.applied_state.positions().index();
+        self.read_deltas(index, upto.min(applied), bytes_max)
+    }
+
+    /// Like [`Self::deltas_after`], but up to the end of the log, which may not be committed.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::deltas_after`].
+    pub fn logged_after(
+        self,
+        index: u64,
+        bytes_max: usize,
+    ) -> Result<Option<Deltas>, RequestError> {
+        let last = self.slot.replica()?.store.log.last();
+        self.read_deltas(index, last.map_or(0, |last| last.index), bytes_max)
+    }
+
+    fn read_deltas(
+        self,
+        index: u64,
+        upto: u64,
+        bytes_max: usize,
+    ) -> Result<Option<Deltas>, RequestError> {
         let replica = self.slot.replica()?;
-        let upto = upto.min(replica.store.applied_state.positions().index());
         let mut deltas = Deltas {
             entries: Vec::new(),
             last: index,

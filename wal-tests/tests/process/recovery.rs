@@ -12,6 +12,8 @@ mod names;
 mod random;
 mod runbook;
 mod settings;
+#[cfg(target_os = "linux")]
+mod stale_survivor;
 mod store_failures;
 mod timelines;
 mod upgrade;

@@ -167,6 +167,7 @@ fn catalog_without_a_quorum_is_recovered_on_command() {
         is_named.then_some(()).ok_or(status)
     });
 
+    // The cluster has no archive.
     let chosen = api(
         &address,
         "POST",

@@ -23,7 +23,7 @@ const SLEEPY: [&str; 2] = ["-database-sleep-after", "1s"];
 
 /// Inserts a row. The request is idempotent, so it is retried across elections.
 #[track_caller]
-fn insert(cluster: &mut ProcessCluster, name: &str, row: i64) {
+pub(super) fn insert(cluster: &mut ProcessCluster, name: &str, row: i64) {
     let statements = json!([
         "CREATE TABLE IF NOT EXISTS t(v INTEGER PRIMARY KEY)",
         ["INSERT OR IGNORE INTO t VALUES(?)", row]
@@ -39,7 +39,12 @@ fn insert(cluster: &mut ProcessCluster, name: &str, row: i64) {
 
 /// Creates a database with one row, and waits until the archive has it.
 #[track_caller]
-fn create_archived(archive: &Archive, cluster: &mut ProcessCluster, name: &str, row: i64) -> Value {
+pub(super) fn create_archived(
+    archive: &Archive,
+    cluster: &mut ProcessCluster,
+    name: &str,
+    row: i64,
+) -> Value {
     create(cluster.address(0), name);
     insert(cluster, name, row);
     archive.wait_rows(cluster, &["-database", name], &[row]);
@@ -48,7 +53,7 @@ fn create_archived(archive: &Archive, cluster: &mut ProcessCluster, name: &str, 
 
 /// Asserts that the first response other than 503 has exactly these rows.
 #[track_caller]
-fn expect_rows_at(cluster: &mut ProcessCluster, address: &str, expected: &[i64]) {
+pub(super) fn expect_rows_at(cluster: &mut ProcessCluster, address: &str, expected: &[i64]) {
     let response = cluster.wait("a response other than 503", |_| {
         let path = "/db/query?level=linearizable&q=SELECT+v+FROM+t";
         match databases::client().get(address, path) {
@@ -64,7 +69,7 @@ fn expect_rows_at(cluster: &mut ProcessCluster, address: &str, expected: &[i64])
 }
 
 #[track_caller]
-fn expect_rows(cluster: &mut ProcessCluster, name: &str, expected: &[i64]) {
+pub(super) fn expect_rows(cluster: &mut ProcessCluster, name: &str, expected: &[i64]) {
     let address = at(cluster.address(0), name);
     expect_rows_at(cluster, &address, expected);
 }
@@ -79,13 +84,18 @@ fn folder(record: &Value) -> String {
     format!("databases/{}", record["DbId"].as_str().unwrap())
 }
 
-fn directory(archive: &Archive, record: &Value) -> PathBuf {
+pub(super) fn directory(archive: &Archive, record: &Value) -> PathBuf {
     archive.path("archive").join(folder(record))
 }
 
 /// Waits until the archive has the catalog's earlier changes, by creating the database `marker`.
 #[track_caller]
-fn wait_catalog(archive: &Archive, cluster: &mut ProcessCluster, flags: &[&str], marker: &str) {
+pub(super) fn wait_catalog(
+    archive: &Archive,
+    cluster: &mut ProcessCluster,
+    flags: &[&str],
+    marker: &str,
+) {
     create(cluster.address(0), marker);
     let url = format!("{}/databases/{}", archive.url, host::DatabaseId::CATALOG);
     let file = archive.path("catalog.db");

@@ -88,7 +88,16 @@ impl Archive {
 
     /// Atomically swaps the archive's directory with a file, which makes every request fail.
     pub(super) fn toggle_outage(&self) {
-        let (archive, away) = (self.path("archive"), self.path("away"));
+        self.toggle("archive");
+    }
+
+    /// Like [`Self::toggle_outage`], for the named databases only. Nodes can start meanwhile.
+    pub(super) fn toggle_outage_of_databases(&self) {
+        self.toggle("archive/databases");
+    }
+
+    fn toggle(&self, folder: &str) {
+        let (archive, away) = (self.path(folder), self.path("away"));
         if !away.exists() {
             fs::write(&away, "not a directory").unwrap();
         }

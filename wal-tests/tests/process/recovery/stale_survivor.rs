@@ -1,0 +1,276 @@
+//! The first node stops, the others keep working, and then their data is lost.
+
+use std::fs;
+
+use serde_json::{Value, json};
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::databases::{self, api, at, create, delete, execute, record, replica_dir, token};
+use wal_tests::process::run;
+use wal_tests::third_party::copy;
+
+use super::databases::{
+    create_archived, directory, expect_rows, expect_rows_at, insert, wait_catalog,
+};
+use super::fixture::{self, Archive, assert_contains, printed};
+
+fn recover(cluster: &ProcessCluster, arguments: &[&str]) -> Result<String, String> {
+    let command = ["database", "recover", "-yes", "-host", cluster.address(0)];
+    printed(&run(&[&command, arguments].concat()))
+}
+
+/// Waits until the first node's own replica has this many rows.
+fn wait_local(cluster: &mut ProcessCluster, name: &str, count: usize) {
+    let address = at(cluster.address(0), name);
+    cluster.wait("the survivor to have the rows", |cluster| {
+        let rows = cluster
+            .client()
+            .query(&address, "none", "SELECT v FROM t")?;
+        (rows.len() == count).then_some(()).ok_or_else(String::new)
+    });
+}
+
+fn restart_alone(cluster: &mut ProcessCluster) {
+    fixture::kill_all(cluster);
+    fixture::write_peers_file(cluster);
+    cluster.start_node(0);
+    cluster.wait_ready(0);
+}
+
+/// The tokens that [`work_without_first_node`] has issued.
+struct Tokens {
+    revoked: String,
+    valid: String,
+    of_late: String,
+}
+
+/// While the first node is down, `acme` gets a row and new tokens, `gone` is deleted, `brief` is
+/// created and deleted, and `late` is created.
+fn work_without_first_node(cluster: &mut ProcessCluster, archive: Option<&Archive>) -> Tokens {
+    let wait_archived = |cluster: &mut ProcessCluster, name, rows: &[i64]| {
+        if let Some(archive) = archive {
+            archive.wait_rows(cluster, &["-database", name], rows);
+        }
+    };
+    for name in ["acme", "gone"] {
+        create(cluster.address(0), name);
+        insert(cluster, name, 1);
+        wait_archived(cluster, name, &[1]);
+        databases::wait_settled(cluster);
+        wait_local(cluster, name, 1);
+    }
+    let revoked = token(cluster.address(0), "acme");
+    cluster.stop(0);
+    let address = cluster.address(1).to_owned();
+    execute(&address, "acme", "INSERT INTO t VALUES(2)");
+    for name in ["brief", "late"] {
+        create(&address, name);
+        execute(&address, name, "CREATE TABLE t AS SELECT 7 AS v");
+        wait_archived(cluster, name, &[7]);
+    }
+    wait_archived(cluster, "acme", &[1, 2]);
+    delete(&address, "brief");
+    delete(&address, "gone");
+    let _ = api(&address, "POST", "/acme/auth/rotate", &json!({})).expect_json();
+    Tokens {
+        revoked,
+        valid: token(&address, "acme"),
+        of_late: token(&address, "late"),
+    }
+}
+
+fn names(cluster: &ProcessCluster) -> Vec<Value> {
+    let listed = api(cluster.address(0), "GET", "", &Value::Null).expect_json();
+    let databases = listed["databases"].as_array().unwrap().iter();
+    databases.map(|database| database["Name"].clone()).collect()
+}
+
+#[track_caller]
+fn assert_work_is_kept(cluster: &mut ProcessCluster, tokens: &Tokens, is_late_adopted: bool) {
+    assert_eq!(names(cluster), ["acme", "late"]);
+    let node = cluster.address(0).to_owned();
+    let address = |token: &str, name| format!("token:{token}@{}", at(&node, name));
+    expect_rows_at(cluster, &address(&tokens.valid, "acme"), &[1, 2]);
+    expect_rows(cluster, "late", &[7]);
+    let status = |token, name| {
+        let response = databases::client().get(&address(token, name), "/db/query?q=SELECT+1");
+        response.unwrap().status
+    };
+    assert_eq!(status(&tokens.revoked, "acme"), 401);
+    assert_eq!(
+        status(&tokens.of_late, "late"),
+        if is_late_adopted { 401 } else { 200 }
+    );
+}
+
+#[test]
+fn newer_archive_prevails_once_it_can_be_read() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(3, &[]);
+    let tokens = work_without_first_node(&mut cluster, Some(&archive));
+    archive.toggle_outage_of_databases();
+    restart_alone(&mut cluster);
+    fixture::insert(&mut cluster, 1);
+    let error = recover(&cluster, &["-all"]).unwrap_err();
+    for part in [
+        "node1 ends with",
+        "cannot be read",
+        "_catalog -from survivor",
+    ] {
+        assert_contains(&error, part);
+    }
+
+    archive.toggle_outage_of_databases();
+    cluster.wait("the catalog to return by itself", |cluster| {
+        let response = api(cluster.address(0), "GET", "", &Value::Null);
+        (response.status == 200).then_some(()).ok_or(response.body)
+    });
+    let output = recover(&cluster, &["-all"]).unwrap();
+    assert_contains(&output, "Recovered acme from the archive");
+    assert_work_is_kept(&mut cluster, &tokens, false);
+    assert_contains(&recover(&cluster, &["-all"]).unwrap(), "recovered: 0");
+    fixture::wait_healthy(&mut cluster);
+}
+
+#[test]
+fn stale_catalog_is_completed_when_the_store_returns() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(3, &[]);
+    let tokens = work_without_first_node(&mut cluster, Some(&archive));
+    archive.toggle_outage_of_databases();
+    restart_alone(&mut cluster);
+    recover(&cluster, &["_catalog", "-from", "survivor"]).unwrap();
+    assert_contains(
+        &recover(&cluster, &["-all"]).unwrap_err(),
+        "not recovered: acme, gone",
+    );
+
+    cluster.kill(0);
+    archive.toggle_outage_of_databases();
+    cluster.start_node(0);
+    cluster.wait_log(0, "merged the archived catalog");
+    cluster.wait_ready(0);
+    recover(&cluster, &["-all"]).unwrap();
+    assert_work_is_kept(&mut cluster, &tokens, true);
+    fixture::wait_healthy(&mut cluster);
+}
+
+#[test]
+fn replicas_complete_a_stale_catalog_without_an_archive() {
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
+    let tokens = work_without_first_node(&mut cluster, None);
+    let file = replica_dir(&cluster, 1, &record(cluster.address(1), "acme")).join("record");
+    cluster.wait("the revocation to be saved", |_| {
+        let saved = String::from_utf8_lossy(&fs::read(&file).unwrap()).into_owned();
+        (!saved.contains(r#""token_generation":0"#))
+            .then_some(())
+            .ok_or(saved)
+    });
+    fixture::kill_all(&mut cluster);
+    for node in 1..3 {
+        let entries = cluster.data_dir(node).join("databases").read_dir().unwrap();
+        let mut dirs = entries.map(|entry| entry.unwrap().path());
+        let catalog =
+            dirs.find(|dir| dir.join("identity").exists() && !dir.join("record").exists());
+        fs::remove_dir_all(catalog.unwrap()).unwrap();
+    }
+    fixture::start(&mut cluster);
+    assert_contains(
+        &recover(&cluster, &["-all"]).unwrap(),
+        "Recovered the catalog",
+    );
+    assert_work_is_kept(&mut cluster, &tokens, true);
+    databases::wait_settled(&mut cluster);
+}
+
+#[test]
+fn survivor_that_missed_the_first_database_gets_everything_back() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(3, &[]);
+    archive.extend(&mut cluster, 1);
+    cluster.wait_converged();
+    cluster.stop(0);
+    let address = cluster.address(1).to_owned();
+    let _ = databases::client()
+        .execute_sql(&address, "INSERT INTO t VALUES(2)")
+        .expect_success();
+    create(&address, "late");
+    execute(&address, "late", "CREATE TABLE t AS SELECT 7 AS v");
+    archive.wait_rows(&mut cluster, &["-database", "late"], &[7]);
+    archive.wait_rows(&mut cluster, &[], &[1, 2]);
+    restart_alone(&mut cluster);
+
+    fixture::wait_problem(
+        &mut cluster,
+        "archive_timeline",
+        "lack the commits of timeline 1",
+    );
+    archive
+        .run(&[
+            "restore",
+            "-yes",
+            "-timeline=1",
+            "-host",
+            cluster.address(0),
+        ])
+        .unwrap();
+    archive.run(&["archive", "select", "-timeline=2"]).unwrap();
+    cluster.wait("the database", |cluster| {
+        let response = api(cluster.address(0), "GET", "/late", &Value::Null);
+        (response.status == 200).then_some(()).ok_or(response.body)
+    });
+    expect_rows(&mut cluster, "late", &[7]);
+    assert_eq!(fixture::rows(&mut cluster), [1, 2]);
+    fixture::wait_healthy(&mut cluster);
+}
+
+#[test]
+fn newer_survivor_prevails_and_diverging_copies_need_a_choice() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(3, &[]);
+    create_archived(&archive, &mut cluster, "ahead", 1);
+    let split = create_archived(&archive, &mut cluster, "split", 1);
+    wait_catalog(&archive, &mut cluster, &[], "marker");
+    databases::wait_settled(&mut cluster);
+    fixture::kill_all(&mut cluster);
+    let saved = |node: usize| archive.path(&node.to_string());
+    (0..3).for_each(|node| copy(&replica_dir(&cluster, node, &split), &saved(node)));
+    fixture::start(&mut cluster);
+    insert(&mut cluster, "split", 2);
+    archive.wait_rows(&mut cluster, &["-database", "split"], &[1, 2]);
+
+    // The replicas are rolled back, and get other writes that the archive never sees.
+    fixture::kill_all(&mut cluster);
+    for node in 0..3 {
+        fs::remove_dir_all(replica_dir(&cluster, node, &split)).unwrap();
+        copy(&saved(node), &replica_dir(&cluster, node, &split));
+    }
+    archive.toggle_outage_of_databases();
+    fixture::start(&mut cluster);
+    for name in ["ahead", "split"] {
+        insert(&mut cluster, name, 3);
+        insert(&mut cluster, name, 4);
+        wait_local(&mut cluster, name, 3);
+    }
+    fixture::kill_all(&mut cluster);
+    archive.toggle_outage_of_databases();
+    restart_alone(&mut cluster);
+
+    let error = recover(&cluster, &["-all"]).unwrap_err();
+    assert_contains(&error, "not recovered: split;");
+    assert_contains(&error, "No copy provably continues");
+    expect_rows(&mut cluster, "ahead", &[1, 3, 4]);
+    assert_eq!(
+        record(cluster.address(0), "split")["group_id"],
+        split["group_id"]
+    );
+    assert!(
+        !directory(&archive, &split)
+            .join("timelines/2.history")
+            .exists()
+    );
+    assert_contains(
+        &recover(&cluster, &["split", "-from", "archive"]).unwrap(),
+        "the other copies",
+    );
+    expect_rows(&mut cluster, "split", &[1, 2]);
+}
