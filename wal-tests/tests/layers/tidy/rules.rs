@@ -6,13 +6,14 @@ use super::source::Source;
 
 /// The modules of `wallaby-replica`, lowest first. Each may use only those before it. Between crates,
 /// the compiler enforces the direction of dependencies.
-const REPLICA_LAYERS: [&str; 18] = [
+const REPLICA_LAYERS: [&str; 19] = [
     "forwarding",
     "restore",
     "genesis",
     "reads",
     "mount_registry",
     "settings_leader",
+    "intended_size",
     "transactions",
     "loads",
     "feed",
@@ -49,7 +50,14 @@ const PORTABLE_RUSTIX: [(&str, &[&str]); 7] = [
     ("event", &["PollFd", "PollFlags", "Timespec", "poll"]),
     (
         "fs",
-        &["FlockOperation", "fcntl_lock", "fstatvfs", "statvfs"],
+        &[
+            "Access",
+            "FlockOperation",
+            "access",
+            "fcntl_lock",
+            "fstatvfs",
+            "statvfs",
+        ],
     ),
     ("io", &["Errno", "retry_on_intr"]),
     ("net", &["listen"]),
