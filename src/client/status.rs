@@ -472,8 +472,8 @@ pub(crate) fn text(value: &Value) -> String {
     }
 }
 
-const PREVIOUS_RELEASE_NOTE: &str = "The node that was asked runs 0.3.0, so the cluster is judged by \
-    its old report, which makes no promises. Ask an upgraded node with -host.";
+const PREVIOUS_RELEASE_NOTE: &str = "The node that was asked runs 0.3.0, so the cluster is judged \
+    by its old report, which makes no promises. Ask an upgraded node with -host.";
 /// The most databases that one problem names.
 const NAMES_MAX: usize = 200;
 /// How long the command waits for pending checks without `-wait`. Most run within a few seconds of

@@ -160,7 +160,7 @@ impl<'a> Judge<'a> {
             can_sleep: true,
             is_repair: record.is_repair(),
         });
-        // Deleting is a remedy for a lost quorum. Otherwise the database must survive its retention.
+        // Deleting is a remedy for a lost quorum. Any other must survive its retention.
         if is_deleted && replicas.quorum() == Verdict::Broken {
             return;
         }

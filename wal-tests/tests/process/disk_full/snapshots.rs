@@ -47,8 +47,6 @@ fn catch_up(name: Option<&str>, old_rows: u64) {
     disk.resize(TIGHT);
     insert_megabytes(&mut cluster, &addresses[0], old_rows);
     wait_identical(&mut cluster);
-    // This makes the first node poll the follower, which has only just joined.
-    cluster.client().json(cluster.address(0), "/nodes").unwrap();
     assert!(cluster.stop(2).success());
     execute_when_it_fits(
         &mut cluster,
@@ -59,7 +57,7 @@ fn catch_up(name: Option<&str>, old_rows: u64) {
     purge(&mut cluster, 0);
     purge(&mut cluster, 1);
     if name.is_none() {
-        wait_status(&mut cluster, 0, "more than the log retains");
+        wait_status(&mut cluster, 0, "Redundant: no");
     }
 
     cluster.start_node(2);
