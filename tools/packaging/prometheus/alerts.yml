@@ -18,6 +18,13 @@ groups:
         annotations:
           summary: Health check {{ $labels.check }} is failing on {{ $labels.member }}.
           description: Run `wallaby status` to see the cause and the remedy.
+      # These warnings end within a minute, although the disk that caused them may be failing.
+      - alert: WallabyStorageIncident
+        expr: max by (job, check, member) (max_over_time(wallaby_health_problem{check=~"reopened|corruption"}[10m])) == 1
+        labels: { severity: ticket }
+        annotations:
+          summary: Health check {{ $labels.check }} has failed on {{ $labels.member }}.
+          description: Read the node's log, and check its disk.
       - alert: WallabyHealthPending
         expr: max by (job) (wallaby_health_pending) > 0
         for: 10m
