@@ -66,7 +66,7 @@ impl Schedule {
         leader_probe_interval: Duration::from_secs(60),
         follower_probe_interval: Duration::from_secs(60),
         audit_interval_min: Duration::from_secs(24 * 3600),
-        audit_retry: Duration::from_secs(60),
+        audit_retry: Duration::from_secs(15),
         verify_delay_max: Duration::MAX,
         // Each waking restarts the interval of page files, and reads the log since the last one.
         inherited_objects_max: 8,
