@@ -43,7 +43,6 @@ use wal::{Checksum, DatabaseHash, PageCount, PageSize, Position, Salts};
 
 use super::disk_calls::{DiskTarget, disk_sync};
 use super::error::Error;
-use super::install::hashes_of;
 use super::overlay::{Overlay, last_frames};
 use super::page_hashes::PageHashes;
 use super::start_lock::StartLock;
@@ -161,26 +160,6 @@ impl CheckpointRecord {
                 Err(Error::WalMismatch { file, reason })
             }
             _ => Ok(()),
-        }
-    }
-
-    /// Verifies every page of a database that was closed with this record.
-    ///
-    /// # Errors
-    ///
-    /// Returns `ChecksumMismatch` for the first corrupt page, and `Io` or `InUse` if the file
-    /// cannot be read.
-    pub fn verify_pages(&self, dir: &Path) -> Result<(), Error> {
-        let lock = StartLock::acquire(dir, std::time::Duration::ZERO)?;
-        let expected = PageHashes::load(dir, self.page_size, self.page_count)?;
-        let found = hashes_of(&lock, self.page_size)?;
-        let mut pages = (1..=self.page_count.0).filter_map(wal::PageNumber::new);
-        match pages.find(|page| found.get(*page) != expected.get(*page)) {
-            Some(page) => Err(Error::ChecksumMismatch {
-                file: lock.path().to_owned(),
-                page: page.number(),
-            }),
-            None => Ok(()),
         }
     }
 

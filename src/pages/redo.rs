@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::{BufWriter, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+use std::time::Duration;
 
 use wal::{
     DatabaseHash, FrameHeader, PageCount, PageHash, PageNumber, PageSize, Position, Salts,
@@ -330,6 +332,28 @@ impl Redo {
             checksum,
         };
         Ok((wal, overlay))
+    }
+}
+
+impl CheckpointRecord {
+    /// Verifies every page of a database that was closed with this record.
+    ///
+    /// # Errors
+    ///
+    /// Returns `ChecksumMismatch` for the first corrupt page, and `Io` or `InUse` if the file
+    /// cannot be read.
+    pub fn verify_pages(&self, dir: &Path) -> Result<(), Error> {
+        let lock = StartLock::acquire(dir, Duration::ZERO)?;
+        let expected = PageHashes::load(dir, self.page_size, self.page_count)?;
+        let found = hashes_of(&lock, self.page_size)?;
+        let mut pages = (1..=self.page_count.0).filter_map(PageNumber::new);
+        match pages.find(|page| found.get(*page) != expected.get(*page)) {
+            Some(page) => Err(Error::ChecksumMismatch {
+                file: lock.path().to_owned(),
+                page: page.number(),
+            }),
+            None => Ok(()),
+        }
     }
 }
 
