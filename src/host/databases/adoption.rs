@@ -143,9 +143,13 @@ impl Adopter {
             };
             let mut record = DatabaseRecord::new(uuid, name, Source::Archive);
             if may_have_replicas {
-                // The recovery of the database reports an archive that cannot be read.
-                let copy = operations.examine(uuid, Vec::new()).await.ok().flatten();
-                record.group = copy.map(|copy| copy.end.group());
+                match operations.examine(uuid, Vec::new()).await {
+                    Ok(Some(copy)) => record.group = Some(copy.end.group()),
+                    // Only the archive of `-auto-restore` has it, which no purge reaches.
+                    Ok(None) => continue,
+                    // The recovery of the database reports an archive that cannot be read.
+                    Err(_) => {}
+                }
                 record.await_operator();
             }
             records.push(record);
@@ -182,18 +186,16 @@ impl Adopter {
     pub(crate) async fn adopt_held(&self) -> Result<Vec<String>> {
         self.catalog.refresh().await?;
         let replica = self.catalog.replica().await?;
-        let known = Tables(&replica).uuids().await?;
-        let mut held = self.held().await;
-        held.retain(|record| !known.contains(&record.uuid));
-        merge(
-            Tables(&replica),
-            0,
-            Findings {
-                held,
-                ..Findings::default()
-            },
-        )
-        .await
+        let tables = Tables(&replica);
+        let known = tables.uuids().await?;
+        let mut findings = Findings::default();
+        for record in self.held().await {
+            // A node that was no member during a purge still has the purged database.
+            if !known.contains(&record.uuid) && tables.has_skipped(record.version).await? {
+                findings.held.push(record);
+            }
+        }
+        merge(tables, 0, findings).await
     }
 
     /// On the catalog's leader, merges the archive if a recovery could not. Runs until the host
@@ -238,11 +240,6 @@ pub(crate) async fn merge(
     version: i64,
     findings: Findings,
 ) -> Result<Vec<String>> {
-    let others = findings.copied.iter().chain(&findings.held);
-    let newest = others.map(|record| record.version).max();
-    if let Some(newest) = newest.filter(|newest| *newest > version) {
-        tables.raise_version(newest).await?;
-    }
     let stored = tables.records().await?;
     let mut changed: Vec<DatabaseRecord> =
         combine(&stored, version, findings).into_values().collect();

@@ -286,7 +286,9 @@ impl Reconciler {
             }
             operations.remove(uuid).await?;
         }
-        self.catalog.remove(uuid).await
+        self.catalog.remove(uuid).await?;
+        tracing::info!(%uuid, "purged a database");
+        Ok(())
     }
 }
 

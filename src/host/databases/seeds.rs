@@ -231,6 +231,9 @@ impl Seeds {
                 _ => tables.mark_unmerged().await?,
             }
         }
+        let others = findings.copied.iter().chain(&held);
+        let newest = others.map(|record| record.version).max();
+        tables.skip_versions(newest.unwrap_or(0)).await?;
         findings.held = held;
         tables.change_all(DatabaseRecord::distrust).await?;
         merge(tables, version, findings).await.map(drop)

@@ -95,11 +95,23 @@ impl Tables<'_> {
         version.ok_or_else(|| DatabaseError::unavailable(UNREADABLE))
     }
 
-    /// Makes later changes outrank the records that another copy has written up to `version`.
-    pub(crate) async fn raise_version(self, version: i64) -> Result<()> {
-        let update = "UPDATE catalog SET version = ?1 WHERE version < ?1";
-        let update = statement(update, [Value::Integer(version)]);
-        self.run(RequestKind::Execute, [update]).await.map(drop)
+    /// Skips the versions that lost copies of the catalog may have used, `newest` among them. Later
+    /// changes then outrank the records of those copies, and can be told apart from them.
+    pub(crate) async fn skip_versions(self, newest: i64) -> Result<()> {
+        let create = "CREATE TABLE IF NOT EXISTS skipped(low INTEGER, high INTEGER)";
+        let insert = "INSERT INTO skipped SELECT version + 1, max(version, ?) + (1 << 32)
+            FROM catalog";
+        let update = "UPDATE catalog SET version = (SELECT max(high) FROM skipped)";
+        let insert = statement(insert, [Value::Integer(newest)]);
+        let statements = [statement(create, []), insert, statement(update, [])];
+        self.run(RequestKind::Execute, statements).await.map(drop)
+    }
+
+    /// Whether a recovery has skipped `version`, so that this catalog has never had that change.
+    pub(crate) async fn has_skipped(self, version: i64) -> Result<bool> {
+        let exists = "SELECT 1 FROM sqlite_schema WHERE name = 'skipped'";
+        let query = format!("SELECT 1 FROM skipped WHERE {version} BETWEEN low AND high");
+        Ok(self.integer(exists).await?.is_some() && self.integer(&query).await?.is_some())
     }
 
     /// Notes that the archive may have changes after the current version. An earlier note remains.

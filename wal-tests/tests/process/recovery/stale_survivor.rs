@@ -36,6 +36,13 @@ fn restart_alone(cluster: &mut ProcessCluster) {
     cluster.wait_ready(0);
 }
 
+fn remove_catalog(cluster: &ProcessCluster, node: usize) {
+    let entries = cluster.data_dir(node).join("databases").read_dir().unwrap();
+    let mut dirs = entries.map(|entry| entry.unwrap().path());
+    let catalog = dirs.find(|dir| dir.join("identity").exists() && !dir.join("record").exists());
+    fs::remove_dir_all(catalog.unwrap()).unwrap();
+}
+
 /// The tokens that [`work_without_first_node`] has issued.
 struct Tokens {
     revoked: String,
@@ -166,13 +173,7 @@ fn replicas_complete_a_stale_catalog_without_an_archive() {
             .ok_or(saved)
     });
     fixture::kill_all(&mut cluster);
-    for node in 1..3 {
-        let entries = cluster.data_dir(node).join("databases").read_dir().unwrap();
-        let mut dirs = entries.map(|entry| entry.unwrap().path());
-        let catalog =
-            dirs.find(|dir| dir.join("identity").exists() && !dir.join("record").exists());
-        fs::remove_dir_all(catalog.unwrap()).unwrap();
-    }
+    (1..3).for_each(|node| remove_catalog(&cluster, node));
     fixture::start(&mut cluster);
     assert_contains(
         &recover(&cluster, &["-all"]).unwrap(),
@@ -273,4 +274,59 @@ fn newer_survivor_prevails_and_diverging_copies_need_a_choice() {
         "the other copies",
     );
     expect_rows(&mut cluster, "split", &[1, 2]);
+}
+
+/// Purges a database, and waits until the catalog has forgotten it.
+fn purge(cluster: &mut ProcessCluster, name: &str) {
+    let path = format!("/{name}?purge");
+    let _ = api(cluster.address(0), "DELETE", &path, &Value::Null).expect_json();
+    cluster.wait_log(0, "purged a database");
+}
+
+#[test]
+fn returning_replica_is_adopted_unless_it_was_purged() {
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let saved = wal_tests::scratch::on_disk();
+    let create_and_save = |cluster: &mut ProcessCluster, name| {
+        create(cluster.address(0), name);
+        insert(cluster, name, 1);
+        let dir = replica_dir(cluster, 0, &record(cluster.address(0), name));
+        cluster.wait("the record", |_| {
+            fs::metadata(dir.join("record")).map_err(|error| error.to_string())
+        });
+        cluster.stop(0);
+        copy(&dir, &saved.path().join(name));
+        dir
+    };
+    let missed = create_and_save(&mut cluster, "missed");
+    fs::remove_dir_all(&missed).unwrap();
+    remove_catalog(&cluster, 0);
+    fixture::start(&mut cluster);
+    recover(&cluster, &["-all", "-from", "survivor"]).unwrap();
+    let purged = create_and_save(&mut cluster, "purged");
+    fixture::start(&mut cluster);
+    purge(&mut cluster, "purged");
+
+    copy(&saved.path().join("missed"), &missed);
+    copy(&saved.path().join("purged"), &purged);
+    recover(&cluster, &["-all"]).unwrap();
+    assert_eq!(names(&cluster), ["missed"]);
+    expect_rows(&mut cluster, "missed", &[1]);
+}
+
+#[test]
+fn purged_database_does_not_return_from_the_archive_of_the_original() {
+    let (original, own) = (Archive::new(), Archive::new());
+    let mut cluster = original.start(1, &[]);
+    create_archived(&original, &mut cluster, "acme", 1);
+    cluster.stop(0);
+    let flags = ["-archive", &own.url, "-auto-restore", &original.url];
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &flags);
+    own.wait_rows(&mut cluster, &["-database", "acme"], &[1]);
+    purge(&mut cluster, "acme");
+    cluster.stop(0);
+    remove_catalog(&cluster, 0);
+    fixture::start(&mut cluster);
+    recover(&cluster, &["-all"]).unwrap();
+    assert_eq!(names(&cluster), [""; 0]);
 }
