@@ -65,7 +65,10 @@ fn recover_all(
     connection: &ClusterFlags,
     body: &Value,
 ) -> Result<(String, Value), ClientError> {
-    recover(cluster, "_catalog", body)?;
+    if recover(cluster, "_catalog", body)? {
+        // A recovery does not wait for a slow store, and the list would lack adopted databases.
+        recover(cluster, "_catalog", body)?;
+    }
     let listed = cluster.json(DATABASES)?;
     let databases = listed["databases"].as_array().into_iter().flatten();
     let names: Vec<String> = databases.map(|database| text(&database["Name"])).collect();

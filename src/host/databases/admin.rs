@@ -323,14 +323,21 @@ impl DatabasesAdmin {
         // The catalog needs no recovery, but an earlier one may have left work.
         let mut notes = Vec::new();
         let merged = tokio::time::timeout(MERGE_TIMEOUT, self.adopter.merge_archive(key)).await;
+        if let Err(error) = merged.map_err(DatabaseError::unavailable).flatten() {
+            let note = format!(
+                "The catalog may lack changes that only the archive has ({error}). Repeat the \
+                 command when the object store responds"
+            );
+            if request.0.is_none() {
+                return Err(DatabaseError::Invalid(note + ", or add `-from survivor`"));
+            }
+            notes.push(note + ".");
+        }
         let adopted = self.adopter.adopt_held().await?.join(", ");
         if !adopted.is_empty() {
             notes.push(format!(
                 "Adopted databases, which need new tokens: {adopted}."
             ));
-        }
-        if merged != Ok(Ok(())) {
-            notes.push(NOT_MERGED.to_owned());
         }
         Ok((!notes.is_empty()).then(|| notes.join(" ")))
     }
@@ -566,8 +573,6 @@ impl DatabasesAdmin {
     }
 }
 
-const NOT_MERGED: &str = "The catalog may still lack changes that only the archive has; repeat the \
-                          command when the object store responds.";
 const MERGE_TIMEOUT: Duration = Duration::from_secs(10);
 const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a client waits for a fork or a recovery. A slower one continues without the client.

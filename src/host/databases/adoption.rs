@@ -88,27 +88,23 @@ impl Adopter {
         listed.map_err(DatabaseError::unavailable)
     }
 
-    /// The records beside the replicas of all reachable members.
-    pub(crate) async fn held(&self) -> Vec<DatabaseRecord> {
+    /// The records beside the replicas of all reachable members. Release 0.3 keeps none.
+    pub(crate) async fn held(&self) -> Result<Vec<DatabaseRecord>> {
         let nodes = self.nodes.update();
         let mut records = Vec::new();
         for node in nodes.0.keys().filter(|name| nodes.is_reachable(name)) {
             let mut after = None;
-            loop {
+            while !self.nodes.runs_previous_release(node) {
                 let local = Box::pin(self.list(after));
                 let page = self
                     .nodes
                     .call_or(node, &ListRecords(after), LIST_TIMEOUT, local)
                     .await;
-                let page = page.unwrap_or_else(|error| {
-                    tracing::warn!(
-                        node,
-                        %error,
-                        "cannot list the databases of a node; once it is repaired or upgraded, \
-                         run `wallaby database recover -all`"
-                    );
-                    Vec::new()
-                });
+                let page = page.map_err(|error| {
+                    DatabaseError::Unavailable(format!(
+                        "node {node} cannot list its databases ({error}); repair or stop that node"
+                    ))
+                })?;
                 let last = page.last().and_then(|(_, record)| record.group);
                 if last <= after {
                     break;
@@ -120,7 +116,7 @@ impl Adopter {
                 );
             }
         }
-        records
+        Ok(records)
     }
 
     /// New records for the archived databases that `tables` lacks. If members `may_have_replicas`,
@@ -189,7 +185,7 @@ impl Adopter {
         let tables = Tables(&replica);
         let known = tables.uuids().await?;
         let mut findings = Findings::default();
-        for record in self.held().await {
+        for record in self.held().await? {
             // A node that was no member during a purge still has the purged database.
             if !known.contains(&record.uuid) && tables.has_skipped(record.version).await? {
                 findings.held.push(record);

@@ -97,6 +97,8 @@ impl Assessor {
         let (unreachable, stale) = tokio::join!(polling, self.catch_up());
         let nodes = self.nodes.update();
         // A replica exists before the catalog lists it, so the catalog is read first.
+        let is_incomplete =
+            stale.is_none() && timeout(TIMEOUT, self.catalog.is_unmerged()).await == Ok(Ok(true));
         let records = self.catalog.select(|record| !record.is_purged);
         let evidence = self.gather(&nodes, &unreachable).await;
         let has_catalog = self.default.group().catalog().is_some();
@@ -130,6 +132,13 @@ impl Assessor {
             judge.judge_election_timeout(name, node.election_timeout);
         }
         match self.catalog.key() {
+            Some(_) if is_incomplete => {
+                let problem = Problem::critical(
+                    "The recovered catalog may lack databases, deletions and revocations.",
+                    "Wait for the object store; `wallaby database recover -all` shows its error.",
+                );
+                judge.judge_absent(CATALOG_NAME, problem);
+            }
             Some(key) => judge.judge_shared(key.id),
             None if has_catalog => judge.judge_absent(CATALOG_NAME, self.missing_catalog()),
             None => {}

@@ -96,6 +96,11 @@ impl CatalogStore {
             .ok_or_else(|| unavailable(&"this node has no copy of it yet"))
     }
 
+    /// Whether the catalog was recovered, and still lacks what only the archive has.
+    pub(crate) async fn is_unmerged(&self) -> Result<bool> {
+        Ok(self.key().is_some() && Tables(&self.replica().await?).unmerged().await?.is_some())
+    }
+
     /// Makes the copy reflect every change that was acknowledged before the call.
     pub(crate) async fn refresh(&self) -> Result<()> {
         let replica = self.replica().await?;

@@ -19,7 +19,6 @@ use super::moves::Mover;
 use super::nodes::{NodeList, Nodes};
 use super::placement::Placement;
 use super::reporter::Reporter;
-use super::tables::Tables;
 use crate::catalog::Catalog;
 use crate::config::DatabasesConfig;
 use crate::error::{DatabaseError, Result};
@@ -259,11 +258,7 @@ impl Reconciler {
 
     async fn purge(&self, mut record: DatabaseRecord) -> Result<()> {
         // The archived catalog may show that the database was brought back.
-        if Tables(&self.catalog.replica().await?)
-            .unmerged()
-            .await?
-            .is_some()
-        {
+        if self.catalog.is_unmerged().await? {
             return Err(DatabaseError::unavailable(
                 "the archived catalog is not merged yet",
             ));

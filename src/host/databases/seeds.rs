@@ -202,7 +202,7 @@ impl Seeds {
             return Ok(());
         }
         let version = tables.version().await?;
-        let held = self.adopter.held().await;
+        let held = self.adopter.held().await?;
         let mut findings = Findings::default();
         if plan.source == Source::Archive {
             // The founder has the best surviving replica, if there is any.

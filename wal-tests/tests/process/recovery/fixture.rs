@@ -298,7 +298,7 @@ pub(super) fn wait_healthy(cluster: &mut ProcessCluster) {
     });
 }
 
-fn status(cluster: &ProcessCluster) -> Result<String, String> {
+pub(super) fn status(cluster: &ProcessCluster) -> Result<String, String> {
     printed(&run(&["status", "-host", cluster.address(0)]))
 }
 

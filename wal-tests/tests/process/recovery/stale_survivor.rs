@@ -148,7 +148,12 @@ fn stale_catalog_is_completed_when_the_store_returns() {
     recover(&cluster, &["_catalog", "-from", "survivor"]).unwrap();
     assert_contains(
         &recover(&cluster, &["-all"]).unwrap_err(),
-        "not recovered: acme, gone",
+        "may lack changes that only the archive has",
+    );
+    assert_contains(&recover(&cluster, &["acme"]).unwrap_err(), "cannot be read");
+    assert_contains(
+        &fixture::status(&cluster).unwrap_err(),
+        "may lack databases",
     );
 
     cluster.kill(0);
