@@ -238,9 +238,10 @@ impl CatalogFounder {
         let found = self.survivors.find(key).await?;
         let is_current = self.catalog.key().is_some();
         let Some((node, best)) = found.first() else {
+            let is_own = is_current || is_recovered(&self.default).await?;
             let source = match from {
                 Some(RecoverFrom::Survivor) => Source::Empty,
-                None if is_current && !self.default.config().is_archived => {
+                None if is_own && !self.default.config().is_archived => {
                     return Err(DatabaseError::Invalid(
                         "no replica of the catalog is reachable; start a node that has one, or add \
                          `-from survivor` to rebuild it from the databases, without their tokens"

@@ -335,3 +335,20 @@ fn purged_database_does_not_return_from_the_archive_of_the_original() {
     recover(&cluster, &["-all"]).unwrap();
     assert_eq!(names(&cluster), [""; 0]);
 }
+
+#[test]
+fn survivor_without_a_catalog_or_an_archive_is_told_the_way_out() {
+    let mut cluster = ProcessCluster::start(2, &Formation::Expect, &[]);
+    create(cluster.address(0), "acme");
+    insert(&mut cluster, "acme", 1);
+    let dir = replica_dir(&cluster, 0, &record(cluster.address(0), "acme"));
+    cluster.wait("the record", |_| {
+        fs::metadata(dir.join("record")).map_err(|error| error.to_string())
+    });
+    fixture::kill_all(&mut cluster);
+    remove_catalog(&cluster, 0);
+    restart_alone(&mut cluster);
+    assert_contains(&recover(&cluster, &["-all"]).unwrap_err(), "-from survivor");
+    recover(&cluster, &["-all", "-from", "survivor"]).unwrap();
+    expect_rows(&mut cluster, "acme", &[1]);
+}
