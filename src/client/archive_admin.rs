@@ -289,6 +289,8 @@ impl Snapshots {
                     self.record_progress();
                     return Ok(());
                 }
+            } else if requested.is_some() && !store.is_default() {
+                return Err(ClientError::ArchiveLacksDatabase);
             }
             let progress = Duration::from_secs(self.progress_seconds.load(Ordering::Relaxed));
             let waited = self.started.elapsed().saturating_sub(progress);

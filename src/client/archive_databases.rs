@@ -1,17 +1,18 @@
 //! Runs a command for all databases of an archive, and reports the outcome of each.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::thread;
+use std::time::Duration;
 
 use archive::{Catalog, Store, Target};
 use serde_json::{Value, json};
 
 use crate::archive_flags::{scratch_dir, with_spinner};
 use crate::error::ClientError;
-use crate::output::{print_json, print_line};
+use crate::output::{note, print_json, print_line};
 
 /// A named database, or the catalog.
 pub(crate) struct Named {
@@ -19,6 +20,8 @@ pub(crate) struct Named {
     pub(crate) store: Store,
     /// Whether the cluster has the database, according to the archived catalog.
     pub(crate) is_listed: bool,
+    /// Whether a failure counts. At first, the database may just have been created or purged.
+    pub(crate) is_last_attempt: bool,
 }
 
 /// What a command has to say about one database, whether or not it fails.
@@ -33,6 +36,8 @@ pub(crate) struct Outcomes {
     first: Result<(), ClientError>,
     json: Value,
     others: Vec<Value>,
+    /// The IDs of the databases that get a second attempt.
+    retries: BTreeSet<String>,
 }
 
 impl Outcomes {
@@ -47,6 +52,7 @@ impl Outcomes {
             first,
             json: output.json,
             others: Vec::new(),
+            retries: BTreeSet::new(),
         }
     }
 
@@ -68,6 +74,7 @@ impl Outcomes {
             name,
             store: root.database(id),
             is_listed,
+            is_last_attempt: id == CATALOG_ID,
         };
         let catalog = || named(CATALOG_ID, "_catalog".to_owned(), true);
         work(self, vec![catalog()]);
@@ -78,17 +85,28 @@ impl Outcomes {
             }
             BTreeMap::new()
         });
-        let unlisted = ids
-            .iter()
-            .filter(|id| *id != CATALOG_ID && !listed.contains_key(*id));
-        let unlisted = unlisted.filter_map(|id| {
-            let name = restorable_name(&root.database(id)).unwrap_or_else(|_| Some(id.clone()));
-            Some(named(id, name?, false))
-        });
-        let live = listed
-            .iter()
-            .filter_map(|(id, name)| Some(named(id, name.clone()?, true)));
-        work(self, live.chain(unlisted).collect());
+        let find = |id: &String, listed: &BTreeMap<String, Option<String>>| {
+            let name = listed.get(id).cloned().unwrap_or_else(|| {
+                restorable_name(&root.database(id)).unwrap_or_else(|_| Some(id.clone()))
+            });
+            Some(named(id, name?, listed.contains_key(id)))
+        };
+        let ids: BTreeSet<_> = listed.keys().chain(&ids).collect();
+        let ids = ids.into_iter().filter(|id| *id != CATALOG_ID);
+        work(self, ids.filter_map(|id| find(id, &listed)).collect());
+        if !self.retries.is_empty() {
+            note("Some databases have failed. Trying again those that were not purged meanwhile.");
+            thread::sleep(RETRY_DELAY);
+            let listed = read_catalog(&catalog().store, scratch).unwrap_or(listed);
+            let left = self.retries.iter().filter_map(|id| find(id, &listed));
+            let left = left
+                .map(|named| Named {
+                    is_last_attempt: true,
+                    ..named
+                })
+                .collect();
+            work(self, left);
+        }
     }
 
     /// Runs `work` for each database, and prints each outcome when it is known.
@@ -104,6 +122,11 @@ impl Outcomes {
         let mut done = 0;
         in_parallel(databases, work, |database, (result, output)| {
             done += 1;
+            let has_waited = matches!(result, Err(ClientError::SnapshotTimeout { .. }));
+            if result.is_err() && !database.is_last_attempt && !has_waited {
+                self.retries.insert(database.store.database_id().to_owned());
+                return;
+            }
             let progress = match databases.len() {
                 1 => String::new(),
                 count => format!("[{done}/{count}] "),
@@ -205,6 +228,7 @@ fn named_ids(root: &Store) -> Result<Option<Vec<String>>, archive::Error> {
 
 /// The names of the cluster's databases by ID, with `None` for those that are being purged. A
 /// database that was deleted before a restore is left out, because only an archive has its data.
+/// So is one that is still being created.
 fn read_catalog(
     store: &Store,
     scratch: Option<&Path>,
@@ -223,7 +247,9 @@ fn read_catalog(
         "SELECT uuid,
              iif(record ->> 'is_purged', NULL, ifnull(name, record ->> 'name' || ' (deleted)'))
          FROM databases
-         WHERE name NOTNULL OR record ->> 'source' ISNULL",
+         WHERE record ->> 'source' ISNULL
+             OR name NOTNULL AND record ->> 'source' <> 'Empty'
+                 AND record -> '$.source.Fork' ISNULL",
     )?;
     let rows = query.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
     Ok(rows.collect::<Result<_, _>>()?)
@@ -240,5 +266,7 @@ fn restorable_name(store: &Store) -> Result<Option<String>, archive::Error> {
 }
 
 const CATALOG_ID: &str = "00000000-0000-0000-0000-000000000000";
+/// The time in which a creation or a purge usually reaches the archive.
+const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// Each thread of a verification needs disk space for one database.
 const THREADS: usize = 4;

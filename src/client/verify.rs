@@ -61,6 +61,9 @@ pub fn run(flags: &VerifyFlags) -> Result<(), ClientError> {
                     }
                     result => result.inspect(|()| output.lines.clear()),
                 };
+                if result.is_err() && !named.is_last_attempt {
+                    return result;
+                }
                 verifier.record(&named.store, result)
             });
         });

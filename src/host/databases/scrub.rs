@@ -102,6 +102,12 @@ impl ClusterScrub {
                 let refreshed = self.catalog.refresh_if_any().await.map_err(unlisted);
                 result = result.and(refreshed.map_err(DatabaseError::Unavailable));
             }
+            let named = uuid.filter(|uuid| *uuid != DatabaseId::CATALOG);
+            let record = named.map(|uuid| self.catalog.by_uuid(uuid));
+            if record.is_some_and(|record| record.is_none_or(|record| record.is_purged)) {
+                report.replicas.clear();
+                result = Ok(());
+            }
             report.remaining = self.following(uuid).len();
         }
         report.error = result.err().map(|error| error.to_string());

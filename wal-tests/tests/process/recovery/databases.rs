@@ -3,9 +3,10 @@
 //! `WAL_RESTORED_DATABASES=200` sets the number of databases in the destroyed cluster (default 3).
 
 use std::fs;
+use std::io::{BufRead as _, BufReader};
 use std::mem::MaybeUninit;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -549,6 +550,39 @@ fn damage_of_sleeping_databases_is_reported_until_it_is_repaired() {
     wait_unverified(&mut cluster, 1);
     archive.run(&["verify"]).unwrap();
     wait_unverified(&mut cluster, 0);
+}
+
+#[test]
+fn database_that_is_purged_during_a_verification_does_not_fail_it() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(1, &[]);
+    let acme = create_archived(&archive, &mut cluster, "acme", 1);
+    cluster.stop(0);
+    // The first copy is the archive between the purge and its arrival in the archived catalog.
+    copy(&archive.path("archive"), &archive.path("away"));
+    fs::remove_dir_all(archive.path("away").join(folder(&acme))).unwrap();
+    start(&mut cluster);
+    let host = ["-host", cluster.address(0)];
+    printed(&run(&[
+        &["database", "delete", "acme", "-purge", "-yes"],
+        &host[..],
+    ]
+    .concat()))
+    .unwrap();
+    wait_catalog(&archive, &mut cluster, &[], "marker");
+    cluster.stop(0);
+    archive.toggle("archive");
+    let mut verify = Command::new(binary());
+    verify.args(["verify", &archive.url]);
+    let mut verify = verify
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut notes = BufReader::new(verify.stderr.take().unwrap()).lines();
+    let is_retrying = notes.any(|line| line.unwrap().contains("Trying again"));
+    archive.toggle("archive");
+    assert!(verify.wait().unwrap().success() && is_retrying);
 }
 
 #[test]

@@ -96,7 +96,8 @@ impl Archive {
         self.toggle("archive/databases");
     }
 
-    fn toggle(&self, folder: &str) {
+    /// Atomically swaps a folder with the path `away`.
+    pub(super) fn toggle(&self, folder: &str) {
         let (archive, away) = (self.path(folder), self.path("away"));
         if !away.exists() {
             fs::write(&away, "not a directory").unwrap();
