@@ -265,7 +265,7 @@ fn restorable_name(store: &Store) -> Result<Option<String>, archive::Error> {
     Ok(None)
 }
 
-const CATALOG_ID: &str = "00000000-0000-0000-0000-000000000000";
+pub(crate) const CATALOG_ID: &str = "00000000-0000-0000-0000-000000000000";
 /// The time in which a creation or a purge usually reaches the archive.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// Each thread of a verification needs disk space for one database.

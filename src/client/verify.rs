@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use archive::{Catalog, Depth, Mark, Store, Target, Verified, Window, timestamp, windows_json};
 use serde_json::json;
 
-use crate::archive_databases::{Outcomes, Output};
+use crate::archive_databases::{CATALOG_ID, Outcomes, Output};
 use crate::archive_flags::{RestorePointFlags, print_windows, restored_json};
 use crate::error::ClientError;
 use crate::output::{note, warn};
@@ -57,6 +57,10 @@ pub fn run(flags: &VerifyFlags) -> Result<(), ClientError> {
             outcomes.run(&all, |named, output| {
                 let result = match verifier.verify(&named.store, output, &mut |_| {}) {
                     Err(ClientError::Archive(archive::Error::Empty)) => {
+                        // Only the cluster knows now which other databases are missing.
+                        if named.store.database_id() == CATALOG_ID {
+                            verifier.write(|| Mark::Lost(0).create(&store));
+                        }
                         Err(ClientError::ArchiveLacksDatabase)
                     }
                     result => result.inspect(|()| output.lines.clear()),

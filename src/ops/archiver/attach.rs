@@ -100,6 +100,13 @@ fn start_timeline(
     common: Option<Common<'_>>,
     previous: Previous,
 ) -> Result<(Session, Option<SnapshotReader>), ArchiveError> {
+    let archived = context.database.monitor().status().archive;
+    let has_vanished = previous == Previous::Deleted
+        || (common.is_none() && archived.is_some_and(|archived| archived.index > 0));
+    // The sleeping databases are stored beside the catalog, and would not notice their own loss.
+    if has_vanished && context.store.database_id() == host::DatabaseId::CATALOG.to_string() {
+        archive::Mark::Lost(0).create(&context.store)?;
+    }
     context.distrust();
     let (snapshot, state) = context.freeze()?;
     context.store_label()?;

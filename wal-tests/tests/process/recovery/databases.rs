@@ -586,6 +586,19 @@ fn database_that_is_purged_during_a_verification_does_not_fail_it() {
 }
 
 #[test]
+fn loss_of_the_archived_catalog_has_the_sleeping_databases_reviewed() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(1, &SLEEPY);
+    let acme = create_archived(&archive, &mut cluster, "acme", 1);
+    wait_asleep(&mut cluster, &acme);
+    cluster.stop(0);
+    fs::remove_dir_all(archive.path("archive/databases")).unwrap();
+    start(&mut cluster);
+    create(cluster.address(0), "other");
+    archive.wait_rows(&mut cluster, &["-database", "acme"], &[1]);
+}
+
+#[test]
 fn reused_name_is_ambiguous_until_one_database_is_purged() {
     let archive = Archive::new();
     let mut cluster = archive.start(1, &[]);
