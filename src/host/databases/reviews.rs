@@ -61,6 +61,7 @@ impl Reviewer {
             return;
         };
         let mut pending = Pending::new();
+        let mut failures = BTreeMap::new();
         let mut pause = INTERVAL;
         loop {
             sleep(pause).await;
@@ -73,9 +74,9 @@ impl Reviewer {
                         .or_insert_with_key(|request| self.subjects(request));
                 }
             }
-            let failed = self.review_all(&pending).await;
+            let done = self.review_some(&pending, &mut failures).await;
             for (request, left) in &mut pending {
-                left.retain(|uuid| failed.contains(uuid));
+                left.retain(|uuid| !done.contains(uuid));
                 let is_gone =
                     |uuid| uuid != DatabaseId::CATALOG && self.catalog.by_uuid(uuid).is_none();
                 if left.is_empty()
@@ -85,10 +86,13 @@ impl Reviewer {
                     tracing::info!(%error, "cannot delete a completed request from the archive");
                 }
             }
-            pause = if failed.is_empty() {
+            pause = if pending.values().all(BTreeSet::is_empty) {
+                failures.clear();
                 INTERVAL
+            } else if done.is_empty() {
+                (pause * 2).clamp(INTERVAL, PAUSE_MAX)
             } else {
-                (pause * 2).min(PAUSE_MAX)
+                Duration::ZERO
             };
         }
     }
@@ -104,22 +108,42 @@ impl Reviewer {
             .collect()
     }
 
-    /// Tries each pending review once, and returns the databases for which it has failed.
-    async fn review_all(&self, pending: &Pending) -> BTreeSet<DatabaseId> {
+    /// Tries a few of the pending reviews, and returns the databases for which they have succeeded.
+    /// Trying all would wake every database again and again while the store is down.
+    async fn review_some(
+        &self,
+        pending: &Pending,
+        failures: &mut BTreeMap<DatabaseId, u64>,
+    ) -> BTreeSet<DatabaseId> {
         let damaged: BTreeSet<DatabaseId> = pending
             .keys()
             .filter_map(|request| request.database.filter(|_| request.is_damaged))
             .collect();
-        let due: BTreeSet<DatabaseId> = pending.values().flatten().copied().collect();
-        let reviews = stream::iter(due).map(|uuid| {
+        // Neither failing reviews nor a request for all databases may hold up the other reviews.
+        let mut queue = Vec::new();
+        for left in pending.values() {
+            queue.extend(
+                left.iter()
+                    .map(|uuid| (failures.get(uuid).copied(), left.len(), *uuid)),
+            );
+        }
+        queue.sort_unstable();
+        queue.truncate(self.reviews_max * 4);
+        let due: BTreeSet<DatabaseId> = queue.into_iter().map(|(.., uuid)| uuid).collect();
+        let reviews = stream::iter(due.clone()).map(|uuid| {
             let verifies = damaged.contains(&uuid);
-            async move { (!self.request(Review { uuid, verifies }).await).then_some(uuid) }
+            async move {
+                self.request(Review { uuid, verifies })
+                    .await
+                    .then_some(uuid)
+            }
         });
-        reviews
-            .buffer_unordered(self.reviews_max)
-            .filter_map(ready)
-            .collect()
-            .await
+        let reviews = reviews.buffer_unordered(self.reviews_max);
+        let done = reviews.filter_map(ready).collect().await;
+        for uuid in due.difference(&done) {
+            *failures.entry(*uuid).or_default() += 1;
+        }
+        done
     }
 
     /// Asks every node that may lead the database. Returns whether nothing is left to do.
