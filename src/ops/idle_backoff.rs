@@ -56,11 +56,6 @@ impl IdleBackoff {
         };
     }
 
-    /// Makes the check due now if the last one is older than `age`, and returns whether it did.
-    pub(crate) fn reset_if_older(&mut self, age: Duration) -> bool {
-        self.last.take_if(|(at, _)| at.elapsed() > age).is_some()
-    }
-
     /// Makes the check due now.
     pub(crate) const fn reset(&mut self) {
         self.last = None;

@@ -133,7 +133,10 @@ impl Archiver {
     }
 
     pub(crate) fn handle(&self) -> ArchiverHandle {
-        ArchiverHandle(Arc::downgrade(&self.driver))
+        ArchiverHandle {
+            driver: Arc::downgrade(&self.driver),
+            next_probe_at: Mutex::new(Instant::now()),
+        }
     }
 
     /// Ends the tasks, and uploads the last commits, because no other leader may follow to do so.
@@ -175,22 +178,26 @@ impl fmt::Debug for Archiver {
 }
 
 /// Access to the archiver of the default database, which does not keep it running.
-pub(crate) struct ArchiverHandle(Weak<Driver>);
+pub(crate) struct ArchiverHandle {
+    driver: Weak<Driver>,
+    /// Limits the rate at which clients cause requests to the store.
+    next_probe_at: Mutex<Instant>,
+}
 
 impl ArchiverHandle {
     pub(crate) fn marks(&self) -> BTreeSet<Mark> {
         let marks = |driver: Arc<Driver>| driver.context.findings.lock().marks.clone();
-        self.0.upgrade().map(marks).unwrap_or_default()
+        self.driver.upgrade().map(marks).unwrap_or_default()
     }
 
-    /// On the leader, reads the marks now, unless the writer is busy or has just done so.
+    /// On the leader, reads the marks now, unless an earlier call has just done so.
     pub(crate) async fn probe(&self) -> Option<()> {
-        let driver = self
-            .0
-            .upgrade()
-            .filter(|driver| driver.context.is_active())?;
-        let is_due = driver.writer.try_lock().ok()?.probe_unless_recent();
-        if is_due && driver.step().await && driver.context.has_mark(&Mark::Verified) {
+        let driver = self.driver.upgrade()?;
+        let mut next_at = self.next_probe_at.try_lock().ok()?;
+        (driver.context.is_active() && Instant::now() >= *next_at).then_some(())?;
+        *next_at = Instant::now() + PROBE_INTERVAL_MIN;
+        driver.writer.lock().await.probe_next();
+        if driver.step().await && driver.context.has_mark(&Mark::Verified) {
             let audit = Arc::clone(&driver.audit).try_lock_owned().ok()?;
             let due = Due {
                 integrity: false,
@@ -447,6 +454,7 @@ const SUSPECT: &str = "check again\n";
 const UPLOAD_INTERVAL: Duration = Duration::from_millis(850);
 /// How often a node that has been elected checks whether it can begin.
 const READY_POLL: Duration = Duration::from_millis(200);
+const PROBE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const FOLLOWER_POLL: Duration = Duration::from_secs(10);
 /// A follower that sleeps sooner learns the archived index from its leader.

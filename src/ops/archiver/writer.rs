@@ -98,11 +98,6 @@ impl Writer {
         self.leader_probes.reset();
     }
 
-    /// Like [`Self::probe_next`], at a rate that clients cannot raise. Returns whether it acted.
-    pub(super) fn probe_unless_recent(&mut self) -> bool {
-        self.leader_probes.reset_if_older(PROBE_INTERVAL_MIN)
-    }
-
     fn lead(&mut self, watchdog: &Watchdog) -> Result<(), ArchiveError> {
         let result = self.write(watchdog);
         if self.detach_after(&result) {
@@ -396,7 +391,6 @@ fn timeline_problem(catalog: &Catalog, own: &Timeline) -> Option<Problem> {
 
 /// The longest that an idle leader takes to notice another writer, or `wallaby archive`'s requests.
 const LEADER_IDLE_INTERVAL: Duration = Duration::from_secs(120);
-const PROBE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const FOLLOWER_IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 const HANG_TIMEOUT: Duration = Duration::from_secs(40);
 const STORE_REMEDY: &str = "Check the archive URL, the credentials, the bucket's permissions and \
