@@ -330,7 +330,10 @@ impl Drill {
         let checks: BTreeSet<_> = problems
             .filter_map(|problem| problem["check"].as_str())
             .collect();
-        format!("{} {checks:?}", self.last_health["status"])
+        format!(
+            "failing {checks:?}, pending {}",
+            self.last_health["pending"]
+        )
     }
 
     fn count(&mut self, what: &str) {

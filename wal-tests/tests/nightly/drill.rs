@@ -51,7 +51,7 @@ fn promises_hold_with_hung_disk() {
     run(Drill::start(seed(), 3, 2, true), |drill| {
         drill.set_load(Load::Idle);
         let fault = LastingFault::DiskHung(2, Calls::Syncs);
-        drill.run_round(&[fault], seconds(0)..seconds(2), Promise::DestroyNode);
+        drill.run_round(&[fault], seconds(0)..seconds(5), Promise::DestroyNode);
         drill.test_when_promised(Promise::Backup);
     });
 }
