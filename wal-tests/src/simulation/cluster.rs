@@ -390,7 +390,7 @@ impl Cluster {
             health
                 .findings
                 .iter()
-                .all(|it| PAST_INCIDENTS.contains(&&*it.check))
+                .all(|it| IGNORED_CHECKS.contains(&&*it.check))
         })
     }
 
@@ -695,8 +695,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The checks that keep warning about an earlier incident, which must not excuse a later outage.
-pub(super) const PAST_INCIDENTS: [&str; 2] = ["reopened", "corruption"];
+/// A warning about an earlier incident must not excuse a later outage. Nor must the one about the
+/// store's timestamps, which come from the real clock.
+pub(super) const IGNORED_CHECKS: [&str; 3] = ["reopened", "corruption", "clock"];
 /// The timeout of a graceful shutdown, which includes a leadership transfer and a checkpoint.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 const FEED_TIMEOUT: Duration = Duration::from_secs(1);

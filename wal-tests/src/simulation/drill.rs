@@ -12,7 +12,7 @@ use runtime::requests::SqlRequest;
 use sql::RequestKind;
 use tokio::time::{sleep, timeout};
 
-use super::cluster::{Cluster, PAST_INCIDENTS};
+use super::cluster::{Cluster, IGNORED_CHECKS};
 use super::threads;
 use crate::in_process::request;
 use crate::seed::Random;
@@ -25,7 +25,7 @@ pub(super) async fn ask(cluster: &Cluster, random: &mut Random) -> Result<(), St
     let mut health = Arc::unwrap_or_clone(health.ok_or("no response")?);
     health
         .findings
-        .retain(|finding| !PAST_INCIDENTS.contains(&&*finding.check));
+        .retain(|finding| !IGNORED_CHECKS.contains(&&*finding.check));
     health
         .is_healthy()
         .then_some(())
