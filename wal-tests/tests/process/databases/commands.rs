@@ -170,7 +170,7 @@ fn shell_keeps_its_database_and_status_leads_to_recovery() {
     cluster.start_node(1);
     cluster.address(2).clone_into(&mut cli.host);
     cluster.wait("the problem", |_| {
-        cli.attempt("status", 1, "critical: quorum of acme")
+        cli.attempt("status", 1, "Databases (1): acme")
     });
     cli.expect("database recover acme", 1, "will be lost");
     let recover = "database recover acme -yes -json";

@@ -20,6 +20,7 @@ use wal_tests::scratch;
 use wal_tests::seed::seed;
 
 pub(super) const NAMESPACE: &str = "shop";
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/process/helm/pod.sh");
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pods of all stateful sets in a list of Kubernetes objects.
@@ -128,7 +129,15 @@ impl Pods {
         fs::write(root.join("etc/nsswitch.conf"), "hosts: files\n").unwrap();
         let environment = self.environment(pod);
         let arguments = items(&pod.container()["args"]).map(|it| expand(text(it), &environment));
-        self.pods[index].process = Some(self.run(index, &arguments.collect::<Vec<_>>()));
+        let options = ProcessOptions {
+            environment: self.script_environment(pod),
+            namespace: Some(self.network.namespace(index)),
+            ..ProcessOptions::default()
+        };
+        let arguments: Vec<String> = arguments.collect();
+        let process =
+            Process::start_in(Path::new(SCRIPT), &arguments, &self.log_file(pod), &options);
+        self.pods[index].process = Some(process);
         self.wait("startup", |pods| pods.probe(index, "startupProbe"));
     }
 
@@ -137,12 +146,22 @@ impl Pods {
         let command = &self.pods[index].container()["lifecycle"]["preStop"]["exec"]["command"];
         let words: Vec<String> = items(command).map(|it| text(it).to_owned()).collect();
         assert_eq!(words[0], "/wallaby");
-        self.run(index, &words[1..]).wait(TIMEOUT).success()
+        let pod = &self.pods[index];
+        let mut hook = Command::new("nsenter");
+        hook.arg(format!(
+            "--net=/run/netns/{}",
+            self.network.namespace(index)
+        ));
+        hook.arg(SCRIPT)
+            .args(&words[1..])
+            .envs(self.script_environment(pod));
+        Process::spawn(hook, &self.log_file(pod))
+            .wait(TIMEOUT)
+            .success()
     }
 
-    /// Starts `wallaby` in a pod's container.
-    fn run(&self, index: usize, arguments: &[String]) -> Process {
-        let pod = &self.pods[index];
+    /// The variables of a pod's container, and those that [`SCRIPT`] needs.
+    fn script_environment(&self, pod: &Pod) -> Vec<(String, String)> {
         let root = self.dir.path().join(&pod.name);
         let mut environment = self.environment(pod);
         let security = &pod.spec()["securityContext"];
@@ -152,13 +171,7 @@ impl Pods {
             ("POD_ROOT".to_owned(), root.display().to_string()),
             ("POD_USER".to_owned(), user),
         ]);
-        let options = ProcessOptions {
-            environment,
-            namespace: Some(self.network.namespace(index)),
-            ..ProcessOptions::default()
-        };
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/process/helm/pod.sh");
-        Process::start_in(&script, arguments, &self.log_file(pod), &options)
+        environment
     }
 
     pub(super) fn stop(&mut self, pod: usize) {
