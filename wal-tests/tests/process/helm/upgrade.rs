@@ -8,7 +8,7 @@ use std::{fs, thread};
 use serde_json::{Value, json};
 use wal_tests::third_party::Setup;
 
-use super::{helm, setup};
+use super::{helm, secret, setup};
 
 /// The response to a GET request. `pods` has a letter for each voter: ready, unready, terminating
 /// or missing.
@@ -47,6 +47,14 @@ fn object(path: &str, pods: &str) -> Option<Value> {
             },
             "spec": {"replicas": pods.len()},
         }),
+        "/api/v1/namespaces/shop/secrets/old" => {
+            let users = r#"[{"username": "wallaby-node", "perms": ["join"]}]"#;
+            secret("old", &[("users.json", users)])
+        }
+        "/api/v1/namespaces/shop/secrets/new" => {
+            let users = r#"[{"username": "wallaby-node", "perms": ["join", "status"]}]"#;
+            secret("new", &[("users.json", users), ("ca.crt", "PEM")])
+        }
         _ => {
             let ordinal = path.strip_prefix("/api/v1/namespaces/shop/pods/wallaby-")?;
             let state = pods
@@ -79,7 +87,7 @@ fn respond(mut stream: &TcpStream, pods: &str) -> Option<()> {
     Some(())
 }
 
-fn upgrade(setup: &Setup, pods: &str, voters: &Value) -> Result<String, String> {
+fn upgrade(setup: &Setup, pods: &str, values: &Value) -> Result<String, String> {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (address, file) = (listener.local_addr().unwrap(), setup.path("kubeconfig"));
     let config = json!({
@@ -98,7 +106,7 @@ fn upgrade(setup: &Setup, pods: &str, voters: &Value) -> Result<String, String> 
             &config,
             "wallaby",
         ];
-        let rendered = helm(setup, &words, &json!({ "voters": voters }));
+        let rendered = helm(setup, &words, values);
         drop(TcpStream::connect(address));
         rendered
     })
@@ -125,10 +133,24 @@ fn upgrade_is_rejected_while_another_voter_is_down() {
         ("ruu", json!({"count": 1}), Some("confirmScaleDownTo=1")),
         ("rrruu", json!({"count": 3, "confirmScaleDownTo": 3}), None),
     ] {
-        match (upgrade(&setup, pods, &voters), expected) {
+        match (
+            upgrade(&setup, pods, &json!({ "voters": voters })),
+            expected,
+        ) {
             (Ok(_), None) => {}
             (Err(error), Some(expected)) if error.contains(expected) => {}
             (result, _) => panic!("{pods} with {voters}: {:?}", result.map(drop)),
         }
+    }
+}
+
+#[test]
+fn upgrade_is_rejected_if_the_hook_could_not_work() {
+    let Some(setup) = setup() else { return };
+    for key in ["httpTLS", "auth"] {
+        let with = |name| upgrade(&setup, "rrr", &json!({ key: {"secretName": name} }));
+        let error = with("old").unwrap_err();
+        assert!(error.contains("the preStop hook needs"), "{error}");
+        with("new").unwrap();
     }
 }

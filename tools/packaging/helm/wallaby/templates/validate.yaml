@@ -55,6 +55,31 @@
 {{- end }}
 {{- end }}
 
+{{- /* Kubernetes stops a pod whose hook fails, so a hook that cannot work would protect nothing. */}}
+{{- if .Values.voters.stopWaitSeconds }}
+{{- $otherwise := ", which the preStop hook needs; add it, or set voters.stopWaitSeconds=0" }}
+{{- with .Values.httpTLS.secretName }}
+{{- with lookup "v1" "Secret" $.Release.Namespace . }}
+{{- if not (dig "data" "ca.crt" "" .) }}
+{{- fail (print "the Secret of httpTLS lacks ca.crt" $otherwise) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- with .Values.auth.secretName }}
+{{- with lookup "v1" "Secret" $.Release.Namespace . }}
+{{- $perms := list }}
+{{- range dig "data" "users.json" "" . | b64dec | fromJsonArray }}
+{{- if has .username (list "wallaby-node" "*") }}
+{{- $perms = concat $perms (.perms | default list) }}
+{{- end }}
+{{- end }}
+{{- if not (or (has "status" $perms) (has "all" $perms)) }}
+{{- fail (print "the user wallaby-node lacks the permission status" $otherwise) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- $managed := dict
     "cluster-name" "use clusterName"
     "archive|archive-keep|archive-key|auto-restore" "use the values under `archive`"
