@@ -21,6 +21,7 @@ pub(crate) struct OpenReplica {
     moving: tokio::sync::Mutex<()>,
     /// Counts the writes that this node has accepted and must still send: each holds a receiver.
     queued_writes: watch::Sender<()>,
+    opened_at: Instant,
     state: Mutex<ReplicaState>,
 }
 
@@ -67,6 +68,7 @@ impl OpenReplica {
             database,
             moving: tokio::sync::Mutex::default(),
             queued_writes: watch::Sender::default(),
+            opened_at: now,
             state: Mutex::new(state),
         }
     }
@@ -77,6 +79,10 @@ impl OpenReplica {
 
     pub(crate) const fn database(&self) -> &Database {
         &self.database
+    }
+
+    pub(crate) fn open_for(&self) -> Duration {
+        self.opened_at.elapsed()
     }
 
     pub(crate) fn has_guards(&self) -> bool {

@@ -217,6 +217,7 @@ impl Databases {
             tasks.spawn("reconcile", reconciler.run());
             tasks.spawn("save records", Arc::clone(&adopter).save_records());
             tasks.spawn("merge the archived catalog", adopter.merge_late());
+            tasks.spawn("empty the trash", Sleepers::empty_trash(directory.clone()));
             let scanning = Arc::clone(&sleepers).take_inventory(directory, archive);
             tasks.spawn("take inventory", scanning);
             tasks.spawn("remove replicas", Arc::clone(&sleepers).remove_tombstoned());

@@ -75,9 +75,6 @@ impl Sleepers {
             };
             let inventory = Arc::clone(&self.inventory);
             let listed = blocking(move || {
-                if let Err(error) = directory.empty_trash() {
-                    tracing::warn!(%error, "cannot delete a removed replica");
-                }
                 let unsettled = if is_first {
                     directory.follow_archive(&archive, &keys)?;
                     directory.unsettled()?
@@ -118,6 +115,17 @@ impl Sleepers {
                 INTERVAL / 2
             })
             .await;
+        }
+    }
+
+    /// Deletes the removed replicas after their grace period. Runs until the host closes.
+    pub(crate) async fn empty_trash(directory: Directory) {
+        loop {
+            let directory = directory.clone();
+            if let Err(error) = blocking(move || directory.empty_trash()).await {
+                tracing::warn!(%error, "cannot delete a removed replica");
+            }
+            sleep(MINUTE).await;
         }
     }
 
@@ -186,11 +194,10 @@ impl Sleepers {
             let nodes = self.nodes.list();
             // Only a few groups are awake for maintenance at once, because each stays open until
             // its followers catch up. On a full node they get a quarter of the places at most.
-            let idle = self
-                .registry
-                .all()
-                .into_iter()
-                .filter(|replica| replica.idle_for() == Some(Duration::MAX));
+            // A group that stays open for longer may have clients on other nodes.
+            let idle = self.registry.all().into_iter().filter(|replica| {
+                replica.idle_for() == Some(Duration::MAX) && replica.open_for() < SETTLE_TIME_MAX
+            });
             let places = self.opener.free_places().max(self.opener.open_max() / 4);
             let places = places.clamp(1, WAKES_MAX).saturating_sub(idle.count());
             self.inventory
@@ -229,7 +236,7 @@ impl Sleepers {
         let minute = || UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / 60;
         let mut visited = minute();
         loop {
-            sleep(INVENTORY_INTERVAL / 4).await;
+            sleep(MINUTE / 4).await;
             let last = std::mem::replace(&mut visited, minute());
             let is_due = |record: &DatabaseRecord| {
                 let week =
@@ -263,9 +270,10 @@ impl Sleepers {
 }
 
 const INTERVAL: Duration = Duration::from_secs(1);
-const INVENTORY_INTERVAL: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_secs(60);
 /// Two scans fit into the time for which the status trusts one.
 const SCAN_INTERVAL: Duration = Duration::from_secs(4);
 const VISIT_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 const WEEK_MINUTES: u64 = 7 * 24 * 60;
+const SETTLE_TIME_MAX: Duration = Duration::from_secs(5);
 const WAKES_MAX: usize = 8;

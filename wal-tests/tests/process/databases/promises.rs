@@ -7,7 +7,7 @@ use wal_tests::databases::{at, is_open, replica_dir, wait_asleep};
 use wal_tests::hrana::Stream;
 use wal_tests::process;
 
-use super::tenants::{add, assert_rows, start, wait_voters};
+use super::tenants::{add, assert_rows, insert, restart, start, wait_stored, wait_voters};
 
 /// Runs `wallaby status` against the first node, and checks its exit status and its output.
 #[track_caller]
