@@ -252,6 +252,10 @@ impl Inventory {
         self.entries.lock().problems.contains_key(&key)
     }
 
+    pub(crate) fn failing_check(&self, key: GroupKey) -> Option<String> {
+        Some(self.entries.lock().problems.get(&key)?.check.clone())
+    }
+
     /// Replaces or clears the problem of a replica, and returns the previous one.
     pub(crate) fn set_problem(
         &self,
@@ -284,7 +288,7 @@ impl Inventory {
         let failures = entries.failures.values().map(|(problem, _)| problem);
         let mut problems: Vec<_> = failures.chain(entries.problems.values()).collect();
         // The limit must not hide a problem on which a quorum depends.
-        problems.sort_by_cached_key(|problem| !problem.impairs());
+        problems.sort_by_cached_key(|problem| problem.priority(&self.node));
         Report {
             has_inventory: entries.is_taken,
             broken: entries.broken.iter().map(|key| key.id).collect(),

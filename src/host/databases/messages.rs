@@ -325,9 +325,11 @@ pub(crate) struct DatabaseProblem {
 }
 
 impl DatabaseProblem {
-    /// Whether the problem keeps the replica from being counted on.
-    pub(crate) fn impairs(&self) -> bool {
-        Check::effect_of(&self.check, Some(self.problem.severity)).is_some_and(Effect::impairs)
+    /// Orders the problems that the node `own` knows. Those on which a quorum depends come first,
+    /// and among them its own, so that every impaired replica is reported by some node.
+    pub(crate) fn priority(&self, own: &str) -> (bool, bool) {
+        let effect = Check::effect_of(&self.check, Some(self.problem.severity));
+        (!effect.is_some_and(Effect::impairs), self.node != own)
     }
 }
 

@@ -153,22 +153,39 @@ impl Supervisor {
     fn record_health(&self, replica: &OpenReplica) {
         let key = replica.key();
         self.inventory.sample(key, replica.database());
-        let problem = if self.catalog.is_published(key) && replica.database().is_leader() {
-            let findings = replica.database().monitor().health().findings.into_iter();
-            let is_of_node = |check: &str| NODE_CHECKS.iter().any(|known| known.name() == check);
-            findings
-                .filter(|finding| !is_of_node(&finding.check))
-                .map(|finding| DatabaseProblem {
-                    database: self.catalog.describe(key.uuid),
-                    node: finding.node,
-                    check: finding.check,
-                    problem: finding.problem,
-                })
-                .min_by_key(|problem| !problem.impairs())
-        } else {
-            None
+        let database = replica.database();
+        let is_member = || {
+            let members = database.group().members();
+            members
+                .iter()
+                .any(|member| member.raft_id == database.group().raft_id())
         };
-        self.inventory.set_problem(key, problem);
+        // A replica that is joining, electing or closing must not erase what was found before.
+        let is_serving = || !replica.is_closed() && is_member() && database.group().has_route();
+        if !self.catalog.is_published(key) || !is_serving() {
+            return;
+        }
+        let health = database.monitor().health();
+        let own = self.nodes.own();
+        let is_of_node = |check: &str| NODE_CHECKS.iter().any(|known| known.name() == check);
+        // The leader also needs the problems of its followers, to keep the group unsettled.
+        let findings = health.findings.into_iter().filter(|finding| {
+            !is_of_node(&finding.check) && (finding.node == *own || database.is_leader())
+        });
+        let problems = findings.map(|finding| DatabaseProblem {
+            database: self.catalog.describe(key.uuid),
+            node: finding.node,
+            check: finding.check,
+            problem: finding.problem,
+        });
+        let problem = problems.min_by_key(|problem| problem.priority(own));
+        let is_pending = self
+            .inventory
+            .failing_check(key)
+            .is_some_and(|check| health.pending.iter().any(|pending| pending.check == check));
+        if is_serving() && (problem.is_some() || !is_pending) {
+            self.inventory.set_problem(key, problem);
+        }
     }
 
     /// Transfers the leadership of one database to a node that leads clearly fewer databases, as a
