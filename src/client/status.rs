@@ -45,6 +45,7 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
     let mut target = None;
     let started = Instant::now();
     let status = loop {
+        let asked_at = Instant::now();
         let status = Status::fetch(&cluster);
         let limit = flags.wait_seconds.map(Duration::from_secs);
         let may_wait = limit.map_or(flags.wait, |limit| started.elapsed() < limit);
@@ -66,7 +67,8 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
         if !waits {
             break status?;
         }
-        thread::sleep(POLL_INTERVAL);
+        // A cluster that takes long to assess needs its time for recovering.
+        thread::sleep((asked_at.elapsed() * 4).clamp(POLL_INTERVAL, POLL_INTERVAL * 5));
     };
     let mut json = json!({
         "changes": status.changes,
@@ -479,5 +481,5 @@ const NAMES_MAX: usize = 200;
 /// How long the command waits for pending checks without `-wait`. Most run within a few seconds of
 /// a start or an election, and a script that alerts on the exit status should not fire for that.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(6);
-/// The polling interval of `-wait`.
+/// The shortest polling interval of `-wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -32,6 +32,7 @@ pub(crate) struct ReplicaEvidence {
     pub(crate) due: Option<Indexes>,
     /// Whether `due` is younger than [`RECENT`], because the replica has no older record.
     pub(crate) is_provisional: bool,
+    pub(crate) is_open: bool,
     pub(crate) is_leader: bool,
     /// Whether the replica is open, and has had no leader recently.
     pub(crate) is_leaderless: bool,
@@ -151,6 +152,7 @@ impl History {
             unarchived_for: self.unarchived_since.map(|since| since.elapsed()),
             due: self.known_since.map(|_| due),
             is_provisional: !self.was_settled && self.known_since.is_none_or(is_recent),
+            is_open: self.is_open(),
             is_leaderless: self.led_at.is_some_and(|at| !is_recent(at)),
             ..self.latest.clone()
         }

@@ -179,6 +179,11 @@ impl<'a> Survey<'a> {
             Some(node) if node.report.broken.contains(&subject.group) => Standing::Lost,
             Some(node) if node.runs_previous_release => by_old_report(subject, node, raft_id),
             Some(node) => match node.replicas.get(&subject.group) {
+                Some(replica)
+                    if subject.can_sleep && !replica.is_open && self.full.contains(name) =>
+                {
+                    Standing::WithoutPlace
+                }
                 Some(replica) => group.standing(replica, raft_id),
                 None if !subject.can_sleep || !node.has_current_inventory => Standing::Unknown,
                 None if self.full.contains(name) => Standing::WithoutPlace,
@@ -309,7 +314,8 @@ impl<'a> Replicas<'a> {
         let age = informed.filter_map(|replica| replica.unarchived_for).max();
         let archived = archived.unwrap_or(0);
         // A leader of 0.3 does not tell how far it has archived, but reports a long delay itself.
-        let is_hidden = self.has_previous_release && !self.has_leader();
+        let is_hidden =
+            self.has_previous_release && !self.has_leader() && !self.has_closed_unarchived();
         // A new leader must first read the archive.
         let is_early = (self.is_provisional || archived == 0) && age < Some(RECENT);
         let verdict = if archived >= self.due.commit || is_hidden {
@@ -320,6 +326,11 @@ impl<'a> Replicas<'a> {
             Verdict::Broken
         };
         (verdict, age.filter(|_| !is_hidden))
+    }
+
+    fn has_closed_unarchived(&self) -> bool {
+        let mut witnesses = self.witnesses.iter();
+        witnesses.any(|replica| !replica.is_open && replica.unarchived_for.is_some())
     }
 
     fn has_leader(&self) -> bool {
