@@ -6,6 +6,7 @@
 //! | `GROUP/record` | the XXH3-64 of the rest, little-endian; a [`ReplicaRecord`] as JSON |
 //! | `unsettled/UUID.GROUP` | empty; the group is open, or left work undone when it closed |
 //! | `archive` | the value of `-archive` under which the other replicas have settled |
+//! | `raft-ids` | the Raft IDs of the default database and the catalog at that time |
 //! | `trash/TIME.GROUP/` | a replica that was removed at that Unix time |
 //! | `scratch/GROUP/` | the initial data of a group that is being founded |
 
@@ -165,12 +166,33 @@ impl Directory {
         if fs::read_to_string(&path).unwrap_or_default() == archive {
             return Ok(());
         }
-        for key in groups.iter().filter(|_| !archive.is_empty()) {
-            File::create(self.marker(*key))?;
+        if !archive.is_empty() {
+            self.mark_all_unsettled(groups)?;
         }
-        sync(&self.0.join(UNSETTLED))?;
         fs::write(&path, archive)?;
         sync(&path).and_then(|()| sync(&self.0))
+    }
+
+    /// Marks `groups` as unsettled if the default database or the catalog was rebuilt since they
+    /// settled. The cause may be a volume that has gone back in time, with all their replicas.
+    pub(crate) fn follow_raft_ids(&self, ids: [u64; 2], groups: &[GroupKey]) -> io::Result<()> {
+        let path = self.0.join("raft-ids");
+        let ids = format!("{} {}\n", ids[0], ids[1]);
+        match fs::read_to_string(&path) {
+            Ok(known) if known == ids => return Ok(()),
+            Ok(known) if !known.is_empty() => self.mark_all_unsettled(groups)?,
+            _ => {}
+        }
+        // A full disk must not prevent the inventory.
+        drop(fs::write(&path, ids));
+        Ok(())
+    }
+
+    fn mark_all_unsettled(&self, groups: &[GroupKey]) -> io::Result<()> {
+        for key in groups {
+            File::create(self.marker(*key))?;
+        }
+        sync(&self.0.join(UNSETTLED))
     }
 
     /// Removes the mark of an unsettled group. A mark that remains costs only one needless wake, so

@@ -166,7 +166,7 @@ impl Inventory {
             "Keep the other nodes running, run `wallaby scrub`, and check the node's disk.",
         );
         self.set_problem(key, Some(self.problem(key, Check::Corruption, problem)));
-        self.mark_unsettled(key);
+        self.entries.lock().unsettled.entry(key).or_default().fail();
     }
 
     /// Adds the times that were recorded before the node started.

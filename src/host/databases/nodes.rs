@@ -132,6 +132,11 @@ impl Nodes {
         &self.own
     }
 
+    /// The Raft ID of this node's replica of the default database.
+    pub(crate) const fn own_id(&self) -> u64 {
+        self.own_id
+    }
+
     pub(crate) fn list(&self) -> Arc<NodeList> {
         Arc::clone(&self.list.lock())
     }

@@ -396,6 +396,7 @@ const REDUNDANT_SIZE: usize = 3;
 /// Leaves time for the random delay and the election within the promised 30 s.
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(24);
 const UNARCHIVED_CRITICAL_AGE: Duration = Duration::from_secs(300);
-const REPAIR_REMEDY: &str = "The cluster repairs this. Stop no other node until it has.";
+const REPAIR_REMEDY: &str = "The cluster repairs this. Stop no other node until it has. If the \
+    node was started from an old copy of its data, start it with an empty directory instead.";
 const NO_LEADER_REMEDY: &str = "Check that a majority of its nodes is running, and that they have \
                                 not reached -database-max-open.";

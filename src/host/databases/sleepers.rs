@@ -57,17 +57,19 @@ impl Sleepers {
         directory: Directory,
         archive: BackupSetting,
     ) {
-        let mut has_caught_up = false;
+        let mut is_confirmed = false;
         loop {
             // A copy that still replays its log does not list every replica that this node needs.
-            has_caught_up =
-                has_caught_up || timeout(INTERVAL, self.catalog.refresh()).await == Ok(Ok(()));
+            let has_caught_up =
+                is_confirmed || timeout(INTERVAL, self.catalog.refresh()).await == Ok(Ok(()));
             // A replica is created before the catalog lists it, so the catalog is read first.
             let expected = self
                 .catalog
                 .select(|record| record.nodes.contains(self.nodes.own()));
             let directory = directory.clone();
-            let is_first = !self.inventory.is_taken();
+            let is_first = !self.inventory.is_taken() || (has_caught_up && !is_confirmed);
+            let catalog = self.catalog.attached().filter(|_| has_caught_up);
+            let raft_ids = catalog.map(|catalog| [self.nodes.own_id(), catalog.group().raft_id()]);
             let keys: Vec<GroupKey> = expected.iter().filter_map(|record| record.key()).collect();
             let archive = match &archive {
                 BackupSetting::On { value, .. } => value.clone(),
@@ -77,6 +79,7 @@ impl Sleepers {
             let listed = blocking(move || {
                 let unsettled = if is_first {
                     directory.follow_archive(&archive, &keys)?;
+                    raft_ids.map_or(Ok(()), |ids| directory.follow_raft_ids(ids, &keys))?;
                     directory.unsettled()?
                 } else {
                     Vec::new()
@@ -93,6 +96,7 @@ impl Sleepers {
             });
             match listed.await {
                 Ok((found, unsettled)) => {
+                    is_confirmed = has_caught_up;
                     let keys = expected.iter().filter_map(|record| record.key());
                     let is_missing = |key: &GroupKey| {
                         !found.contains(&key.id) && self.registry.get(*key).is_none()

@@ -91,3 +91,29 @@ fn election_timeout_beyond_a_failover_breaks_the_redundancy() {
     cluster.wait_problem(0, "redundant", &["node3", "-raft-election-timeout"]);
     assert_status(&cluster, &["-stop", "node3", WAIT], 0, &["Redundant: no"]);
 }
+
+/// Only the catalog is awake to notice that the volume has gone back in time.
+#[test]
+fn sleeping_replicas_are_examined_after_the_catalog_was_rebuilt() {
+    let mut cluster = start(3);
+    let record = add(&cluster, "acme");
+    wait_asleep(&mut cluster, &record);
+    assert_status(&cluster, &[WAIT], 0, &[]);
+    let dir = replica_dir(&cluster, 2, &record);
+    let old = cluster.data_dir(2).with_extension("old");
+    fs::rename(&dir, &old).unwrap();
+    insert(&cluster, 0, "acme", "later");
+    wait_stored(&mut cluster, 2, &record, "later");
+    assert_status(&cluster, &[WAIT], 0, &[]);
+    wait_asleep(&mut cluster, &record);
+    assert!(cluster.stop(2).success());
+    for entry in dir.parent().unwrap().read_dir().unwrap() {
+        let replica = entry.unwrap().path();
+        if replica.join("identity").exists() {
+            fs::remove_dir_all(replica).unwrap();
+        }
+    }
+    fs::rename(&old, &dir).unwrap();
+    restart(&mut cluster, &[2]);
+    cluster.wait_problem(0, "redundant", &[r#"["acme"]"#, "old copy"]);
+}
