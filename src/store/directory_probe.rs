@@ -3,8 +3,9 @@
 //! Open files keep working after they are deleted or unmounted, and when the process can open no
 //! others. An idle node would notice such a fault only at its next checkpoint or restart.
 
+use std::fs::File;
 use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -41,6 +42,12 @@ impl DirectoryProbe {
                     let context = format!("find {}", path.display());
                     return Err(Error::io(context)(rustix::io::Errno::NOENT.into()));
                 }
+            }
+            // An idle node reads nothing else, so reads that hang would show only at a failover.
+            let path = self.dir.join(identity::FILE);
+            if let Ok(file) = File::open(&path) {
+                file.read_at(&mut [0], 0)
+                    .map_err(Error::io(format!("read {}", path.display())))?;
             }
             match self.write() {
                 // The check `disk_space` has the remedy for that.

@@ -177,6 +177,16 @@ fn assert_leader_is_replaced(cluster: &mut ProcessCluster, calls: Calls, name: &
 }
 
 #[test]
+fn idle_node_notices_hung_reads() {
+    let Some(mut cluster) = start(1, &[]) else {
+        return;
+    };
+    hang(&cluster, 0, Calls::Reads, "");
+    assert_reports_hang(&mut cluster, 0);
+    assert_recovers(&mut cluster, 0);
+}
+
+#[test]
 fn leader_is_replaced_when_its_log_or_whole_disk_hangs() {
     let Some(mut cluster) = start(3, &[]) else {
         return;
