@@ -138,7 +138,8 @@ impl LocalScrub {
         let verify = move || {
             let _lock = lock;
             let dir = directory.replica(key.id);
-            if directory.is_unsettled(key) {
+            // The inventory reports a missing replica, which on a new disk is no corruption.
+            if directory.is_unsettled(key) || matches!(dir.try_exists(), Ok(false)) {
                 return false;
             }
             let verified = scrub_files::verify_closed(&dir, key.id, depth);

@@ -194,6 +194,14 @@ impl Drill {
             .check(&self.site.cluster().addresses(), FAILOVER_MAX);
         assert_eq!(checked, [""; 0], "at the end of the drill");
         self.site.cluster().assert_healthy_logs();
+        for node in 0..self.site.cluster().size() {
+            let log = self.site.cluster().log_text(node);
+            assert!(
+                !log.contains("a sleeping replica is corrupt"),
+                "FALSE ALARM: no fault has corrupted {}",
+                name(node)
+            );
+        }
         crate::count("Drill: acknowledged writes", self.ledger.writes());
     }
 
