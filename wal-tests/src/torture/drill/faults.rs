@@ -136,6 +136,8 @@ impl Site {
             &format!("-database-max-open={open_max}"),
             "-database-sleep-after=1s",
             "-log-segment=1MiB",
+            // On a busy machine, a leader that waits for a CPU would be a fault of its own.
+            "-raft-election-timeout=1200ms",
         ];
         // The certificates are issued for the loopback address.
         let (mut cluster, links) = partition::prepare_behind_proxies(nodes, &flags, seed);
