@@ -105,6 +105,18 @@ impl ArchiveKey {
         self.pairs.iter().map(|pair| pair.text.expose_secret())
     }
 
+    /// Numbers that tell the keys apart without revealing them.
+    pub(crate) fn fingerprints(&self) -> impl Iterator<Item = u32> {
+        self.identities().filter_map(|identity| {
+            let digest = ring::digest::digest(&ring::digest::SHA256, identity.as_bytes());
+            digest
+                .as_ref()
+                .first_chunk()
+                .copied()
+                .map(u32::from_le_bytes)
+        })
+    }
+
     pub(crate) fn encrypt<W: Write>(&self, out: W) -> io::Result<StreamWriter<W>> {
         let recipient: &dyn age::Recipient = &*self.pairs[0].recipient;
         let encryptor = Encryptor::with_recipients(iter::once(recipient));

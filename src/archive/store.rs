@@ -126,6 +126,12 @@ impl Store {
         Self::open(address)
     }
 
+    /// Identifies the keys that decrypt, of which the first also encrypts.
+    #[must_use]
+    pub fn key_fingerprints(&self) -> Vec<u32> {
+        self.key.iter().flat_map(ArchiveKey::fingerprints).collect()
+    }
+
     /// Sets the encryption key. With a key, unencrypted objects are rejected.
     #[must_use]
     pub fn with_key(self, key: Option<ArchiveKey>) -> Self {

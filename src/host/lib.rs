@@ -71,6 +71,8 @@ pub use databases::top::ClusterStatistics;
 pub use databases::{Databases, Location};
 pub use error::DatabaseError;
 pub use host::Host;
-pub use operations::{ArchivedCopy, Commit, Download, Downloaded, Jobs, Operations, ReviewRequest};
+pub use operations::{
+    ArchiveView, ArchivedCopy, Commit, Download, Downloaded, Jobs, Operations, ReviewRequest,
+};
 pub use record::{DatabaseId, DatabaseName, DatabaseRecord, DatabaseState};
 pub use sizing::size_for_named;

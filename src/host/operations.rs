@@ -64,7 +64,13 @@ pub trait Operations: Debug + Send + Sync {
     /// The requests that are stored in the archive, if this node leads the default database.
     fn review_requests(&self) -> Vec<ReviewRequest>;
 
-    /// On the leader of the default database, reads what commands have recorded in the archive.
+    /// What this node last saw in its archive, or `None` before its first look.
+    fn view(&self) -> Option<ArchiveView>;
+
+    /// Stores a request to review all databases, because the archive may lack some.
+    fn record_loss(&self) -> BoxFuture<'_, Result<(), DatabaseError>>;
+
+    /// Updates the view. The default database's leader also reads what commands have recorded.
     fn probe(&self) -> BoxFuture<'_, ()>;
 
     /// Deletes the request with this name.
@@ -72,6 +78,26 @@ pub trait Operations: Debug + Send + Sync {
 
     /// Deletes everything that is archived of a database.
     fn remove(&self, uuid: DatabaseId) -> BoxFuture<'_, Result<(), DatabaseError>>;
+}
+
+/// Tells whether nodes use the same archive, which the same URL does not guarantee.
+#[derive(Clone, Debug, serde::Deserialize, Eq, PartialEq, serde::Serialize)]
+pub struct ArchiveView {
+    /// When the default database's oldest timeline was created, if there is one.
+    pub origin: Option<String>,
+    /// The fingerprints of the node's keys. The first key encrypts.
+    pub keys: Vec<u32>,
+}
+
+impl ArchiveView {
+    /// Whether a node with this view could restore what one with the view `writer` uploads.
+    pub(crate) fn can_read(&self, writer: &Self) -> bool {
+        let has_key = writer
+            .keys
+            .first()
+            .is_none_or(|key| self.keys.contains(key));
+        self.origin == writer.origin && has_key
+    }
 }
 
 /// A request to run [`Jobs::review`].

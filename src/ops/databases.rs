@@ -206,6 +206,17 @@ impl Operations for DatabaseOperations {
         marks.iter().flatten().filter_map(request).collect()
     }
 
+    fn view(&self) -> Option<host::ArchiveView> {
+        self.archiver.get()?.view()
+    }
+
+    fn record_loss(&self) -> BoxFuture<'_, Result<(), DatabaseError>> {
+        Box::pin(self.run(&self.limits.small, |archives| {
+            let own = archives.own.as_ref();
+            own.map_or(Ok(()), |(store, _)| Mark::Lost(0).create(store))
+        }))
+    }
+
     fn probe(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             if let Some(archiver) = self.archiver.get() {

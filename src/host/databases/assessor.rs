@@ -16,6 +16,7 @@ use super::messages::{Evidence, GetEvidence, GetReport};
 use super::nodes::{NodeList, Nodes};
 use super::promises::{Intent, Judge};
 use super::reporter::Reporter;
+use super::reviews::{Reviewer, differing_views};
 use super::standing::Survey;
 use crate::catalog::{CATALOG_NAME, DEFAULT_NAME};
 use mutants::Bug;
@@ -32,6 +33,7 @@ pub(crate) struct Assessor {
     catalog: Arc<CatalogStore>,
     nodes: Arc<Nodes>,
     reporter: Arc<Reporter>,
+    reviewer: Arc<Reviewer>,
     catalog_founder: Arc<CatalogFounder>,
     /// When the last assessment began, and its result. The lock is held during each.
     latest: tokio::sync::Mutex<Option<(Instant, Arc<ClusterHealth>)>>,
@@ -43,6 +45,7 @@ impl Assessor {
         catalog: &Arc<CatalogStore>,
         nodes: &Arc<Nodes>,
         reporter: &Arc<Reporter>,
+        reviewer: &Arc<Reviewer>,
         catalog_founder: &Arc<CatalogFounder>,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -50,6 +53,7 @@ impl Assessor {
             catalog: Arc::clone(catalog),
             nodes: Arc::clone(nodes),
             reporter: Arc::clone(reporter),
+            reviewer: Arc::clone(reviewer),
             catalog_founder: Arc::clone(catalog_founder),
             latest: tokio::sync::Mutex::default(),
         })
@@ -96,24 +100,13 @@ impl Assessor {
         let polling = monitor.poll_members(&|_, has_replied| has_replied != Some(false), TIMEOUT);
         let (unreachable, stale) = tokio::join!(polling, self.catch_up());
         let nodes = self.nodes.update();
-        // A replica exists before the catalog lists it, so the catalog is read first.
         let is_incomplete =
             stale.is_none() && timeout(TIMEOUT, self.catalog.is_unmerged()).await == Ok(Ok(true));
+        // A replica exists before the catalog lists it, so the catalog is read first.
         let records = self.catalog.select(|record| !record.is_purged);
         let evidence = self.gather(&nodes, &unreachable).await;
         let has_catalog = self.default.group().catalog().is_some();
-        let mut checks = monitor.health();
-        checks.verifications = evidence.values().find_map(|node| node.verifications);
-        add_reports(&mut checks, &evidence, has_catalog);
-        let scrubs = nodes.0.keys().map(|name| evidence.get(name)?.scrubs);
-        checks.scrubs = scrubs
-            .reduce(|all, ages| Some(ScrubAges::merge(all?, ages?)))
-            .flatten();
-        if mutants::is(Bug::DiskProblemIgnored) {
-            checks
-                .findings
-                .retain(|finding| !finding.check.starts_with("disk_"));
-        }
+        let checks = self.checks(&nodes, &evidence, has_catalog);
         let replicas = evidence.values().map(|node| node.report.replicas);
         let intent = Intent {
             size: self.default.group().intended_size(),
@@ -151,6 +144,44 @@ impl Assessor {
             judge.doubt(database);
         }
         judge.finish()
+    }
+
+    /// The failing and pending checks of all nodes and databases.
+    fn checks(
+        &self,
+        nodes: &NodeList,
+        evidence: &BTreeMap<String, Evidence>,
+        has_catalog: bool,
+    ) -> ClusterHealth {
+        let mut checks = self.default.monitor().health();
+        checks.verifications = evidence.values().find_map(|node| node.verifications);
+        let scrubs = nodes.0.keys().map(|name| evidence.get(name)?.scrubs);
+        checks.scrubs = scrubs
+            .reduce(|all, ages| Some(ScrubAges::merge(all?, ages?)))
+            .flatten();
+        add_reports(&mut checks, evidence, has_catalog);
+        // Only named databases are uploaded by several nodes at once.
+        let uploaders = evidence
+            .iter()
+            .filter(|(name, _)| has_catalog && nodes.0[*name].member.voter);
+        match differing_views(uploaders.map(|(name, node)| (name, &node.report))) {
+            Some([reader, writer]) if self.reviewer.is_split() => {
+                let problem = Problem::critical(
+                    format!("Node {reader} cannot see or decrypt what node {writer} archives."),
+                    "Let -archive lead to the same store on all nodes; a file:// URL needs a \
+                     shared file system. Give every node all keys in -archive-key.",
+                );
+                checks.add(Check::ArchiveConfig.name(), writer, None, problem);
+            }
+            Some([_, writer]) => checks.add_pending(Check::ArchiveConfig.name(), writer),
+            None => {}
+        }
+        if mutants::is(Bug::DiskProblemIgnored) {
+            checks
+                .findings
+                .retain(|finding| !finding.check.starts_with("disk_"));
+        }
+        checks
     }
 
     /// Brings the members and the records up to date. Returns the database for which that failed.

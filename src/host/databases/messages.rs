@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::evidence::ReplicaEvidence;
 use super::statistics::{Listing, StatisticsAction, StatisticsScope};
 use crate::error::{DatabaseError, Result};
+use crate::operations::ArchiveView;
 use crate::operations::Commit;
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
 use runtime::checks::{Check, Effect, Problem};
@@ -284,6 +285,9 @@ pub(crate) struct Report {
     /// The nodes that a client of this node is removing.
     pub(crate) draining: Vec<String>,
     pub(crate) problems: Vec<DatabaseProblem>,
+    /// Release 0.3 omits this field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) archive: Option<ArchiveView>,
 }
 
 /// What a node knows about its replicas at the time of a request for the status.

@@ -14,6 +14,7 @@ use super::messages::{Evidence, GetEvidence, Report};
 use super::nodes::{NodeList, Nodes};
 use crate::catalog::DEFAULT_NAME;
 use crate::config::HostConfig;
+use crate::operations::Operations;
 use crate::record::DatabaseId;
 use crate::registry::Registry;
 use replica::Database;
@@ -30,6 +31,7 @@ pub(crate) struct Reporter {
     inventory: Arc<Inventory>,
     open_max: usize,
     default_history: Mutex<History>,
+    operations: Option<Arc<dyn Operations>>,
     zone: Option<String>,
     replicas: usize,
     has_users: bool,
@@ -55,6 +57,7 @@ impl Reporter {
             inventory: Arc::clone(inventory),
             open_max,
             default_history: Mutex::default(),
+            operations: config.databases.operations.clone(),
             zone: config.databases.zone.clone(),
             replicas: config.databases.replicas,
             has_users: config.credential_store.is_some(),
@@ -179,6 +182,10 @@ impl Reporter {
         let mut draining = self.draining.lock();
         draining.retain(|_, until| *until > Instant::now());
         Report {
+            archive: self
+                .operations
+                .as_ref()
+                .and_then(|operations| operations.view()),
             zone: self.zone.clone(),
             replicas: self.replicas,
             has_users: self.has_users,

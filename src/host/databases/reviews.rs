@@ -9,11 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
-use tokio::time::sleep;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::catalog_store::CatalogStore;
 use super::founding::COPY_TIMEOUT;
-use super::messages::{ProbeArchive, Purpose, Review};
+use super::messages::{ProbeArchive, Purpose, Report, Review};
 use super::nodes::Nodes;
 use super::waking::Waker;
 use crate::error::Result;
@@ -31,6 +32,8 @@ pub(crate) struct Reviewer {
     operations: Option<Arc<dyn Operations>>,
     /// How many reviews run at once. Each takes a place that clients may need.
     reviews_max: usize,
+    /// Since when the nodes have seen different archives.
+    differ_since: Mutex<Option<Instant>>,
 }
 
 /// The databases that each request still waits for.
@@ -52,7 +55,46 @@ impl Reviewer {
             waker: Arc::clone(waker),
             operations,
             reviews_max: (open_max / 4).clamp(1, 8),
+            differ_since: Mutex::default(),
         })
+    }
+
+    /// Compares the archives that the nodes see. Runs until the host closes.
+    pub(crate) async fn compare_views(self: Arc<Self>) {
+        let Some(operations) = &self.operations else {
+            return;
+        };
+        loop {
+            sleep(if self.is_split() {
+                SPLIT_AFTER
+            } else {
+                INTERVAL
+            })
+            .await;
+            let nodes = self.nodes.list();
+            let voters = nodes
+                .0
+                .iter()
+                .filter(|(_, node)| node.is_reachable && node.member.voter);
+            if differing_views(voters.map(|(name, node)| (name, &*node.report))).is_none() {
+                *self.differ_since.lock() = None;
+                continue;
+            }
+            self.differ_since.lock().get_or_insert_with(Instant::now);
+            // Most likely, one view is only out of date.
+            let _ = timeout(INTERVAL, operations.probe()).await;
+            if self.is_split() {
+                // Whichever store the operator keeps lacks what was uploaded to the other.
+                drop(timeout(SPLIT_AFTER, operations.record_loss()).await);
+            }
+        }
+    }
+
+    /// Whether the views have differed for longer than it takes to update them.
+    pub(crate) fn is_split(&self) -> bool {
+        self.differ_since
+            .lock()
+            .is_some_and(|since| since.elapsed() > SPLIT_AFTER)
     }
 
     /// Works on the requests in the archive. Runs until the host closes.
@@ -65,6 +107,11 @@ impl Reviewer {
         let mut pause = INTERVAL;
         loop {
             sleep(pause).await;
+            if self.is_split() {
+                pending.clear();
+                pause = INTERVAL;
+                continue;
+            }
             let requests = BTreeSet::from_iter(operations.review_requests());
             pending.retain(|request, _| requests.contains(request));
             if requests.len() > pending.len() && self.catalog.refresh().await.is_ok() {
@@ -217,6 +264,18 @@ impl Reviewer {
     }
 }
 
+/// A node that could not restore what another one uploads, and that other node.
+pub(super) fn differing_views<'a>(
+    reports: impl Iterator<Item = (&'a String, &'a Report)> + Clone,
+) -> Option<[&'a String; 2]> {
+    let views = reports.filter_map(|(name, report)| Some((name, report.archive.as_ref()?)));
+    views.clone().find_map(|(reader, view)| {
+        let (writer, _) = views.clone().find(|(_, other)| !view.can_read(other))?;
+        Some([reader, writer])
+    })
+}
+
+const SPLIT_AFTER: Duration = Duration::from_secs(5);
 const INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(16);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);

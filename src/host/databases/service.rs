@@ -142,7 +142,14 @@ impl Databases {
             &config.databases,
         );
         let gatherer = Gatherer::new(&catalog, &nodes, &statistics);
-        let assessor = Assessor::new(default, &catalog, &nodes, &reporter, &catalog_founder);
+        let assessor = Assessor::new(
+            default,
+            &catalog,
+            &nodes,
+            &reporter,
+            &reviewer,
+            &catalog_founder,
+        );
         let admin = DatabasesAdmin::new(
             default,
             &catalog,
@@ -214,6 +221,7 @@ impl Databases {
             let loaded = changes.wait_for(|records| records.token_secret.is_some());
             drop(loaded.await);
             tasks.spawn("review archives", reviewer.run());
+            tasks.spawn("compare archives", Arc::clone(&reviewer).compare_views());
             tasks.spawn("reconcile", reconciler.run());
             tasks.spawn("save records", Arc::clone(&adopter).save_records());
             tasks.spawn("merge the archived catalog", adopter.merge_late());

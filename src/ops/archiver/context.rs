@@ -51,6 +51,8 @@ pub(super) struct Context {
     /// Set while this node leads and its timeline has a snapshot.
     pub(super) progress: Mutex<Option<Progress>>,
     pub(super) findings: Mutex<Findings>,
+    /// What the writer last saw in the store.
+    pub(super) view: Mutex<Option<host::ArchiveView>>,
 }
 
 /// What can be restored from the timeline that this node writes.
@@ -86,6 +88,7 @@ impl Context {
             policy,
             progress: Mutex::default(),
             findings: Mutex::default(),
+            view: Mutex::default(),
         })
     }
 

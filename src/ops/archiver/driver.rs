@@ -190,11 +190,15 @@ impl ArchiverHandle {
         self.driver.upgrade().map(marks).unwrap_or_default()
     }
 
-    /// On the leader, reads the marks now, unless an earlier call has just done so.
+    pub(crate) fn view(&self) -> Option<host::ArchiveView> {
+        self.driver.upgrade()?.context.view.lock().clone()
+    }
+
+    /// Reads the timelines and the marks now, unless an earlier call has just done so.
     pub(crate) async fn probe(&self) -> Option<()> {
         let driver = self.driver.upgrade()?;
         let mut next_at = self.next_probe_at.try_lock().ok()?;
-        (driver.context.is_active() && Instant::now() >= *next_at).then_some(())?;
+        (Instant::now() >= *next_at).then_some(())?;
         *next_at = Instant::now() + PROBE_INTERVAL_MIN;
         driver.writer.lock().await.probe_next();
         if driver.step().await && driver.context.has_mark(&Mark::Verified) {

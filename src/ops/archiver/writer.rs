@@ -74,8 +74,18 @@ impl Writer {
         };
         watchdog.reset();
         let has_succeeded = result.is_ok();
+        *self.context.view.lock() = self.view().filter(|_| has_succeeded);
         self.report(result.err());
         has_succeeded
+    }
+
+    fn view(&self) -> Option<host::ArchiveView> {
+        let mut timelines = self.catalog.as_ref()?.timelines();
+        let oldest = timelines.find_map(|timeline| timeline.record.as_ref());
+        Some(host::ArchiveView {
+            origin: oldest.map(|record| record.created_at.clone()),
+            keys: self.context.store.key_fingerprints(),
+        })
     }
 
     /// Whether a page file is being uploaded at this moment.
@@ -93,9 +103,14 @@ impl Writer {
         self.has_conflict || (self.pages.failure.is_some() && !self.pages.is_running())
     }
 
-    /// Makes a leader's next step read the tags again.
-    pub(super) const fn probe_next(&mut self) {
+    /// Makes the next step read the tags again.
+    pub(super) fn probe_next(&mut self) {
         self.leader_probes.reset();
+        if self.session.is_none() {
+            // A refresh would keep the record of a timeline whose number was used again.
+            self.catalog = None;
+            self.follower_probes.reset();
+        }
     }
 
     fn lead(&mut self, watchdog: &Watchdog) -> Result<(), ArchiveError> {

@@ -660,3 +660,55 @@ fn auto_backup_warns_until_an_archive_covers_the_sleeping_databases() {
         fixture::wait_healthy(&mut cluster);
     }
 }
+
+/// A node resolves the link when it starts, so the last one writes to a directory of its own.
+#[test]
+fn another_store_behind_the_same_url_is_reported_and_made_up_for() {
+    let archive = Archive::new();
+    let link_to = |name: &str| {
+        fs::create_dir_all(archive.path(name)).unwrap();
+        drop(fs::remove_file(archive.path("archive")));
+        std::os::unix::fs::symlink(archive.path(name), archive.path("archive")).unwrap();
+    };
+    link_to("shared");
+    let mut cluster = archive.start(3, &SLEEPY);
+    let restart_with = |cluster: &mut ProcessCluster, name: &str| {
+        assert!(cluster.stop(2).success());
+        link_to(name);
+        cluster.start_node(2);
+        cluster.wait_all_ready();
+    };
+    fixture::wait_healthy(&mut cluster);
+    restart_with(&mut cluster, "private");
+    let mut names = (0..60).map(|number| format!("db{number}"));
+    let misplaced = names.find(|name| {
+        create(cluster.address(0), name);
+        insert(&mut cluster, name, 1);
+        let record = record(cluster.address(0), name);
+        wait_asleep(&mut cluster, &record);
+        directory(&archive, &record).exists()
+    });
+    cluster.wait_problem(0, "archive_config", &["node3", "shared file system"]);
+    cluster.wait_problem(0, "archive_timeline", &["may lack named databases"]);
+
+    restart_with(&mut cluster, "shared");
+    fixture::wait_healthy(&mut cluster);
+    let restored = archive.restore(&["-database", &misplaced.unwrap()]);
+    assert_eq!(restored.unwrap().0, [1]);
+}
+
+#[test]
+fn key_that_only_one_node_has_is_reported() {
+    let archive = Archive::new();
+    let [key, new] = ["key", "new"].map(|name| archive.path(name).display().to_string());
+    let [old_text, new_text] = [&key, &new].map(|file| {
+        printed(&run(&["archive", "keygen", file])).unwrap();
+        fs::read_to_string(file).unwrap()
+    });
+    let mut cluster = archive.start(3, &["-archive-key", &key]);
+    create(cluster.address(0), "acme");
+    assert!(cluster.stop(2).success());
+    fs::write(&key, new_text + &old_text).unwrap();
+    cluster.start_node(2);
+    cluster.wait_problem(0, "archive_config", &["node3", "-archive-key"]);
+}
