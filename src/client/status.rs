@@ -106,7 +106,7 @@ impl Status {
     /// Fetches the members first: that makes the node poll its peers, so the health is current.
     pub(crate) fn fetch(cluster: &Cluster) -> Result<Self, ClientError> {
         let members = members(cluster)?;
-        let mut status = cluster.json("/status")?;
+        let mut status = cluster.json("/status?probe")?;
         if !status.is_object() {
             return Err(ClientError::UnexpectedResponse(cluster.node()));
         }

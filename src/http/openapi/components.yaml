@@ -26,6 +26,8 @@ components:
       description: "Flag; add `time`, in seconds."}
     pretty: {name: pretty, in: query, schema: {type: string},
       description: "Flag; indent the JSON."}
+    probe: {name: probe, in: query, schema: {type: string},
+      description: "Flag; have the leader look at the archive first, as `key=health` does."}
     queue: {name: queue, in: query, schema: {type: string},
       description: "Flag; respond as soon as the write is queued in memory."}
     wait: {name: wait, in: query, schema: {type: string},

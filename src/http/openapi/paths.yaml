@@ -707,6 +707,7 @@ paths:
       summary: Show this node's state and settings, and the cluster's health and mounts
       security: [basic: [status], {}]
       parameters:
+        - $ref: '#/components/parameters/probe'
         - $ref: '#/components/parameters/key'
         - $ref: '#/components/parameters/pretty'
       responses:

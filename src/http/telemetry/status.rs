@@ -44,7 +44,10 @@ pub(crate) async fn handle(
     let shows_health = matches!(section, None | Some("health" | "databases"))
         && client.permits(&[Permission::Status]);
     let health = if shows_health {
-        server.host.databases().probe_archive().await;
+        // Clients and the console request the whole status often, and the store bills each request.
+        if section == Some("health") || parameters.flag("probe") {
+            server.host.databases().probe_archive().await;
+        }
         health::assess(server).await
     } else {
         server.database.monitor().health().into()
