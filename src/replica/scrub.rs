@@ -250,8 +250,8 @@ impl Scrubber {
             repair()
         });
         let is_repaired = repairing.await.map_err(|error| {
-            // A failed sync is never retried. Without space, the replica runs on without the file.
-            if !error.is_disk_full() {
+            // A failed sync is never retried. Without space or descriptors, the replica runs on.
+            if !error.is_disk_full() && !lacks_descriptors(&error) {
                 self.health
                     .fail(format!("cannot repair the {file}: {error}"));
             }
@@ -300,6 +300,13 @@ impl Scrubber {
             "scrub completed"
         );
     }
+}
+
+fn lacks_descriptors(error: &Error) -> bool {
+    use rustix::io::Errno;
+    let causes = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
+    let mut codes = causes.filter_map(|cause| Errno::from_io_error(cause.downcast_ref()?));
+    codes.any(|code| [Errno::MFILE, Errno::NFILE].contains(&code))
 }
 
 fn missing_or_corrupt(file: &str) -> String {
