@@ -220,8 +220,8 @@ impl Databases {
             // The remaining tasks would take a catalog that is not loaded yet for an empty one.
             let loaded = changes.wait_for(|records| records.token_secret.is_some());
             drop(loaded.await);
-            tasks.spawn("review archives", reviewer.run());
             tasks.spawn("compare archives", Arc::clone(&reviewer).compare_views());
+            tasks.spawn("review archives", reviewer.run());
             tasks.spawn("reconcile", reconciler.run());
             tasks.spawn("save records", Arc::clone(&adopter).save_records());
             tasks.spawn("merge the archived catalog", adopter.merge_late());
