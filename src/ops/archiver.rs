@@ -50,6 +50,7 @@ pub fn archive(database: &Database, store: Store, options: ArchiveOptions) -> Ar
         claims_cluster_name: true,
         label: None,
         restarts_log: false,
+        root: None,
     };
     Archiver::start(database, store, options, policy)
 }

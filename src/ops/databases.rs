@@ -108,6 +108,7 @@ impl Operations for DatabaseOperations {
                 claims_cluster_name: false,
                 label: Some(Box::new(move || label_of(uuid, &catalog))),
                 restarts_log: true,
+                root: Some(store.clone()),
             };
             // Each upload holds one part in memory.
             let store = store.database(&uuid.to_string()).with_upload_memory(0);

@@ -20,6 +20,8 @@ pub(crate) struct Policy {
     pub(crate) label: Option<Label>,
     /// Whether each restore or recovery starts a new Raft log on a copy of the data.
     pub(crate) restarts_log: bool,
+    /// The archive of the default database, if this one lies within it.
+    pub(crate) root: Option<archive::Store>,
 }
 
 type Label = Box<dyn Fn() -> Result<String, RequestError> + Send + Sync>;

@@ -155,6 +155,10 @@ impl Writer {
             (session, catalog) => {
                 let has_cluster_name = context.check_name()?;
                 let catalog = catalog.insert(Catalog::load(&context.store)?);
+                if let Some(root) = context.policy.root.as_ref().filter(|_| catalog.is_empty()) {
+                    // A new database has no object yet that would reveal a wrong or missing key.
+                    Catalog::load(root)?;
+                }
                 if !has_cluster_name && catalog.is_empty() {
                     context.claim_name()?;
                 }

@@ -19,6 +19,7 @@ use wal_tests::process::{binary, run};
 use wal_tests::third_party::{are_installed, copy};
 
 use super::fixture::{self, Archive, assert_contains, now, printed, start, wipe_all};
+use crate::health::restart_with;
 
 const SLEEPY: [&str; 2] = ["-database-sleep-after", "1s"];
 
@@ -672,14 +673,14 @@ fn another_store_behind_the_same_url_is_reported_and_made_up_for() {
     };
     link_to("shared");
     let mut cluster = archive.start(3, &SLEEPY);
-    let restart_with = |cluster: &mut ProcessCluster, name: &str| {
+    let restart_on = |cluster: &mut ProcessCluster, name: &str| {
         assert!(cluster.stop(2).success());
         link_to(name);
         cluster.start_node(2);
         cluster.wait_all_ready();
     };
     fixture::wait_healthy(&mut cluster);
-    restart_with(&mut cluster, "private");
+    restart_on(&mut cluster, "private");
     let mut names = (0..60).map(|number| format!("db{number}"));
     let misplaced = names.find(|name| {
         create(cluster.address(0), name);
@@ -691,7 +692,7 @@ fn another_store_behind_the_same_url_is_reported_and_made_up_for() {
     cluster.wait_problem(0, "archive_config", &["node3", "shared file system"]);
     cluster.wait_problem(0, "archive_timeline", &["may lack named databases"]);
 
-    restart_with(&mut cluster, "shared");
+    restart_on(&mut cluster, "shared");
     fixture::wait_healthy(&mut cluster);
     let restored = archive.restore(&["-database", &misplaced.unwrap()]);
     assert_eq!(restored.unwrap().0, [1]);
@@ -711,4 +712,23 @@ fn key_that_only_one_node_has_is_reported() {
     fs::write(&key, new_text + &old_text).unwrap();
     cluster.start_node(2);
     cluster.wait_problem(0, "archive_config", &["node3", "-archive-key"]);
+}
+
+#[test]
+fn node_without_the_key_archives_no_new_database() {
+    let archive = Archive::new();
+    let key = archive.path("key").display().to_string();
+    printed(&run(&["archive", "keygen", &key])).unwrap();
+    let mut cluster = archive.start(1, &["-archive-key", &key]);
+    fixture::wait_healthy(&mut cluster);
+    restart_with(&mut cluster, 0, "-archive-key", None);
+    create(cluster.address(0), "acme");
+    insert(&mut cluster, "acme", 1);
+    cluster.wait_problem(0, "archive", &["acme", "-archive-key"]);
+    restart_with(&mut cluster, 0, "-archive-key", Some(&key));
+    archive.wait_rows(
+        &mut cluster,
+        &["-database", "acme", "-archive-key", &key],
+        &[1],
+    );
 }
