@@ -21,7 +21,7 @@ use super::standing::Survey;
 use crate::catalog::{CATALOG_NAME, DEFAULT_NAME};
 use mutants::Bug;
 use replica::Database;
-use runtime::checks::{Check, Problem};
+use runtime::checks::{Check, Problem, Severity};
 use runtime::health_report::{ClusterHealth, ScrubAges};
 use runtime::promises::{Promise, Verdict};
 use runtime::timers::wait_for_multiple;
@@ -160,7 +160,12 @@ impl Assessor {
             .reduce(|all, ages| Some(ScrubAges::merge(all?, ages?)))
             .flatten();
         add_reports(&mut checks, evidence, has_catalog);
-        // Only named databases are uploaded by several nodes at once.
+        // With named databases, every voter uploads those that it leads.
+        for finding in checks.findings.iter_mut().filter(|_| has_catalog) {
+            if finding.check == Check::ArchiveConfig.name() {
+                finding.problem.severity = Severity::Critical;
+            }
+        }
         let uploaders = evidence
             .iter()
             .filter(|(name, _)| has_catalog && nodes.0[*name].member.voter);

@@ -699,7 +699,7 @@ fn another_store_behind_the_same_url_is_reported_and_made_up_for() {
 }
 
 #[test]
-fn key_that_only_one_node_has_is_reported() {
+fn voter_with_its_own_key_or_without_the_archive_is_critical() {
     let archive = Archive::new();
     let [key, new] = ["key", "new"].map(|name| archive.path(name).display().to_string());
     let [old_text, new_text] = [&key, &new].map(|file| {
@@ -712,6 +712,8 @@ fn key_that_only_one_node_has_is_reported() {
     fs::write(&key, new_text + &old_text).unwrap();
     cluster.start_node(2);
     cluster.wait_problem(0, "archive_config", &["node3", "-archive-key"]);
+    restart_with(&mut cluster, 2, "-archive", None);
+    cluster.wait_problem(0, "archive_config", &["node3", "critical"]);
 }
 
 #[test]
