@@ -113,7 +113,7 @@ impl<'a> Judge<'a> {
             self.health.promises[Promise::Redundant].lower(Verdict::Broken, reason);
             let problem = Problem::warning(
                 format!("The node waits for {timeout:?} before it replaces a lost leader."),
-                "Lower -raft-election-timeout to at most 24s, or to 12s with named databases.",
+                "Lower -raft-election-timeout to at most 12s, or to 6s with named databases.",
             );
             self.health
                 .add(Promise::Redundant.name(), node, None, problem);
@@ -393,8 +393,8 @@ impl<'a> Judge<'a> {
 
 /// The fewest voters of which one can be lost.
 const REDUNDANT_SIZE: usize = 3;
-/// Leaves time for the random delay and the election within the promised 30 s.
-const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(24);
+/// Leaves time for a second election, as after a recent restart, within the promised 30 s.
+const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(12);
 const UNARCHIVED_CRITICAL_AGE: Duration = Duration::from_secs(300);
 const REPAIR_REMEDY: &str = "The cluster repairs this. Stop no other node until it has. If the \
     node was started from an old copy of its data, start it with an empty directory instead.";
