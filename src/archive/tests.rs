@@ -170,7 +170,7 @@ impl History {
         self.store.put(name, &batch.encode()).unwrap();
         // The store shares the leader's clock, which is the worst case for retention.
         let file = std::fs::File::open(self.store.key_of(name)).unwrap();
-        let time = crate::timestamp::system_time(batch.state_at(last).time);
+        let time = timestamp::system_time(batch.state_at(last).time);
         file.set_modified(time).unwrap();
     }
 

@@ -16,6 +16,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
+use rustix::fs::{Access, access};
 use tokio::runtime::Handle;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -44,6 +45,12 @@ impl Directory {
             .iter()
             .any(|name| name.contains(".log"));
         Ok(has_log && fs::exists(self.replica(id).join(replica::files::IDENTITY))?)
+    }
+
+    /// Whether the directories of a replica exist and are writable, as its opening needs.
+    pub(crate) fn is_writable(&self, id: GroupId) -> bool {
+        let dirs = [self.replica(id), self.replica(id).join("log")];
+        dirs.iter().all(|dir| access(dir, Access::WRITE_OK).is_ok())
     }
 
     pub(crate) fn replicas(&self) -> io::Result<BTreeSet<GroupId>> {

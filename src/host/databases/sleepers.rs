@@ -77,7 +77,7 @@ impl Sleepers {
             };
             let inventory = Arc::clone(&self.inventory);
             let listed = blocking(move || {
-                let unsettled = if is_first {
+                let mut unsettled = if is_first {
                     directory.follow_archive(&archive, &keys)?;
                     raft_ids.map_or(Ok(()), |ids| directory.follow_raft_ids(ids, &keys))?;
                     directory.unsettled()?
@@ -92,7 +92,11 @@ impl Sleepers {
                         inventory.add_finding(*key, &finding);
                     }
                 }
-                directory.replicas().map(|found| (found, unsettled))
+                let found = directory.replicas()?;
+                // Waking such a replica either has it replaced, or reports why it cannot open.
+                let present = keys.iter().filter(|key| found.contains(&key.id));
+                unsettled.extend(present.filter(|key| !directory.is_writable(key.id)));
+                std::io::Result::Ok((found, unsettled))
             });
             match listed.await {
                 Ok((found, unsettled)) => {

@@ -7,7 +7,9 @@ use wal_tests::databases::{at, is_open, replica_dir, wait_asleep};
 use wal_tests::hrana::Stream;
 use wal_tests::process;
 
-use super::tenants::{add, assert_rows, insert, restart, start, wait_stored, wait_voters};
+use super::tenants::{
+    add, assert_rows, insert, restart, start, wait_rows, wait_stored, wait_voters,
+};
 
 /// Runs `wallaby status` against the first node, and checks its exit status and its output.
 #[track_caller]
@@ -116,4 +118,20 @@ fn sleeping_replicas_are_examined_after_the_catalog_was_rebuilt() {
     fs::rename(&old, &dir).unwrap();
     restart(&mut cluster, &[2]);
     cluster.wait_problem(0, "redundant", &[r#"["acme"]"#, "old copy"]);
+}
+
+#[test]
+fn sleeping_replica_without_its_log_is_replaced_unasked() {
+    let mut cluster = start(3);
+    let record = add(&cluster, "acme");
+    assert_status(&cluster, &[WAIT], 0, &[]);
+    wait_asleep(&mut cluster, &record);
+    let log = replica_dir(&cluster, 1, &record).join("log");
+    fs::remove_dir_all(&log).unwrap();
+    cluster.wait("a new log", |_| {
+        log.metadata().map_err(|error| error.to_string())
+    });
+    assert_status(&cluster, &["-stop", "node3", WAIT], 0, &[]);
+    cluster.kill(2);
+    wait_rows(&mut cluster, 1, "acme", &["acme"]);
 }
