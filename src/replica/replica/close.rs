@@ -35,13 +35,19 @@ impl Replica {
             let _ = timeout_at(respond_by.into(), transferred).await;
         }
         self.stop_raft(SHUTDOWN_REASON).await;
-        // Let the current apply finish before the database is closed.
-        let _ = timeout_at(
-            share(deadline, 2).into(),
-            self.store.applied_state.wait_stopped(),
-        )
-        .await;
+        self.finish_applying(share(deadline, 2)).await;
         self.stop_threads(SHUTDOWN_REASON).await;
+    }
+
+    /// Lets the current apply finish, which would fail the replica once the writer has stopped.
+    /// Time that the disk takes does not count, because closing must wait for the disk anyway.
+    async fn finish_applying(&self, mut deadline: Instant) {
+        let stopped = || self.store.applied_state.wait_stopped();
+        while timeout_at(deadline.into(), stopped()).await.is_err()
+            && self.env.health.disk.is_stalled()
+        {
+            deadline = Instant::now() + STALL_EXTENSION;
+        }
     }
 
     /// Closes a replica that has failed. May be called again if the future was dropped.
@@ -108,5 +114,6 @@ pub(crate) fn share(deadline: Instant, quarters: u32) -> Instant {
 }
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const STALL_EXTENSION: Duration = Duration::from_secs(2);
 const FAILURE_REASON: &str = "the database has failed on this node";
 const SHUTDOWN_REASON: &str = "this node is shutting down";
