@@ -224,6 +224,15 @@ fn host_message(name: &str) -> &'static str {
             "draining":["n"],"problems":[{"database":"d","node":"n","check":"leader",
             "problem":{"severity":"Warning","cause":"c","remedy":"r"}}]}}"#
         }
+        "host evidence" => {
+            r#"{"Ok":{"report":{"replicas":3,"has_users":true,"open":1,"has_inventory":true,
+            "has_disk_problem":false,"leaders":1,"broken":[],"draining":[],"problems":[],
+            "archive":{"origin":"o","keys":[1]}},"is_archived":true,"unreachable":[2],
+            "election_timeout":{"secs":1,"nanos":0},"has_current_inventory":true,"occupants":[7],
+            "replicas":{"7":{"raft_id":9,"voters":[{"9":"n"}],"applied_index":4,"archived_index":3,
+            "due":{"applied":4,"commit":3},"is_provisional":false,"is_open":true,"is_leader":true,
+            "is_leaderless":false,"is_pinned":false}}}}"#
+        }
         "host survivor" => r#"{"Ok":{"last":[2,9,4],"has_quorum":false}}"#,
         "sleep proposal" => {
             r#"{"key":{"uuid":"00000000-0000-0000-0000-000000000001","id":7},
