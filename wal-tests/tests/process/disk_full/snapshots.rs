@@ -57,7 +57,7 @@ fn catch_up(name: Option<&str>, old_rows: u64) {
     purge(&mut cluster, 0);
     purge(&mut cluster, 1);
     if name.is_none() {
-        wait_status(&mut cluster, 0, "Redundant: no");
+        wait_status(&mut cluster, 0, r#""redundant":"no""#);
     }
 
     cluster.start_node(2);
