@@ -176,6 +176,11 @@ fn upgrade(setup: &Setup, cluster: &mut ProcessCluster, node: usize) {
         if line == "systemctl restart wallaby" {
             assert!(cluster.stop(node).success());
             cluster.start_node(node);
+        } else if let Some(words) = line.strip_prefix("wallaby ") {
+            let words = words.replace("FIRST_NODE", cluster.address(0));
+            let words = words.replace("NODE", &format!("node{}", node + 1));
+            let output = run(&words.split(' ').collect::<Vec<_>>());
+            assert!(output.status.success(), "{output:?}");
         } else {
             let line = line.replace("localhost:4001", cluster.address(node));
             let mut shell = command(&["timeout", "60", "sh", "-ec", &line]);
