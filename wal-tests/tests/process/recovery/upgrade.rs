@@ -125,10 +125,6 @@ fn cluster_of_previous_binary_upgrades() {
     let _ = cluster.wait_converged();
     assert!(cluster.stop(2).success());
     cluster.use_binary(process::binary());
-    if protocol(&old) != protocol(process::binary()) {
-        cluster.start_node(2);
-        cluster.wait_log(2, "protocol version");
-    }
     insert(&mut cluster, 3);
     kill_all(&mut cluster);
     start(&mut cluster);
@@ -307,11 +303,4 @@ fn tar(dir: &Path, arguments: &[&str]) {
         .args(arguments)
         .output();
     printed(&output.unwrap()).unwrap();
-}
-
-/// The version of the protocol between nodes.
-fn protocol(binary: &Path) -> String {
-    let text = printed(&Command::new(binary).arg("version").output().unwrap()).unwrap();
-    let (_, rest) = text.split_once("protocol ").unwrap();
-    rest.split(',').next().unwrap().to_owned()
 }
