@@ -41,12 +41,14 @@ impl Replica {
 
     /// Lets the current apply finish, which would fail the replica once the writer has stopped.
     /// Time that the disk takes does not count, because closing must wait for the disk anyway.
-    async fn finish_applying(&self, mut deadline: Instant) {
+    async fn finish_applying(&self, deadline: Instant) {
+        // Stopping Raft may have waited for the disk until after the deadline.
+        let mut deadline = deadline.max(Instant::now() + APPLY_WAIT_MIN);
         let stopped = || self.store.applied_state.wait_stopped();
         while timeout_at(deadline.into(), stopped()).await.is_err()
             && self.env.health.disk.is_stalled()
         {
-            deadline = Instant::now() + STALL_EXTENSION;
+            deadline = Instant::now() + APPLY_WAIT_MIN;
         }
     }
 
@@ -114,6 +116,6 @@ pub(crate) fn share(deadline: Instant, quarters: u32) -> Instant {
 }
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-const STALL_EXTENSION: Duration = Duration::from_secs(2);
+const APPLY_WAIT_MIN: Duration = Duration::from_secs(1);
 const FAILURE_REASON: &str = "the database has failed on this node";
 const SHUTDOWN_REASON: &str = "this node is shutting down";
