@@ -41,8 +41,8 @@ pub(crate) async fn report(
     let latency = || health.disk.calls.sync_latency();
     loop {
         let is_pending = health.reported.is_pending(Check::DiskSlow, false);
-        let pause = if latency().is_slow() {
-            // The probe must not delay the next step of an election or a commit.
+        let pause = if latency().is_slow() || latency().latest() >= SYNC_TIME_MAX {
+            // The verdict is known, and the probe must not delay an election or a commit.
             health.disk.sync_time() * 2
         } else if latency().is_suspect() || is_pending {
             Duration::ZERO

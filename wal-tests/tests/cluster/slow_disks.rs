@@ -90,6 +90,8 @@ fn assert_failovers<const NODES: usize>(rounds: &[[u64; NODES]]) {
         let limit = commit_limit(&delay(&cluster, old, delays_ms), Some(0));
         cluster.kill(old);
         let started = Instant::now();
+        // The wait for the leader must not give up before the limit.
+        sleep(limit.saturating_sub(WAIT_TIMEOUT));
         let _ = cluster.commit(cluster.wait_leader(), &[INSERT]);
         println!("{delays_ms:?}: committed after {:?}", started.elapsed());
         assert!(started.elapsed() < limit);
