@@ -286,6 +286,8 @@ fn archive_gets_snapshot() {
     // These entries exceed the cache.
     (0..5).for_each(|_| fill(&mut cluster, "default"));
     corrupt(cluster.data_dir(0));
+    // An upload that has read the entries before they were corrupted must not succeed.
+    cluster.wait_log(0, "found corruption in the Raft log");
     cluster.pause(0);
     std::fs::remove_file(&store).unwrap();
     std::fs::rename(&away, &store).unwrap();
