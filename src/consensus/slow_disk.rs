@@ -38,6 +38,7 @@ pub(crate) async fn report(
     dir: PathBuf,
 ) {
     let mut directory = DirectoryProbe::new(dir);
+    let mut is_too_slow = false;
     let latency = || health.disk.calls.sync_latency();
     loop {
         let is_pending = health.reported.is_pending(Check::DiskSlow, false);
@@ -59,9 +60,15 @@ pub(crate) async fn report(
         health
             .reported
             .set(Check::Service, probed.as_ref().err().map(unusable));
-        // A verdict from several syncs of this length would come too late.
+        // A verdict from several syncs of this length would come too late. Only a fast sync
+        // withdraws this one.
         let longest = latency().latest().max(probed.unwrap_or_default());
-        let is_too_slow = longest >= SYNC_TIME_MAX && !health.host.is_writing_back();
+        let limit = if is_too_slow {
+            SyncLatency::SLOW
+        } else {
+            SYNC_TIME_MAX
+        };
+        is_too_slow = longest >= limit && !health.host.is_writing_back();
         let problem = problem(latency()).or_else(|| is_too_slow.then(|| slow(longest)));
         if problem.is_some() || !is_pending || !latency().is_suspect() {
             health.reported.set(Check::DiskSlow, problem);
