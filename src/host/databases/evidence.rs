@@ -1,4 +1,4 @@
-//! What a node testifies about its replicas, from which `promises` derives the status.
+//! What a node reports about its replicas, from which `promises` derives the status.
 //!
 //! Nodes answer at different moments, while databases are written, wake and sleep. Their current
 //! indexes can therefore not be compared. Instead, each replica also names the indexes that it had

@@ -236,7 +236,7 @@ pub(super) struct Replicas<'a> {
     readers: Vec<(&'a str, Standing)>,
     witnesses: Vec<&'a ReplicaEvidence>,
     due: Indexes,
-    /// Whether `due` may include recent commits, which nobody needs to have yet.
+    /// Whether `due` may include recent commits, which replicas and the archive may still lack.
     is_provisional: bool,
     has_previous_release: bool,
     cuts: &'a BTreeSet<[&'a str; 2]>,
