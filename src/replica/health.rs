@@ -8,6 +8,7 @@
 //! clients experience, so that an unknown cause is reported too.
 
 mod backup_flags;
+pub(crate) mod backups;
 mod dangling_keys;
 mod failure_rate;
 mod local;
@@ -23,6 +24,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::health::backup_flags::BackupFlag;
+use crate::health::backups::Backups;
 use crate::loads::Loads;
 use crate::maintenance::Maintenance;
 use crate::mounts::Mounts;
@@ -71,6 +73,7 @@ pub(crate) struct HealthMonitor {
     mounts: Arc<Mounts>,
     writes: Arc<WriteQueue>,
     active_requests: Arc<ActiveRequests>,
+    backups: Arc<Backups>,
     backup_flags: [BackupFlag; 2],
 }
 
@@ -87,6 +90,7 @@ impl HealthMonitor {
         mounts: &Arc<Mounts>,
         writes: &Arc<WriteQueue>,
         active_requests: &Arc<ActiveRequests>,
+        backups: &Arc<Backups>,
     ) -> Arc<Self> {
         Arc::new(Self {
             backup_flags: BackupFlag::load(&env.options.data_dir),
@@ -110,6 +114,7 @@ impl HealthMonitor {
             mounts: Arc::clone(mounts),
             writes: Arc::clone(writes),
             active_requests: Arc::clone(active_requests),
+            backups: Arc::clone(backups),
         })
     }
 

@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::health::backups::Backups;
 use claim::ClaimedDirectory;
 use consensus::join_auth::JoinAuthorizer;
 use consensus::membership::Membership;
@@ -35,7 +36,6 @@ use runtime::config::{DatabaseConfig, NodeConfig};
 use runtime::counters::{Counters, NodeCounter};
 use runtime::health::Health;
 use runtime::host_health::HostHealth;
-use runtime::pool::Share;
 use runtime::requests::RequestError;
 use runtime::status::ArchiveStatus;
 use runtime::tasks::Tasks;
@@ -87,7 +87,7 @@ pub struct Slot {
     snapshots: Arc<SnapshotReceiver>,
     pub(crate) cell: ReplicaCell,
     /// The backups in progress. A download outlives its replica.
-    pub(crate) backups: Share,
+    pub(crate) backups: Arc<Backups>,
     /// Kept between two openings, so that no other process can take the directory.
     log_files: Mutex<Option<Arc<dyn Files>>>,
     /// Whether this node must still restore the database from a backup.
@@ -132,7 +132,7 @@ impl Slot {
             active_requests: Arc::default(),
             snapshots: Arc::new(snapshots),
             cell: ReplicaCell::default(),
-            backups: resources.budgets.backups.share(),
+            backups: Arc::new(Backups::new(resources.budgets.backups.share())),
             log_files: Mutex::default(),
             awaits_restore: Arc::new(options.awaits_restore.into()),
             archive: options.is_archived.then(Arc::default),

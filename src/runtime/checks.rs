@@ -65,6 +65,8 @@ checks! {
     Memory = "memory",
     /// Checkpoints are blocked.
     Checkpoint = "checkpoint",
+    /// The node rejects backups, or has given one up.
+    Backup = "backup",
     /// A voter's `-archive` is missing or differs from the cluster's.
     ArchiveConfig = "archive_config",
     /// A voter's `-auto-backup` is missing.
@@ -138,9 +140,10 @@ impl Check {
             Self::AutoRestore | Self::HttpCertificate if is_critical => {
                 Effect::Breaks(Promise::Available)
             }
-            Self::ArchiveTimeline | Self::ArchiveIntegrity | Self::ArchiveVerification => {
-                Effect::Breaks(Promise::Recoverable)
-            }
+            Self::Backup
+            | Self::ArchiveTimeline
+            | Self::ArchiveIntegrity
+            | Self::ArchiveVerification => Effect::Breaks(Promise::Recoverable),
             Self::ArchiveConfig if is_critical => Effect::Breaks(Promise::Recoverable),
             _ => return None,
         })

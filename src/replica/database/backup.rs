@@ -12,6 +12,7 @@ mod source;
 
 use std::io::Write;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
@@ -20,6 +21,7 @@ use flate2::write::GzEncoder;
 
 use super::read_index::catch_up_with_leader;
 use crate::forwarding::messages::ReadPurpose;
+use crate::health::backups::Backups;
 use crate::reads::ReadIndexKey;
 use crate::slot::Slot;
 use runtime::auth::Credentials;
@@ -64,6 +66,7 @@ pub struct Backup {
     format: BackupFormat,
     is_compressed: bool,
     position: FeedPosition,
+    backups: Arc<Backups>,
     _permit: Permit,
 }
 
@@ -102,6 +105,19 @@ impl Backup {
     ///
     /// Reading the database or writing to `out` failed. The output is then incomplete.
     pub fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
+        let written = self.encode(out);
+        match &written {
+            Ok(()) => self.backups.record_success(),
+            Err(error) if self.source.is_revoked() => {
+                self.backups.record_failure(error.to_string())
+            }
+            // The client has gone, or the checks of the disk report the cause.
+            Err(_) => {}
+        }
+        written
+    }
+
+    fn encode(&self, out: &mut dyn Write) -> io::Result<()> {
         if !self.is_compressed {
             return self.source.write(&self.format, out);
         }
@@ -136,7 +152,7 @@ impl Write for ByteCounter {
 pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup, RequestError> {
     let replica = slot.replica()?;
     replica.restore.check_restored()?;
-    let permit = slot.backups.try_take(1).ok_or_else(|| {
+    let permit = slot.backups.begin().ok_or_else(|| {
         RequestError::Busy("too many backups are already in progress; retry later".to_owned())
     })?;
     let deadline = Instant::now() + request.timeout;
@@ -164,6 +180,7 @@ pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup
     let (cluster, manifest) = cluster.zip(manifest).ok_or_else(missing)?;
     let index = manifest.data.map_or(0, |commit| commit.index);
     let position = FeedPosition::at(cluster, index, manifest.hash);
+    let backups = Arc::clone(&slot.backups);
     let options = slot.options.clone();
     let BackupRequest {
         format,
@@ -176,6 +193,7 @@ pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup
             format,
             is_compressed,
             position,
+            backups,
             _permit: permit,
         })
     })

@@ -52,6 +52,7 @@ impl HealthMonitor {
                 .flatten()
                 .max_by_key(|problem| problem.severity);
             health.reported.set(Check::RequestFailures, worst);
+            health.reported.set(Check::Backup, self.backups.sample());
             let lag = RetainedLog::of(&self.maintenance.changes).lag_problem();
             health.reported.set(Check::ChangeLag, lag);
             for (check, problem) in mounts.sample(&self.mounts_status().unwrap_or_default()) {

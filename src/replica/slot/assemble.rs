@@ -140,6 +140,7 @@ impl Slot {
             &mounts,
             &writes,
             &active_requests,
+            &self.backups,
         );
         Arc::new(Replica {
             intended_size: IntendedSize::new(&group, &store.settings, &leader, &restore),

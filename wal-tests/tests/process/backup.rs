@@ -198,8 +198,8 @@ fn memory(process: u32) -> (u64, u64) {
 #[test]
 fn backup_bounds_memory_and_does_not_block_checkpoints() {
     const MIB: u64 = 64;
-    let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
-    let (address, client) = (cluster.address(0), client());
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let (address, client) = (&*cluster.address(0).to_owned(), client());
     let table = "CREATE TABLE t(pad)";
     let _ = client.execute_sql(address, table).expect_success();
     for _ in 0..MIB / 4 {
@@ -218,17 +218,24 @@ fn backup_bounds_memory_and_does_not_block_checkpoints() {
         assert!(grown < 24 << 10, "{form}: {grown} KiB for {MIB} MiB");
     }
 
-    let mut slow = TcpStream::connect(address).unwrap();
-    let request = format!("GET /db/backup HTTP/1.1\r\nHost: {address}\r\n\r\n");
-    slow.write_all(request.as_bytes()).unwrap();
-    let mut first = [0; 1];
-    slow.read_exact(&mut first).unwrap();
+    let stall = || {
+        let mut slow = TcpStream::connect(address).unwrap();
+        let request = format!("GET /db/backup HTTP/1.1\r\nHost: {address}\r\n\r\n");
+        slow.write_all(request.as_bytes()).unwrap();
+        slow.read_exact(&mut [0]).unwrap();
+        slow
+    };
+    let mut slow = vec![stall()];
     assert_eq!(scratch_files(cluster.data_dir(0)).len(), 1);
     let insert = "INSERT INTO t VALUES('while it is sent')";
     let _ = client.execute_sql(address, insert).expect_success();
     let reaped = client.post(address, "/reap", "", b"").unwrap();
     let expected = "{\"snapshots_reaped\":0,\"wals_checkpointed\":1}\n";
     assert_eq!((reaped.status, reaped.body.as_str()), (200, expected));
+    slow.resize_with(4, stall);
+    cluster.wait_problem(0, "backup", &["rejected while 4 are in progress"]);
+    let promise = client.json(address, "/status?key=health.promises.recoverable");
+    assert_eq!(promise.unwrap(), "no");
     drop(slow);
     let deadline = std::time::Instant::now() + Duration::from_secs(60);
     while !scratch_files(cluster.data_dir(0)).is_empty() {

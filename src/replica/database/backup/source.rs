@@ -96,10 +96,16 @@ impl Source {
                 }
             }
         };
-        written.map_err(|error| match &self.snapshot {
-            Some(image) if image.pinned.is_revoked() => io::Error::other(REVOKED),
-            _ => error,
-        })
+        match written {
+            Err(_) if self.is_revoked() => Err(io::Error::other(REVOKED)),
+            written => written,
+        }
+    }
+
+    /// Whether the node has taken the snapshot away, so that the backup cannot complete.
+    pub(super) fn is_revoked(&self) -> bool {
+        let snapshot = self.snapshot.as_ref();
+        snapshot.is_some_and(|image| image.pinned.is_revoked())
     }
 
     /// Moves the file to `path`, if there is also space to load it into a fork. Blocks.

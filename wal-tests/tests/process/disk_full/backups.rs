@@ -122,8 +122,7 @@ fn streamed_backup_is_consistent_and_fails_before_writes_do() {
     for mut backup in stalled {
         assert!(backup.read_to_end(&mut Vec::new()).is_err());
     }
-    let log = cluster.log_text(0);
-    assert_eq!(log.matches("the WAL reached its limit").count(), 2, "{log}");
+    cluster.wait_problem(0, "backup", &["the WAL reached its limit"]);
     assert_eq!(rows(&cluster, 0), 28);
     cluster.assert_healthy_logs();
 }
