@@ -49,6 +49,12 @@ pub fn heap_bytes() -> u64 {
     HEAP.bytes.load(Relaxed)
 }
 
+/// Whether idle connections and the server hold so much that all but small statements fail.
+#[must_use]
+pub fn is_heap_pinned() -> bool {
+    HEAP.is_pinned()
+}
+
 /// The index of an account. Each allocation stores it, so that any thread can free the allocation.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[repr(transparent)]
@@ -263,6 +269,19 @@ impl<const ACCOUNTS: usize> Heap<ACCOUNTS> {
         }
     }
 
+    /// Whether evicting every running statement would leave only enough for a small one.
+    fn is_pinned(&self) -> bool {
+        let level = self.bytes_max.load(Relaxed) / 16;
+        let running = self.running().map(|account| account.bytes.load(Relaxed));
+        let pinned = self.bytes.load(Relaxed).saturating_sub(running.sum());
+        level > 0 && pinned + level / 2 > 10 * level
+    }
+
+    fn running(&self) -> impl Iterator<Item = &Account> {
+        let opened = self.accounts[..=self.last_opened.load(Relaxed) as usize].iter();
+        opened.filter(|account| account.is_running.load(Relaxed))
+    }
+
     /// Decides whether a statement may allocate `bytes`, and evicts the largest statement if the
     /// heap is under pressure. The levels are sixteenths of the limit:
     ///
@@ -284,21 +303,18 @@ impl<const ACCOUNTS: usize> Heap<ACCOUNTS> {
         }
         let rank = |account: &Account| account.rank(bytes * u64::from(std::ptr::eq(account, own)));
         let is_small = |account: &Account| rank(account) <= level / 2;
-        let opened = &self.accounts[..=self.last_opened.load(Relaxed) as usize];
-        let running = || {
-            opened
-                .iter()
-                .filter(|account| account.is_running.load(Relaxed))
-        };
-        let evicted = running().filter(|account| account.is_evicted.load(Relaxed));
+        let evicted = self
+            .running()
+            .filter(|account| account.is_evicted.load(Relaxed));
         let releasing: u64 = evicted.map(|account| account.bytes.load(Relaxed)).sum();
         let ceiling = match (is_small(own), own.is_writer.load(Relaxed)) {
             (false, _) => 12 * level,
             (true, false) => 14 * level,
             (true, true) => 16 * level,
         };
-        let candidates =
-            running().filter(|account| !account.is_evicted.load(Relaxed) && !is_small(account));
+        let candidates = self
+            .running()
+            .filter(|account| !account.is_evicted.load(Relaxed) && !is_small(account));
         let victim = if total > ceiling {
             Some(own)
         } else if total.saturating_sub(releasing) > 10 * level {
@@ -349,6 +365,15 @@ mod tests {
         assert!(!heap.admits(large, 20));
         assert!(heap.admits(medium, 200), "one eviction is enough");
         assert_eq!(evicted(), [false, true, false]);
+    }
+
+    #[test]
+    fn only_memory_that_no_eviction_frees_pins_the_heap() {
+        let (heap, [_, large, medium]) = heap([0, 960, 0]);
+        assert!(!heap.is_pinned());
+        heap.account(large).is_running.store(false, Relaxed);
+        assert!(heap.is_pinned());
+        assert!(!heap.admits(medium, 60));
     }
 
     #[test]

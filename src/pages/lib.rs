@@ -71,7 +71,9 @@ pub use draft::{Flusher, RecordDraft};
 pub use error::{Error, OverlayError};
 pub use ffi::use_global_allocator;
 pub use genesis::{AutoVacuum, create, genesis_page, is_remnant};
-pub use heap::{HeapAccount, HeapLimitExemption, heap_bytes, heap_bytes_max, limit_heap};
+pub use heap::{
+    HeapAccount, HeapLimitExemption, heap_bytes, heap_bytes_max, is_heap_pinned, limit_heap,
+};
 pub use image::{DatabaseImage, open_image};
 pub use info::{PRAGMAS_SHOWN, library_version, pragmas};
 pub use inject::{Change, Pages};

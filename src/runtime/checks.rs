@@ -61,7 +61,7 @@ checks! {
     DiskHung = "disk_hung",
     /// Syncs have been slow for several seconds.
     DiskSlow = "disk_slow",
-    /// Statements have failed for lack of memory or spill space, or memory is almost exhausted.
+    /// Memory is almost exhausted, or idle connections hold what statements need.
     Memory = "memory",
     /// Checkpoints are blocked.
     Checkpoint = "checkpoint",
@@ -137,7 +137,7 @@ impl Check {
             Self::Leader | Self::WriteWait | Self::RequestFailures => {
                 Effect::Breaks(Promise::Available)
             }
-            Self::AutoRestore | Self::HttpCertificate if is_critical => {
+            Self::Memory | Self::AutoRestore | Self::HttpCertificate if is_critical => {
                 Effect::Breaks(Promise::Available)
             }
             Self::Backup

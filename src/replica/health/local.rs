@@ -65,7 +65,7 @@ impl HealthMonitor {
     async fn monitor_storage(&self) {
         let reported = &self.health.reported;
         let mut blocked_samples = 0_u64;
-        let memory = MemoryMonitor::new(self.options.memory, self.options.health_scope);
+        let mut memory = MemoryMonitor::new(self.options.memory, self.options.health_scope);
         while self.health.failure().is_none() {
             let schema_bytes = self.watches.readers().map_or(0, sql::Readers::schema_bytes);
             let problem = memory.sample(schema_bytes);

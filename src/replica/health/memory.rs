@@ -1,4 +1,5 @@
-//! The check `memory`: the process or the schema is close to its limit.
+//! The check `memory`: the process or the schema is close to its limit, or idle connections leave
+//! statements too little.
 //!
 //! A statement that exceeds a budget fails alone, and is no problem of the node.
 
@@ -12,6 +13,7 @@ pub(super) struct MemoryMonitor {
     limit: MemoryLimit,
     /// Whether to report the problems of the process, besides those of the database.
     covers_process: bool,
+    pinned_samples: u32,
 }
 
 impl MemoryMonitor {
@@ -19,11 +21,24 @@ impl MemoryMonitor {
         Self {
             limit,
             covers_process: scope == HealthScope::Node,
+            pinned_samples: 0,
         }
     }
 
     /// Returns the current problem.
-    pub(super) fn sample(&self, schema_bytes: u64) -> Option<Problem> {
+    pub(super) fn sample(&mut self, schema_bytes: u64) -> Option<Problem> {
+        let is_pinned = self.covers_process && pages::is_heap_pinned();
+        self.pinned_samples = if is_pinned {
+            self.pinned_samples + 1
+        } else {
+            0
+        };
+        if self.pinned_samples >= PINNED_SAMPLES_MIN {
+            return Some(Problem::critical(
+                "Idle connections hold most of SQLite's memory, so all but small statements fail.",
+                "End open transactions, drop wide views, or restart with a higher -memory-limit.",
+            ));
+        }
         let schema_bytes_max = sql::schema_bytes_max();
         let limit_mib = self.limit.bytes() >> 20;
         let resident_mib = self
@@ -53,3 +68,6 @@ impl MemoryMonitor {
         Some(Problem::warning(cause, remedy))
     }
 }
+
+/// A large commit holds its memory for a moment after its last statement.
+const PINNED_SAMPLES_MIN: u32 = 3;
