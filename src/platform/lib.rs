@@ -52,6 +52,11 @@ pub fn preallocate(file: &File, range: Range<u64>) -> io::Result<()> {
     system::preallocate(file, range)
 }
 
+/// Makes the next read of a synced file reach the device, where the system allows that.
+pub fn evict_from_page_cache(file: &File) {
+    system::evict_from_page_cache(file);
+}
+
 /// A process that holds a file lock. The ID is `None` if the system does not report it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct LockHolder(pub Option<u32>);

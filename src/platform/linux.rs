@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 use rustix::io::Errno;
 use rustix::process::{Signal, set_parent_process_death_signal, setpriority_process};
 use sd_notify::NotifyState;
@@ -34,6 +34,10 @@ pub(crate) fn preallocate(file: &File, range: Range<u64>) -> io::Result<()> {
         Ok(()) | Err(Errno::OPNOTSUPP) => Ok(()),
         Err(error) => Err(error.into()),
     }
+}
+
+pub(crate) fn evict_from_page_cache(file: &File) {
+    let _ = fadvise(file, 0, None, Advice::DontNeed);
 }
 
 pub(crate) fn die_with_parent() -> io::Result<()> {

@@ -60,3 +60,22 @@ fn cpu_time_advances() {
     let before = cpu_time().unwrap();
     assert!((0..10_000_000).any(|_| cpu_time().unwrap() > before));
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn evicted_file_is_read_from_the_device() {
+    use std::os::unix::fs::FileExt as _;
+    let counter = |name: &str| {
+        let counters = std::fs::read_to_string("/proc/thread-self/io").ok()?;
+        let value = counters.lines().find_map(|line| line.strip_prefix(name))?;
+        value.parse::<u64>().ok()
+    };
+    let mut file = tempfile::tempfile().unwrap();
+    file.write_all(&[1; 8192]).unwrap();
+    file.sync_all().unwrap();
+    let has_device = counter("write_bytes: ") > Some(0);
+    let before = counter("read_bytes: ");
+    evict_from_page_cache(&file);
+    file.read_at(&mut [0], 0).unwrap();
+    assert!(counter("read_bytes: ") > before || !has_device);
+}

@@ -46,6 +46,7 @@ impl DirectoryProbe {
             // An idle node reads nothing else, so reads that hang would show only at a failover.
             let path = self.dir.join(identity::FILE);
             if let Ok(file) = File::open(&path) {
+                platform::evict_from_page_cache(&file);
                 file.read_at(&mut [0], 0)
                     .map_err(Error::io(format!("read {}", path.display())))?;
             }
