@@ -68,7 +68,7 @@ pub use store::data_dir::take_data_dir;
 pub use store::disk_space::reserve as disk_reserve_bytes;
 pub use store::disk_watch::DISK_WATCH_INTERVAL;
 pub use store::member_list::has_joined;
-pub use store::rebuild::describe as describe_corruption;
+pub use store::rebuild::{describe as describe_corruption, seed_spool};
 pub use store::scratch::Scratch;
 pub use store::scrub_files;
 pub use store::snapshot::SnapshotReader;

@@ -24,13 +24,14 @@
 
 mod old_pages;
 
+pub use old_pages::seed_spool;
+
 use std::fs;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::identity::{Identity, random_u64, write_durably};
 use crate::member_list::MemberList;
-use pages::{self, StartLock};
 use raft_log::log::LogError;
 use runtime::blocking::blocking_in_place;
 use runtime::config::{DatabaseConfig, MembershipPolicy, NodeConfig};
@@ -202,7 +203,7 @@ fn execute(
             let synced = fs::File::open(path).and_then(|dir| dir.sync_all());
             synced.map_err(Error::io(format!("sync {}", path.display())))?;
         }
-        old_pages::seed_spool(&dir, &quarantine.join(StartLock::FILE_NAME));
+        seed_spool(&dir, &quarantine);
         plan.is_moved = true;
         plan.save(&dir)?;
     }

@@ -97,15 +97,18 @@ impl Directory {
         Ok(groups.filter_map(read).take(limit).collect())
     }
 
-    /// Creates an empty directory for a replica durably, in place of whatever is there.
+    /// Creates the directory of a new replica durably. Of an old one, only the pages are reused.
     pub(crate) fn create_replica(&self, id: GroupId) -> io::Result<()> {
         if !fs::exists(self.0.join(UNSETTLED))? {
             fs::create_dir_all(&self.0)?;
             self.0.parent().map_or(Ok(()), sync)?;
             fs::create_dir_all(self.0.join(UNSETTLED))?;
         }
-        self.trash(id)?;
+        let old = self.trash(id)?;
         disk_call(DiskTarget::Directory, || fs::create_dir(self.replica(id)))?;
+        if let Some(old) = old {
+            replica::seed_spool(&self.replica(id), &old);
+        }
         sync(&self.0)
     }
 

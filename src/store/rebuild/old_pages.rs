@@ -1,4 +1,5 @@
-//! Seeds the snapshot spool with the pages of the old database, to shorten a rebuild.
+//! Seeds the snapshot spool with the pages of the old database. That shortens a rebuild, and saves
+//! a page whose other copies are corrupt.
 //!
 //! The pages look like those of an interrupted transfer, and none of them is trusted. The spool
 //! identifies each page by the hash of its content, and the sender skips only pages whose hash
@@ -18,10 +19,10 @@ use crate::spool::IncomingPages;
 use runtime::error::Error;
 use wal::{PageNumber, PageSize};
 
-/// Copies the pages of `database` into a new spool. This is only an optimization, so errors are
-/// logged and ignored. Blocks.
-pub(super) fn seed_spool(dir: &Path, database: &Path) {
-    match copy(dir, database) {
+/// Copies the pages of the database in `old_dir` into a new spool in `dir`. The rebuild must go on
+/// without them, so errors are logged and ignored. Blocks.
+pub fn seed_spool(dir: &Path, old_dir: &Path) {
+    match copy(dir, &old_dir.join(pages::StartLock::FILE_NAME)) {
         Ok(Some(kept)) => {
             let pages = kept.len();
             tracing::info!(

@@ -242,3 +242,21 @@ fn started_node_checks_small_files_and_overdue_replicas() {
     wait_stored(&mut cluster, 1, &records[0], "small");
     wait_stored(&mut cluster, 1, &records[1], "overdue");
 }
+
+#[test]
+fn replaced_replica_keeps_the_only_intact_copy_of_a_page() {
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[SLEEPY, NO_BACKGROUND]);
+    wait_voters(&mut cluster, 3);
+    let records = [add(&cluster, "acme")];
+    // A log of this size is purged at the sleep, and then has no copy of the page.
+    let padding = "CREATE TABLE padding AS SELECT randomblob(2000000)";
+    execute(cluster.address(0), "acme", padding);
+    wait_replicated(&mut cluster, &["acme"]);
+    wait_at_rest(&mut cluster, &records);
+    for (node, file) in ["db.sqlite", "db.sqlite", "checkpoint"].iter().enumerate() {
+        rot(&replica_dir(&cluster, node, &records[0]).join(file));
+    }
+    for node in 0..3 {
+        wait_rows(&mut cluster, node, "acme", &["acme"]);
+    }
+}
