@@ -106,7 +106,7 @@ pub fn recover(
         .map(|prefix| prefix.covered_by(recorded))
         .transpose()?;
     if let Some(record) = &record
-        && options.membership == MembershipPolicy::Assigned
+        && options.recovery.is_none()
         && !options.is_salvaged
     {
         let known = [log.last(), log.committed()].into_iter().flatten();

@@ -197,6 +197,21 @@ fn rebuild_marker_persists_until_restart() {
 }
 
 #[test]
+fn log_that_was_truncated_while_stopped_triggers_rebuild() {
+    let mut cluster = filled(3);
+    let node = (cluster.wait_leader() + 1) % 3;
+    let old = raft_id(&cluster, node);
+    let _ = cluster.stop(node);
+    let file = std::fs::File::options()
+        .write(true)
+        .open(log_file(&cluster, node).0);
+    file.unwrap().set_len(520).unwrap();
+    cluster.start_node(node);
+    cluster.wait_log(node, "before the checkpoint record");
+    assert_rebuilt(&mut cluster, node, &old);
+}
+
+#[test]
 fn corrupt_checkpoint_record_triggers_rebuild() {
     let mut random = Random::new(seed());
     let mut cluster = filled(3);
