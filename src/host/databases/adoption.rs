@@ -60,10 +60,23 @@ impl Adopter {
     pub(crate) async fn save_records(self: Arc<Self>) {
         let mut changes = self.catalog.subscribe();
         let mut saved: Vec<Arc<DatabaseRecord>> = Vec::new();
+        let directory = self.directory.clone();
+        let held = blocking(move || directory.records(None, usize::MAX)).await;
+        let held = held
+            .into_iter()
+            .flatten()
+            .map(|(_, record)| (record.uuid, Arc::new(record)));
+        let mut held: BTreeMap<_, _> = held.collect();
         loop {
             let own = self
                 .catalog
                 .select(|record| record.nodes.contains(self.nodes.own()));
+            held.extend(saved.iter().map(|record| (record.uuid, Arc::clone(record))));
+            if let Err(error) = self.restore_revocations(&mut held).await {
+                tracing::debug!(%error, "cannot compare this node's records with the catalog yet");
+                sleep(SAVE_INTERVAL).await;
+                continue;
+            }
             let directory = self.directory.clone();
             saved = blocking(move || {
                 // A record that cannot be written is tried again after the next change.
@@ -79,6 +92,36 @@ impl Adopter {
             // The catalog has a sender, so the channel cannot close.
             let _ = changes.changed().await;
         }
+    }
+
+    /// Repeats the revocations and deletions that the catalog has lost in a recovery without this
+    /// node. Both raise the generation of the tokens, which otherwise never falls. Leaves in `held`
+    /// the databases that the catalog does not list yet.
+    async fn restore_revocations(
+        &self,
+        held: &mut BTreeMap<DatabaseId, Arc<DatabaseRecord>>,
+    ) -> Result<()> {
+        let lags = |record: &DatabaseRecord, own: &DatabaseRecord| {
+            record.token_generation < own.token_generation
+        };
+        let is_lost = |own: &DatabaseRecord| Some(lags(&*self.catalog.by_uuid(own.uuid)?, own));
+        held.retain(|_, own| is_lost(own).unwrap_or(own.token_generation > 0 && !own.is_purged));
+        for own in held.values().filter(|own| is_lost(own) == Some(true)) {
+            self.catalog.refresh().await?;
+            if is_lost(own) != Some(true) {
+                continue;
+            }
+            let repeat = |record: &mut DatabaseRecord| {
+                if lags(record, own) {
+                    record.token_generation = own.token_generation;
+                    let deleted_at = own.deleted_at.map(|_| SystemTime::now());
+                    record.deleted_at = record.deleted_at.or(deleted_at);
+                }
+            };
+            let state = self.catalog.update(own.uuid, &repeat).await?.state().name();
+            tracing::warn!(database = %own.name, state, "applied a change that the catalog lacked");
+        }
+        Ok(())
     }
 
     /// Serves [`ListRecords`].

@@ -166,17 +166,21 @@ fn stale_catalog_is_completed_when_the_store_returns() {
     fixture::wait_healthy(&mut cluster);
 }
 
-#[test]
-fn replicas_complete_a_stale_catalog_without_an_archive() {
-    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
-    let tokens = work_without_first_node(&mut cluster, None);
-    let file = replica_dir(&cluster, 1, &record(cluster.address(1), "acme")).join("record");
+fn wait_revocation_saved(cluster: &mut ProcessCluster) {
+    let file = replica_dir(cluster, 1, &record(cluster.address(1), "acme")).join("record");
     cluster.wait("the revocation to be saved", |_| {
         let saved = String::from_utf8_lossy(&fs::read(&file).unwrap()).into_owned();
         (!saved.contains(r#""token_generation":0"#))
             .then_some(())
             .ok_or(saved)
     });
+}
+
+#[test]
+fn replicas_complete_a_stale_catalog_without_an_archive() {
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
+    let tokens = work_without_first_node(&mut cluster, None);
+    wait_revocation_saved(&mut cluster);
     fixture::kill_all(&mut cluster);
     (1..3).for_each(|node| remove_catalog(&cluster, node));
     fixture::start(&mut cluster);
@@ -186,6 +190,33 @@ fn replicas_complete_a_stale_catalog_without_an_archive() {
     );
     assert_work_is_kept(&mut cluster, &tokens, true);
     databases::wait_settled(&mut cluster);
+}
+
+#[test]
+fn member_that_missed_the_recovery_adds_its_revocations() {
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
+    let tokens = work_without_first_node(&mut cluster, None);
+    wait_revocation_saved(&mut cluster);
+    fixture::kill_all(&mut cluster);
+    fs::remove_dir_all(cluster.data_dir(2).join("databases")).unwrap();
+    cluster.start_node(0);
+    cluster.start_node(2);
+    cluster.wait_ready(0);
+    recover(&cluster, &["_catalog", "-from", "survivor"]).unwrap();
+    assert_eq!(names(&cluster), ["acme", "gone"]);
+
+    cluster.start_node(1);
+    let address = format!(
+        "token:{}@{}",
+        tokens.revoked,
+        at(cluster.address(0), "acme")
+    );
+    cluster.wait("the deletion and the revocation", |cluster| {
+        let response = databases::client().get(&address, "/db/query?q=SELECT+1");
+        let is_revoked = response.is_ok_and(|response| response.status == 401);
+        let is_done = is_revoked && names(cluster) == ["acme"];
+        is_done.then_some(()).ok_or_else(String::new)
+    });
 }
 
 #[test]
