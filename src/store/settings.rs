@@ -63,7 +63,8 @@ pub enum Change {
     },
     /// Replaces the record of the voters that were reaped or have left.
     Departures(Option<Departures>),
-    /// Data is loaded. What was on in its archive is turned on, and nothing is turned off.
+    /// Data is loaded. What was on in its archive is turned on, and nothing is turned off. The
+    /// lease of the mounts gets a new epoch, which fences and restarts the holder's command.
     Load {
         /// Whether to turn foreign key enforcement on.
         foreign_keys: bool,
@@ -125,6 +126,9 @@ impl Change {
             } => {
                 settings.restored_from = settings.restored_from.or(restored_from);
                 settings.catalog = settings.catalog.or(catalog);
+                if settings.mount_lease.holder.is_some() {
+                    settings.mount_lease.epoch = settings.mount_lease.epoch.wrapping_add(1);
+                }
                 settings.created_by = None;
                 settings.awaits_restore = false;
                 settings.foreign_keys = foreign_keys.then_some(true).or(settings.foreign_keys);

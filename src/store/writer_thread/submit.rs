@@ -52,7 +52,10 @@ pub enum Rejection {
     )]
     Capture,
     /// The transaction was made under an earlier epoch of the lease.
-    #[error("this mount has lost the lease to another; write on the host that holds the lease")]
+    #[error(
+        "this mount has lost the lease to another, or a load has ended it; repeat the transaction \
+         on the host that holds the lease"
+    )]
     LeaseLost,
     /// The database has changed since the transaction's base.
     #[error(
