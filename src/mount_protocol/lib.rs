@@ -6,13 +6,19 @@
 //! or 503. The parameter `reclaim` announces that the mount lost its connection during a
 //! transaction.
 //!
-//! After `Hello` and `Welcome`, three exchanges share the connection:
+//! After `Hello` and `Welcome`, a connection can carry these exchanges:
 //!
 //! | Exchange | [`MountMessage`] | [`LeaderMessage`] |
 //! |---|---|---|
 //! | follow | `Follow`, `Pause`, `Hashes`, `Applied` | `Following`, `Update` |
 //! | write | `Lock`, `Pages`, `Submit`, `Unlock` | `Lock`, `Committed`, `Rejected` |
-//! | lease | `Renew`, `Release` | `Leased`, `NotLeased`, `Released` |
+//! | lease | `Renew`, `Yield`, `Release` | `Leased`, `NotLeased`, `Released`, `Recall` |
+//! | health | `Report` | |
+//! | move | `Move` | `Moved` |
+//!
+//! The last three use a second connection, the *control connection*, so that they never wait for
+//! pages or a disk on either side. It has the parameter `version=2`, which release 0.3 rejects. A
+//! mount of that release sends `Renew` and `Release` on its only connection.
 //!
 //! An index is that of a commit in the Raft log, and identifies a state of the database. Hashes are
 //! those of `wallaby-wal`. A change to any message needs a new [`VERSION`].
@@ -27,6 +33,8 @@ use bytes::{Buf as _, Bytes, BytesMut};
 pub const PATH: &str = "/wallaby/mount";
 /// The value of the parameter `version`.
 pub const VERSION: &str = "1";
+/// The value of that parameter for a control connection.
+pub const CONTROL_VERSION: &str = "2";
 /// How often each side sends a heartbeat.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// The size of the page images in one message, at most.
@@ -80,8 +88,38 @@ pub enum MountMessage {
     Unlock,
     /// Acquires or renews the lease. The value is a time on the mount's clock, for the reply.
     Renew(Duration),
-    /// Gives up the lease.
+    /// Gives up the lease, because the application is meant to stop.
     Release,
+    /// Lets another mount take the lease at once, preferably the one with this name. Until one
+    /// does, the application counts as failed.
+    Yield(Option<String>),
+    /// The heartbeat of a control connection.
+    Report(Report),
+    /// Asks that the lease pass to the standby with this name, or to any.
+    Move(Option<String>),
+}
+
+/// The health of a mount, as far as it concerns one database. Each text is a cause without a
+/// subject, such as "its command has not opened the database".
+#[derive(Clone, Debug, Decode, Encode, Eq, PartialEq)]
+pub struct Report {
+    /// The state of the command, if the mount has one.
+    pub command: Option<CommandState>,
+    /// Why programs have recently got errors that the leader has not seen.
+    pub failure: Option<String>,
+}
+
+/// What the command of a mount is doing.
+#[derive(Clone, Debug, Decode, Encode, Eq, PartialEq)]
+pub enum CommandState {
+    /// It could start now.
+    Standby,
+    /// It does not run, and could not, for this reason.
+    Unfit(String),
+    /// It runs on the database.
+    Healthy,
+    /// It runs, but is not known to work, for this reason.
+    Unhealthy(String),
 }
 
 /// What the program with the write lock has done since the last heartbeat.
@@ -143,8 +181,12 @@ pub enum LeaderMessage {
     },
     /// The mount does not hold the lease, for this reason.
     NotLeased(String),
-    /// The reply to `Release`.
+    /// The reply to `Release` and `Yield`.
     Released,
+    /// The holder is to stop its command, and yield to the mount with this name.
+    Recall(String),
+    /// The reply to `Move`: the name of the mount that now runs the command, or why none does.
+    Moved(Result<String, String>),
 }
 
 /// Describes the cluster to a mount that has connected.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use mount_protocol::MountId;
+use mount_protocol::{CommandState, MountId, Report};
 use runtime::auth::Permission;
 use runtime::client::Client;
 use runtime::mounts::{MountState, MountStatus, MountsStatus};
@@ -22,6 +22,8 @@ pub(crate) struct MountRegistry {
     connections: AtomicU64,
     /// The names of the mounts that have stopped responding, and since when, oldest first.
     silent: Mutex<Vec<(String, Instant)>>,
+    /// The mount that has most recently disconnected with the lease, after its command had failed.
+    failed_holder: Mutex<Option<ConnectedMount>>,
     /// Asks the holder of the write lock to return it, although no writer waits.
     pub(crate) recall: Notify,
     /// Until when a mount with an open transaction is expected to connect.
@@ -30,11 +32,19 @@ pub(crate) struct MountRegistry {
     allowance_full_at: Mutex<Option<Instant>>,
 }
 
-/// What the leader knows about one mount.
+/// A mount that has a command, or a failure to report.
+pub(crate) struct Claim {
+    pub(crate) name: String,
+    pub(crate) has_lease: bool,
+    pub(crate) report: Report,
+}
+
+/// What the leader knows about one connection of a mount.
 #[derive(Clone)]
 pub(crate) struct ConnectedMount {
     pub(crate) id: MountId,
     pub(crate) name: String,
+    is_control: bool,
     address: Option<IpAddr>,
     may_write: bool,
     state: MountState,
@@ -47,6 +57,9 @@ pub(crate) struct ConnectedMount {
     pub(crate) writes: bool,
     pub(crate) wants_lease: bool,
     pub(crate) rejection: Option<(String, Instant)>,
+    report: Option<Report>,
+    /// The mount to which this holder is about to be asked to yield.
+    pub(crate) successor: Option<String>,
 }
 
 impl ConnectedMount {
@@ -54,14 +67,14 @@ impl ConnectedMount {
         id: MountId,
         name: &str,
         writes: bool,
-        client: &Client,
+        (client, is_control): (&Client, bool),
         due_index: u64,
     ) -> Self {
         let may_write = client.permits(&[Permission::Mount]);
-        let printable = name.chars().filter(|character| !character.is_control());
         Self {
             id,
-            name: printable.take(NAME_CHARACTERS_MAX).collect(),
+            name: printable(name, NAME_CHARACTERS_MAX),
+            is_control,
             address: client.address(),
             may_write,
             state: MountState::CatchingUp,
@@ -72,7 +85,47 @@ impl ConnectedMount {
             writes: writes && may_write,
             wants_lease: false,
             rejection: None,
+            report: None,
+            successor: None,
         }
+    }
+
+    /// Keeps a report for the operators. A user who may only read cannot choose its text.
+    pub(crate) fn record_report(&mut self, mut report: Report, may_write: bool) {
+        if !may_write {
+            let cause = "its user lacks the permission `mount`".to_owned();
+            report.command = report.command.map(|_| CommandState::Unfit(cause));
+            report.failure = None;
+        }
+        if let Some(CommandState::Unfit(cause) | CommandState::Unhealthy(cause)) =
+            &mut report.command
+        {
+            *cause = printable(cause, CAUSE_CHARACTERS_MAX);
+        }
+        report.failure = report
+            .failure
+            .map(|cause| printable(&cause, CAUSE_CHARACTERS_MAX));
+        self.wants_lease = report.command.is_some();
+        self.report = Some(report);
+    }
+
+    fn claim(&self, lease: MountLease) -> Option<Claim> {
+        let has_lease = lease.holder == Some(self.id.0);
+        // A mount of release 0.3 sends no reports, and is trusted as it was then.
+        let assumed = if has_lease {
+            CommandState::Healthy
+        } else {
+            CommandState::Standby
+        };
+        let assumed = self.wants_lease.then_some(Report {
+            command: Some(assumed),
+            failure: None,
+        });
+        Some(Claim {
+            name: self.name.clone(),
+            has_lease,
+            report: self.report.clone().or(assumed)?,
+        })
     }
 
     pub(crate) fn set_state(&mut self, state: MountState) {
@@ -118,6 +171,11 @@ impl ConnectedMount {
     }
 }
 
+fn printable(text: &str, characters_max: usize) -> String {
+    let printable = text.chars().filter(|character| !character.is_control());
+    printable.take(characters_max).collect()
+}
+
 /// Keeps a mount in the registry until it is dropped.
 pub(crate) struct MountRegistration<'a> {
     registry: &'a MountRegistry,
@@ -146,7 +204,10 @@ impl MountRegistry {
         self.silent.lock().retain(|(name, _)| *name != mount.name);
         let connection = self.connections.fetch_add(1, Ordering::Relaxed);
         self.mounts.send_modify(|all| {
-            all.retain(|_, other| other.id != mount.id || other.may_write && !mount.may_write);
+            all.retain(|_, other| {
+                (other.id, other.is_control) != (mount.id, mount.is_control)
+                    || other.may_write && !mount.may_write
+            });
             all.insert(connection, mount);
         });
         MountRegistration {
@@ -162,6 +223,43 @@ impl MountRegistry {
             silent.remove(0);
         }
         silent.push((name.to_owned(), Instant::now()));
+    }
+
+    /// Remembers why the command of a holder that disconnects has stopped, if it has said so.
+    pub(crate) fn note_holder_left(&self, mount: ConnectedMount) {
+        let command = mount
+            .report
+            .as_ref()
+            .and_then(|report| report.command.as_ref());
+        *self.failed_holder.lock() =
+            matches!(command, Some(CommandState::Unfit(_))).then_some(mount);
+    }
+
+    /// Whether the mount with this ID has a control connection.
+    pub(crate) fn has_control(&self, id: MountId) -> bool {
+        self.find(|mount| mount.id == id && mount.is_control)
+            .is_some()
+    }
+
+    /// Has the holder asked to yield to `successor`. Returns whether it can be asked.
+    pub(crate) fn recall_lease(&self, lease: MountLease, successor: &str) -> bool {
+        self.mounts.send_if_modified(|all| {
+            let mut mounts = all.values_mut();
+            let holder = mounts.find(|mount| mount.is_control && lease.holder == Some(mount.id.0));
+            holder
+                .map(|holder| holder.successor = Some(successor.to_owned()))
+                .is_some()
+        })
+    }
+
+    pub(crate) fn claims(&self, lease: MountLease) -> Vec<Claim> {
+        let claim = |mount: &ConnectedMount| mount.claim(lease);
+        let mut claims: Vec<_> = self.mounts.borrow().values().filter_map(claim).collect();
+        if !claims.iter().any(|claim| claim.has_lease) {
+            let failed = self.failed_holder.lock().as_ref().and_then(claim);
+            claims.extend(failed.filter(|claim| claim.has_lease));
+        }
+        claims
     }
 
     /// The name of a mount that matches.
@@ -233,20 +331,27 @@ impl MountRegistry {
 
     pub(crate) fn status(&self, lease: MountLease, index: u64) -> MountsStatus {
         let age = |(text, at): &(String, Instant)| (text.clone(), at.elapsed());
-        let status = |mount: ConnectedMount| MountStatus {
-            name: mount.name,
+        let all = self.mounts.borrow().clone();
+        let status = |mount: &ConnectedMount| MountStatus {
+            name: mount.name.clone(),
             address: mount.address,
             state: mount.state,
             state_age: mount.state_since.elapsed(),
             applied_index: mount.applied_index,
             lag_entries: index.saturating_sub(mount.applied_index),
             has_write_lock: mount.has_write_lock,
-            wants_lease: mount.wants_lease,
+            wants_lease: all
+                .values()
+                .any(|other| other.id == mount.id && other.wants_lease),
             has_lease: lease.holder == Some(mount.id.0),
             rejection: mount.rejection.as_ref().map(age),
         };
         MountsStatus {
-            mounts: self.mounts.borrow().values().cloned().map(status).collect(),
+            mounts: all
+                .values()
+                .filter(|mount| !mount.is_control)
+                .map(status)
+                .collect(),
             silent: self.silent.lock().iter().map(age).collect(),
             lease_epoch: lease.epoch,
             is_leased: lease.holder.is_some(),
@@ -256,6 +361,7 @@ impl MountRegistry {
 
 const SILENT_MOUNTS_MAX: usize = 16;
 const NAME_CHARACTERS_MAX: usize = 128;
+const CAUSE_CHARACTERS_MAX: usize = 512;
 /// The delay that a frozen mount causes for one commit of another.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay per commit that does not count: ample for a mount in the same region.

@@ -6,7 +6,7 @@
 //! | `follow` | sends commits and snapshots |
 //! | `write` | lends the write lock, and commits submitted pages |
 //! | `lease` | decides which mount runs its command |
-//! | `connection` | accepts a mount, and runs the three exchanges while this node leads |
+//! | `connection` | accepts a mount, and runs the exchanges while this node leads |
 
 mod connection;
 mod follow;
@@ -15,14 +15,14 @@ mod link;
 mod write;
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify};
 
 use crate::feed::Changes;
-use crate::mount_registry::MountRegistry;
+use crate::mount_registry::{Claim, MountRegistry};
+use crate::mounts::lease::Tenure;
 use crate::restore::Restore;
 use crate::settings_leader::SettingsLeader;
 use consensus::Consensus;
@@ -31,7 +31,7 @@ use runtime::client::Client;
 use runtime::config::DatabaseConfig;
 use runtime::environment::Environment;
 use runtime::mounts::MountsStatus;
-use runtime::pool::Share;
+use runtime::pool::{Pool, Share};
 use runtime::tasks::Tasks;
 use store::applied_state::AppliedStateTracker;
 use store::open::Store;
@@ -46,6 +46,8 @@ use transport::BoxFuture;
 pub struct MountRequest {
     /// The mount's user.
     pub client: Client,
+    /// Whether this is the mount's control connection, which carries no pages.
+    pub is_control: bool,
     /// Whether the mount lost its last connection during a transaction.
     pub reclaims: bool,
     /// The bytes that the mount sends.
@@ -71,8 +73,12 @@ pub(crate) struct Mounts {
     writes: Arc<WriteQueue>,
     /// One unit for each connected mount.
     capacity: Share,
-    /// When the holder last renewed the lease on this node. Locked while the lease changes.
-    lease_renewed_at: Mutex<Instant>,
+    /// One unit for each control connection of a user who may write. These need no buffers.
+    control_capacity: Share,
+    /// Locked while the lease changes.
+    tenure: Mutex<Tenure>,
+    /// Wakes the standbys when the holder yields.
+    yielded: Notify,
 }
 
 impl Mounts {
@@ -105,7 +111,9 @@ impl Mounts {
             changes: Arc::clone(changes),
             writes: Arc::clone(writes),
             capacity: env.budgets.mounts.share(),
-            lease_renewed_at: Mutex::new(Instant::now()),
+            control_capacity: Pool::new(0).reserving(env.options.memory.mounts()).share(),
+            tenure: Mutex::new(Tenure::renewed()),
+            yielded: Notify::new(),
         })
     }
 
@@ -113,6 +121,11 @@ impl Mounts {
     pub(crate) fn status(&self) -> MountsStatus {
         let lease = self.settings.get().mount_lease;
         self.mount_registry.status(lease, self.last_commit())
+    }
+
+    /// What the mounts report about their commands and their programs.
+    pub(crate) fn claims(&self) -> Vec<Claim> {
+        self.mount_registry.claims(self.settings.get().mount_lease)
     }
 
     /// Whether a quorum confirms that this node still leads as `leader`.

@@ -105,9 +105,9 @@ checks! {
     ChangeLag = "cdc_lag",
     /// A mount does not keep up with the commits.
     MountLag = "mount_lag",
-    /// A mount's last commit was rejected recently.
+    /// A mount's last commit was rejected, or its programs have got errors recently.
     MountCommit = "mount_commit",
-    /// The mount that holds the lease is not connected.
+    /// No mount runs a healthy command, or a standby could not take over.
     MountLease = "mount_lease",
     /// Nodes differ in a flag that concerns the named databases.
     Flags = "flags",
@@ -137,13 +137,20 @@ impl Check {
             Self::Leader | Self::WriteWait | Self::RequestFailures => {
                 Effect::Breaks(Promise::Available)
             }
-            Self::Memory | Self::AutoRestore | Self::HttpCertificate if is_critical => {
+            Self::Memory
+            | Self::MountCommit
+            | Self::MountLease
+            | Self::AutoRestore
+            | Self::HttpCertificate
+                if is_critical =>
+            {
                 Effect::Breaks(Promise::Available)
             }
             Self::Backup
             | Self::ArchiveTimeline
             | Self::ArchiveIntegrity
             | Self::ArchiveVerification => Effect::Breaks(Promise::Recoverable),
+            Self::MountLease => Effect::Breaks(Promise::Redundant),
             Self::ArchiveConfig if is_critical => Effect::Breaks(Promise::Recoverable),
             _ => return None,
         })

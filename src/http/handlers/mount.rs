@@ -8,7 +8,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 
-use mount_protocol::VERSION;
+use mount_protocol::{CONTROL_VERSION, VERSION};
 use replica::MountRequest;
 use runtime::client::Client;
 
@@ -24,7 +24,8 @@ pub(crate) async fn handle(
     client: Client,
     request: Request<Body>,
 ) -> Response<Body> {
-    if parameters.text("version") != Some(VERSION) {
+    let is_control = parameters.text("version") == Some(CONTROL_VERSION);
+    if parameters.text("version") != Some(VERSION) && !is_control {
         let message = format!(
             "this node needs version {VERSION} of the mount protocol; run `wallaby mount` of the \
              same release as the nodes"
@@ -36,6 +37,7 @@ pub(crate) async fn handle(
     let input = request.into_body().into_data_stream();
     let request = MountRequest {
         client,
+        is_control,
         reclaims: parameters.flag("reclaim"),
         input: input.scan((), |(), bytes| ready(bytes.ok())).boxed(),
         stop: Box::pin(async move {

@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::failure_rate::FailureRate;
 use super::memory::MemoryMonitor;
-use super::mounts::MountChecks;
+use super::mounts;
 use super::write_wait::WriteWait;
 use super::{HealthMonitor, dangling_keys, schema_read};
 use crate::feed::retention::RetainedLog;
@@ -36,7 +36,6 @@ impl HealthMonitor {
         let mut write_wait = WriteWait::new();
         let [mut reads, mut writes] =
             [RequestClass::Read, RequestClass::Write].map(FailureRate::new);
-        let mut mounts = MountChecks::default();
         while health.failure().is_none() {
             let (problem, waiting_since) = write_wait.sample(self).unzip();
             if problem.is_none() && write_wait.is_contended() {
@@ -55,7 +54,7 @@ impl HealthMonitor {
             health.reported.set(Check::Backup, self.backups.sample());
             let lag = RetainedLog::of(&self.maintenance.changes).lag_problem();
             health.reported.set(Check::ChangeLag, lag);
-            for (check, problem) in mounts.sample(&self.mounts_status().unwrap_or_default()) {
+            for (check, problem) in self.check_mounts() {
                 health.reported.set(check, problem);
             }
             Timer::Health.wait().await;
@@ -126,7 +125,7 @@ impl HealthMonitor {
             (Check::Panic, self.health.host.panic()),
         ];
         let mut problems = self.health.reported.evaluate();
-        for (check, problem) in derived {
+        for (check, problem) in derived.into_iter().chain(self.check_mounts()) {
             if let Some(problem) = problem {
                 problems.entry(check).or_insert(problem);
             }
@@ -157,6 +156,13 @@ impl HealthMonitor {
         let is_shared = self.settings.get().catalog.is_some();
         self.disk_space
             .problem(self.watches.database_bytes(), is_shared)
+    }
+
+    fn check_mounts(&self) -> [(Check, Option<Problem>); 3] {
+        match self.mounts_status() {
+            Some(status) => mounts::check(&status, &self.mounts.claims()),
+            None => mounts::check(&MountsStatus::default(), &[]),
+        }
     }
 
     fn mounts_status(&self) -> Option<MountsStatus> {

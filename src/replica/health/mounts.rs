@@ -1,33 +1,25 @@
-//! The checks of the mounts, which only the leader knows. They are warnings, because the cluster
-//! itself works.
+//! The checks of the mounts, which only the leader knows.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use crate::mount_registry::Claim;
+use mount_protocol::CommandState;
 use runtime::checks::{Check, Problem};
 use runtime::mounts::{MountState, MountStatus, MountsStatus};
 
-/// Judges successive samples of the mounts.
-#[derive(Default)]
-pub(super) struct MountChecks {
-    holder_missing_since: Option<Instant>,
-}
-
-impl MountChecks {
-    pub(super) fn sample(&mut self, status: &MountsStatus) -> [(Check, Option<Problem>); 3] {
-        let mounts = || status.mounts.iter();
-        let is_missing = status.is_leased && !mounts().any(|mount| mount.has_lease);
-        let since = &mut self.holder_missing_since;
-        *since = is_missing.then(|| since.unwrap_or_else(Instant::now));
-        let is_overdue = since.is_some_and(|since| since.elapsed() >= TAKEOVER_TIME_MAX);
-        [
-            (
-                Check::MountLag,
-                mounts().find_map(lag).or_else(|| silence(status)),
-            ),
-            (Check::MountCommit, mounts().find_map(rejection)),
-            (Check::MountLease, is_overdue.then(missing_holder)),
-        ]
-    }
+pub(super) fn check(status: &MountsStatus, claims: &[Claim]) -> [(Check, Option<Problem>); 3] {
+    let mounts = || status.mounts.iter();
+    let lag = mounts().find_map(lag).or_else(|| silence(status));
+    let commit = claims
+        .iter()
+        .find_map(failure)
+        .or_else(|| mounts().find_map(rejection));
+    let lease = holder(status, claims).or_else(|| claims.iter().find_map(standby));
+    [
+        (Check::MountLag, lag),
+        (Check::MountCommit, commit),
+        (Check::MountLease, lease),
+    ]
 }
 
 fn lag(mount: &MountStatus) -> Option<Problem> {
@@ -68,13 +60,48 @@ fn rejection(mount: &MountStatus) -> Option<Problem> {
     ))
 }
 
-fn missing_holder() -> Problem {
-    Problem::warning(
-        "The mount that holds the lease is not connected, and no other mount has taken over, so \
-         the application is probably not running.",
-        "Start wallaby mount DIR -- COMMAND on a host, or read the log of a mount that waits. If \
-         the application is retired, release the lease with wallaby mount DIR -- true.",
-    )
+fn failure(claim: &Claim) -> Option<Problem> {
+    let cause = claim.report.failure.as_ref()?;
+    Some(Problem::critical(
+        format!("Programs on the mount {} get errors: {cause}.", claim.name),
+        "Remove the cause. The mount reports it for 30 seconds after the last error.",
+    ))
+}
+
+/// Once any mount has a command, the application is meant to run.
+fn holder(status: &MountsStatus, claims: &[Claim]) -> Option<Problem> {
+    let is_wanted = status.is_leased || claims.iter().any(|claim| claim.report.command.is_some());
+    let holder = claims.iter().find(|claim| claim.has_lease);
+    let cause = match holder.and_then(|claim| Some((&claim.name, claim.report.command.as_ref()?))) {
+        Some((_, CommandState::Healthy)) => return None,
+        Some((name, CommandState::Unhealthy(cause))) => {
+            return Some(Problem::critical(
+                format!("The mount {name} holds the lease, but {cause}."),
+                "Wait if the application is starting. Otherwise read the log of that mount.",
+            ));
+        }
+        Some((name, CommandState::Unfit(cause))) => {
+            format!("The mount {name} has given up the lease, and none has taken over: {cause}.")
+        }
+        _ if is_wanted => "No connected mount runs the application.".to_owned(),
+        _ => return None,
+    };
+    Some(Problem::critical(
+        cause,
+        "Start wallaby mount PATH -- COMMAND on a host, or read the log of a mount that waits. If \
+         the application is retired, release the lease with wallaby mount PATH -- true.",
+    ))
+}
+
+fn standby(claim: &Claim) -> Option<Problem> {
+    let Some(CommandState::Unfit(cause) | CommandState::Unhealthy(cause)) = &claim.report.command
+    else {
+        return None;
+    };
+    Some(Problem::warning(
+        format!("The standby {} could not take over: {cause}.", claim.name),
+        "Remove the cause, or stop that mount.",
+    ))
 }
 
 const LATE_TIME_MAX: Duration = Duration::from_secs(10);
@@ -83,5 +110,3 @@ const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(300);
 /// The host may have been retired.
 const SILENCE_AGE_MAX: Duration = Duration::from_secs(600);
 const REJECTION_AGE_MAX: Duration = Duration::from_secs(30);
-/// By then, the holder has reconnected after an election, or a waiting mount has replaced it.
-const TAKEOVER_TIME_MAX: Duration = Duration::from_secs(10);

@@ -18,8 +18,9 @@ use mount_protocol::{Activity, Decoder, HEARTBEAT_INTERVAL, LeaderMessage, Mount
 use raft_log::LeaderId;
 use runtime::auth::Permission;
 use runtime::mounts::MountState;
+use runtime::pool::Permit;
 use runtime::requests::{LeaderError, RequestError};
-use transport::BoxFuture;
+use transport::{BoxFuture, ProtocolVersion};
 use wal::PageSize;
 
 impl Mounts {
@@ -41,16 +42,7 @@ impl Mounts {
             return Err(LeaderError::NotLeader);
         };
         self.restore.check_restored()?;
-        // Users who may only read cannot keep out those who write.
-        let mounts_max = self.capacity.limit();
-        let has_capacity = may_write || self.capacity.used() + (mounts_max / 4).max(1) < mounts_max;
-        let permit = self.capacity.try_take(1);
-        let permit = permit.filter(|_| has_capacity).ok_or_else(|| {
-            RequestError::Busy(format!(
-                "too many mounts are connected (the limit is {mounts_max}); stop one, or raise \
-                 -memory-limit"
-            ))
-        })?;
+        let permit = self.admit(request.is_control, may_write)?;
         // A deposed leader could reject a transaction that its successor has committed.
         if !self.confirm(leader).await {
             return Err(LeaderError::NotLeader);
@@ -66,6 +58,38 @@ impl Mounts {
         });
         Ok(frames.map(|(frame, _)| frame).boxed())
     }
+
+    fn admit(&self, is_control: bool, may_write: bool) -> Result<Permit, RequestError> {
+        let mut members = self.consensus.known_members().into_iter();
+        let old = members.find(|member| {
+            is_control
+                && member.raft_id != self.consensus.raft_id()
+                && self.consensus.peer(member).version() < ProtocolVersion::V4
+        });
+        if let Some(old) = old {
+            return Err(RequestError::NotReady(format!(
+                "node {} runs version 0.3; upgrade all nodes before a mount with a command",
+                old.name
+            )));
+        }
+        let capacity = if is_control && may_write {
+            &self.control_capacity
+        } else {
+            &self.capacity
+        };
+        // Users who may only read cannot keep out those who write.
+        let mounts_max = capacity.limit();
+        let has_capacity = may_write || capacity.used() + (mounts_max / 4).max(1) < mounts_max;
+        capacity
+            .try_take(1)
+            .filter(|_| has_capacity)
+            .ok_or_else(|| {
+                RequestError::Busy(format!(
+                    "too many mounts are connected (the limit is {mounts_max}); stop one, or raise \
+                 -memory-limit"
+                ))
+            })
+    }
 }
 
 async fn serve(mounts: Arc<Mounts>, leader: LeaderId, request: MountRequest, output: Output) {
@@ -75,13 +99,20 @@ async fn serve(mounts: Arc<Mounts>, leader: LeaderId, request: MountRequest, out
     let Ok(Ok((page_size, MountMessage::Hello { id, name, writes }))) = greeted else {
         return tracing::debug!("a mount connected without a valid greeting");
     };
-    let mount = ConnectedMount::new(id, &name, writes, &request.client, mounts.last_commit());
+    let mount = ConnectedMount::new(
+        id,
+        &name,
+        writes,
+        (&request.client, request.is_control),
+        mounts.last_commit(),
+    );
     let link = Link {
         mounts: &mounts,
         leader,
         page_size,
         id,
         name: mount.name.clone(),
+        is_control: request.is_control,
         client: request.client,
         registration: mounts.mount_registry.register(mount),
         output,
@@ -89,7 +120,8 @@ async fn serve(mounts: Arc<Mounts>, leader: LeaderId, request: MountRequest, out
         activity: watch::Sender::new(Activity::Idle),
     };
 
-    tracing::info!(mount = link.name, "a mount has connected");
+    let control = link.is_control;
+    tracing::info!(mount = link.name, control, "a mount has connected");
     let (follow, follow_messages) = mpsc::channel(1);
     let (write, write_messages) = mpsc::channel(2);
     let (lease, lease_requests) = watch::channel(LeaseRequest::None);
@@ -103,9 +135,13 @@ async fn serve(mounts: Arc<Mounts>, leader: LeaderId, request: MountRequest, out
         stop_after_transaction(&link, request.stop).boxed(),
     ]);
     if let Some(Err(reason)) = exchanges.next().await {
-        tracing::info!(mount = link.name, %reason, "a mount has disconnected");
-        let is_replaced = link.registration.update(|_| ()).is_none();
-        if matches!(reason, Disconnect::Silent) && !is_replaced {
+        tracing::info!(mount = link.name, control, %reason, "a mount has disconnected");
+        let Some(mount) = link.registration.update(|mount| mount.clone()) else {
+            return;
+        };
+        if control && mounts.settings.get().mount_lease.holder == Some(id.0) {
+            mounts.mount_registry.note_holder_left(mount);
+        } else if !control && matches!(reason, Disconnect::Silent) {
             mounts.mount_registry.note_silent(&link.name);
         }
     }
@@ -155,7 +191,21 @@ async fn dispatch(
     let mount = &link.registration;
     // The receivers live as long as this function runs.
     loop {
-        match input.next().await? {
+        let message = match input.next().await {
+            // The mount is waiting for its disk, and reports that itself.
+            Err(Disconnect::Silent)
+                if !link.is_control && link.mounts.mount_registry.has_control(link.id) =>
+            {
+                continue;
+            }
+            message => message?,
+        };
+        match message {
+            MountMessage::Follow(_) | MountMessage::Applied(_) | MountMessage::Lock { .. }
+                if link.is_control =>
+            {
+                return Err(Disconnect::Unexpected);
+            }
             MountMessage::Hello { .. } => return Err(Disconnect::Unexpected),
             MountMessage::Heartbeat(Activity::Idle) => {}
             MountMessage::Heartbeat(activity) => {
@@ -181,6 +231,11 @@ async fn dispatch(
                 lease.send_replace(LeaseRequest::Renew(sent, Instant::now()));
             }
             MountMessage::Release => drop(lease.send(LeaseRequest::Release)),
+            MountMessage::Yield(successor) => drop(lease.send(LeaseRequest::Yield(successor))),
+            MountMessage::Move(successor) => drop(lease.send(LeaseRequest::Move(successor))),
+            MountMessage::Report(report) => {
+                mount.update(|state| state.record_report(report, link.may_write()));
+            }
         }
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! The holder and its epoch are replicated settings, which each of its commits is checked against.
 //! Renewals are not replicated. Clocks therefore decide only when the lease may change hands: a
-//! full term after the last renewal, or after the election if that is later.
+//! full term after the last renewal, or after the election if that is later. A holder that
+//! *yields* ends that term early, and stays the recorded holder until another mount takes over.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -12,20 +13,61 @@ use tokio::sync::watch;
 
 use super::Mounts;
 use super::link::{Disconnect, Link};
+use crate::mount_registry::Claim;
 use crate::settings_leader::WRITE_TIMEOUT;
-use mount_protocol::{HEARTBEAT_INTERVAL, LeaderMessage, MountId};
+use mount_protocol::{CommandState, HEARTBEAT_INTERVAL, LeaderMessage, MountId};
+use raft_log::LeaderId;
 use runtime::requests::LeaderError;
 use store::settings::Change;
 use store::writer_thread::submit::Rejection;
 use wal::MountLease;
 
 /// A mount's latest message about the lease.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(super) enum LeaseRequest {
     None,
     /// Has the time of the request on the mount's clock, and of its arrival.
     Renew(Duration, Instant),
     Release,
+    Yield(Option<String>),
+    Move(Option<String>),
+}
+
+/// What the holder has last told this node.
+pub(super) enum Tenure {
+    Renewed(Instant),
+    /// A yield counts only under the same leader, because the holder may renew with the next.
+    Yielded {
+        at: Instant,
+        leader: LeaderId,
+        successor: Option<String>,
+    },
+}
+
+impl Tenure {
+    pub(super) fn renewed() -> Self {
+        Self::Renewed(Instant::now())
+    }
+
+    /// Whether the holder has yielded so recently that the others still go first.
+    fn is_offered(&self) -> bool {
+        matches!(self, Self::Yielded { at, .. } if at.elapsed() < OFFER_TIME)
+    }
+
+    /// Whether the mount `name` may replace the holder.
+    fn has_ended_for(&self, name: &str, mounts: &Mounts) -> bool {
+        match self {
+            Self::Yielded {
+                leader, successor, ..
+            } if mounts.consensus.is_leader(*leader) => {
+                successor.as_ref().is_none_or(|successor| successor == name) || !self.is_offered()
+            }
+            Self::Renewed(at) | Self::Yielded { at, .. } => {
+                let elected_at = mounts.consensus.leader_changed_at();
+                elected_at.unwrap_or(*at).max(*at).elapsed() >= term(mounts)
+            }
+        }
+    }
 }
 
 pub(super) async fn serve(
@@ -35,11 +77,17 @@ pub(super) async fn serve(
     let mut settings = link.mounts.settings.watch();
     loop {
         // A waiting mount gets a released lease at once.
+        let is_waiting = matches!(*requests.borrow(), LeaseRequest::Renew(..));
         tokio::select! {
             changed = requests.changed() => changed.map_err(|_| Disconnect::Closed)?,
-            Ok(()) = settings.changed() => {}
+            Ok(()) = settings.changed(), if is_waiting => {}
+            () = link.mounts.yielded.notified(), if is_waiting => {}
         }
-        let request = *requests.borrow_and_update();
+        let request = requests.borrow_and_update().clone();
+        let successor = link.registration.update(|mount| mount.successor.take());
+        if let Some(successor) = successor.ok_or(Disconnect::Replaced)? {
+            link.output.send(&LeaderMessage::Recall(successor))?;
+        }
         let reply = match request {
             // A mount stops asking when it could not run its command.
             LeaseRequest::Renew(sent, at) if at.elapsed() < 2 * HEARTBEAT_INTERVAL => {
@@ -49,6 +97,16 @@ pub(super) async fn serve(
             LeaseRequest::Release => {
                 release(link).await?;
                 Some(LeaderMessage::Released)
+            }
+            LeaseRequest::Yield(successor) => {
+                yield_to(link, successor).await;
+                Some(LeaderMessage::Released)
+            }
+            LeaseRequest::Move(successor) => {
+                let moved = move_to(link, successor.as_deref()).await;
+                Some(LeaderMessage::Moved(
+                    moved.map_err(|error| error.to_string()),
+                ))
             }
         };
         if let Some(reply) = reply {
@@ -65,8 +123,12 @@ async fn renew(link: &Link<'_>, sent: Duration) -> Result<Option<LeaderMessage>,
     if !link.may_write() {
         return not_leased(Rejection::NotPermitted.to_string());
     }
+    let is_holder = mounts.settings.get().mount_lease.holder == Some(link.id.0);
+    if is_holder && mounts.tenure.lock().await.is_offered() {
+        return not_leased("this mount has just offered it to the others".to_owned());
+    }
     // A disconnect must not unlock the lease while a change of it may still commit.
-    let acquiring = acquire(Arc::clone(mounts), link.id);
+    let acquiring = acquire(Arc::clone(mounts), link.id, link.name.clone());
     let acquired = mounts.tasks.run("acquire the lease", acquiring);
     let lease = match acquired.await.map_err(|_| Disconnect::Stopped)? {
         Err(LeaderError::Rejected(error)) => {
@@ -94,24 +156,26 @@ async fn renew(link: &Link<'_>, sent: Duration) -> Result<Option<LeaderMessage>,
 }
 
 /// Renews the lease for `mount`, or takes it if it is free or has expired.
-async fn acquire(mounts: Arc<Mounts>, mount: MountId) -> Result<MountLease, LeaderError> {
-    let mut renewed_at = mounts.lease_renewed_at.lock().await;
+async fn acquire(
+    mounts: Arc<Mounts>,
+    mount: MountId,
+    name: String,
+) -> Result<MountLease, LeaderError> {
+    let mut tenure = mounts.tenure.lock().await;
     let lease = mounts.settings.get().mount_lease;
     if lease.holder != Some(mount.0) {
-        let elected_at = mounts.consensus.leader_changed_at();
-        let since = elected_at.map_or(*renewed_at, |elected_at| elected_at.max(*renewed_at));
-        if lease.holder.is_some() && since.elapsed() < term(&mounts) {
+        if lease.holder.is_some() && !tenure.has_ended_for(&name, &mounts) {
             return Ok(lease);
         }
         pass_on(&mounts, lease, Some(mount.0)).await?;
     }
-    *renewed_at = Instant::now();
+    *tenure = Tenure::renewed();
     Ok(mounts.settings.get().mount_lease)
 }
 
 async fn release(link: &Link<'_>) -> Result<(), LeaderError> {
     let mounts = link.mounts;
-    let _changing = mounts.lease_renewed_at.lock().await;
+    let _changing = mounts.tenure.lock().await;
     let lease = mounts.settings.get().mount_lease;
     if lease.holder == Some(link.id.0) && link.may_write() {
         match pass_on(mounts, lease, None).await {
@@ -122,6 +186,73 @@ async fn release(link: &Link<'_>) -> Result<(), LeaderError> {
         }
     }
     Ok(())
+}
+
+async fn yield_to(link: &Link<'_>, successor: Option<String>) {
+    let mut tenure = link.mounts.tenure.lock().await;
+    if link.mounts.settings.get().mount_lease.holder == Some(link.id.0) && link.may_write() {
+        *tenure = Tenure::Yielded {
+            at: Instant::now(),
+            leader: link.leader,
+            successor,
+        };
+        link.mounts.yielded.notify_waiters();
+    }
+}
+
+/// Why the lease has not moved as an operator has asked.
+#[derive(Debug, thiserror::Error)]
+enum MoveError {
+    #[error("{}", Rejection::NotPermitted)]
+    NotPermitted,
+    #[error("no such standby can take over; `wallaby status` lists the mounts and their problems")]
+    NoStandby,
+    #[error("the holder is not connected, or runs version 0.3; stop its mount instead")]
+    NoHolder,
+    #[error("the mount {0} has not started its command; see its log, and `wallaby status`")]
+    NotStarted(String),
+}
+
+/// Asks the holder to yield, and returns the name of its successor once that runs the command.
+async fn move_to(link: &Link<'_>, name: Option<&str>) -> Result<String, MoveError> {
+    let mounts = link.mounts;
+    if !link.may_write() {
+        return Err(MoveError::NotPermitted);
+    }
+    let running = || {
+        let holder = mounts.claims().into_iter().find(|claim| claim.has_lease)?;
+        let command = holder.report.command?;
+        matches!(command, CommandState::Healthy | CommandState::Unhealthy(_)).then_some(holder.name)
+    };
+    let is_candidate = |claim: &Claim| {
+        !claim.has_lease
+            && claim.report.command == Some(CommandState::Standby)
+            && name.is_none_or(|name| name == claim.name)
+    };
+    let Some(successor) = mounts.claims().into_iter().find(is_candidate) else {
+        return running()
+            .filter(|holder| Some(&**holder) == name)
+            .ok_or(MoveError::NoStandby);
+    };
+    let before = mounts.settings.get().mount_lease;
+    if !mounts.mount_registry.recall_lease(before, &successor.name) {
+        return Err(MoveError::NoHolder);
+    }
+    let has_moved = || mounts.settings.get().mount_lease.holder != before.holder;
+    // The holder's `-stop-timeout` bounds this wait.
+    while !has_moved() && running().is_some() {
+        // A holder that connects again has missed the request.
+        mounts.mount_registry.recall_lease(before, &successor.name);
+        tokio::time::sleep(MOVE_POLL_INTERVAL).await;
+    }
+    let deadline = Instant::now() + 2 * term(mounts);
+    while Instant::now() < deadline {
+        if has_moved() && running().as_ref() == Some(&successor.name) {
+            return Ok(successor.name);
+        }
+        tokio::time::sleep(MOVE_POLL_INTERVAL).await;
+    }
+    Err(MoveError::NotStarted(successor.name))
 }
 
 async fn pass_on(
@@ -149,3 +280,6 @@ fn term(mounts: &Mounts) -> Duration {
 const TERM_MIN: Duration = Duration::from_secs(7);
 /// What a holder needs besides the election: to notice the failure, and to stop its command.
 const RECONNECT_TIME: Duration = Duration::from_secs(4);
+/// How long a yielded lease is kept for other mounts, or for the chosen one.
+const OFFER_TIME: Duration = Duration::from_secs(3);
+const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(50);

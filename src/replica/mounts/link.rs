@@ -24,6 +24,7 @@ pub(super) struct Link<'a> {
     pub(super) page_size: PageSize,
     pub(super) id: MountId,
     pub(super) name: String,
+    pub(super) is_control: bool,
     pub(super) client: Client,
     pub(super) registration: MountRegistration<'a>,
     pub(super) output: Output,
