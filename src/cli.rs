@@ -55,6 +55,9 @@ use flags::{Command, CommandLine};
 pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut arguments = arguments.into_iter();
     let program = arguments.next().unwrap_or_else(|| "wallaby".into());
+    if program == ::mount::KEEPER_NAME {
+        return mount::run_keeper(arguments).unwrap_or_else(|error| exit_status(Err(error)));
+    }
     let mut arguments: Vec<_> = arguments.collect();
     let definition = CommandLine::command();
     arguments::put_command_first(&mut arguments, &definition);
@@ -97,6 +100,7 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::Inspect { arguments } => inspect(arguments),
         Command::Keygen { file } => exit_status(keygen::run(&file)),
         Command::Leader(flags) => exit_status(client::leader::run(&flags)),
+        Command::Lease(flags) => exit_status(mount::move_lease(flags)),
         Command::ManPages { directory } => exit_status(completions::write_man_pages(&directory)),
         Command::Members(flags) => exit_status(client::members::run(&flags)),
         Command::Mount(flags) => mount::run(flags).unwrap_or_else(|error| exit_status(Err(error))),

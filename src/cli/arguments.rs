@@ -12,7 +12,10 @@ pub(crate) enum ArgumentError {
     #[error("arguments after data directory ({0}) are not accepted")]
     AfterDataDirectory(String),
     /// Without the separator, the flags of a mount's command would be taken for the mount's own.
-    #[error("unexpected argument {0}; to run a command, write `wallaby mount DIR -- {0} ...`")]
+    #[error(
+        "unexpected argument {0}; write NAME={0} for another database, or `wallaby mount PATH -- \
+         {0} ...` for a command"
+    )]
     CommandWithoutSeparator(String),
     /// An unset shell variable must not turn a standby into a mount that always writes.
     #[error("no command follows `--`; name the command, or omit `--`")]
@@ -83,8 +86,8 @@ pub(crate) fn normalise(
                 continue;
             }
             if is_mount {
-                // clap expects the directory before `--`, and only the command after it.
-                if std::mem::replace(&mut has_mount_point, true) {
+                // clap expects the paths before `--`, and only the command after it.
+                if std::mem::replace(&mut has_mount_point, true) && !text.contains('=') {
                     return Err(ArgumentError::CommandWithoutSeparator(text));
                 }
                 normalised.push(argument);
@@ -308,8 +311,8 @@ mod tests {
             &["mount", "db", "-name", "a", "--", "app", "-help", "--"],
             Ok(&["mount", "db", "--name=a", "--", "app", "-help", "--"]),
         );
-        let message =
-            "unexpected argument app; to run a command, write `wallaby mount DIR -- app ...`";
+        let message = "unexpected argument app; write NAME=app for another database, or `wallaby \
+            mount PATH -- app ...` for a command";
         check(&["mount", "db", "app", "-x"], Err(message));
         let message = "no command follows `--`; name the command, or omit `--`";
         check(&["mount", "db", "--"], Err(message));

@@ -17,7 +17,7 @@ use crate::cli::http_flags::HttpFlags;
 use crate::cli::logging::LogFormat;
 use crate::cli::member_flags::MemberFlags;
 use crate::cli::memory_flags::MemoryFlags;
-use crate::cli::mount::MountFlags;
+use crate::cli::mount::{LeaseFlags, MountFlags};
 use crate::cli::node_tls_flags::NodeTlsFlags;
 use crate::cli::rqlited_flags::RqlitedFlags;
 use crate::cli::store_flags::StoreFlags;
@@ -90,6 +90,8 @@ pub(crate) enum Command {
     },
     /// Show the leader, or transfer leadership with `move`.
     Leader(client::leader::LeaderFlags),
+    /// Move a mounted application to a standby with `move`.
+    Lease(LeaseFlags),
     /// List the cluster members, or change them with `add`, `remove NODE` and `promote NODE`.
     Members(client::members::MembersFlags),
     /// Mount the database as a file for unmodified SQLite programs (experimental).

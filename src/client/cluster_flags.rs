@@ -67,6 +67,16 @@ impl ClusterFlags {
         Ok((nodes, basic))
     }
 
+    /// Asks for a missing password now, so that later connections do not ask again.
+    ///
+    /// # Errors
+    /// The password cannot be read from a terminal.
+    pub fn complete_password(&mut self) -> Result<(), ClientError> {
+        let user = self.user.take().filter(|_| self.token.is_none());
+        self.user = user.map(prompt::with_password).transpose()?;
+        Ok(())
+    }
+
     /// The database that `-database` or a URL in `-host` names. It applies to all nodes.
     ///
     /// # Errors

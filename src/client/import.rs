@@ -53,6 +53,20 @@ pub fn run(flags: &ImportFlags) -> Result<(), ClientError> {
     Ok(())
 }
 
+/// Loads a SQLite file into a database that has no tables, which the leader checks.
+///
+/// # Errors
+/// As [`run`].
+pub fn load_into_empty(
+    flags: &ClusterFlags,
+    database: &str,
+    file: &Path,
+) -> Result<(), ClientError> {
+    check(file)?;
+    let cluster = Cluster::for_database(flags, Some(database))?;
+    upload(&cluster, "/db/load?replace=false", file, false).map(drop)
+}
+
 /// Describes what a load of these tables, or of a whole database, would overwrite.
 pub(crate) fn existing(
     cluster: &Cluster,

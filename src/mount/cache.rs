@@ -138,12 +138,25 @@ impl Cache {
         self.main_hashes.set_len(u64::from(count.0) * HASH_BYTES)
     }
 
+    /// Lets the main file appear to have at least `count` pages. The new ones read as zeros.
+    pub(crate) fn extend_main(&self, count: PageCount) {
+        if *self.main_pages.read() < count {
+            *self.main_pages.write() = count;
+        }
+    }
+
     pub(crate) fn main_bytes(&self) -> u64 {
         self.main_pages.read().file_bytes(self.page_size)
     }
 
-    /// Reads any range of the main file, and verifies the pages that it touches.
-    pub(crate) fn read_main(&self, offset: u64, length: u32) -> Result<Vec<u8>, CacheError> {
+    /// Reads any range of the main file, and verifies the pages that it touches. `locate` can take
+    /// a page from the WAL instead.
+    pub(crate) fn read_main(
+        &self,
+        offset: u64,
+        length: u32,
+        locate: impl Fn(PageNumber) -> Location,
+    ) -> Result<Vec<u8>, CacheError> {
         let pages = self.main_pages.read();
         let size = self.page_size;
         let end = pages.file_bytes(size).min(offset + u64::from(length));
@@ -152,7 +165,7 @@ impl Cache {
         let first = u32::try_from(offset / u64::from(size.bytes()) + 1).unwrap_or(u32::MAX);
         let numbers = (first..=pages.0).filter_map(PageNumber::new);
         for page in numbers.take_while(|page| page.offset(size) < end) {
-            self.read(page, Location::Main, &mut image)?;
+            self.read(page, locate(page), &mut image)?;
             let within = |at: u64| {
                 let within = usize::try_from(at.saturating_sub(page.offset(size)));
                 within.map_or(size.len(), |bytes| bytes.min(size.len()))
@@ -166,7 +179,7 @@ impl Cache {
     pub(crate) fn read_wal(&self, offset: u64, length: u32) -> Result<Vec<u8>, CacheError> {
         let mut bytes = vec![0; length as usize];
         match self.frame_at(offset) {
-            Some((frame, FRAME_HEADER_BYTES)) if length == self.page_size.bytes() => {
+            Some((frame, _)) if self.is_page_image(offset, length) => {
                 let page = self.frame_header(frame)?.page;
                 self.read(page, Location::Frame(frame), &mut bytes)?;
             }
@@ -176,6 +189,12 @@ impl Cache {
             }
         }
         Ok(bytes)
+    }
+
+    /// Whether a range of the WAL is the page image of a frame.
+    pub(crate) fn is_page_image(&self, offset: u64, length: u32) -> bool {
+        matches!(self.frame_at(offset), Some((_, FRAME_HEADER_BYTES)))
+            && length == self.page_size.bytes()
     }
 
     /// The frame that has this offset of the WAL, and the offset within the frame.

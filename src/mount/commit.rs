@@ -106,7 +106,7 @@ impl Commit {
             .map(|transaction| transaction.commit(&files.cache));
         if let Some(Err(error)) = marked {
             // Readers do not need the commit mark, and the commit must not be reported as failed.
-            files.warnings.warn(None, CacheError::Io(error));
+            files.report(None, &error.into());
         }
         request.reply.written(request.length);
         Version {

@@ -14,12 +14,14 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use mount_protocol::{Decoder, FrameError, LeaderMessage, MountMessage, PATH, VERSION, frame};
+use mount_protocol::{
+    CONTROL_VERSION, Decoder, FrameError, LeaderMessage, MountMessage, PATH, VERSION, frame,
+};
 
 /// Why a node does not serve the mount, or no longer does.
 #[derive(Debug, thiserror::Error)]
@@ -92,10 +94,19 @@ impl Outbox {
 /// How the mount and the nodes authenticate each other.
 pub(crate) struct Authentication {
     pub(crate) tls: TlsConnector,
-    pub(crate) authorization: Option<String>,
+    pub(crate) authorization: watch::Receiver<Option<String>>,
 }
 
-trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+/// What a connection is for.
+#[derive(Clone, Copy)]
+pub(crate) enum Purpose {
+    Pages,
+    /// For pages, after the last connection was lost during a transaction.
+    Reclaim,
+    Control,
+}
+
+pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
@@ -116,16 +127,20 @@ impl Connection {
         node: &str,
         database: &str,
         authentication: &Authentication,
-        reclaims: bool,
+        purpose: Purpose,
     ) -> Result<Self, ConnectionError> {
         let url: Uri = node.parse().map_err(http::Error::from)?;
         let (request, mut chunks) = mpsc::channel(1);
         let chunks = stream::poll_fn(move |context| chunks.poll_recv(context));
         let body = StreamBody::new(chunks.map(|chunk| Ok::<_, Infallible>(Frame::data(chunk))));
-        let reclaim = if reclaims { "&reclaim" } else { "" };
+        let (version, reclaim) = match purpose {
+            Purpose::Pages => (VERSION, ""),
+            Purpose::Reclaim => (VERSION, "&reclaim"),
+            Purpose::Control => (CONTROL_VERSION, ""),
+        };
         // The path names even the default database, because the credentials or the host name could
         // otherwise select another.
-        let mut head = Request::post(format!("/d/{database}{PATH}?version={VERSION}{reclaim}"))
+        let mut head = Request::post(format!("/d/{database}{PATH}?version={version}{reclaim}"))
             .header(
                 HOST,
                 url.authority().map_or("", |authority| authority.as_str()),
@@ -133,7 +148,7 @@ impl Connection {
             .header(CONTENT_TYPE, "application/octet-stream")
             // A node that rejects the request must not wait for the end of its body.
             .header(EXPECT, "100-continue");
-        if let Some(authorization) = &authentication.authorization {
+        if let Some(authorization) = &*authentication.authorization.borrow() {
             head = head.header(AUTHORIZATION, authorization);
         }
         let socket = TokioIo::new(dial(&url, &authentication.tls).await?);
@@ -183,7 +198,10 @@ impl Connection {
     }
 }
 
-async fn dial(url: &Uri, tls: &TlsConnector) -> Result<Box<dyn Socket>, ConnectionError> {
+pub(crate) async fn dial(
+    url: &Uri,
+    tls: &TlsConnector,
+) -> Result<Box<dyn Socket>, ConnectionError> {
     let uses_tls = url.scheme_str() == Some("https");
     let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
     let port = url.port_u16().unwrap_or(if uses_tls { 443 } else { 80 });
@@ -211,7 +229,7 @@ async fn rejection(response: Response<Incoming>) -> ConnectionError {
     ConnectionError::Rejected(status, String::from_utf8_lossy(&body).trim().to_owned())
 }
 
-/// The limit for unsent data in the socket, so that a renewal of the lease does not wait behind
-/// megabytes of pages.
+/// The limit for unsent data in the socket, so that a heartbeat does not wait behind megabytes of
+/// pages.
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
 const ERROR_BYTES_MAX: usize = 4096;

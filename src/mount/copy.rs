@@ -6,12 +6,13 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use fuser::Notifier;
+use fuser::{INodeNo, Notifier};
 
 use crate::cache::{Cache, CacheError, Location};
-use crate::files::{Files, MAIN, SHM};
+use crate::files::{FileKind, Files};
 use crate::locks::{LockHolder, WAL_READERS};
 use crate::transaction::Transaction;
+use crate::vitals::WriteRight;
 use crate::wal_index::FRAMES_MAX;
 use wal::format::frame_offset;
 use wal::index::{BACKFILL_OFFSET, READ_MARKS, READ_MARKS_OFFSET, region_of_frame};
@@ -87,7 +88,7 @@ impl Injection {
 }
 
 impl LocalCopy {
-    pub(crate) fn new(cache: Cache, position: usize) -> Self {
+    pub(crate) fn new(cache: Cache, right: WriteRight) -> Self {
         Self {
             header: IndexHeader {
                 change: 0,
@@ -98,7 +99,7 @@ impl LocalCopy {
                 frame_checksum: Checksum::default(),
                 salts: Salts::default(),
             },
-            files: Arc::new(Files::new(cache, position)),
+            files: Arc::new(Files::new(cache, right)),
             failure: None,
             version: Version::default(),
             backfilled: 0,
@@ -117,6 +118,13 @@ impl LocalCopy {
         self.files.cache.resize_main(version.page_count)?;
         self.publish(&[], version);
         Ok(())
+    }
+
+    /// Tells the supervisor whether the database has tables. An unreadable schema counts as some.
+    pub(crate) fn report_tables(&self) {
+        let mut image = vec![0; self.files.cache.page_size.len()];
+        let is_empty = self.read(PageNumber::FIRST, &mut image).is_ok() && has_empty_schema(&image);
+        self.files.vitals.record_tables(!is_empty);
     }
 
     /// Reads a page into `image`, and returns its hash. If the page does not exist, `image` is
@@ -263,7 +271,7 @@ impl LocalCopy {
     pub(crate) fn backfill(&mut self) -> io::Result<bool> {
         let files = Arc::clone(&self.files);
         let size = self.files.cache.page_size;
-        let limit = files.locks.lock().backfill_limit();
+        let limit = self.backfill_limit();
         let last = limit.min(self.backfilled + 2 * LONG_WAL_BYTES / size.bytes());
         if last <= self.backfilled {
             return Ok(false);
@@ -280,11 +288,32 @@ impl LocalCopy {
         for run in pages.chunk_by(|a, b| a.number() + 1 == b.number()) {
             let offset = run[0].offset(size).cast_signed();
             let length = ((run.len() * size.len()) as u64).cast_signed();
-            // Invalidating a range also makes the kernel discard the file's cached size.
-            self.notify(|kernel| kernel.inval_inode(files.inode(MAIN), offset, length));
+            self.notify(FileKind::Main, |kernel, inode| {
+                kernel.inval_inode(inode, offset, length)
+            });
         }
         self.set_backfilled(last);
         Ok(last < limit)
+    }
+
+    fn backfill_limit(&self) -> u32 {
+        let Files {
+            cache,
+            locks,
+            pins,
+            programs,
+            warnings,
+            ..
+        } = &*self.files;
+        let frames_max =
+            (PINNED_WAL_BYTES / cache.page_size.bytes()).max(self.version.page_count.0);
+        let uses_sqlite = |process| programs.lock().contains(process);
+        let revoked = pins.lock().revoke(frames_max, uses_sqlite);
+        if revoked.is_some() {
+            warnings.warn(revoked, REVOKED);
+        }
+        let limit = locks.lock().backfill_limit();
+        pins.lock().limit_backfill(limit)
     }
 
     /// Truncates a WAL file that a large transaction has extended. No transaction or injection may
@@ -331,6 +360,7 @@ impl LocalCopy {
     fn forget_frames(&mut self) {
         self.header.frame_max = 0;
         self.header.salts = self.header.salts.next(self.header.change.to_le_bytes());
+        self.files.pins.lock().restart();
         self.files.index.lock().restart();
     }
 
@@ -346,6 +376,10 @@ impl LocalCopy {
         self.header.page_count = version.page_count;
         self.version = version;
         self.published_at = Instant::now();
+        let cache = &self.files.cache;
+        cache.extend_main(version.page_count);
+        let bytes = version.page_count.file_bytes(cache.page_size);
+        self.files.pins.lock().publish(self.header.frame_max, bytes);
         self.store_index(first);
     }
 
@@ -369,6 +403,7 @@ impl LocalCopy {
 
     fn set_backfilled(&mut self, frames: u32) {
         self.backfilled = frames;
+        self.files.pins.lock().set_backfilled(frames);
         self.store(BACKFILL_OFFSET, &frames.to_le_bytes());
     }
 
@@ -376,18 +411,33 @@ impl LocalCopy {
     fn store(&mut self, offset: usize, bytes: &[u8]) {
         if self.failure.is_none() {
             self.files.index.lock().set(offset, bytes);
-            let inode = self.files.inode(SHM);
-            self.notify(|kernel| kernel.store(inode, offset as u64, bytes));
+            self.notify(FileKind::Shm, |kernel, inode| {
+                kernel.store(inode, offset as u64, bytes)
+            });
         }
     }
 
-    pub(crate) fn notify(&mut self, notify: impl FnOnce(&Notifier) -> io::Result<()>) {
-        if let Some(Err(error)) = self.files.kernel.get().map(notify) {
+    pub(crate) fn notify(
+        &mut self,
+        file: FileKind,
+        notify: impl FnOnce(&Notifier, INodeNo) -> io::Result<()>,
+    ) {
+        let kernel = self.files.kernel[file as usize].get();
+        if let Some(Err(error)) = kernel.map(|(kernel, inode)| notify(kernel, *inode)) {
             self.failure = Some(error);
         }
     }
 }
 
+/// Whether the schema in the first page of a database is a leaf without cells.
+pub(crate) fn has_empty_schema(page: &[u8]) -> bool {
+    matches!(page.get(100..105), Some([0x0d, _, _, 0, 0]))
+}
+
+const REVOKED: &str = "a program has had the file open for reading during too many writes; if it is \
+    making a copy, discard that, and use `wallaby backup`";
+/// How much of the WAL a pin may hold back, unless the database itself is larger.
+const PINNED_WAL_BYTES: u32 = 256 << 20;
 /// The WAL size from which the mount runs a checkpoint, as SQLite does by default.
 const LONG_WAL_BYTES: u32 = 4 << 20;
 /// The size below which the WAL file is not truncated, because overwriting a file is cheaper than

@@ -3,6 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
+use crate::config::{BoxError, DEFAULT_DATABASE};
+
 /// Why a mount could not start, or has stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum MountError {
@@ -23,7 +25,7 @@ pub enum MountError {
     /// The kernel or `fusermount3` did not mount the file system.
     #[error(
         "cannot mount {0}: {cause}; a user other than root needs `fusermount3` (package fuse3) and \
-         write access to the directory, and a container needs the capability SYS_ADMIN",
+         write access to that path, and a container needs the capability SYS_ADMIN",
         cause = .1.to_string().trim()
     )]
     Mount(PathBuf, io::Error),
@@ -31,14 +33,47 @@ pub enum MountError {
     #[error("{0} is a stale mount point; run `fusermount3 -uz {0}` or, as root, `umount -lf {0}`")]
     Stale(PathBuf),
     /// Another mount uses the mount point.
-    #[error("{0} is already mounted; stop that mount, or choose another directory")]
+    #[error("{0} is already mounted; stop that mount, or choose another path")]
     AlreadyMounted(PathBuf),
     /// Mounting would hide files.
     #[error(
-        "{0} is not empty, and mounting would hide its files; choose an empty directory, and load \
-         an existing database with `wallaby import`"
+        "{0} is not empty, and mounting would hide its files; pass the path of the database file, \
+         or an empty directory"
     )]
     NotEmpty(PathBuf),
+    /// Two databases would use the same file.
+    #[error("{0} would serve several databases; give each its own path, as NAME=PATH")]
+    SharedPath(PathBuf),
+    /// The path has something other than a database or a placeholder.
+    #[error("{0} is not a SQLite database, or is encrypted; check the path, or move the file away")]
+    NotDatabase(PathBuf),
+    /// A program has the local file open, and would keep using it.
+    #[error("a program is using {0}; stop it, and let the mount start it")]
+    InUse(PathBuf),
+    /// A WAL or a journal is left without its database.
+    #[error("{0} belongs to a database that was moved or deleted; move it along, or delete it")]
+    Leftover(PathBuf),
+    /// Adopting the local file would overwrite data, and mounting would hide it.
+    #[error(
+        "both {file} and the cluster's database {database:?} have data, so nothing was changed. To \
+         use the cluster's, move the file away, with any -wal beside it. To use the file's, first \
+         run `wallaby import -replace -database {database} {file}`"
+    )]
+    BothHaveData {
+        /// The local file.
+        file: PathBuf,
+        /// The name of the database.
+        database: String,
+    },
+    /// The local file could not be loaded into the cluster, and is still in its place.
+    #[error("cannot adopt {0}: {1}")]
+    Adoption(PathBuf, BoxError),
+    /// The value of `-health-url` is unusable.
+    #[error("-health-url needs a URL such as http://localhost:8000/health, and not {0:?}")]
+    HealthUrl(String),
+    /// `wallaby lease move` has failed.
+    #[error("cannot move the lease: {0}")]
+    NotMoved(String),
     /// Another mount uses the cache directory.
     #[error("another mount uses the cache {0}; stop that mount, or pass another -cache")]
     CacheInUse(PathBuf),
@@ -48,35 +83,43 @@ pub enum MountError {
     /// The first copy of the database could not be made. The inner error gives the cause and the
     /// remedy.
     #[error("cannot copy the database: {0}")]
-    Copy(Box<dyn std::error::Error + Send + Sync>),
+    Copy(BoxError),
     /// The CA file is unusable.
     #[error(transparent)]
     Tls(#[from] transport::ClientTlsError),
     /// The node with this URL cannot be used with this configuration.
     #[error("cannot use {0}: {1}")]
-    Node(String, Box<dyn std::error::Error + Send + Sync>),
+    Node(String, BoxError),
     /// The credentials give no access to the default database. The fields are the node's URL and
     /// its reason.
     #[error("cannot use {0}: {1}. For a token or a user of a named database, pass -database NAME")]
-    Unauthorized(String, Box<dyn std::error::Error + Send + Sync>),
+    Unauthorized(String, BoxError),
     /// The nodes no longer serve a named database to this mount.
     #[error("it was deleted, or the mount has lost access to it ({0})")]
-    Gone(Box<dyn std::error::Error + Send + Sync>),
+    Gone(BoxError),
     /// The name of the mounted database now belongs to another Raft group.
     #[error("it was deleted and created again, or restored; restart the mount to use the new one")]
     Replaced,
     /// The named database has failed.
     #[error("database {0:?}: {1}")]
     Database(String, Box<Self>),
-    /// Another process has unmounted the file system.
-    #[error("the directory was unmounted")]
-    Unmounted,
+    /// Another process has taken a mounted file or directory away.
+    #[error("{0} was unmounted, moved or deleted; start the mount again")]
+    Unmounted(PathBuf),
     /// A thread has panicked, which has been logged.
     #[error("the mount has failed because of a bug; restart it and its programs")]
     Panicked,
 }
 
 impl MountError {
+    /// Adds the name of a named database.
+    pub(crate) fn of_database(self, name: &str) -> Self {
+        match name {
+            DEFAULT_DATABASE => self,
+            name => Self::Database(name.to_owned(), self.into()),
+        }
+    }
+
     pub(crate) fn io(action: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io {
             action: action.into(),

@@ -1,58 +1,119 @@
 //! The state of a database's three files, and the events that the FUSE threads send to its engine.
 
 use std::sync::OnceLock;
-use std::sync::atomic::AtomicU64;
 
-use fuser::{INodeNo, Notifier, ReplyEmpty, ReplyWrite};
+use fuser::{FileHandle, FopenFlags, INodeNo, Notifier, ReplyEmpty, ReplyOpen, ReplyWrite};
 use parking_lot::Mutex;
 
-use crate::cache::Cache;
+use crate::cache::{Cache, CacheError, Location};
 use crate::locks::{LockHolder, LockTable};
+use crate::pins::{Pins, View};
+use crate::programs::Programs;
 use crate::transaction::{Changes, Transaction};
+use crate::vitals::{Vitals, WriteRight};
 use crate::wal_index::WalIndex;
 use crate::warnings::Warnings;
 
-// The inodes of the first database, which also stand for the kinds of file. See `Files::inode`.
-pub(crate) const MAIN: INodeNo = INodeNo(2);
-pub(crate) const WAL: INodeNo = INodeNo(3);
-pub(crate) const SHM: INodeNo = INodeNo(4);
-pub(crate) const FILES: [INodeNo; 3] = [MAIN, WAL, SHM];
+/// One of the three files of a database.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(crate) enum FileKind {
+    Main,
+    Wal,
+    Shm,
+}
 
-/// What the FUSE threads need to serve reads, read locks and spills without the engine.
+impl FileKind {
+    pub(crate) const ALL: [Self; 3] = [Self::Main, Self::Wal, Self::Shm];
+
+    /// What SQLite appends to the name of the database.
+    pub(crate) const fn suffix(self) -> &'static str {
+        match self {
+            Self::Main => "",
+            Self::Wal => "-wal",
+            Self::Shm => "-shm",
+        }
+    }
+}
+
+/// What the FUSE threads need to serve reads, read locks and spills without the engine. The mutexes
+/// are locked in the order of the fields.
 pub(crate) struct Files {
-    /// The position of the database among those of the mount.
-    position: usize,
-    /// The handle for updating the kernel's cache. It is set before the first FUSE request is
-    /// served, so the kernel has cached nothing while it is empty.
-    pub(crate) kernel: OnceLock<Notifier>,
+    /// For each [`FileKind`], the handle for updating the kernel's cache. It is set before the
+    /// first FUSE request is served, so the kernel has cached nothing while it is empty.
+    pub(crate) kernel: [OnceLock<(Notifier, INodeNo)>; 3],
     pub(crate) cache: Cache,
-    pub(crate) index: Mutex<WalIndex>,
-    /// The open write transaction, which only the engine begins and ends. This mutex is locked
-    /// before `index` and `locks`.
+    /// The open write transaction, which only the engine begins and ends.
     pub(crate) transaction: Mutex<Option<Transaction>>,
     pub(crate) locks: Mutex<LockTable>,
+    pub(crate) pins: Mutex<Pins>,
+    pub(crate) programs: Mutex<Programs>,
+    pub(crate) index: Mutex<WalIndex>,
     pub(crate) warnings: Warnings,
-    /// The number of the engine's heartbeats, which stops growing if the engine is blocked.
-    pub(crate) heartbeats: AtomicU64,
+    pub(crate) vitals: Vitals,
 }
 
 impl Files {
-    pub(crate) fn new(cache: Cache, position: usize) -> Self {
+    pub(crate) fn new(cache: Cache, right: WriteRight) -> Self {
         Self {
-            position,
-            kernel: OnceLock::new(),
+            kernel: Default::default(),
             cache,
-            index: Mutex::new(WalIndex::new()),
             transaction: Mutex::default(),
             locks: Mutex::default(),
+            pins: Mutex::default(),
+            programs: Mutex::default(),
+            index: Mutex::new(WalIndex::new()),
             warnings: Warnings::in_current_span(),
-            heartbeats: AtomicU64::new(0),
+            vitals: Vitals::new(right),
         }
     }
 
-    /// The kernel's number for one of the [`FILES`] of this database.
-    pub(crate) const fn inode(&self, file: INodeNo) -> INodeNo {
-        INodeNo(file.0 + (self.position * FILES.len()) as u64)
+    /// Logs an error of the cache, and tells the supervisor.
+    pub(crate) fn report(&self, pid: Option<u32>, error: &CacheError) {
+        self.warnings.warn(pid, error);
+        self.vitals.record_cache_error(error);
+    }
+
+    /// Logs why a program cannot use the files, and tells the supervisor.
+    pub(crate) fn report_misuse(&self, pid: u32, cause: &dyn std::fmt::Display) {
+        self.warnings
+            .warn(Some(pid), format!("file operation rejected: {cause}"));
+        self.vitals.record_misuse(cause);
+    }
+
+    /// Completes the opening of a pinned handle, once no more frames can be backfilled.
+    pub(crate) fn open_pinned(&self, handle: u64, reply: ReplyOpen) {
+        let mut flags = FopenFlags::FOPEN_KEEP_CACHE;
+        flags.set(
+            FopenFlags::FOPEN_DIRECT_IO,
+            !self.pins.lock().is_in_main_file(handle),
+        );
+        reply.opened(FileHandle(handle), flags);
+    }
+
+    /// Reads the main file for a handle, or returns `None` if its pin was revoked. Only a read that
+    /// `is_direct` gets pages from the WAL, because all programs share the kernel's cache.
+    pub(crate) fn read_main(
+        &self,
+        handle: u64,
+        (offset, length): (u64, u32),
+        is_direct: bool,
+    ) -> Option<Result<Vec<u8>, CacheError>> {
+        loop {
+            let view = self.pins.lock().view(handle);
+            let frames = match view {
+                Some(View::Revoked) => return None,
+                Some(View::Frames(frames)) if is_direct => frames,
+                _ => 0,
+            };
+            let read = self.cache.read_main(offset, length, |page| {
+                let frame = (frames > 0).then(|| self.index.lock().find(page, &(1..=frames)));
+                frame.flatten().map_or(Location::Main, Location::Frame)
+            });
+            // Otherwise the WAL has restarted, and its frames may have been overwritten.
+            if self.pins.lock().view(handle) == view {
+                return Some(read);
+            }
+        }
     }
 }
 
@@ -64,20 +125,23 @@ pub(crate) enum Event {
     Commit(CommitRequest),
     /// The program with the write lock has released it, or has exited.
     End(LockHolder, ReplyEmpty),
-    /// A program wants the checkpoint lock, and may copy the main file next.
-    Checkpoint(ReplyEmpty),
+    /// A program waits until as much of the WAL as possible is in the main file.
+    Checkpoint(CheckpointRequest),
     /// The last reader of a long WAL is releasing its lock, so a checkpoint can complete.
     ReadersLeft(ReplyEmpty),
     /// A page in the cache is corrupt.
     Corruption,
-    /// A write to this inode was rejected, but the kernel has cached its bytes.
-    Overwritten(INodeNo),
-    /// The directory has been mounted, so programs can open the files.
-    Mounted,
-    /// The kernel has ended the FUSE session.
-    Unmounted,
+    /// A write to this file was rejected, but the kernel has cached its bytes.
+    Overwritten(FileKind),
     /// The process is about to exit.
     Stop,
+}
+
+pub(crate) enum CheckpointRequest {
+    /// The program wants the checkpoint lock.
+    Lock(ReplyEmpty),
+    /// The program is opening this pinned handle.
+    Open(u64, ReplyOpen),
 }
 
 pub(crate) struct BeginRequest {

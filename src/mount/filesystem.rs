@@ -1,112 +1,92 @@
-//! Serves the kernel's requests for a directory with three fixed files per database.
-//!
-//! | File | Kernel cache | Writable |
-//! |---|---|---|
-//! | `NAME.db` | invalidated page by page | no |
-//! | `NAME.db-wal` | none | by the holder of the write lock |
-//! | `NAME.db-shm` | updated by the engine | through shared memory |
+//! Serves the kernel's requests in one FUSE session: a directory with the three files of each
+//! database, or a single one of those files.
 
 use std::ffi::OsStr;
-use std::io::{self, ErrorKind};
-use std::ops::RangeInclusive;
-use std::sync::Arc;
+use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use fuser::{
-    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
-    INodeNo, InitFlags, KernelConfig, LockOwner, OpenAccMode, OpenFlags, Owner, RenameFlags,
-    ReplyAttr, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLock, ReplyOpen,
-    ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
+    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, Generation, INodeNo,
+    InitFlags, KernelConfig, LockOwner, OpenAccMode, OpenFlags, Owner, RenameFlags, ReplyAttr,
+    ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLock, ReplyOpen, ReplyStatfs,
+    ReplyWrite, Request, TimeOrNow, WriteFlags,
 };
-use tokio::sync::mpsc::UnboundedSender;
 
-use crate::cache::CacheError;
-use crate::files::{BeginRequest, CommitRequest, Event, FILES, Files, MAIN, SHM, WAL};
-use crate::locks::{CHECKPOINT, CONNECTED, LockHolder, READERS, WAL_READERS, WRITE};
+use crate::database::{MountedDatabase, length};
+use crate::files::FileKind::{Main, Shm, Wal};
+use crate::files::{BeginRequest, Event, FileKind};
+use crate::locks::LockHolder;
 use crate::mount_point::Access;
-use crate::transaction::WriteError;
+use crate::pins::View;
+use crate::programs::Progress;
 use crate::wal_index::FILE_BYTES;
 use crate::warnings::Warnings;
+use platform::processes::process_of;
 use platform::{READ_LOCK, UNLOCK, WRITE_LOCK};
-use wal::format::WAL_HEADER_BYTES;
 
-pub(crate) struct DatabaseDirectory {
-    pub(crate) databases: Vec<MountedDatabase>,
-    pub(crate) warnings: Warnings,
-    /// The number of files that have been opened.
-    pub(crate) handles: AtomicU64,
-}
-
-impl DatabaseDirectory {
-    /// Every file as its database and its kind, in the order of the inodes.
-    fn entries(&self) -> impl Iterator<Item = (&MountedDatabase, INodeNo)> {
-        self.databases
-            .iter()
-            .flat_map(|database| FILES.map(|file| (database, file)))
-    }
-
-    /// The database and the kind of a file. The first database serves the directory itself.
-    fn find(&self, ino: INodeNo) -> (&MountedDatabase, INodeNo) {
-        let found = self
-            .entries()
-            .find(|(database, file)| database.files.inode(*file) == ino);
-        found.unwrap_or((&self.databases[0], INodeNo::ROOT))
-    }
-
-    fn reject(&self, request: &Request, action: &str, name: &OsStr) -> Errno {
-        let message = format!(
-            "file operation rejected: cannot {action} {name:?}, because a mount has only the files \
-             of its -database; link to a database from a directory for the other files, and \
-             replace it with `wallaby import`"
-        );
-        self.warnings.warn(Some(request.pid()), message);
-        Errno::EPERM
-    }
-}
-
-/// A database whose first copy is complete. Its methods take one of [`FILES`] as the inode.
+/// One file of a session.
 #[derive(Clone)]
-pub(crate) struct MountedDatabase {
+pub(crate) struct Entry {
+    pub(crate) inode: INodeNo,
     pub(crate) name: String,
-    pub(crate) files: Arc<Files>,
-    pub(crate) events: UnboundedSender<Event>,
-    pub(crate) access: Access,
+    pub(crate) database: MountedDatabase,
+    pub(crate) kind: FileKind,
 }
 
-impl MountedDatabase {
-    /// Sends an event to the database's engine. If the engine has stopped, the reply in the event
-    /// is dropped, which gives the program an I/O error.
-    pub(crate) fn send(&self, event: Event) {
-        drop(self.events.send(event));
+pub(crate) struct MountedFiles {
+    /// The root is a directory, unless an entry has its inode.
+    entries: Vec<Entry>,
+    access: Access,
+    mounted_at: SystemTime,
+    warnings: Warnings,
+    /// The number of files that have been opened.
+    handles: AtomicU64,
+}
+
+impl MountedFiles {
+    pub(crate) fn new(entries: Vec<Entry>, access: Access) -> Self {
+        Self {
+            entries,
+            access,
+            mounted_at: SystemTime::now(),
+            warnings: Warnings::in_current_span(),
+            handles: AtomicU64::new(0),
+        }
     }
 
-    /// The attributes of a file, and how long the kernel may cache them.
-    fn attributes(&self, ino: INodeNo) -> (Duration, FileAttr) {
-        let cache = &self.files.cache;
-        let stored = if ino == WAL { &cache.wal } else { &cache.main };
-        let stored = stored.metadata().ok();
-        let time = stored
-            .as_ref()
-            .and_then(|metadata| metadata.modified().ok());
-        let time = time.unwrap_or(UNIX_EPOCH);
-        let size = match ino {
-            MAIN => cache.main_bytes(),
-            // The WAL never appears empty, because SQLite would ignore it.
-            WAL => stored
-                .map_or(0, |metadata| metadata.len())
-                .max(WAL_HEADER_BYTES as u64),
-            SHM => FILE_BYTES,
-            _ => 0,
+    /// The file with this inode, or `None` for the directory.
+    fn entry(&self, ino: INodeNo) -> Option<&Entry> {
+        self.entries.iter().find(|entry| entry.inode == ino)
+    }
+
+    /// The file of a request that the kernel does not send for a directory.
+    fn file(&self, ino: INodeNo) -> &Entry {
+        self.entry(ino).unwrap_or(&self.entries[0])
+    }
+
+    fn attributes(&self, ino: INodeNo) -> FileAttr {
+        self.attributes_of(
+            ino,
+            self.entry(ino).map(|entry| (&entry.database, entry.kind)),
+        )
+    }
+
+    fn attributes_of(&self, ino: INodeNo, file: Option<(&MountedDatabase, FileKind)>) -> FileAttr {
+        let (size, time) = file.map_or((0, None), |(database, kind)| database.size_and_time(kind));
+        let time = time.unwrap_or(self.mounted_at);
+        let (kind, perm) = match file {
+            None => (FileType::Directory, self.access.mode),
+            Some(_) => (FileType::RegularFile, self.access.mode & 0o666),
         };
-        let (kind, perm) = match ino {
-            INodeNo::ROOT => (FileType::Directory, self.access.mode),
-            _ => (FileType::RegularFile, self.access.mode & 0o666),
-        };
-        let attributes = FileAttr {
-            ino: self.files.inode(ino),
+        FileAttr {
+            ino,
             size,
-            blocks: if ino == SHM { 0 } else { size.div_ceil(512) },
+            blocks: if matches!(file, Some((_, Shm))) {
+                0
+            } else {
+                size.div_ceil(512)
+            },
             atime: time,
             mtime: time,
             ctime: time,
@@ -119,121 +99,35 @@ impl MountedDatabase {
             rdev: 0,
             blksize: 4096,
             flags: 0,
-        };
-        (
-            if ino == WAL {
-                Duration::ZERO
-            } else {
-                CACHE_TIME
-            },
-            attributes,
-        )
-    }
-
-    fn file_name(&self, ino: INodeNo) -> String {
-        match ino {
-            WAL => format!("{}.db-wal", self.name),
-            SHM => format!("{}.db-shm", self.name),
-            _ => format!("{}.db", self.name),
         }
     }
 
-    fn fail(&self, request: &Request, error: &CacheError) -> Errno {
-        self.files.warnings.warn(Some(request.pid()), error);
-        match error {
-            CacheError::Io(error) if error.kind() != ErrorKind::StorageFull => Errno::EIO,
-            CacheError::Io(_) | CacheError::WalFull => Errno::ENOSPC,
-            _ => {
-                self.send(Event::Corruption);
-                Errno::EIO
+    /// Answers the requests for the attributes of a main file that [`crate::programs`] admits. They
+    /// may have arrived in another session.
+    fn admit(&self, database: &MountedDatabase) {
+        let admitted = database.files.programs.lock().take_admitted();
+        if let Some((_, inode)) = database.files.kernel[Main as usize].get() {
+            for reply in admitted {
+                reply.attr(
+                    &Duration::ZERO,
+                    &self.attributes_of(*inode, Some((database, Main))),
+                );
             }
         }
     }
 
-    fn write_wal(&self, request: &Request, offset: u64, bytes: &[u8], reply: ReplyWrite) {
-        let mut transaction = self.files.transaction.lock();
-        let pid = request.pid();
-        let open = transaction.as_mut().ok_or(WriteError::Unlocked);
-        match open.and_then(|transaction| transaction.write(&self.files.cache, offset, bytes)) {
-            Ok(None) => reply.written(length(bytes)),
-            // The event is sent while the transaction's mutex is held, so that no later transaction
-            // can begin first.
-            Ok(Some(changes)) => self.send(Event::Commit(CommitRequest {
-                changes,
-                pid,
-                length: length(bytes),
-                reply,
-            })),
-            Err(WriteError::Cache(error)) => reply.error(self.fail(request, &error)),
-            Err(error) => {
-                let message = format!("file operation rejected: {error}");
-                self.files.warnings.warn(Some(pid), message);
-                reply.error(Errno::EIO);
-            }
-        }
-    }
-
-    fn lock_shm(&self, request: BeginRequest, bytes: RangeInclusive<u64>, is_exclusive: bool) {
-        let holder = request.holder;
-        let locks = &self.files.locks;
-        let is_granted = match (*bytes.start(), is_exclusive) {
-            // A writer always holds a read lock. Any other process that asks for the write lock is
-            // a reader that saw a torn header, and retries when it is denied.
-            (WRITE, true) if locks.lock().holds(holder.owner, &READERS) => {
-                return self.send(Event::Begin(request));
-            }
-            (CHECKPOINT, true) => return self.send(Event::Checkpoint(request.reply)),
-            (_, true) if bytes == WAL_READERS => self.restart_wal(holder),
-            (byte, _) if byte != *bytes.end() || !(WRITE..=CONNECTED).contains(&byte) => false,
-            // Other exclusive locks would let a program recover or delete the WAL-index, which the
-            // mount maintains.
-            (byte, true) if !READERS.contains(&byte) => false,
-            _ => locks.lock().lock(holder, bytes, is_exclusive),
-        };
-        if is_granted {
-            request.reply.ok();
-        } else {
-            request.reply.error(Errno::EAGAIN);
-        }
-    }
-
-    fn restart_wal(&self, holder: LockHolder) -> bool {
-        let mut transaction = self.files.transaction.lock();
-        let mut locks = self.files.locks.lock();
-        let own = transaction
-            .as_mut()
-            .filter(|transaction| transaction.holder == holder);
-        let Some(own) = own.filter(|transaction| {
-            transaction.may_restart() && locks.lock(holder, WAL_READERS, true)
-        }) else {
-            return false;
-        };
-        own.restart();
-        locks.published_frames = 0;
-        true
-    }
-
-    fn unlock_shm(&self, reply: ReplyEmpty, matches: impl Fn(LockHolder, u64) -> bool) {
-        let writer = self
-            .files
-            .transaction
-            .lock()
-            .as_ref()
-            .map(|transaction| transaction.holder);
-        let mut locks = self.files.locks.lock();
-        locks.unlock(&matches);
-        let was_awaited = !locks.has_readers() && std::mem::take(&mut locks.awaits_readers);
-        drop(locks);
-        match writer.filter(|holder| matches(*holder, WRITE)) {
-            Some(writer) => self.send(Event::End(writer, reply)),
-            None if was_awaited => self.send(Event::ReadersLeft(reply)),
-            None => reply.ok(),
-        }
+    fn reject(&self, request: &Request, action: &str, name: &OsStr) -> Errno {
+        let message = format!(
+            "file operation rejected: cannot {action} {name:?}; a mounted database changes only \
+             through SQLite or `wallaby import`, and a mounted directory has no other files"
+        );
+        self.warnings.warn(Some(request.pid()), message);
+        Errno::EPERM
     }
 }
 
 /// `fsync` is not implemented, which makes the kernel treat every later call as done.
-impl Filesystem for DatabaseDirectory {
+impl Filesystem for MountedFiles {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
         let needed = InitFlags::FUSE_POSIX_LOCKS | EXPLICIT_INVAL_DATA;
         let added = config.add_capabilities(needed);
@@ -241,22 +135,39 @@ impl Filesystem for DatabaseDirectory {
     }
 
     fn lookup(&self, _: &Request, _: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let mut entries = self.entries();
-        let Some((database, ino)) =
-            entries.find(|(database, file)| name == &*database.file_name(*file))
-        else {
+        let Some(entry) = self.entries.iter().find(|entry| name == &*entry.name) else {
             return reply.error(Errno::ENOENT);
         };
-        let (_, attributes) = database.attributes(ino);
-        // The kernel must not cache these attributes, because the engine cannot invalidate the size
-        // of a file that the kernel does not know yet.
+        let attributes = self.attributes(entry.inode);
         reply.entry_with_ttls(&Duration::ZERO, &CACHE_TIME, &attributes, Generation(0));
     }
 
-    fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        let (database, ino) = self.find(ino);
-        let (time, attributes) = database.attributes(ino);
-        reply.attr(&time, &attributes);
+    /// The kernel caches no attributes of the main file and the WAL, so the mount sees each `stat`.
+    fn getattr(&self, request: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        let Some(Entry { database, kind, .. }) = self.entry(ino).filter(|entry| entry.kind != Shm)
+        else {
+            return reply.attr(&CACHE_TIME, &self.attributes(ino));
+        };
+        let process = process_of(request.pid());
+        if *kind == Wal {
+            database
+                .files
+                .programs
+                .lock()
+                .advance(process, Progress::FoundWal);
+            reply.attr(&Duration::ZERO, &self.attributes(ino));
+        } else {
+            // To check the permissions, the kernel asks once more while it opens the file.
+            let kept = 1 + usize::from(self.access.allows_others);
+            let delays_backfill = !database.uses_sqlite(process);
+            database
+                .files
+                .pins
+                .lock()
+                .sight(process, kept, delays_backfill);
+            database.files.programs.lock().enqueue(process, reply);
+        }
+        self.admit(database);
     }
 
     /// Accepts harmless changes of attributes without applying them. SQLite calls `fchown` as root,
@@ -280,11 +191,13 @@ impl Filesystem for DatabaseDirectory {
         _: bool,
         reply: ReplyAttr,
     ) {
-        let (database, ino) = self.find(ino);
-        if size.is_some() && ino != WAL {
-            return reply.error(self.reject(request, "truncate", database.file_name(ino).as_ref()));
+        if let Some(entry) = self
+            .entry(ino)
+            .filter(|entry| size.is_some() && entry.kind != Wal)
+        {
+            return reply.error(self.reject(request, "truncate", entry.name.as_ref()));
         }
-        let (_, now) = database.attributes(ino);
+        let now = self.attributes(ino);
         let wanted = [
             (mode.map(|mode| mode & 0o777), now.perm.into()),
             (user, now.uid),
@@ -292,7 +205,7 @@ impl Filesystem for DatabaseDirectory {
         ];
         // Many programs set a file's mode. Ignoring that is harmless unless other users have access
         // to the mount.
-        if database.access.allows_others
+        if self.access.allows_others
             && wanted
                 .iter()
                 .any(|(new, old)| new.is_some_and(|new| new != *old))
@@ -358,10 +271,8 @@ impl Filesystem for DatabaseDirectory {
         offset: u64,
         mut reply: ReplyDirectory,
     ) {
-        for (database, file) in self.entries() {
-            let ino = database.files.inode(file);
-            let name = database.file_name(file);
-            if ino.0 > offset && reply.add(ino, ino.0, FileType::RegularFile, name) {
+        for Entry { inode, name, .. } in &self.entries {
+            if inode.0 > offset && reply.add(*inode, inode.0, FileType::RegularFile, name) {
                 break;
             }
         }
@@ -371,7 +282,7 @@ impl Filesystem for DatabaseDirectory {
     /// Reports the space on the cache's disk, because some programs do not start on a disk that
     /// seems full.
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        let Ok(disk) = rustix::fs::fstatvfs(&self.databases[0].files.cache.main) else {
+        let Ok(disk) = rustix::fs::fstatvfs(&self.entries[0].database.files.cache.main) else {
             return reply.error(Errno::EIO);
         };
         let block = u32::try_from(disk.f_frsize).unwrap_or(u32::MAX);
@@ -387,42 +298,42 @@ impl Filesystem for DatabaseDirectory {
         );
     }
 
-    fn open(&self, _: &Request, ino: INodeNo, mode: OpenFlags, _: bool, reply: ReplyOpen) {
-        let (_, ino) = self.find(ino);
-        let flags = match ino {
-            // A program that opens the main file only for writing is not SQLite. It bypasses the
-            // kernel's cache, so that readers never see its rejected writes.
-            MAIN if mode.acc_mode() == OpenAccMode::O_WRONLY => FopenFlags::FOPEN_DIRECT_IO,
-            MAIN => FopenFlags::FOPEN_KEEP_CACHE | FopenFlags::FOPEN_NOFLUSH,
-            WAL => FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_NOFLUSH,
-            // Closing the `-shm` file must cause a flush, from which the mount learns that the
-            // process has lost its locks.
-            _ => FopenFlags::FOPEN_KEEP_CACHE,
-        };
+    fn open(&self, request: &Request, ino: INodeNo, mode: OpenFlags, _: bool, reply: ReplyOpen) {
+        let Entry { database, kind, .. } = self.file(ino);
         let handle = self.handles.fetch_add(1, Ordering::Relaxed) + 1;
-        reply.opened(FileHandle(handle), flags);
+        database.open(request, *kind, mode, handle, reply);
     }
 
     fn read(
         &self,
         request: &Request,
         ino: INodeNo,
-        _: FileHandle,
+        FileHandle(handle): FileHandle,
         offset: u64,
         size: u32,
-        _: OpenFlags,
-        _: Option<LockOwner>,
+        mode: OpenFlags,
+        owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let (database, ino) = self.find(ino);
+        let Entry { database, kind, .. } = self.file(ino);
         let files = &database.files;
         if let Some(transaction) = &mut *files.transaction.lock() {
             transaction.is_busy |= transaction.pid == request.pid();
         }
-        let read = match ino {
-            MAIN => files.cache.read_main(offset, size),
-            WAL => files.cache.read_wal(offset, size),
-            _ => Ok(files.index.lock().read(shm_offset(offset), size as usize)),
+        let is_read_only = mode.acc_mode() == OpenAccMode::O_RDONLY;
+        let read = match kind {
+            // Only a read that bypasses the kernel's cache has an owner.
+            Main => match files.read_main(handle, (offset, size), owner.is_some()) {
+                Some(read) => read,
+                None => return reply.error(Errno::EIO),
+            },
+            // A copy of the WAL would not match the copy of the main file, and would corrupt it.
+            Wal if is_read_only && !files.cache.is_page_image(offset, size) => {
+                let end = database.size_and_time(Wal).0.min(offset + u64::from(size));
+                Ok((offset..end).map(|_| 0).collect())
+            }
+            Wal => files.cache.read_wal(offset, size),
+            Shm => Ok(files.index.lock().read(shm_offset(offset), size as usize)),
         };
         match read {
             Ok(bytes) => reply.data(&bytes),
@@ -442,10 +353,15 @@ impl Filesystem for DatabaseDirectory {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let (database, ino) = self.find(ino);
-        match ino {
-            WAL => database.write_wal(request, offset, bytes, reply),
-            SHM if flags.contains(WriteFlags::FUSE_WRITE_CACHE) => {
+        let Entry {
+            database,
+            kind,
+            name,
+            ..
+        } = self.file(ino);
+        match kind {
+            Wal => database.write_wal(request, offset, bytes, reply),
+            Shm if flags.contains(WriteFlags::FUSE_WRITE_CACHE) => {
                 // A write-back is ignored until the transaction has changed the shared memory,
                 // because it can only contain an older state.
                 let transaction = database.files.transaction.lock();
@@ -463,15 +379,35 @@ impl Filesystem for DatabaseDirectory {
             _ => {
                 // The event is sent before the reply, so that the engine removes the rejected bytes
                 // from the kernel's cache before the program's next transaction.
-                database.send(Event::Overwritten(database.files.inode(ino)));
-                reply.error(self.reject(request, "overwrite", database.file_name(ino).as_ref()));
+                database.send(Event::Overwritten(*kind));
+                reply.error(self.reject(request, "overwrite", name.as_ref()));
             }
         }
     }
 
-    fn flush(&self, _: &Request, ino: INodeNo, _: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
-        let (database, ino) = self.find(ino);
-        database.unlock_shm(reply, |holder, _| ino == SHM && holder.owner == owner.0);
+    fn flush(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        reply: ReplyEmpty,
+    ) {
+        let Entry { database, kind, .. } = self.file(ino);
+        match kind {
+            Shm => database.unlock_shm(reply, |holder, _| holder.owner == owner.0),
+            Wal => reply.ok(),
+            Main => {
+                let process = process_of(request.pid());
+                let mut pins = database.files.pins.lock();
+                pins.forget_sightings(process);
+                // The kernel's cache may have served newer pages since, without an error.
+                match pins.view(handle.0) {
+                    Some(View::Revoked) => reply.error(Errno::EIO),
+                    _ => reply.ok(),
+                }
+            }
+        }
     }
 
     fn release(
@@ -484,11 +420,18 @@ impl Filesystem for DatabaseDirectory {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        let (database, ino) = self.find(ino);
-        if ino == WAL {
-            database.files.warnings.note_wal_closed();
+        let Entry { database, kind, .. } = self.file(ino);
+        let is_closed = |holder: LockHolder| holder.handle == handle.0;
+        match kind {
+            Shm => return database.unlock_shm(reply, |holder, _| is_closed(holder)),
+            Wal => database.files.warnings.note_wal_closed(),
+            Main => {
+                database.files.pins.lock().release(handle.0);
+                database.files.programs.lock().unlock(is_closed);
+                self.admit(database);
+            }
         }
-        database.unlock_shm(reply, |holder, _| holder.handle == handle.0);
+        reply.ok();
     }
 
     /// Reports a read lock on the `-shm` file. The mount thus appears as another connection, so no
@@ -505,8 +448,8 @@ impl Filesystem for DatabaseDirectory {
         _: u32,
         reply: ReplyLock,
     ) {
-        let (_, ino) = self.find(ino);
-        reply.locked(start, end, if ino == SHM { READ_LOCK } else { UNLOCK }, 0);
+        let is_shm = self.file(ino).kind == Shm;
+        reply.locked(start, end, if is_shm { READ_LOCK } else { UNLOCK }, 0);
     }
 
     fn setlk(
@@ -522,32 +465,30 @@ impl Filesystem for DatabaseDirectory {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        let (database, ino) = self.find(ino);
+        let Entry {
+            database,
+            kind: file,
+            ..
+        } = self.file(ino);
         let holder = LockHolder { owner, handle };
         let pid = request.pid();
         let bytes = start..=end;
-        database.files.warnings.note_alive(owner);
-        match (ino, kind) {
-            (SHM, UNLOCK) => {
+        database.files.warnings.note_alive(owner, pid);
+        match (file, kind) {
+            (Shm, UNLOCK) => {
                 database.unlock_shm(reply, |holder, byte| {
                     holder.owner == owner && bytes.contains(&byte)
                 });
             }
-            (SHM, _) => database.lock_shm(
+            (Shm, _) => database.lock_shm(
                 BeginRequest { holder, pid, reply },
                 bytes,
                 kind == WRITE_LOCK,
             ),
-
-            (_, WRITE_LOCK) => {
-                let Files {
-                    locks, warnings, ..
-                } = &*database.files;
-                let has_wal_open = locks.lock().holds(owner, &(CONNECTED..=CONNECTED));
-                warnings.exclusive_lock_denied(owner, pid, has_wal_open);
-                reply.error(Errno::EAGAIN);
+            (Main | Wal, _) => {
+                database.lock_main(BeginRequest { holder, pid, reply }, &bytes, kind);
+                self.admit(database);
             }
-            _ => reply.ok(),
         }
     }
 }
@@ -556,15 +497,10 @@ fn shm_offset(offset: u64) -> usize {
     usize::try_from(offset.min(FILE_BYTES)).expect("the file is small")
 }
 
-fn length(bytes: &[u8]) -> u32 {
-    u32::try_from(bytes.len()).expect("the kernel's lengths have 32 bits")
-}
-
 /// The capability that leaves the invalidation of cached data to the mount. fuser defines it only
 /// for Linux, and this crate must also compile for macOS.
 const EXPLICIT_INVAL_DATA: InitFlags = InitFlags::from_bits_retain(1 << 25);
 const FIXED_ACCESS: &str = "file operation rejected: the files have the owner and the mode of the \
     mount point; change those while the mount is stopped";
-/// How long the kernel may cache names and attributes. The time can be long, because the engine
-/// invalidates whatever changes.
+/// How long the kernel may cache names, and the attributes that never change.
 const CACHE_TIME: Duration = Duration::from_secs(3600);

@@ -55,7 +55,7 @@ impl Follower {
         matches!(self.stream, Stream::Commit(..) | Stream::Snapshot(_))
     }
 
-    pub(crate) const fn has_failed(&self) -> bool {
+    const fn has_failed(&self) -> bool {
         self.failed_at.is_some()
     }
 
@@ -141,6 +141,7 @@ impl Follower {
             Err(error) => {
                 outbox.send(&MountMessage::Pause);
                 self.needs_repair |= !matches!(error, CacheError::Io(_) | CacheError::WalFull);
+                copy.files.vitals.record_cache_error(&error);
                 self.failed_at = Some(Instant::now());
                 self.report(Some(error.to_string()));
             }

@@ -3,17 +3,27 @@
 //! Each database has a lease of its own, and the command needs them all. Two rules keep mounts from
 //! blocking each other by holding some leases each. A mount claims a database's lease only while:
 //! * it holds the leases of all databases with earlier names, so that no wait is circular;
-//! * it holds or could take those with later names, so that a host which is cut off from one
-//!   database leaves all of them to another.
+//! * it could run the command, so that a host which is cut off from one database leaves all of them
+//!   to another.
 //!
 //! The leases of a dead host expire together, so its successor waits for only one lease period.
 
 use std::time::{Duration, Instant};
 
-use tokio::sync::watch;
+use futures_util::future::select_all;
+use tokio::time::{interval, timeout};
 
-use crate::connection::Outbox;
-use mount_protocol::{HEARTBEAT_INTERVAL, MountMessage};
+use crate::config::ClusterConfig;
+use crate::connection::Purpose;
+use crate::database::MountedDatabase;
+use crate::error::MountError;
+use crate::link::{Identity, Link, LinkEvent};
+use crate::mount::runtime;
+use crate::search::Nodes;
+use crate::vitals::{Vitals, WriteRight};
+use mount_protocol::{
+    Activity, CommandState, HEARTBEAT_INTERVAL, LeaderMessage, MountMessage, Report,
+};
 
 /// The right to run the command.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -23,181 +33,279 @@ pub(crate) struct Lease {
     pub(crate) expires: Instant,
 }
 
-impl Lease {
+/// The leases of all databases, in the order of their names.
+pub(crate) struct Leases {
+    claims: Vec<Claim>,
+    next_heartbeat: Instant,
+}
+
+impl Leases {
+    pub(crate) fn new(controls: impl Iterator<Item = (MountedDatabase, Link)>) -> Self {
+        let claim = |(database, link)| Claim {
+            database,
+            link,
+            origin: Instant::now(),
+            granted: None,
+            may_hold: false,
+            giving_up: None,
+            recall: None,
+            is_due: true,
+            reported: None,
+            denial: String::new(),
+        };
+        Self {
+            claims: controls.map(claim).collect(),
+            next_heartbeat: Instant::now(),
+        }
+    }
+
+    pub(crate) fn vitals(&self) -> impl Iterator<Item = &Vitals> {
+        self.claims.iter().map(|claim| &claim.database.files.vitals)
+    }
+
+    pub(crate) fn are_connected(&self) -> bool {
+        self.claims
+            .iter()
+            .all(|claim| claim.link.outbox.is_connected())
+    }
+
     /// Combines the leases of all databases, or returns `None` if one is missing. Epochs only grow,
     /// so their sum changes whenever one does.
-    pub(crate) fn joint(parts: &[LeasePart]) -> Option<Self> {
-        let (first, others) = parts.split_first()?;
-        others.iter().try_fold(first.usable?, |all, part| {
-            part.usable.map(|lease| Self {
-                epoch: all.epoch.wrapping_add(lease.epoch),
-                expires: all.expires.min(lease.expires),
+    pub(crate) fn joint(&self) -> Option<Lease> {
+        let mut leases = self.claims.iter().map(|claim| Some(claim.granted?.0));
+        let first = leases.next()??;
+        leases.try_fold(first, |all, lease| {
+            Some(Lease {
+                epoch: all.epoch.wrapping_add(lease?.epoch),
+                expires: all.expires.min(lease?.expires),
             })
         })
     }
-}
 
-/// What the engine of one database tells the other engines, and the command's supervisor.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct LeasePart {
-    /// The lease, once the copy includes the commits of all earlier holders. It does not change
-    /// when it merely expires.
-    usable: Option<Lease>,
-    /// When the local copy was last current enough for the mount to take the lease. This is a time
-    /// because a hung engine could not reset a flag.
-    warm_at: Option<Instant>,
-}
-
-impl LeasePart {
-    fn is_held(&self) -> bool {
-        self.usable
-            .is_some_and(|lease| lease.expires > Instant::now())
+    /// Whether the local copies include the commits of all earlier holders.
+    pub(crate) fn have_caught_up(&self) -> bool {
+        let mut claims = self.claims.iter().zip(self.vitals());
+        claims.all(|(claim, vitals)| {
+            claim
+                .granted
+                .is_some_and(|(_, index)| index <= vitals.index())
+        })
     }
 
-    fn is_attainable(&self) -> bool {
-        self.is_held()
-            || self
-                .warm_at
-                .is_some_and(|at| at.elapsed() < 4 * HEARTBEAT_INTERVAL)
+    /// Lets programs commit under the current epochs, or not at all.
+    pub(crate) fn set_writable(&self, is_writable: bool) {
+        for (claim, vitals) in self.claims.iter().zip(self.vitals()) {
+            let granted = claim.granted.filter(|_| is_writable);
+            vitals.set_right(granted.map_or(WriteRight::Standby, |(lease, _)| {
+                WriteRight::Leased(lease.epoch)
+            }));
+        }
     }
-}
 
-/// Whether the mount may claim the lease of the database at `position`: it holds all earlier
-/// leases, and holds or could take all later ones.
-fn may_claim(parts: &[LeasePart], position: usize) -> bool {
-    parts[..position].iter().all(LeasePart::is_held)
-        && parts[position + 1..].iter().all(LeasePart::is_attainable)
-}
+    /// The mount to which an operator wants the lease to move.
+    pub(crate) fn take_recall(&mut self) -> Option<String> {
+        self.claims
+            .iter_mut()
+            .filter_map(|claim| claim.recall.take())
+            .max()
+    }
 
-/// Whether a transaction that begins now may commit.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum WriteRight {
-    /// The transaction needs no lease, because the mount has no command.
-    Always,
-    /// The transaction may commit if the lease still has this epoch.
-    Leased(u64),
-    /// The transaction cannot commit, because the mount does not hold the lease.
-    Standby,
+    /// Sends `Yield` or `Release` until the leaders confirm it. The command must have ended.
+    pub(crate) fn give_up(&mut self, message: &MountMessage) {
+        self.claims
+            .iter_mut()
+            .for_each(|claim| claim.give_up(message.clone()));
+    }
+
+    /// Sends the reports and the requests that are due, and returns when the next are.
+    pub(crate) fn send(&mut self, state: &CommandState) -> Instant {
+        let is_heartbeat = self.next_heartbeat <= Instant::now();
+        if is_heartbeat {
+            self.next_heartbeat = Instant::now() + HEARTBEAT_INTERVAL;
+        }
+        let is_running = matches!(state, CommandState::Healthy | CommandState::Unhealthy(_));
+        let mut may_claim = *state == CommandState::Standby;
+        for claim in &mut self.claims {
+            if is_heartbeat && claim.link.count_silence() {
+                claim.link.reconnect(Purpose::Control);
+            }
+            claim.is_due |= is_heartbeat;
+            claim.send(state, is_running || may_claim);
+            may_claim &= claim
+                .granted
+                .is_some_and(|(lease, _)| lease.expires > Instant::now());
+        }
+        self.next_heartbeat
+    }
+
+    /// Handles the next event of any connection. Dropping the future loses nothing.
+    pub(crate) async fn receive(&mut self) -> Result<(), MountError> {
+        select_all(
+            self.claims
+                .iter_mut()
+                .map(|claim| Box::pin(claim.receive())),
+        )
+        .await
+        .0
+    }
+
+    /// Gives the leases up for good. After a `failure`, the status keeps asking for a holder.
+    pub(crate) async fn close(mut self, failure: Option<String>) {
+        self.give_up(&match failure {
+            Some(_) => MountMessage::Yield(None),
+            None => MountMessage::Release,
+        });
+        let state = CommandState::Unfit(failure.unwrap_or_else(|| "it is stopping".to_owned()));
+        let confirmed = async {
+            while self.claims.iter().any(|claim| claim.giving_up.is_some()) {
+                self.send(&state);
+                drop(timeout(HEARTBEAT_INTERVAL, self.receive()).await);
+            }
+        };
+        let _ = timeout(CLOSE_TIMEOUT, confirmed).await;
+    }
 }
 
 /// Acquires, renews and releases the lease of one database.
-pub(crate) struct LeaseClaim {
-    /// The state of the lease of each database, in the order of their names.
-    parts: watch::Sender<Vec<LeasePart>>,
-    position: usize,
-    /// Whether the last renewal was skipped because the lease of another database was missing.
-    is_blocked: bool,
-    /// Whether the leader has yet to confirm a release of the lease. The mount ignores a grant that
-    /// arrives meanwhile.
-    is_releasing: bool,
-    /// The granted lease, and the log index that the local copy must reach before the mount uses
-    /// it.
-    granted: Option<(Lease, u64)>,
+struct Claim {
+    database: MountedDatabase,
+    link: Link,
     /// The instant from which the times in renewals, and in the leader's replies, are measured.
     origin: Instant,
-    /// Whether the leader may regard this mount as the holder of the lease.
-    pub(crate) needs_release: bool,
-    /// The leader's last reason for denying the lease, which is kept so that it is logged only
-    /// once.
-    reason: String,
+    /// The lease, and the log index that the local copy must reach before the mount uses it.
+    granted: Option<(Lease, u64)>,
+    /// Whether the mount has asked for the lease since it last gave it up.
+    may_hold: bool,
+    /// The message that the leader has yet to confirm. A grant that arrives meanwhile is ignored.
+    giving_up: Option<MountMessage>,
+    recall: Option<String>,
+    is_due: bool,
+    reported: Option<Report>,
+    /// The leader's last reason for denying the lease, so that it is logged only once.
+    denial: String,
 }
 
-impl LeaseClaim {
-    pub(crate) fn new(parts: watch::Sender<Vec<LeasePart>>, position: usize) -> Self {
-        Self {
-            parts,
-            position,
-            is_blocked: false,
-            is_releasing: false,
-            granted: None,
-            origin: Instant::now(),
-            needs_release: false,
-            reason: String::new(),
-        }
-    }
-
-    pub(crate) fn right(&self) -> WriteRight {
-        let parts = self.parts.borrow();
-        let usable = Lease::joint(&parts).and(parts[self.position].usable);
-        usable.map_or(WriteRight::Standby, |lease| WriteRight::Leased(lease.epoch))
-    }
-
-    /// Renews the lease, or asks for it if the copy `is_warm`. A new holder that cannot catch up
-    /// lets the lease expire, so that another mount runs the command.
-    pub(crate) fn renew(&mut self, is_warm: bool, outbox: &mut Outbox) {
-        if is_warm {
-            let now = Some(Instant::now());
-            self.parts
-                .send_modify(|parts| parts[self.position].warm_at = now);
-        }
-        self.is_blocked = !may_claim(&self.parts.borrow(), self.position);
-        self.is_releasing |= self.is_blocked && self.needs_release;
-        if self.is_releasing {
-            // The lease of another database is missing or has expired, so the command is not
-            // running, and this lease can be released.
-            self.granted = None;
-            outbox.send(&MountMessage::Release);
-        } else if !self.is_blocked
-            && (is_warm || self.parts.borrow()[self.position].usable.is_some())
-        {
-            outbox.send(&MountMessage::Renew(self.origin.elapsed()));
-            self.needs_release = true;
-        }
-    }
-
-    /// Completes when the leases of the other databases allow a renewal again, which saves a
-    /// heartbeat interval per database at a failover. Returns `None` at once if the last renewal
-    /// was not blocked.
-    pub(crate) async fn unblocked(&mut self) -> Option<()> {
-        let mut parts = self.is_blocked.then(|| self.parts.subscribe())?;
-        parts
-            .wait_for(|parts| may_claim(parts, self.position))
-            .await
-            .ok()?;
-        self.is_blocked = false;
-        Some(())
-    }
-
-    pub(crate) const fn on_released(&mut self) {
-        self.needs_release = false;
-        self.is_releasing = false;
-    }
-
-    pub(crate) fn on_leased(&mut self, epoch: u64, until: Duration, index: u64) {
-        if self.is_releasing {
-            return;
-        }
-        // A repeated `Released` message may have cleared this flag since the mount asked for the
-        // lease.
-        self.needs_release = true;
-        let expires = self.origin.checked_add(until).unwrap_or(self.origin);
-        let continues =
-            |grant: &(Lease, _)| grant.0.epoch == epoch && grant.0.expires > Instant::now();
-        let index = self
-            .granted
-            .filter(continues)
-            .map_or(index, |grant| grant.1);
-        self.granted = Some((Lease { epoch, expires }, index));
-        self.reason.clear();
-    }
-
-    pub(crate) fn on_not_leased(&mut self, reason: String) {
-        if reason != self.reason {
-            tracing::info!("waiting for the lease: {reason}");
-        }
+impl Claim {
+    fn give_up(&mut self, message: MountMessage) {
         self.granted = None;
-        self.reason = reason;
+        self.may_hold = false;
+        self.giving_up = Some(message);
+        self.is_due = true;
     }
 
-    /// Tells the other engines and the command's supervisor whether this lease is usable, given
-    /// that the local copy has reached the log index `index`.
-    pub(crate) fn publish(&self, index: u64) {
-        let lease = self
-            .granted
-            .filter(|grant| grant.1 <= index)
-            .map(|grant| grant.0);
-        self.parts.send_if_modified(|parts| {
-            std::mem::replace(&mut parts[self.position].usable, lease) != lease
-        });
+    fn send(&mut self, state: &CommandState, is_wanted: bool) {
+        if self.may_hold && !is_wanted {
+            self.give_up(MountMessage::Yield(None));
+        }
+        let is_due = std::mem::take(&mut self.is_due);
+        let vitals = &self.database.files.vitals;
+        let disuse = vitals.disuse().filter(|_| *state == CommandState::Healthy);
+        let report = Report {
+            command: Some(disuse.map_or_else(|| state.clone(), CommandState::Unhealthy)),
+            failure: vitals.failure(),
+        };
+        let outbox = &mut self.link.outbox;
+        if is_due || self.reported.as_ref() != Some(&report) {
+            outbox.send(&MountMessage::Report(self.reported.insert(report).clone()));
+        }
+        match &self.giving_up {
+            Some(message) if is_due => outbox.send(message),
+            None if is_wanted && (is_due || !self.may_hold) => {
+                outbox.send(&MountMessage::Renew(self.origin.elapsed()));
+                self.may_hold = true;
+            }
+            _ => {}
+        }
+    }
+
+    async fn receive(&mut self) -> Result<(), MountError> {
+        let event = self.link.next(false).await;
+        match event.map_err(|error| error.of_database(&self.database.name))? {
+            LinkEvent::Connected => self.is_due = true,
+            LinkEvent::Lost(_) => self.link.reconnect(Purpose::Control),
+            LinkEvent::Message(message) => self.on_message(message),
+            LinkEvent::Sent => {}
+        }
+        Ok(())
+    }
+
+    fn on_message(&mut self, message: LeaderMessage) {
+        match message {
+            LeaderMessage::Leased {
+                epoch,
+                until,
+                index,
+            } if self.may_hold => {
+                let expires = self.origin.checked_add(until).unwrap_or(self.origin);
+                let continues = |(lease, _): &(Lease, _)| {
+                    lease.epoch == epoch && lease.expires > Instant::now()
+                };
+                let index = self
+                    .granted
+                    .filter(continues)
+                    .map_or(index, |(_, first)| first);
+                self.granted = Some((Lease { epoch, expires }, index));
+                self.denial.clear();
+            }
+            LeaderMessage::NotLeased(reason) => {
+                if reason != self.denial {
+                    tracing::info!(
+                        database = self.database.name,
+                        "waiting for the lease: {reason}"
+                    );
+                }
+                self.granted = None;
+                self.denial = reason;
+            }
+            LeaderMessage::Released => self.giving_up = None,
+            LeaderMessage::Recall(successor) => self.recall = Some(successor),
+            _ => {}
+        }
     }
 }
+
+/// Moves the lease of a database to the standby with this name, or to any. Returns the name of the
+/// new holder, once that has started its command.
+///
+/// # Errors
+///
+/// There is no leader or no such standby, or the standby has not taken over.
+pub fn move_lease(
+    cluster: &ClusterConfig,
+    database: &str,
+    successor: Option<String>,
+) -> Result<String, MountError> {
+    let nodes = Nodes::new(cluster)?.for_database(database);
+    let identity = Identity::generate("wallaby lease move".to_owned())?;
+    let failed = |cause: &str| MountError::NotMoved(format!("{cause}; check `wallaby status`"));
+    runtime()?.block_on(async {
+        let mut link = Link::new(identity, nodes, Purpose::Control);
+        let connected = timeout(SEARCH_TIMEOUT, link.next(false)).await;
+        connected.map_err(|_| failed("no leader of this release responds"))??;
+        link.outbox.send(&MountMessage::Move(successor));
+        let mut heartbeats = interval(HEARTBEAT_INTERVAL);
+        loop {
+            tokio::select! {
+                event = link.next(false) => match event? {
+                    LinkEvent::Message(LeaderMessage::Moved(moved)) => {
+                        return moved.map_err(MountError::NotMoved);
+                    }
+                    LinkEvent::Lost(_) => break,
+                    _ => {}
+                },
+                _ = heartbeats.tick() => {
+                    if link.count_silence() {
+                        break;
+                    }
+                    link.outbox.send(&MountMessage::Heartbeat(Activity::Idle));
+                }
+            }
+        }
+        Err(failed(
+            "the leader was lost meanwhile, so the outcome is unknown",
+        ))
+    })
+}
+
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);

@@ -4,20 +4,26 @@
 //! holds back the write that completes a commit until a quorum has the pages, appends the commits
 //! of others, runs the checkpoints, and poses as a connection that never closes.
 //!
-//! Each database has its own engine thread, connection and files. The databases share only the
-//! FUSE session and the state of their leases.
+//! Each database has its own engine thread, connections and files. A directory is one FUSE session
+//! for all databases, whereas a database that is mounted *in place* has a session for each file.
 //!
 //! | Modules | Threads | Responsibility |
 //! |---|---|---|
-//! | `command`, `mount`, `mount_point` | main | starting, signals, the command, stopping |
-//! | `engine`, `connection`, `search` | engine | the event loop, and reaching the leader |
+//! | `run`, `mount`, `mount_point`, `local_file`, `sessions` | main | starting and stopping |
+//! | `supervisor`, `lease`, `command`, `keeper`, `signals` | main | running the command |
+//! | `health_url`, `host_probe`, `readiness` | main, probe | the health of this host |
+//! | `link`, `connection`, `search` | main, engine | reaching the leader |
+//! | `engine`, `follower` | engine | the event loop; the commits of others |
 //! | `writer`, `commit`, `cluster_lock` | engine | the transactions of local programs |
-//! | `follower`, `lease` | engine | the commits of others; the right to run the command |
 //! | `copy` | engine | publishing commits, and checkpoints |
-//! | `filesystem` | FUSE | the kernel's requests |
-//! | `files`, `locks`, `transaction`, `wal_index`, `cache` | both | the state of the three files |
+//! | `filesystem`, `database` | FUSE | the kernel's requests |
+//! | `files`, `locks`, `transaction`, `wal_index`, `cache` | engine, FUSE | the three files |
+//! | `pins`, `programs` | engine, FUSE | plain copies; private WALs |
+//! | `vitals` | all | what the supervisor knows of a database |
 //!
 //! Invariants:
+//! * Once it supervises, the main thread waits for no disk and no other thread.
+//! * The main file shrinks only in a checkpoint, because programs may have mapped it.
 //! * The WAL-index is computed from decided frames, and never read back from programs.
 //! * Only the engine notifies the kernel, and it holds no mutex meanwhile. A notification can wait
 //!   for a read, which a FUSE thread must be free to serve.
@@ -32,21 +38,37 @@ mod commit;
 mod config;
 mod connection;
 mod copy;
+mod database;
 mod engine;
 mod error;
 mod files;
 mod filesystem;
 mod follower;
+mod health_url;
+mod host_probe;
+mod keeper;
 mod lease;
+mod link;
+mod local_file;
 mod locks;
 mod mount;
 mod mount_point;
+mod pins;
+mod programs;
+mod readiness;
+mod run;
 mod search;
+mod sessions;
+mod signals;
+mod supervisor;
 mod transaction;
+mod vitals;
 mod wal_index;
 mod warnings;
 mod writer;
 
-pub use command::run;
-pub use config::{DEFAULT_DATABASE, MountConfig};
+pub use config::{BoxError, ClusterConfig, CommandConfig, DEFAULT_DATABASE, Loader, MountConfig};
 pub use error::MountError;
+pub use keeper::{KEEPER_NAME, run_keeper};
+pub use lease::move_lease;
+pub use run::run;

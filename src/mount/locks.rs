@@ -98,6 +98,14 @@ impl LockTable {
         locks.any(|lock| lock.holder.owner == owner && bytes.contains(&lock.byte))
     }
 
+    /// The number of processes that have the WAL open.
+    pub(crate) fn connected(&self) -> usize {
+        self.locks
+            .iter()
+            .filter(|lock| lock.byte == CONNECTED)
+            .count()
+    }
+
     pub(crate) fn has_readers(&self) -> bool {
         self.locks.iter().any(|lock| READERS.contains(&lock.byte))
     }

@@ -1,5 +1,6 @@
-//! Checks and claims the two directories of a mount before it contacts the cluster.
+//! Checks and claims the paths and the cache of a mount before it contacts the cluster.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt as _;
@@ -8,11 +9,13 @@ use std::path::{Path, PathBuf};
 
 use crate::config::MountConfig;
 use crate::error::MountError;
+use crate::files::FileKind;
+use crate::local_file::LocalFile;
 
 /// The FUSE subtype by which a Wallaby mount is recognized in the mount table.
 pub(crate) const SUBTYPE: &str = "wallaby";
 
-/// The owner and the permissions of the mounted directory.
+/// The owner and the permissions of the mounted files.
 #[derive(Clone, Copy)]
 pub(crate) struct Access {
     pub(crate) user: u32,
@@ -21,11 +24,72 @@ pub(crate) struct Access {
     pub(crate) allows_others: bool,
 }
 
-/// An empty directory, and a cache that no other mount uses.
+impl Access {
+    /// Takes the access from the directory or the placeholder that is about to be covered.
+    pub(crate) fn of(path: &Path, allows_others: bool) -> Result<Self, MountError> {
+        let metadata = fs::metadata(path).map_err(unusable_path(path))?;
+        let mode = if allows_others {
+            metadata.mode()
+        } else {
+            0o700
+        };
+        Ok(Self {
+            allows_others,
+            user: metadata.uid(),
+            group: metadata.gid(),
+            mode: (mode & 0o777) as u16,
+        })
+    }
+}
+
+/// Where the databases appear.
+pub(crate) enum Layout {
+    /// As `NAME.db` in an empty directory.
+    Directory(PathBuf),
+    /// Each at its own path, in the order of their names.
+    InPlace(Vec<LocalFile>),
+}
+
+impl Layout {
+    fn claim(config: &MountConfig) -> Result<Self, MountError> {
+        let mut files = Vec::new();
+        let mut used = BTreeSet::new();
+        for given in config.databases.values() {
+            let path = resolve(given).map_err(unusable_path(given))?;
+            clear(&path)?;
+            if config.may_be_directory && is_directory(given) {
+                fs::create_dir_all(&path).map_err(unusable_path(&path))?;
+                if has_files(&path, config).map_err(unusable_path(&path))? {
+                    return Err(MountError::NotEmpty(path));
+                }
+                return Ok(Self::Directory(path));
+            }
+            let file = LocalFile::new(path);
+            for path in FileKind::ALL.map(|kind| file.path_of(kind)) {
+                clear(&path)?;
+                if !used.insert(path.clone()) {
+                    return Err(MountError::SharedPath(path));
+                }
+            }
+            file.examine()?;
+            files.push(file);
+        }
+        Ok(Self::InPlace(files))
+    }
+
+    /// The path that stands for the whole mount.
+    pub(crate) fn path(&self) -> &Path {
+        match self {
+            Self::Directory(path) => path,
+            Self::InPlace(files) => files[0].path(),
+        }
+    }
+}
+
+/// Paths and a cache that no other mount uses.
 pub(crate) struct MountPoint {
-    pub(crate) path: PathBuf,
+    pub(crate) layout: Layout,
     pub(crate) cache: PathBuf,
-    pub(crate) access: Access,
     _cache_lock: File,
 }
 
@@ -33,17 +97,12 @@ impl MountPoint {
     pub(crate) fn claim(config: &MountConfig) -> Result<Self, MountError> {
         let device = File::options().read(true).write(true).open("/dev/fuse");
         drop(device.map_err(MountError::Device)?);
-        let failed = |path: &Path| MountError::io(format!("use the directory {}", path.display()));
-        let path = resolve(&config.directory).map_err(failed(&config.directory))?;
-        clear(&path)?;
-        fs::create_dir_all(&path).map_err(failed(&path))?;
-        if has_files(&path, config).map_err(failed(&path))? {
-            return Err(MountError::NotEmpty(path));
-        }
-        let cache = config.cache.clone().or_else(|| default_cache(&path));
+        let layout = Layout::claim(config)?;
+        let path = layout.path();
+        let cache = config.cache.clone().or_else(|| default_cache(path));
         let cache = cache.ok_or(MountError::NoCache)?;
         let unusable = || MountError::io(format!("use {} as -cache", cache.display()));
-        if resolve(&cache).map_err(unusable())?.starts_with(&path) {
+        if resolve(&cache).map_err(unusable())?.starts_with(path) {
             return Err(MountError::NoCache);
         }
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&cache);
@@ -54,33 +113,39 @@ impl MountPoint {
             TryLockError::WouldBlock => MountError::CacheInUse(cache.clone()),
             TryLockError::Error(error) => unusable()(error),
         })?;
-        let metadata = fs::metadata(&path).map_err(failed(&path))?;
-        let mode = if config.allows_others {
-            metadata.mode()
-        } else {
-            0o700
-        };
-        let access = Access {
-            allows_others: config.allows_others,
-            user: metadata.uid(),
-            group: metadata.gid(),
-            mode: (mode & 0o777) as u16,
-        };
         Ok(Self {
-            path,
+            layout,
             cache,
-            access,
             _cache_lock: lock,
         })
     }
 }
 
-/// The canonical form of a path that may not exist, or may be a stale mount point.
+fn unusable_path(path: &Path) -> impl FnOnce(io::Error) -> MountError + use<> {
+    MountError::io(format!("use the path {}", path.display()))
+}
+
+/// A path that does not exist means a file if it has an extension, and no slash at its end.
+fn is_directory(path: &Path) -> bool {
+    let looks_like_one = path.extension().is_none() || path.as_os_str().as_bytes().ends_with(b"/");
+    path.metadata()
+        .map_or(looks_like_one, |metadata| metadata.is_dir())
+}
+
+/// The canonical form of a path that may not exist, or may be a stale mount point. Like SQLite,
+/// this follows a link whose target is missing.
 fn resolve(path: &Path) -> io::Result<PathBuf> {
     let path = std::path::absolute(path)?;
     path.canonicalize().or_else(|error| {
+        let target = path
+            .read_link()
+            .ok()
+            .filter(|_| error.kind() == ErrorKind::NotFound);
         let (parent, name) = path.parent().zip(path.file_name()).ok_or(error)?;
-        Ok(resolve(parent)?.join(name))
+        match target {
+            Some(target) => resolve(&parent.join(target)),
+            None => Ok(resolve(parent)?.join(name)),
+        }
     })
 }
 
@@ -88,18 +153,17 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
 /// count: SQLite leaves them there if the directory is unmounted while a program opens a database.
 fn has_files(path: &Path, config: &MountConfig) -> io::Result<bool> {
     let beside = |name| ["wal", "shm"].map(|end| path.join(format!("{name}.db-{end}")));
-    let ignored = Vec::from_iter(config.databases.iter().flat_map(beside));
+    let ignored = Vec::from_iter(config.databases.keys().flat_map(beside));
     Ok(!fs::read_dir(path)?.all(|entry| entry.is_ok_and(|entry| ignored.contains(&entry.path()))))
 }
 
 /// Detaches the stale mount that a killed process has left at `path`, so that a service can restart
 /// by itself.
-fn clear(path: &Path) -> Result<(), MountError> {
+pub(crate) fn clear(path: &Path) -> Result<(), MountError> {
     let kind = platform::mounted_type(path).unwrap_or_default();
     let is_ours = kind.strip_prefix("fuse.") == Some(SUBTYPE);
-    // Only opening the directory reveals a stale mount, because the kernel answers `stat` from its
-    // cache.
-    let is_stale = fs::read_dir(path).is_err_and(|error| {
+    // The kernel may answer `stat` from its cache, but never this call.
+    let is_stale = rustix::fs::statvfs(path).is_err_and(|error| {
         matches!(
             error.kind(),
             ErrorKind::NotConnected | ErrorKind::ConnectionAborted

@@ -8,9 +8,10 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use http::StatusCode;
 use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsConnector;
 
-use crate::config::{DEFAULT_DATABASE, MountConfig};
-use crate::connection::{Authentication, Connection, ConnectionError, Outbox};
+use crate::config::{ClusterConfig, DEFAULT_DATABASE};
+use crate::connection::{Authentication, Connection, ConnectionError, Outbox, Purpose};
 use crate::error::MountError;
 use mount_protocol::{LeaderMessage, Welcome};
 use transport::ClientTls;
@@ -39,7 +40,7 @@ pub(crate) struct Found {
 }
 
 impl Nodes {
-    pub(crate) fn new(config: &MountConfig) -> Result<Self, MountError> {
+    pub(crate) fn new(config: &ClusterConfig) -> Result<Self, MountError> {
         let tls = ClientTls {
             ca_file: config.ca_file.clone(),
             identity: None,
@@ -58,6 +59,10 @@ impl Nodes {
         })
     }
 
+    pub(crate) fn tls(&self) -> TlsConnector {
+        self.authentication.tls.clone()
+    }
+
     /// Returns these nodes for finding the leader of the database `name`. No leader may have been
     /// found through `self` yet.
     pub(crate) fn for_database(&self, name: &str) -> Self {
@@ -69,11 +74,11 @@ impl Nodes {
 
     /// Connects to the nodes until a leader accepts the mount. The first search fails if the
     /// configuration is wrong, and a later one if a named database is gone.
-    pub(crate) async fn find_leader(self, reclaims: bool) -> Result<Found, MountError> {
+    pub(crate) async fn find_leader(self, purpose: Purpose) -> Result<Found, MountError> {
         let nodes = &self;
         let attempt = |node: String, delay| async move {
             sleep(delay).await;
-            let found = timeout(ATTEMPT_TIMEOUT, nodes.connect(&node, reclaims)).await;
+            let found = timeout(ATTEMPT_TIMEOUT, nodes.connect(&node, purpose)).await;
             (node, found.unwrap_or(Err(ConnectionError::Silent)))
         };
         let mut attempts = FuturesUnordered::new();
@@ -157,9 +162,9 @@ impl Nodes {
         }
     }
 
-    async fn connect(&self, node: &str, reclaims: bool) -> Result<Found, ConnectionError> {
+    async fn connect(&self, node: &str, purpose: Purpose) -> Result<Found, ConnectionError> {
         let mut connection =
-            Connection::open(node, &self.database, &self.authentication, reclaims).await?;
+            Connection::open(node, &self.database, &self.authentication, purpose).await?;
         let Some(LeaderMessage::Welcome(Welcome {
             cluster,
             page_bytes,
@@ -175,7 +180,9 @@ impl Nodes {
             });
         }
         let page_size = PageSize::new(page_bytes).ok_or(ConnectionError::Unexpected)?;
-        tracing::info!(node, "connected to the leader");
+        if !matches!(purpose, Purpose::Control) {
+            tracing::info!(node, "connected to the leader");
+        }
         let nodes = Self {
             learned: voters.iter().map(|voter| url_like(node, voter)).collect(),
             cluster: Some(cluster),

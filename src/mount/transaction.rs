@@ -23,8 +23,8 @@ pub(crate) enum WriteError {
     #[error("unexpected write to the WAL; if it comes from a new SQLite, upgrade the mount")]
     Unexpected,
     #[error(
-        "cannot write to the WAL without the write lock; a program loses that lock if it closes \
-         the -shm file outside SQLite"
+        "cannot write to the WAL without the write lock; a program lacks that lock if it does not \
+         see the mounted -shm file, or closes it outside SQLite"
     )]
     Unlocked,
     #[error(transparent)]

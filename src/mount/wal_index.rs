@@ -55,7 +55,13 @@ impl WalIndex {
         let regions =
             region_of_frame(*frames.start()).region..=region_of_frame(*frames.end()).region;
         let lookup = |region| {
-            index::lookup(&self.regions[region as usize], region, page, *frames.end()).ok()?
+            index::lookup(
+                self.regions.get(region as usize)?,
+                region,
+                page,
+                *frames.end(),
+            )
+            .ok()?
         };
         regions
             .rev()

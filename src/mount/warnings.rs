@@ -72,9 +72,9 @@ impl Warnings {
 
     /// Records that `owner` has made a lock call. That shows that the process did not simply exit
     /// after it was denied the exclusive lock.
-    pub(crate) fn note_alive(&self, owner: u64) {
+    pub(crate) fn note_alive(&self, owner: u64, pid: u32) {
         for denial in &mut *self.denials.lock() {
-            denial.is_alive |= denial.owner == owner;
+            denial.is_alive |= denial.owner == owner || denial.pid == pid;
         }
     }
 

@@ -14,8 +14,8 @@ use crate::connection::{ConnectionError, Outbox};
 use crate::copy::{LocalCopy, Version};
 use crate::files::{BeginRequest, CommitRequest};
 use crate::follower::Follower;
-use crate::lease::WriteRight;
 use crate::locks::LockHolder;
+use crate::vitals::WriteRight;
 use mount_protocol::{Activity, HEARTBEAT_INTERVAL, LockEvent};
 
 #[derive(Default)]
@@ -74,6 +74,11 @@ impl Writer {
                 .program
                 .as_ref()
                 .is_some_and(|program| program.reclaims)
+    }
+
+    /// Whether the open transaction, if there is one, has committed or still can.
+    pub(crate) fn is_viable(&self) -> Option<bool> {
+        Some(self.program.as_ref()?.committed.is_some() || self.reclaims())
     }
 
     pub(crate) fn on_begin(&mut self, request: BeginRequest) {
@@ -205,6 +210,7 @@ impl Writer {
             let Some(Err(error)) = can_send.then(|| commit.send_next(copy, outbox)) else {
                 return Some(commit.deadline);
             };
+            copy.files.vitals.record_cache_error(&error);
             self.abandon(&error);
             self.lock.release(outbox);
         }

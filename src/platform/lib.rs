@@ -13,6 +13,7 @@ mod linux;
 #[cfg(target_os = "macos")]
 mod macos;
 mod process_group;
+pub mod processes;
 mod range_lock;
 #[cfg(test)]
 mod tests;
@@ -184,6 +185,31 @@ pub fn mounted_type(directory: &Path) -> Option<String> {
 /// Fails if nothing is mounted there, if the mount belongs to another user, and on macOS.
 pub fn detach_mount(directory: &Path) -> io::Result<()> {
     system::detach_mount(directory)
+}
+
+/// The device of the file system that `path` leads to now. That file system gets no request, so it
+/// may be one that the caller serves. Returns `None` on macOS.
+#[must_use]
+pub fn device_of(path: &Path) -> Option<u64> {
+    system::device_of(path)
+}
+
+/// Waits until anything is mounted or unmounted, or for `timeout`.
+pub fn wait_for_mount_change(timeout: Duration) {
+    system::wait_for_mount_change(timeout);
+}
+
+/// Whether any process has a file open. For the file of another user, and on macOS, only a process
+/// that holds a lock is found.
+#[must_use]
+pub fn is_open(path: &Path) -> bool {
+    system::is_open(path) || lock_holder(path).is_some()
+}
+
+/// Whether SQLite could have opened a file with these flags of open(2).
+#[must_use]
+pub const fn are_sqlite_flags(flags: i32) -> bool {
+    flags & (libc::O_NOFOLLOW | libc::O_NONBLOCK) == libc::O_NOFOLLOW
 }
 
 /// A state of the server that a service manager waits for.

@@ -143,6 +143,18 @@ pub(crate) fn detach_mount(_: &Path) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
+pub(crate) const fn device_of(_: &Path) -> Option<u64> {
+    None
+}
+
+pub(crate) fn wait_for_mount_change(timeout: Duration) {
+    thread::sleep(timeout);
+}
+
+pub(crate) const fn is_open(_: &Path) -> bool {
+    false
+}
+
 /// launchd has no readiness protocol.
 pub(crate) fn notify_service_manager(_: ServiceState) -> io::Result<()> {
     Ok(())

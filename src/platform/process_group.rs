@@ -8,17 +8,21 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, ExitStatus};
 use std::{mem, ptr};
 
-use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process_group};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
-/// A child process and its descendants. All are killed when this value is dropped and, on Linux,
-/// when this process dies.
+/// Specific to Linux, and missing from the `libc` crate.
+pub(crate) const F_SETSIG: libc::c_int = 10;
+
+/// A child process and its descendants. All get a final signal when this value is dropped and, on
+/// Linux, when this process dies.
 ///
 /// If stdin is a terminal and this process is in its foreground, the group takes that place.
 #[derive(Debug)]
 pub struct ProcessGroup {
     child: Child,
+    final_signal: Signal,
     has_terminal: bool,
-    /// See [`kill_own_group_on_close`].
+    /// See [`signal_own_group_on_close`].
     _pipe: (PipeReader, PipeWriter),
 }
 
@@ -28,7 +32,7 @@ impl ProcessGroup {
     /// # Errors
     ///
     /// Fails if the program cannot be executed.
-    pub fn spawn(mut command: Command) -> io::Result<Self> {
+    pub fn spawn(mut command: Command, final_signal: Signal) -> io::Result<Self> {
         let pipe = io::pipe()?;
         let ends = [pipe.0.as_raw_fd(), pipe.1.as_raw_fd()];
         // SAFETY: neither function takes a pointer.
@@ -40,7 +44,8 @@ impl ProcessGroup {
                 // SAFETY: no handler is installed.
                 unsafe { libc::signal(libc::SIGTSTP, libc::SIG_IGN) };
             }
-            ends.into_iter().try_for_each(kill_own_group_on_close)
+            ends.into_iter()
+                .try_for_each(|end| signal_own_group_on_close(end, final_signal))
         };
         // SAFETY: the closure makes only async-signal-safe calls, and does not allocate.
         let child = unsafe { command.process_group(0).pre_exec(prepare) }.spawn();
@@ -49,6 +54,7 @@ impl ProcessGroup {
         }
         Ok(Self {
             child: child?,
+            final_signal,
             has_terminal,
             _pipe: pipe,
         })
@@ -78,17 +84,11 @@ impl ProcessGroup {
     pub fn try_wait(&mut self) -> io::Result<Option<ExitStatus>> {
         self.child.try_wait()
     }
-
-    /// Whether every process of the group has exited and been reaped.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        test_kill_process_group(Pid::from_child(&self.child)).is_err()
-    }
 }
 
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
-        self.signal_all(Signal::KILL);
+        self.signal_all(self.final_signal);
         if self.has_terminal {
             take_terminal();
         }
@@ -140,21 +140,19 @@ fn take_terminal() {
     }
 }
 
-/// Makes the kernel send SIGKILL to the caller's process group when the other end of a pipe closes.
+/// Makes the kernel send a signal to the caller's process group when the other end of a pipe closes.
 ///
 /// The child calls this for both ends before `exec`, after which only the parent has them. When the
 /// parent dies, the end that closes first triggers the other. The parent-death signal would miss
 /// the child's descendants, and a guard process could be killed together with the parent.
-fn kill_own_group_on_close(pipe_end: RawFd) -> io::Result<()> {
-    /// Specific to Linux, and missing from the `libc` crate.
-    const F_SETSIG: libc::c_int = 10;
+fn signal_own_group_on_close(pipe_end: RawFd, signal: Signal) -> io::Result<()> {
     if cfg!(not(target_os = "linux")) {
         return Ok(());
     }
     // SAFETY: the descriptor is open, and each of these commands takes an integer.
     let is_set = unsafe {
         libc::fcntl(pipe_end, libc::F_SETOWN, -libc::getpgrp()) != -1
-            && libc::fcntl(pipe_end, F_SETSIG, libc::SIGKILL) != -1
+            && libc::fcntl(pipe_end, F_SETSIG, signal.as_raw()) != -1
             && libc::fcntl(pipe_end, libc::F_SETFL, libc::O_ASYNC) != -1
     };
     is_set.then_some(()).ok_or_else(io::Error::last_os_error)

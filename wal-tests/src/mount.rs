@@ -14,11 +14,14 @@ use rusqlite::{Connection, OpenFlags};
 use crate::client::Snapshot;
 use crate::process::{self, Process, Signal};
 use crate::scratch;
+use crate::stalling_disk::StallingDisk;
 
 /// A mount with its own mount point, cache and log. Dropping it kills the process and unmounts.
 pub struct Mount {
     /// The program and its arguments. Changes apply from the next start.
     pub command_line: Vec<String>,
+    /// The disk on which the process is started.
+    pub disk: Option<StallingDisk>,
     process: Option<Process>,
     dir: scratch::Dir,
 }
@@ -41,18 +44,43 @@ impl Mount {
         is_available
     }
 
-    /// Prepares a mount of the nodes at `hosts` without starting it. `command` follows `--`, unless
-    /// it is empty.
+    /// Prepares a mount of the nodes at `hosts` in place, without starting it. `command` follows
+    /// `--`, unless it is empty.
     #[must_use]
     pub fn prepare(hosts: &[String], flags: &[&str], command: &[&str]) -> Self {
-        Self::prepare_with(process::binary(), hosts, flags, command)
+        Self::prepare_with(process::binary(), hosts, flags, command).in_place()
     }
 
-    /// Like [`Self::prepare`], with another `wallaby` binary.
+    /// Like [`Self::prepare`], for a directory.
+    #[must_use]
+    pub fn prepare_directory(hosts: &[String], flags: &[&str]) -> Self {
+        Self::prepare_with(process::binary(), hosts, flags, &[])
+    }
+
+    /// Mounts each file that a prepared directory would have.
+    #[must_use]
+    pub fn in_place(mut self) -> Self {
+        let point = text(&self.point());
+        let names = self.names();
+        let paths: Vec<_> = match names[..] {
+            [name] => vec![text(&self.file(name))],
+            _ => names
+                .iter()
+                .map(|name| format!("{name}={}", text(&self.file(name))))
+                .collect(),
+        };
+        if let Some(at) = self.command_line.iter().position(|word| *word == point) {
+            self.command_line.splice(at..=at, paths);
+        }
+        self
+    }
+
+    /// Prepares the mount of a directory with another `wallaby` binary.
     #[must_use]
     pub fn prepare_with(binary: &Path, hosts: &[String], flags: &[&str], command: &[&str]) -> Self {
         let mut mount = Self {
             command_line: Vec::new(),
+            disk: None,
             process: None,
             dir: scratch::on_disk(),
         };
@@ -87,14 +115,17 @@ impl Mount {
         let mut command = Command::new(&self.command_line[0]);
         command.args(&self.command_line[1..]).env_remove("RUST_LOG");
         command.stdin(Stdio::null());
-        self.process = Some(Process::spawn(command, &self.log_file()));
+        self.process = Some(Process::spawn_on(
+            self.disk.as_ref(),
+            command,
+            &self.log_file(),
+        ));
     }
 
     /// Whether the database can be opened. Blocks while the mount is paused.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        // The kernel caches the attributes of a dead mount's files, but not this call.
-        rustix::fs::statvfs(self.database()).is_ok()
+        self.names().iter().all(|name| is_served(&self.file(name)))
     }
 
     /// Waits until the database can be opened.
@@ -134,11 +165,7 @@ impl Mount {
         }
         // A thread may wait in the kernel for a request that only the killed process could serve.
         // Forcing the unmount aborts the request, so that the process can be reaped.
-        let point = text(&self.point());
-        while self.is_mounted()
-            && (succeeds(&["umount", "--force", "--lazy", "--no-canonicalize", &point])
-                || succeeds(&["fusermount3", "-uz", &point]))
-        {}
+        self.unmount(FUSE);
         // The process may have been mounting when it was killed.
         if self.process.take().is_some() {
             self.kill();
@@ -161,8 +188,46 @@ impl Mount {
     /// Whether the kernel lists the mount point, even as a stale one.
     #[must_use]
     pub fn is_mounted(&self) -> bool {
+        !self.mount_points(FUSE).is_empty()
+    }
+
+    /// The mounts below [`Self::dir`] whose line in the kernel's table has `kind`, newest first.
+    fn mount_points(&self, kind: &str) -> Vec<String> {
         let mounts = fs::read_to_string("/proc/mounts").unwrap_or_default();
-        mounts.contains(&format!(" {} ", self.point().display()))
+        let lines = mounts.lines().rev().filter(|line| line.contains(kind));
+        let points = lines.filter_map(|line| line.split(' ').nth(1));
+        points
+            .filter(|point| Path::new(point).starts_with(self.dir()))
+            .map(str::to_owned)
+            .collect()
+    }
+
+    fn unmount(&self, kind: &str) {
+        for point in self.mount_points(kind) {
+            let _ = succeeds(&["umount", "--force", "--lazy", "--no-canonicalize", &point])
+                || succeeds(&["fusermount3", "-uz", &point]);
+        }
+    }
+
+    /// Runs a shell script in [`Self::dir`], and returns its outputs. Dropping this value unmounts
+    /// what the script has mounted there.
+    ///
+    /// # Errors
+    ///
+    /// The outputs, if the script fails.
+    pub fn run_script(&self, script: &str) -> Result<String, String> {
+        let mut shell = crate::third_party::command(&["sh", "-ec", script]);
+        let output = shell
+            .current_dir(self.dir())
+            .output()
+            .map_err(|error| error.to_string())?;
+        let printed =
+            String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        if output.status.success() {
+            Ok(printed)
+        } else {
+            Err(printed)
+        }
     }
 
     /// The ID of the running process.
@@ -177,7 +242,7 @@ impl Mount {
         self.dir.path()
     }
 
-    /// The mount point.
+    /// The directory that has the mounted files.
     #[must_use]
     pub fn point(&self) -> PathBuf {
         self.dir().join("mnt")
@@ -186,9 +251,16 @@ impl Mount {
     /// The file of the first database after `-database`, or of the default one.
     #[must_use]
     pub fn database(&self) -> PathBuf {
+        self.file(self.names()[0])
+    }
+
+    fn names(&self) -> Vec<&str> {
         let mut words = self.command_line.iter().skip_while(|it| *it != "-database");
-        let name = words.nth(1).and_then(|list| list.split(',').next());
-        self.file(name.unwrap_or("default"))
+        words
+            .nth(1)
+            .map_or("default", String::as_str)
+            .split(',')
+            .collect()
     }
 
     /// The file of the database with this name.
@@ -258,7 +330,9 @@ impl Mount {
 
 impl Drop for Mount {
     fn drop(&mut self) {
+        self.disk.iter().for_each(|disk| disk.set(None));
         self.kill();
+        self.unmount("");
         if std::thread::panicking() {
             let log = self.log_text();
             let lines: Vec<&str> = log.lines().collect();
@@ -266,6 +340,13 @@ impl Drop for Mount {
             println!("--- log tail of {} ---\n{tail}", self.point().display());
         }
     }
+}
+
+/// Whether a running mount serves a file. Blocks while the mount is paused.
+#[must_use]
+pub fn is_served(file: &Path) -> bool {
+    // The kernel caches the attributes of a dead mount's files, but not this call.
+    rustix::fs::statfs(file).is_ok_and(|system| system.f_type == 0x6573_5546)
 }
 
 /// Waits until `is_done` returns `true`.
@@ -291,6 +372,7 @@ fn text(path: &Path) -> String {
     path.display().to_string()
 }
 
+const FUSE: &str = " fuse.wallaby ";
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of trailing lines printed from the log when a test fails.
 const LOG_LINES: usize = 30;

@@ -92,11 +92,23 @@ impl Process {
     ///
     /// If the process cannot be started.
     #[must_use]
-    pub fn spawn(mut command: Command, log_file: &Path) -> Self {
+    pub fn spawn(command: Command, log_file: &Path) -> Self {
+        Self::spawn_on(None, command, log_file)
+    }
+
+    pub(crate) fn spawn_on(
+        disk: Option<&StallingDisk>,
+        mut command: Command,
+        log_file: &Path,
+    ) -> Self {
         crate::scratch::adopt(&mut command);
         command.stdout(append(log_file)).stderr(append(log_file));
-        let child = command.spawn();
-        let child = child.unwrap_or_else(|error| panic!("starting {command:?}: {error}"));
+        let line = format!("{command:?}");
+        let child = match disk {
+            Some(disk) => disk.spawn(command),
+            None => command.spawn(),
+        };
+        let child = child.unwrap_or_else(|error| panic!("starting {line}: {error}"));
         Self { child }
     }
 

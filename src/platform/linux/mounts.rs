@@ -1,12 +1,44 @@
-//! Finds and detaches mounted file systems.
+//! Finds, watches and detaches mounted file systems, and examines the files that they will cover.
 
 #![allow(unsafe_code)]
 
 use std::ffi::CString;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 use std::{fs, io};
+
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
+
+use crate::process_group::F_SETSIG;
+
+pub(crate) fn device_of(path: &Path) -> Option<u64> {
+    let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).ok()?;
+    Some(makedev(found.stx_dev_major, found.stx_dev_minor))
+}
+
+pub(crate) fn wait_for_mount_change(timeout: Duration) {
+    let table = fs::File::open("/proc/self/mountinfo");
+    let mut changed = Vec::from_iter(table.iter().map(|file| PollFd::new(file, PollFlags::PRI)));
+    let _ = poll(&mut changed, timeout.try_into().ok().as_ref());
+}
+
+/// The kernel denies a write lease while any other descriptor of the file exists.
+pub(crate) fn is_open(path: &Path) -> bool {
+    let Ok(file) = fs::File::open(path) else {
+        return false;
+    };
+    // SAFETY: the descriptor is open, and both commands take an integer.
+    let is_denied = unsafe {
+        // An open during the lease sends a signal, which by default would end this process.
+        libc::fcntl(file.as_raw_fd(), F_SETSIG, libc::SIGURG);
+        libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_WRLCK) == -1
+    };
+    is_denied && io::Error::last_os_error().kind() == io::ErrorKind::WouldBlock
+}
 
 pub(crate) fn mounted_type(directory: &Path) -> Option<String> {
     type_in(&fs::read("/proc/self/mountinfo").ok()?, directory)

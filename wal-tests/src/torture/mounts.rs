@@ -22,7 +22,8 @@ use writers::{Writer, Writers};
 pub use ledger::MountVerdict;
 pub use writers::MountProgram;
 
-/// The number of mounts. Their ports on the switch follow those of the nodes.
+/// The number of mounts, of which all but the first are in place. Their ports on the switch follow
+/// those of the nodes.
 pub(super) const COUNT: usize = 3;
 
 /// The running mounts, on each of which every program of the plan writes.
@@ -47,7 +48,10 @@ impl Mounts {
         let mut writers = Writers::new(Arc::clone(&ledger));
         let mut mounts = Vec::new();
         for index in 0..COUNT {
-            let mut mount = Mount::prepare(&cluster.addresses(), &[], &[]);
+            let mut mount = Mount::prepare_directory(&cluster.addresses(), &[]);
+            if index > 0 {
+                mount = mount.in_place();
+            }
             if let Some(switched) = network.switched() {
                 let namespace = switched.namespace(plan.nodes + index);
                 let enter = ["nsenter".into(), format!("--net=/run/netns/{namespace}")];

@@ -1,12 +1,15 @@
 //! Unmodified SQLite on real `wallaby mount` processes.
 
 mod access;
+mod adoption;
 mod cache;
 mod cluster_features;
 mod commits;
+mod copies;
 mod databases;
 mod files;
 mod fixture;
+mod namespaces;
 mod random;
 mod relay;
 

@@ -1,4 +1,4 @@
-//! `wallaby mount DIR -- COMMAND`: the lease, and the supervision of the command.
+//! `wallaby mount PATH -- COMMAND`: the lease, and the supervision of the command.
 
 use std::fs;
 use std::io::Write as _;
@@ -9,15 +9,17 @@ use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::mount::{Mount, wait};
 use wal_tests::process::{self, Process, Signal};
 use wal_tests::sqlite_shell::SqliteShell;
+use wal_tests::stalling_disk::{Calls, Stall, StallingDisk};
 use wal_tests::third_party::{are_installed, command};
 
-/// Records its start in the database, and has a descendant that only SIGKILL ends.
+/// Records its start in the database, and has a descendant in another session that only SIGKILL
+/// ends.
 const SERVER: &str = r#"
     for signal in USR1 USR2; do trap "echo got $signal" $signal; done
     trap 'echo got TERM; on_term' TERM
     echo "found $(sql 'SELECT group_concat(v) FROM t')."
     sql "INSERT INTO t VALUES('$0')"
-    sh -c 'trap "" TERM INT IO; echo "serving $PPID $$"; exec sleep 600' &
+    setsid sh -c 'trap "" TERM INT IO; echo "serving $PPID $$"; exec sleep 600' &
     until wait; do :; done"#;
 
 /// Starts a cluster with the table `t`. Returns `None` if the test must be skipped.
@@ -35,12 +37,21 @@ fn cluster(nodes: usize) -> Option<ProcessCluster> {
 
 /// Starts a mount whose command is [`SERVER`], which runs `on_term` when it gets SIGTERM.
 fn host(cluster: &ProcessCluster, name: &str, on_term: &str) -> Mount {
-    let mut mount = Mount::prepare(&cluster.addresses(), &[], &["sh", "-c"]);
+    start(prepare(cluster, name, on_term, &[]))
+}
+
+fn prepare(cluster: &ProcessCluster, name: &str, on_term: &str, flags: &[&str]) -> Mount {
+    let flags = [&["-name", name], flags].concat();
+    let mut mount = Mount::prepare(&cluster.addresses(), &flags, &["sh", "-c"]);
     let script = format!(
         "sql() {{ sqlite3 -cmd '.timeout 60000' '{}' \"$1\"; }}; on_term() {{ {on_term}; }}{SERVER}",
         mount.database().display()
     );
     mount.command_line.extend([script, name.to_owned()]);
+    mount
+}
+
+fn start(mut mount: Mount) -> Mount {
     mount.spawn();
     mount.wait_log("waiting for the lease");
     mount
@@ -85,7 +96,10 @@ fn unusable_command_fails_without_a_cluster() {
     for (words, status, message) in [
         ("-- no-such-program", 1, "cannot start no-such-program"),
         ("-- /dev/null", 1, "not an executable file"),
-        ("sleep 1", 2, "wallaby mount DIR -- sleep"),
+        ("sleep 1", 2, "wallaby mount PATH -- sleep"),
+        ("-health-url localhost:80 -- true", 1, "needs a URL"),
+        ("-ready-addr :80", 2, "COMMAND"),
+        ("default=/other.db", 1, "has two paths"),
     ] {
         let line = format!("mount -host 127.0.0.1:1 /dev/null/db {words}");
         let output = process::run(&line.split(' ').collect::<Vec<_>>());
@@ -178,7 +192,7 @@ fn standby_that_cannot_catch_up_leaves_the_lease_to_another() {
 }
 
 #[test]
-fn killed_holder_takes_its_process_group_along() {
+fn killed_holder_takes_all_descendants_along() {
     let Some(mut cluster) = cluster(1) else {
         return;
     };
@@ -187,6 +201,143 @@ fn killed_holder_takes_its_process_group_along() {
     a.signal(Signal::KILL);
     wait("the group to end", || !is_running(&a));
     b.wait_log("serving");
+    assert_rows(&mut cluster, "a,b");
+
+    let id = b.process_id();
+    let keeper = format!("grep -l '^PPid:.{id}$' /proc/*/status | cut -d/ -f3");
+    b.run_script(&format!("kill -9 $({keeper})")).unwrap();
+    wait("the descendants of a killed keeper to end", || {
+        !is_running(&b)
+    });
+    cluster.wait_problem(0, "mount_lease", &["exited with status 137"]);
+}
+
+fn free_address() -> String {
+    format!("127.0.0.1:{}", wal_tests::ports::reserve(1)[0])
+}
+
+fn is_ready(cluster: &ProcessCluster, address: &str) -> bool {
+    cluster.client().get(address, "/").unwrap().status == 200
+}
+
+#[test]
+fn lease_moves_to_the_named_standby_with_the_endpoint() {
+    let Some(mut cluster) = cluster(2) else {
+        return;
+    };
+    let addresses = [(); 3].map(|()| free_address());
+    let host = |name, index: usize| {
+        start(prepare(
+            &cluster,
+            name,
+            ":",
+            &["-stop-timeout=1s", "-ready-addr", &addresses[index]],
+        ))
+    };
+    let ready = || {
+        addresses
+            .each_ref()
+            .map(|address| is_ready(&cluster, address))
+    };
+    let move_to =
+        |name| process::run(&["lease", "move", name, "-json", "-host", cluster.address(1)]);
+    let a = host("a", 0);
+    a.wait_log("serving");
+    let [b, c] = [host("b", 1), host("c", 2)];
+    c.wait_log("held by a");
+    wait("the holder to be ready", || ready() == [true, false, false]);
+    assert_eq!(move_to("d").status.code(), Some(1));
+
+    let moved: serde_json::Value = serde_json::from_slice(&move_to("c").stdout).unwrap();
+    assert_eq!(moved["holder"], "c");
+    assert!(!is_running(&a));
+    a.wait_log("-stop-timeout has passed");
+    c.wait_log("serving");
+    wait("the new holder to be ready", || {
+        ready() == [false, false, true]
+    });
+    assert!(move_to("a").status.success());
+    wait_second_instance(&a);
+    assert_eq!(starts(&b), 0);
+    assert_rows(&mut cluster, "a,c,a");
+}
+
+#[test]
+fn hung_command_gives_up_the_lease() {
+    let Some(mut cluster) = cluster(1) else {
+        return;
+    };
+    let mut server = ProcessCluster::start(1, &Formation::Join, &[]);
+    let (url, address) = (
+        format!("http://{}/health", server.address(0)),
+        free_address(),
+    );
+    let flags = [
+        "-health-url",
+        &url,
+        "-health-timeout=8s",
+        "-ready-addr",
+        &address,
+    ];
+    let a = start(prepare(&cluster, "a", "exit", &flags));
+    a.wait_log("serving");
+    wait("the holder to be ready", || is_ready(&cluster, &address));
+    let b = host(&cluster, "b", "exit");
+    server.pause(0);
+    cluster.wait_problem(0, "mount_lease", &["-health-url", "no response within"]);
+    assert!(!is_ready(&cluster, &address));
+    b.wait_log("serving");
+    assert!(!is_running(&a));
+    assert_rows(&mut cluster, "a,b");
+}
+
+#[test]
+fn load_fences_and_restarts_the_command() {
+    let Some(mut cluster) = cluster(1) else {
+        return;
+    };
+    let a = host(&cluster, "a", "sql 'INSERT INTO t VALUES(0)'; exit 1");
+    a.wait_log("serving");
+    a.run_script("sqlite3 new.db 'CREATE TABLE t AS SELECT 7 AS v'")
+        .unwrap();
+    let file = a.dir().join("new.db").display().to_string();
+    let output = process::run(&["import", "-replace", "-host", cluster.address(0), &file]);
+    assert!(output.status.success(), "{output:?}");
+    wait_second_instance(&a);
+    assert!(!is_running(&a));
+    assert_rows(&mut cluster, "7,a");
+}
+
+#[test]
+fn command_outlasts_a_stalled_disk_but_not_a_failing_one() {
+    let (Some(mut cluster), disk @ Some(_)) = (cluster(1), StallingDisk::start()) else {
+        return;
+    };
+    let mut a = prepare(&cluster, "a", "exit", &[]);
+    a.disk = disk;
+    let a = start(a);
+    a.wait_log("serving");
+    let (b, disk) = (host(&cluster, "b", "exit"), a.disk.as_ref().unwrap());
+    let mut shell = SqliteShell::open(&a.database()).unwrap();
+    disk.add(Stall {
+        calls: Calls::Writes,
+        path: a.cache(),
+        delay: None,
+    });
+    shell.send(".timeout 60000\nVACUUM");
+    cluster.wait_problem(0, "mount_lease", &["does not respond"]);
+    // Together with the wait above, this is longer than the lease.
+    std::thread::sleep(Duration::from_secs(4));
+    disk.set(None);
+    assert_eq!(shell.receive().unwrap(), "");
+    assert!(is_running(&a));
+    assert_eq!((starts(&a), starts(&b)), (1, 0));
+
+    disk.fail_writes(a.cache());
+    assert!(shell.run("INSERT INTO t VALUES(0)").contains("error"));
+    b.wait_log("serving");
+    assert!(!is_running(&a));
+    cluster.wait_problem(0, "mount_lease", &["standby a could not take over"]);
     assert_rows(&mut cluster, "a,b");
 }
 

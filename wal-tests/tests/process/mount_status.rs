@@ -48,6 +48,8 @@ fn every_node_reports_mounts_and_their_problems() {
         &mut cluster,
         &[
             "web\"1 127.0.0.1 current 0 entries holder",
+            "its command has not opened the database",
+            "Available: no",
             "wallaby_mount_lease_holder{mount=\"web_1\"} 1",
         ],
     );
@@ -76,7 +78,7 @@ fn every_node_reports_mounts_and_their_problems() {
             "jobs 127.0.0.1 blocked",
             "wallaby_mounts{state=\"blocked\"} 1",
             "warning: mount_lag",
-            "warning: mount_lease",
+            "critical: mount_lease",
         ],
     );
 

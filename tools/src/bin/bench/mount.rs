@@ -19,6 +19,9 @@ pub(crate) struct MountComparison {
     /// The `wallaby` binary of the nodes and the mount.
     #[arg(long, value_name = "FILE")]
     binary: PathBuf,
+    /// Mount a directory, which is all that version 0.3 can do.
+    #[arg(long)]
+    directory: bool,
     /// Duration of each measurement, in seconds, after a warm-up of a quarter of that.
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
@@ -38,6 +41,9 @@ impl MountComparison {
             runtime.block_on(workload.prepare(&mut connection, self.rows))?;
         }
         let mut mount = Mount::prepare_with(&self.binary, &cluster.addresses(), &[], &[]);
+        if !self.directory {
+            mount = mount.in_place();
+        }
         mount.spawn();
         mount.wait_ready();
         let plain = mount.dir().join("plain.db");

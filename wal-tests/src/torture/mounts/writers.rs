@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::ledger::{Attempt, Ledger};
 use crate::client::{Client, Outcome};
-use crate::mount::Mount;
+use crate::mount::{Mount, is_served};
 use crate::seed::Random;
 use crate::sqlite_shell::SqliteShell;
 use crate::workload::CommitStatus;
@@ -165,7 +165,7 @@ impl Driver {
     fn run_process(&mut self) {
         let writer = Arc::clone(&self.writer);
         let incarnation = writer.incarnation.load(Ordering::SeqCst);
-        if incarnation % 2 == 1 || !self.database.exists() {
+        if incarnation % 2 == 1 || !is_served(&self.database) {
             return;
         }
         let (name, database) = (self.program.name, self.database.display().to_string());

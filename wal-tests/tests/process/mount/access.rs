@@ -11,7 +11,7 @@ use wal_tests::scratch;
 use wal_tests::third_party::{are_installed, command};
 
 use super::fixture::{
-    COUNTER, Fixture, INCREMENT, SCHEMA, assert_contains, can_run, shell, wait_for,
+    COUNTER, Fixture, INCREMENT, SCHEMA, assert_contains, can_run, is_root, shell, wait_for,
 };
 
 #[test]
@@ -46,6 +46,52 @@ fn reading_and_writing_need_permissions() {
 }
 
 #[test]
+fn password_is_hidden_from_the_command_and_changes_while_it_runs() {
+    let dir = scratch::on_disk();
+    let [users, user_file] = ["users.json", "user"].map(|name| dir.path().join(name));
+    let set_password = |password: &str| {
+        let list = json!([
+            {"username": "app", "password": password, "perms": ["backup", "mount"]},
+            {"username": "*", "perms": ["ready", "status", "query", "execute"]},
+        ]);
+        fs::write(&users, list.to_string()).unwrap();
+    };
+    set_password("first-secret");
+    let Some(mut fixture) = Fixture::start(1, &["-auth", users.to_str().unwrap()]) else {
+        return;
+    };
+    let snoop = r#"id=$$; for level in command keeper mount; do
+        cat /proc/$id/environ /proc/$id/cmdline; id=$(cut -d' ' -f4 /proc/$id/stat); done
+        echo "searched" "all"; exec sleep 600"#;
+    let flags = [
+        "-user",
+        "app:first-secret",
+        "-user-file",
+        user_file.to_str().unwrap(),
+    ];
+    let mut mount = Mount::prepare(&fixture.cluster.addresses(), &flags, &["sh", "-c", snoop]);
+    let prefix = [
+        "env",
+        "WALLABY_USER=app:first-secret",
+        "WALLABY_HOST=http://app:first-secret@a",
+    ];
+    mount.command_line.splice(..0, prefix.map(str::to_owned));
+    mount.spawn();
+    mount.wait_log("searched all");
+    assert_contains(&mount.log_text(), "-user-file");
+    assert!(!mount.log_text().contains("first-secret"));
+
+    fs::write(&user_file, "app:second\n").unwrap();
+    mount.wait_log("read new credentials");
+    fs::remove_file(&user_file).unwrap();
+    set_password("second");
+    mount.wait_log("lost the leader");
+    assert_eq!(shell(&mount).run(INCREMENT), "");
+    assert_eq!(fixture.counter(), 1);
+    assert!(!mount.log_text().contains("stopping its command"));
+}
+
+#[test]
 fn mount_verifies_certificates() {
     if !can_run() {
         return;
@@ -69,15 +115,6 @@ fn mount_verifies_certificates() {
     assert_eq!(shell(&b).run(&format!("BEGIN IMMEDIATE; {COUNTER}")), "1");
     untrusting.wait_log("certificate");
     assert!(!untrusting.is_mounted());
-}
-
-/// Returns whether the test can change users and mount namespaces.
-fn is_root() -> bool {
-    let is_root = rustix::process::geteuid().is_root();
-    if !is_root {
-        println!("skipped: mounting as another user or with another /dev needs root");
-    }
-    is_root
 }
 
 /// Starts a mount through a script in a private mount namespace. `$0` is the mount's directory.
@@ -138,7 +175,7 @@ fn other_users_need_allow_other_and_the_mode() {
         (allow, 0o755, false),
         (allow, 0o777, true),
     ] {
-        let mut mount = Mount::prepare(&fixture.cluster.addresses(), flags, &[]);
+        let mut mount = Mount::prepare_directory(&fixture.cluster.addresses(), flags);
         fs::create_dir(mount.point()).unwrap();
         fs::set_permissions(mount.point(), Permissions::from_mode(mode)).unwrap();
         mount.spawn();

@@ -127,7 +127,7 @@ fn mount_hides_leftovers_but_no_database() {
     let Some(mut fixture) = Fixture::start(1, &[]) else {
         return;
     };
-    let mut mount = Mount::prepare(&fixture.cluster.addresses(), &[], &[]);
+    let mut mount = Mount::prepare_directory(&fixture.cluster.addresses(), &[]);
     fs::create_dir(mount.point()).unwrap();
     for name in ["default.db", "default.db-shm", "default.db-wal"] {
         fs::write(mount.point().join(name), "local").unwrap();

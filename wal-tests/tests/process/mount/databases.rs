@@ -55,7 +55,9 @@ fn each_file_is_an_independent_database() {
         return;
     };
     let address = add(&fixture, &["a", "b"]);
-    let mut mount = spawn(&relay.address, &["-database", "b,default,a,b"], &[]);
+    let hosts = [relay.address.clone()];
+    let mut mount = Mount::prepare_directory(&hosts, &["-database", "b,default,a,b"]);
+    mount.spawn();
     mount.wait_ready();
     assert_eq!(fs::read_dir(mount.point()).unwrap().count(), 9);
     let [mut a, mut b] = ["a", "b"].map(|name| shell_at(&mount.file(name)));
@@ -90,9 +92,9 @@ fn token_reads_only_its_database_and_never_writes() {
     let address = add(&fixture, &["a", "b"]);
     let token = format!("-token={}", token(&address, "a"));
     for (flags, message) in [
-        (&["-database=a,c"][..], r#"database "c" not found"#),
+        (&["-database", "a,c"][..], r#"database "c" not found"#),
         (&["-database=../a"], "invalid database name"),
-        (&[&token, "-database=a,b"], r#"database "b" not found"#),
+        (&[&token, "-database", "a,b"], r#"database "b" not found"#),
         (&[&token], "pass -database NAME"),
     ] {
         assert_fails(spawn(&address, flags, &[]), message);

@@ -59,7 +59,7 @@ fn mapped_file_grows_and_shrinks() {
     let Some(mut fixture) = Fixture::start(1, &[]) else {
         return;
     };
-    let (a, b) = (fixture.mount(), fixture.mount());
+    let (a, b) = (fixture.mount_directory(), fixture.mount());
     let (mut writer, mut mapped) = (shell(&a), shell(&b));
     mapped.run("PRAGMA mmap_size = 1000000000");
     assert_eq!(writer.run("PRAGMA auto_vacuum = FULL; VACUUM"), "");
@@ -91,7 +91,6 @@ fn links_and_copies_have_all_commits() {
     assert_eq!(program.run(&format!("{FILL}; {INCREMENT}")), "");
     assert!(!Path::new(&path("link-wal")).exists());
 
-    program.run("PRAGMA wal_checkpoint(TRUNCATE)");
     fs::copy(path("link"), path("copy")).unwrap();
     assert_eq!(
         program.run(&format!("VACUUM INTO '{}'", path("vacuumed"))),
@@ -173,7 +172,7 @@ fn file_operations_are_rejected() {
     let Some(mut fixture) = Fixture::start(1, &[]) else {
         return;
     };
-    let mount = fixture.mount();
+    let mount = fixture.mount_directory();
     assert_eq!(shell(&mount).run(INCREMENT), "");
     let [database, wal, shm, other] =
         ["default.db", "default.db-wal", "default.db-shm", "x"].map(|it| mount.point().join(it));

@@ -50,6 +50,13 @@ impl Fixture {
         Mount::start(&self.cluster.addresses(), &[])
     }
 
+    pub(super) fn mount_directory(&self) -> Mount {
+        let mut mount = Mount::prepare_directory(&self.cluster.addresses(), &[]);
+        mount.spawn();
+        mount.wait_ready();
+        mount
+    }
+
     /// Writes over HTTP, and returns the log index.
     #[track_caller]
     pub(super) fn write(&self, sql: &str) -> u64 {
@@ -90,6 +97,15 @@ impl Fixture {
 
 pub(super) fn can_run() -> bool {
     Mount::is_available() && are_installed(&["sqlite3"])
+}
+
+/// Returns whether the test can change users, mounts and namespaces.
+pub(super) fn is_root() -> bool {
+    let is_root = rustix::process::geteuid().is_root();
+    if !is_root {
+        println!("skipped: other users, bind mounts and namespaces need root");
+    }
+    is_root
 }
 
 pub(super) fn shell(mount: &Mount) -> SqliteShell {

@@ -1,0 +1,187 @@
+//! The application's own database file: adopts its data, and puts a *placeholder* in its place.
+//!
+//! The placeholder stays for good. It is a line of text, because SQLite would take an empty file
+//! for a new database wherever the mount is missing. All functions block.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use crate::config::Loader;
+use crate::copy::has_empty_schema;
+use crate::error::MountError;
+use crate::files::FileKind;
+
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(crate) enum Content {
+    /// The file is missing or empty.
+    Nothing,
+    Placeholder,
+    EmptyDatabase,
+    /// A database that has tables, or a WAL or a journal that may have some.
+    Data,
+}
+
+/// The canonical path of a database that is not mounted yet.
+pub(crate) struct LocalFile(PathBuf);
+
+impl LocalFile {
+    pub(crate) const fn new(path: PathBuf) -> Self {
+        Self(path)
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.0
+    }
+
+    pub(crate) fn path_of(&self, kind: FileKind) -> PathBuf {
+        self.sibling(kind.suffix())
+    }
+
+    fn sibling(&self, suffix: &str) -> PathBuf {
+        let mut path = self.0.clone().into_os_string();
+        path.push(suffix);
+        path.into()
+    }
+
+    fn failed(&self, action: &str) -> impl FnOnce(io::Error) -> MountError + use<> {
+        MountError::io(format!("{action} {}", self.0.display()))
+    }
+
+    /// Finds out what the path has, and fails if the mount cannot cover that. Changes nothing.
+    pub(crate) fn examine(&self) -> Result<Content, MountError> {
+        if self.0.exists() && !self.0.is_file() {
+            return Err(MountError::NotDatabase(self.0.clone()));
+        }
+        let mut start = Vec::new();
+        match File::open(&self.0).and_then(|file| file.take(512).read_to_end(&mut start)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                return Err(self.failed("read")(error));
+            }
+            _ => {}
+        }
+        let mut logs = ["-wal", "-journal"]
+            .map(|suffix| self.sibling(suffix))
+            .into_iter();
+        let log = logs.find(|log| log.metadata().is_ok_and(|metadata| metadata.len() > 0));
+        let is_placeholder = start == PLACEHOLDER.as_bytes();
+        if !is_placeholder && platform::is_open(&self.0) {
+            return Err(MountError::InUse(self.0.clone()));
+        }
+        match (start.starts_with(MAGIC), log) {
+            (true, None) if has_empty_schema(&start) => Ok(Content::EmptyDatabase),
+            (true, _) => Ok(Content::Data),
+            _ if !is_placeholder && !start.is_empty() => {
+                Err(MountError::NotDatabase(self.0.clone()))
+            }
+            (false, Some(log)) => Err(MountError::Leftover(log)),
+            (false, None) if is_placeholder => Ok(Content::Placeholder),
+            (false, None) => Ok(Content::Nothing),
+        }
+    }
+
+    /// Loads any data into `database`, keeps the file under another name, and creates the three
+    /// mount points. Returns whether tables were loaded. After an error, the file is in its place.
+    pub(crate) fn replace(&self, database: &str, loader: &dyn Loader) -> Result<bool, MountError> {
+        let not_adopted = |error| MountError::Adoption(self.0.clone(), error);
+        if self.examine()? == Content::Data {
+            loader.checkpoint(&self.0).map_err(not_adopted)?;
+        }
+        let content = self.examine()?;
+        if content != Content::Placeholder {
+            // This comes before the load, so that a full or read-only directory changes nothing.
+            let staged = self.sibling(".wallaby-placeholder");
+            let replaced = self
+                .write_placeholder(&staged)
+                .map_err(self.failed("replace"));
+            let replaced = replaced.and_then(|()| {
+                if content == Content::Data {
+                    self.load(database, loader)?;
+                }
+                self.swap(&staged, content).map_err(self.failed("replace"))
+            });
+            drop(fs::remove_file(staged));
+            replaced?;
+        }
+        for kind in [FileKind::Wal, FileKind::Shm] {
+            self.create_like(&self.path_of(kind))
+                .map_err(self.failed("create the files beside"))?;
+        }
+        Ok(content == Content::Data)
+    }
+
+    fn load(&self, database: &str, loader: &dyn Loader) -> Result<(), MountError> {
+        tracing::info!("adopting {}", self.0.display());
+        let before = self.stamps();
+        let loaded = loader.load(database, &self.0).and_then(|()| {
+            let is_untouched = !platform::is_open(&self.0) && self.stamps() == before;
+            is_untouched.then_some(()).ok_or(USED_MEANWHILE.into())
+        });
+        loaded.map_err(|error| MountError::Adoption(self.0.clone(), error))
+    }
+
+    fn stamps(&self) -> [Option<(u64, SystemTime)>; 2] {
+        [FileKind::Main, FileKind::Wal].map(|kind| {
+            let metadata = self
+                .path_of(kind)
+                .metadata()
+                .ok()
+                .filter(|file| file.len() > 0)?;
+            Some((metadata.len(), metadata.modified().ok()?))
+        })
+    }
+
+    fn write_placeholder(&self, path: &Path) -> io::Result<()> {
+        fs::create_dir_all(self.directory())?;
+        drop(fs::remove_file(path));
+        let mut file = self.create_like(path)?;
+        file.write_all(PLACEHOLDER.as_bytes())?;
+        file.sync_all()
+    }
+
+    /// Opens a file. A new one gets the owner and the mode of the database, or of its directory.
+    fn create_like(&self, path: &Path) -> io::Result<File> {
+        let model = self.0.metadata().or_else(|_| self.directory().metadata())?;
+        let file = match File::create_new(path) {
+            Err(_) if path.is_file() && !path.is_symlink() => return File::open(path),
+            created => created?,
+        };
+        let mask = if model.is_dir() { 0o664 } else { 0o666 };
+        file.set_permissions(Permissions::from_mode(model.mode() & mask | 0o600))?;
+        // Only root can give a file away, and any other user can at most choose the group.
+        drop(fchown(&file, None, Some(model.gid())));
+        drop(fchown(&file, Some(model.uid()), None));
+        Ok(file)
+    }
+
+    fn swap(&self, staged: &Path, content: Content) -> io::Result<()> {
+        if content != Content::Nothing {
+            let numbered = (2_u32..).map(|number| self.sibling(&format!("{KEPT}.{number}")));
+            let mut names = std::iter::once(self.sibling(KEPT)).chain(numbered);
+            let kept = names
+                .find(|name| !name.exists())
+                .expect("the numbers do not run out");
+            fs::rename(&self.0, &kept)?;
+            tracing::info!(
+                "the local database is now {}, and is no longer used",
+                kept.display()
+            );
+        }
+        fs::rename(staged, &self.0)?;
+        File::open(self.directory())?.sync_all()
+    }
+
+    fn directory(&self) -> &Path {
+        self.0.parent().unwrap_or(&self.0)
+    }
+}
+
+/// Later releases must recognize this text.
+const PLACEHOLDER: &str =
+    "This database is in a Wallaby cluster. Start the application with `wallaby mount`.\n";
+const MAGIC: &[u8] = b"SQLite format 3\0";
+const KEPT: &str = ".before-wallaby";
+const USED_MEANWHILE: &str = "a program has used the file during its load, so the cluster's copy \
+    may be incomplete; stop that program, run `wallaby import -replace`, and move the file away";

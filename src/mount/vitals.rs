@@ -1,0 +1,193 @@
+//! What the threads of one database tell the supervisor, and the right to write that it gives them.
+//!
+//! Good news is kept as a time, because a thread that hangs could not reset a flag.
+
+use std::fmt::Display;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use platform::processes;
+
+/// Whether a transaction that begins now may commit.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum WriteRight {
+    /// The transaction needs no lease, because the mount has no command.
+    Always,
+    /// The transaction may commit if the lease still has this epoch.
+    Leased(u64),
+    /// The transaction cannot commit, because the mount does not run its command.
+    Standby,
+}
+
+/// The mutex is never held during a system call.
+pub(crate) struct Vitals(Mutex<State>);
+
+struct State {
+    right: WriteRight,
+    is_opened: bool,
+    has_tables: bool,
+    index: u64,
+    /// When the engine last ran.
+    alive_at: Instant,
+    /// When a program could last have committed on the local copy.
+    current_at: Instant,
+    /// Why the copy is out of date, if that is known.
+    staleness: Option<String>,
+    /// The first and the last error of the cache since a commit was published.
+    cache_errors: Option<(Instant, Failure)>,
+    misuse: Option<Failure>,
+}
+
+struct Failure {
+    at: Instant,
+    cause: String,
+}
+
+impl Failure {
+    fn now(cause: &dyn Display) -> Self {
+        Self {
+            at: Instant::now(),
+            cause: cause.to_string(),
+        }
+    }
+
+    fn within(&self, age: Duration) -> Option<String> {
+        (self.at.elapsed() < age).then(|| self.cause.clone())
+    }
+}
+
+impl Vitals {
+    pub(crate) fn new(right: WriteRight) -> Self {
+        Self(Mutex::new(State {
+            right,
+            is_opened: false,
+            has_tables: false,
+            index: 0,
+            alive_at: Instant::now(),
+            current_at: Instant::now(),
+            staleness: None,
+            cache_errors: None,
+            misuse: None,
+        }))
+    }
+
+    pub(crate) fn right(&self) -> WriteRight {
+        self.0.lock().right
+    }
+
+    /// Begins or ends a run of the command. A run keeps its epoch, which fences it after a load.
+    pub(crate) fn set_right(&self, right: WriteRight) {
+        let mut state = self.0.lock();
+        state.right = right;
+        state.is_opened = false;
+        state
+            .misuse
+            .take_if(|misuse| misuse.at.elapsed() >= REPORTED_FOR);
+    }
+
+    /// The last commit that programs can read.
+    pub(crate) fn index(&self) -> u64 {
+        self.0.lock().index
+    }
+
+    pub(crate) fn has_tables(&self) -> bool {
+        self.0.lock().has_tables
+    }
+
+    pub(crate) fn record_tables(&self, has_tables: bool) {
+        self.0.lock().has_tables = has_tables;
+    }
+
+    /// Records a round of the engine.
+    pub(crate) fn record_progress(&self, index: u64, is_current: bool, staleness: Option<&String>) {
+        let mut state = self.0.lock();
+        if std::mem::replace(&mut state.index, index) != index {
+            state.cache_errors = None;
+        }
+        state.alive_at = Instant::now();
+        if is_current {
+            state.current_at = state.alive_at;
+        }
+        state.staleness = staleness.cloned();
+    }
+
+    /// Records that a process has opened the database with SQLite. An operator's shell does not
+    /// count as the command, but a container does, because the command may be `docker run`.
+    pub(crate) fn record_open(&self, process: u32) {
+        let is_opened = self.0.lock().is_opened;
+        if !is_opened
+            && matches!(self.right(), WriteRight::Leased(_))
+            && (processes::is_descendant(process, std::process::id())
+                || processes::is_in_other_container(process))
+        {
+            self.0.lock().is_opened = true;
+        }
+    }
+
+    pub(crate) fn record_cache_error(&self, error: &dyn Display) {
+        let last = Failure::now(error);
+        let errors = &mut self.0.lock().cache_errors;
+        let earlier = errors
+            .take()
+            .filter(|(_, last)| last.at.elapsed() < 2 * REPORTED_FOR);
+        *errors = Some((earlier.map_or(last.at, |(first, _)| first), last));
+    }
+
+    /// Records that a program cannot work with the files as it uses them.
+    pub(crate) fn record_misuse(&self, cause: &dyn Display) {
+        self.0.lock().misuse = Some(Failure::now(cause));
+    }
+
+    /// Why programs have recently got errors.
+    pub(crate) fn failure(&self) -> Option<String> {
+        let state = self.0.lock();
+        let cache = state.cache_errors.as_ref().map(|(_, last)| last);
+        let cache = cache.filter(|_| state.right != WriteRight::Standby);
+        cache
+            .into_iter()
+            .chain(&state.misuse)
+            .find_map(|failure| failure.within(REPORTED_FOR))
+    }
+
+    /// Why the cache keeps failing. One error is not enough unless the disk `is_suspect`, because a
+    /// transaction may merely have been too large.
+    pub(crate) fn cache_fault(&self, is_suspect: bool) -> Option<String> {
+        let state = self.0.lock();
+        let (first, last) = state.cache_errors.as_ref()?;
+        let cause = last.within(2 * PERSISTENT_AFTER)?;
+        (is_suspect || last.at - *first >= PERSISTENT_AFTER).then_some(cause)
+    }
+
+    pub(crate) fn is_hung(&self) -> bool {
+        self.0.lock().alive_at.elapsed() >= HUNG_AFTER
+    }
+
+    /// Why no program could have committed for the last `time`.
+    pub(crate) fn stall(&self, time: Duration) -> Option<String> {
+        let state = self.0.lock();
+        (state.current_at.elapsed() >= time).then(|| match &state.staleness {
+            _ if state.alive_at.elapsed() >= time.min(HUNG_AFTER) => HUNG.to_owned(),
+            Some(cause) => format!("its copy is out of date: {cause}"),
+            None => "a program has an open transaction that cannot commit".to_owned(),
+        })
+    }
+
+    /// Why the running command does not seem to keep its data in this database.
+    pub(crate) fn disuse(&self) -> Option<String> {
+        let state = self.0.lock();
+        if !state.is_opened {
+            let misuse = state.misuse.as_ref();
+            let hint = misuse.map_or("it may be using another file", |misuse| &misuse.cause);
+            return Some(format!("its command has not opened the database: {hint}"));
+        }
+        (!state.has_tables).then(|| NO_TABLES.to_owned())
+    }
+}
+
+pub(crate) const HUNG: &str = "the disk of -cache does not respond";
+const NO_TABLES: &str = "its command has created no table; if the application rejects an empty \
+    database, stop the mount, delete the file, and run the application once without Wallaby";
+const REPORTED_FOR: Duration = Duration::from_secs(30);
+const PERSISTENT_AFTER: Duration = Duration::from_secs(3);
+const HUNG_AFTER: Duration = Duration::from_secs(3);
