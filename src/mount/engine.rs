@@ -146,7 +146,7 @@ impl Engine {
                 // main file. The mount has just run the checkpoint for them.
                 CheckpointRequest::Lock(reply) => reply.error(Errno::EAGAIN),
                 CheckpointRequest::Open(handle, reply) => {
-                    self.copy.files.open_pinned(handle, reply)
+                    self.copy.files.open_pinned(handle, reply);
                 }
             }
         }

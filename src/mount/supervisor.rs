@@ -173,7 +173,7 @@ impl<'a> Supervisor<'a> {
         match reason {
             None => return,
             Some(StopReason::Move(successor)) => {
-                self.leases.give_up(&MountMessage::Yield(Some(successor)))
+                self.leases.give_up(&MountMessage::Yield(Some(successor)));
             }
             Some(StopReason::Fault(_)) => self.leases.give_up(&MountMessage::Yield(None)),
             Some(StopReason::Exit | StopReason::Expiry | StopReason::Load) => {}

@@ -109,7 +109,7 @@ impl Backup {
         match &written {
             Ok(()) => self.backups.record_success(),
             Err(error) if self.source.is_revoked() => {
-                self.backups.record_failure(error.to_string())
+                self.backups.record_failure(error.to_string());
             }
             // The client has gone, or the checks of the disk report the cause.
             Err(_) => {}

@@ -16,12 +16,13 @@ impl Disks {
     /// Mounts the file systems if `wanted` is set and this process is permitted to. Without them,
     /// disk-full faults are skipped.
     pub(super) fn mount(cluster: &ProcessCluster, wanted: bool) -> Self {
+        let nodes = (0..cluster.size()).filter(|_| wanted);
+        Self::mount_on(nodes.map(|node| cluster.data_dir(node).to_owned()))
+    }
+
+    pub(super) fn mount_on(dirs: impl Iterator<Item = PathBuf>) -> Self {
         let mut disks = Self(Vec::new());
-        if !wanted {
-            return disks;
-        }
-        for node in 0..cluster.size() {
-            let dir = cluster.data_dir(node);
+        for dir in &Vec::from_iter(dirs) {
             std::fs::create_dir_all(dir).expect("failed to create the data directory");
             let options = format!("size={LARGE},mode=700");
             if !run(

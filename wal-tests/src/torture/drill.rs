@@ -5,6 +5,7 @@
 //! fault, and no time to notice a restart or a wipe. Conversely, the status must be healthy without
 //! faults, and within 60 s after they end. Every violation is a panic, which keeps the logs.
 
+mod application;
 mod faults;
 mod ledger;
 mod load;
@@ -23,10 +24,12 @@ use crate::client::Client;
 use crate::process::{self, Process};
 use crate::seed::Random;
 
+use application::Application;
 use faults::Site;
 use ledger::Ledger;
 use load::Writers;
 
+pub use application::HostFault;
 pub use faults::LastingFault;
 pub use load::Load;
 
@@ -43,6 +46,8 @@ pub enum Promise {
     Backup,
     /// After all nodes are destroyed, the archive restores everything but the last 10 s.
     Restore,
+    /// The mounted application commits, and does so again within 30 s after its host is destroyed.
+    DestroyHost,
 }
 
 /// A cluster with an archive, named databases and clients.
@@ -113,6 +118,52 @@ impl Drill {
             }
         }
         self.random = next;
+    }
+
+    /// Adds a mounted application, which rules out [`Promise::Restore`]. Returns `None` if this
+    /// system cannot provide its faults.
+    #[must_use]
+    pub fn with_application(mut self) -> Option<Self> {
+        self.site.application = Some(Application::start(&self.site.cluster().addresses())?);
+        Some(self)
+    }
+
+    /// Injects each fault of the application's hosts, alone or with one of the cluster.
+    pub fn run_application_rounds(&mut self) {
+        let mut random = self.random.fork();
+        for fault in HostFault::ALL {
+            let mut faults = LastingFault::draw(self.site.cluster().size(), false, &mut random);
+            faults.insert(0, LastingFault::Host(fault));
+            faults.truncate(1 + random.below(2));
+            self.run_round(
+                &faults,
+                Duration::ZERO..Duration::from_secs(2),
+                Promise::DestroyHost,
+            );
+            self.test_when_promised(random.pick(&[Promise::Write, Promise::DestroyNode]));
+        }
+    }
+
+    /// Checks that the application commits without any repair of `fault`.
+    pub fn assert_application_survives(&mut self, fault: HostFault) {
+        self.wait_healthy();
+        self.site.inject(LastingFault::Host(fault));
+        sleep(STALENESS_MAX);
+        assert_eq!(self.check_application(FAILOVER_MAX), [""; 0]);
+        assert!(
+            self.poll(Promise::Write, true).is_none(),
+            "the fault is not reported"
+        );
+        self.end_faults();
+    }
+
+    fn check_application(&self, time: Duration) -> Vec<String> {
+        let address = self.site.cluster().address(self.site.serving()[0]);
+        self.site
+            .application
+            .iter()
+            .flat_map(|it| it.check(address, time))
+            .collect()
     }
 
     /// Waits until the cluster is healthy, and changes the load.
@@ -306,7 +357,19 @@ impl Drill {
             );
         };
         match promise {
-            Promise::Write => assert_kept(self.ledger.check(&addresses, Duration::ZERO)),
+            Promise::Write => {
+                assert_kept(self.ledger.check(&addresses, Duration::ZERO));
+                assert_kept(self.check_application(STALENESS_MAX));
+            }
+            Promise::DestroyHost => {
+                assert_kept(self.check_application(STALENESS_MAX));
+                self.site
+                    .application
+                    .iter_mut()
+                    .for_each(Application::destroy_holder);
+                assert_kept(self.check_application(FAILOVER_MAX));
+                self.end_faults();
+            }
             Promise::Backup => assert_kept(self.ledger.check_backups(&addresses)),
             Promise::DestroyNode | Promise::StopNode => {
                 self.site.destroy(&[pledge.victim]);
@@ -314,6 +377,7 @@ impl Drill {
                 let serving = self.site.serving().into_iter();
                 let addresses: Vec<_> = serving.map(|node| addresses[node].clone()).collect();
                 assert_kept(self.ledger.check(&addresses, FAILOVER_MAX));
+                assert_kept(self.check_application(FAILOVER_MAX));
                 self.weakened = vec![pledge.victim];
                 self.end_faults();
             }

@@ -1,5 +1,5 @@
-//! The drill, which tests what a healthy status promises. CI runs the fixed schedules, each of
-//! which detects an injected bug in the reporting.
+//! The drill, which tests what a healthy status promises. CI runs the fixed schedules, three of
+//! which detect an injected bug in the reporting.
 //!
 //! `WAL_PROMISES=n` sets the number of promises in the random schedule, and `WAL_NODES=n` its
 //! cluster size. `WAL_DATABASES=n` sets the number of databases whose nodes are replaced.
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use wal_tests::seed::{Random, seed};
 use wal_tests::stalling_disk::Calls;
-use wal_tests::torture::{Drill, LastingFault, Load, Promise};
+use wal_tests::torture::{Drill, HostFault, LastingFault, Load, Promise};
 
 use crate::torture::setting;
 
@@ -64,6 +64,26 @@ fn random_faults_break_no_promise() {
         for _ in 0..setting("WAL_PROMISES", 10).div_ceil(5) {
             drill.run_random_rounds();
         }
+    });
+}
+
+#[test]
+fn promises_hold_with_mounts() {
+    let drill = Drill::start(seed(), 3, 2, false);
+    run(drill.and_then(Drill::with_application), |drill| {
+        drill.set_load(Load::Idle);
+        drill.assert_application_survives(HostFault::HolderCacheFills);
+        let fault = LastingFault::Host(HostFault::SingleFile);
+        drill.run_round(&[fault], seconds(0)..seconds(1), Promise::DestroyHost);
+    });
+}
+
+#[test]
+fn random_faults_of_mounts_break_no_promise() {
+    let drill = Drill::start(seed(), 3, 2, true);
+    run(drill.and_then(Drill::with_application), |drill| {
+        drill.assert_stays_healthy(Load::Full, seconds(10));
+        drill.run_application_rounds();
     });
 }
 

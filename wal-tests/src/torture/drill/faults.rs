@@ -5,6 +5,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
+use super::application::{Application, HostFault};
 use crate::certificates::{CertificateAuthority, Files};
 use crate::cluster::{Formation, ProcessCluster};
 use crate::links::Rule;
@@ -46,6 +47,8 @@ pub enum LastingFault {
     StoreHung(Option<usize>, &'static str),
     /// Writes to the store fail.
     StoreFails(&'static str),
+    /// A host of the mounted application has a fault.
+    Host(HostFault),
 }
 
 impl LastingFault {
@@ -106,13 +109,14 @@ impl LastingFault {
             | Self::DiskFills(node, _)
             | Self::DiskHung(node, _) => Some(node),
             Self::DiskSlow(node, _) | Self::StoreHung(node, _) => node,
-            Self::StoreSlow(..) | Self::StoreFails(_) => None,
+            Self::StoreSlow(..) | Self::StoreFails(_) | Self::Host(_) => None,
         }
     }
 }
 
 /// The nodes with their volumes, network, certificates and object store.
 pub(super) struct Site {
+    pub(super) application: Option<Application>,
     // The volumes are unmounted before the cluster removes its directory.
     disks: Disks,
     cluster: ProcessCluster,
@@ -154,6 +158,7 @@ impl Site {
         let disks = Disks::mount(&cluster, true);
         cluster.start_all(&Formation::Expect);
         Some(Self {
+            application: None,
             disks,
             cluster,
             network: Network::Proxies(links),
@@ -186,6 +191,11 @@ impl Site {
                 }
                 self.cluster.start_node(node);
             }
+            LastingFault::Host(fault) => self
+                .application
+                .as_mut()
+                .expect("no application")
+                .inject(fault),
             LastingFault::Killed(node) => self.kill(node),
             LastingFault::Stopped(node) => {
                 self.cluster.stop(node);
@@ -254,6 +264,9 @@ impl Site {
         for node in std::mem::take(&mut self.down) {
             self.cluster.start_node(node);
         }
+        self.application
+            .iter_mut()
+            .for_each(Application::end_faults);
     }
 
     /// Kills nodes and deletes their data.
