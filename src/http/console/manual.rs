@@ -61,6 +61,7 @@ pub const MANUAL: &[Section] = &[
             embed!("sqlalchemy"),
             embed!("tenants"),
             embed!("mount"),
+            embed!("mount-reference"),
             embed!("changes"),
             embed!("webhook"),
         ],

@@ -228,7 +228,7 @@ impl Site {
             self.programs.display(),
             self.cluster.addresses().join(","),
             mount.dir().display(),
-            line.replace("/mnt/db", mount.point().to_str().unwrap()),
+            line,
         )
     }
 
@@ -275,6 +275,9 @@ impl Site {
         if line.starts_with("wallaby mount") {
             mount.command_line = words.map(str::to_owned).into();
             mount.spawn();
+            let file = line.split(' ').nth(2).unwrap();
+            fs::create_dir(mount.point()).unwrap();
+            symlink(Path::new("../project").join(file), mount.database()).unwrap();
             mount.wait_ready();
         } else {
             let server = Process::spawn(command(&words), &mount.log_file());
