@@ -167,7 +167,8 @@ pub(crate) fn check(file: &Path) -> Result<(), ClientError> {
     let mut wal = file.to_owned().into_os_string();
     wal.push("-wal");
     let wal = PathBuf::from(wal);
-    if fs::metadata(&wal).is_ok_and(|found| found.len() > 0) {
+    // A header alone has no changes. The copy of a mounted WAL has that size.
+    if fs::metadata(&wal).is_ok_and(|found| found.len() > wal::format::WAL_HEADER_BYTES as u64) {
         let file = file.to_owned();
         return Err(UsageError::UncheckpointedWal { file }.into());
     }
