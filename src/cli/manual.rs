@@ -34,7 +34,7 @@ pub(crate) fn index() -> String {
     for section in MANUAL {
         lines.push(format!("  {}", section.title));
         for page in section.pages {
-            lines.push(format!("    {:<14}{}", page.name, page.title()));
+            lines.push(format!("    {:<16} {}", page.name, page.title()));
         }
     }
     lines.join("\n")
