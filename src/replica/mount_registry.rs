@@ -24,6 +24,8 @@ pub(crate) struct MountRegistry {
     silent: Mutex<Vec<(String, Instant)>>,
     /// The mount that has most recently disconnected with the lease, after its command had failed.
     failed_holder: Mutex<Option<ConnectedMount>>,
+    /// The standby that has most recently stopped responding, and when.
+    silent_standby: Mutex<Option<(ConnectedMount, Instant)>>,
     /// Asks the holder of the write lock to return it, although no writer waits.
     pub(crate) recall: Notify,
     /// Until when a mount with an open transaction is expected to connect.
@@ -36,6 +38,7 @@ pub(crate) struct MountRegistry {
 pub(crate) struct Claim {
     pub(crate) name: String,
     pub(crate) has_lease: bool,
+    pub(crate) may_write: bool,
     pub(crate) report: Report,
 }
 
@@ -124,6 +127,7 @@ impl ConnectedMount {
         Some(Claim {
             name: self.name.clone(),
             has_lease,
+            may_write: self.may_write,
             report: self.report.clone().or(assumed)?,
         })
     }
@@ -202,6 +206,9 @@ impl Drop for MountRegistration<'_> {
 impl MountRegistry {
     pub(crate) fn register(&self, mount: ConnectedMount) -> MountRegistration<'_> {
         self.silent.lock().retain(|(name, _)| *name != mount.name);
+        self.silent_standby
+            .lock()
+            .take_if(|(silent, _)| mount.is_control && silent.name == mount.name);
         let connection = self.connections.fetch_add(1, Ordering::Relaxed);
         self.mounts.send_modify(|all| {
             all.retain(|_, other| {
@@ -223,6 +230,16 @@ impl MountRegistry {
             silent.remove(0);
         }
         silent.push((name.to_owned(), Instant::now()));
+    }
+
+    /// Counts a standby that has stopped responding as unfit, until one with its name connects.
+    pub(crate) fn note_silent_standby(&self, mut mount: ConnectedMount) {
+        let command = Some(CommandState::Unfit("it has stopped responding".to_owned()));
+        mount.report = Some(Report {
+            command,
+            failure: None,
+        });
+        *self.silent_standby.lock() = Some((mount, Instant::now()));
     }
 
     /// Remembers why the command of a holder that disconnects has stopped, if it has said so.
@@ -258,6 +275,11 @@ impl MountRegistry {
         if !claims.iter().any(|claim| claim.has_lease) {
             let failed = self.failed_holder.lock().as_ref().and_then(claim);
             claims.extend(failed.filter(|claim| claim.has_lease));
+        }
+        if let Some((mount, since)) = &*self.silent_standby.lock()
+            && since.elapsed() < SILENCE_AGE_MAX
+        {
+            claims.extend(claim(mount));
         }
         claims
     }
@@ -359,6 +381,8 @@ impl MountRegistry {
     }
 }
 
+/// How long a silent mount is reported. Its host may have been retired.
+pub(crate) const SILENCE_AGE_MAX: Duration = Duration::from_secs(600);
 const SILENT_MOUNTS_MAX: usize = 16;
 const NAME_CHARACTERS_MAX: usize = 128;
 const CAUSE_CHARACTERS_MAX: usize = 512;

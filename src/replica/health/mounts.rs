@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::mount_registry::Claim;
+use crate::mount_registry::{Claim, SILENCE_AGE_MAX};
 use mount_protocol::CommandState;
 use runtime::checks::{Check, Problem};
 use runtime::mounts::{MountState, MountStatus, MountsStatus};
@@ -51,7 +51,12 @@ fn silence(status: &MountsStatus) -> Option<Problem> {
 fn rejection(mount: &MountStatus) -> Option<Problem> {
     let recent = mount.rejection.as_ref();
     let (reason, _) = recent.filter(|(_, age)| *age < REJECTION_AGE_MAX)?;
-    Some(Problem::warning(
+    let problem = if mount.has_lease {
+        Problem::critical
+    } else {
+        Problem::warning
+    };
+    Some(problem(
         format!(
             "The last commit of the mount {} was rejected: {reason}.",
             mount.name
@@ -64,13 +69,16 @@ fn failure(claim: &Claim) -> Option<Problem> {
     let cause = claim.report.failure.as_ref()?;
     Some(Problem::critical(
         format!("Programs on the mount {} get errors: {cause}.", claim.name),
-        "Remove the cause. The mount reports it for 30 seconds after the last error.",
+        "Remove the cause. A running mount reports it for 30 seconds after the last error.",
     ))
 }
 
-/// Once any mount has a command, the application is meant to run.
+/// Once a mount that may write has a command, the application is meant to run.
 fn holder(status: &MountsStatus, claims: &[Claim]) -> Option<Problem> {
-    let is_wanted = status.is_leased || claims.iter().any(|claim| claim.report.command.is_some());
+    let is_wanted = status.is_leased
+        || claims
+            .iter()
+            .any(|claim| claim.may_write && claim.report.command.is_some());
     let holder = claims.iter().find(|claim| claim.has_lease);
     let cause = match holder.and_then(|claim| Some((&claim.name, claim.report.command.as_ref()?))) {
         Some((_, CommandState::Healthy)) => return None,
@@ -107,6 +115,4 @@ fn standby(claim: &Claim) -> Option<Problem> {
 const LATE_TIME_MAX: Duration = Duration::from_secs(10);
 /// A new mount copies the whole database.
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(300);
-/// The host may have been retired.
-const SILENCE_AGE_MAX: Duration = Duration::from_secs(600);
 const REJECTION_AGE_MAX: Duration = Duration::from_secs(30);

@@ -143,6 +143,8 @@ async fn serve(mounts: Arc<Mounts>, leader: LeaderId, request: MountRequest, out
             mounts.mount_registry.note_holder_left(mount);
         } else if !control && matches!(reason, Disconnect::Silent) {
             mounts.mount_registry.note_silent(&link.name);
+        } else if mount.wants_lease && matches!(reason, Disconnect::Silent) {
+            mounts.mount_registry.note_silent_standby(mount);
         }
     }
 }
