@@ -308,11 +308,11 @@ impl LocalCopy {
         let frames_max =
             (PINNED_WAL_BYTES / cache.page_size.bytes()).max(self.version.page_count.0);
         let uses_sqlite = |process| programs.lock().contains(process);
-        let revoked = pins.lock().revoke(frames_max, uses_sqlite);
+        let limit = locks.lock().backfill_limit();
+        let revoked = pins.lock().revoke(frames_max, limit, uses_sqlite);
         if revoked.is_some() {
             warnings.warn(revoked, REVOKED);
         }
-        let limit = locks.lock().backfill_limit();
         pins.lock().limit_backfill(limit)
     }
 

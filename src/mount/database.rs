@@ -9,7 +9,7 @@
 use std::io::ErrorKind;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
 use fuser::{
     Errno, FileHandle, FopenFlags, OpenAccMode, OpenFlags, ReplyEmpty, ReplyOpen, ReplyWrite,
@@ -72,7 +72,12 @@ impl MountedDatabase {
                 if self.files.pins.lock().is_in_main_file(handle) {
                     return self.files.open_pinned(handle, reply);
                 }
-                return self.send(Event::Checkpoint(CheckpointRequest::Open(handle, reply)));
+                let mut deadline = Instant::now();
+                if !platform::are_sqlite_flags(mode.0) {
+                    deadline += READERS_TIMEOUT;
+                }
+                let request = CheckpointRequest::Open(handle, deadline, reply);
+                return self.send(Event::Checkpoint(request));
             }
             // A program that opens the main file only for writing is not SQLite. It bypasses the
             // kernel's cache, so that readers never see its rejected writes.
@@ -92,15 +97,12 @@ impl MountedDatabase {
         let process = process_of(request.pid());
         let may_be_sqlite = platform::are_sqlite_flags(mode.0);
         let mut pins = self.files.pins.lock();
-        let is_sqlite = may_be_sqlite && process != 0 && self.uses_sqlite(process);
+        let uses_sqlite = self.files.programs.lock().contains(process);
+        let is_sqlite = may_be_sqlite && process != 0 && uses_sqlite;
         if !is_sqlite {
-            pins.pin(handle, process, may_be_sqlite);
+            pins.pin(handle, (process, request.pid()), may_be_sqlite, uses_sqlite);
         }
         !is_sqlite
-    }
-
-    pub(crate) fn uses_sqlite(&self, process: u32) -> bool {
-        self.files.programs.lock().contains(process)
     }
 
     /// Grants shared locks on the main file. An exclusive one would let SQLite delete the WAL.
@@ -116,6 +118,9 @@ impl MountedDatabase {
             let process = process_of(pid);
             let has_wal_open = programs.lock().is_connected(process);
             warnings.exclusive_lock_denied(holder.owner, pid, has_wal_open);
+            if !has_wal_open {
+                self.files.vitals.record_denial();
+            }
             return reply.error(Errno::EAGAIN);
         } else if kind == UNLOCK && bytes.contains(SHARED.start()) {
             programs.lock().unlock(|other| other.owner == holder.owner);
@@ -246,3 +251,6 @@ impl MountedDatabase {
 pub(crate) fn length(bytes: &[u8]) -> u32 {
     u32::try_from(bytes.len()).expect("the kernel's lengths have 32 bits")
 }
+
+/// How long a copy waits for older readers and sightings, before it bypasses the kernel's cache.
+const READERS_TIMEOUT: Duration = Duration::from_millis(500);

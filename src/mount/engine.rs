@@ -55,8 +55,11 @@ impl Engine {
         self.next_heartbeat = Instant::now();
         while !is_done(&self.copy) && !self.can_stop() {
             let right = self.copy.files.vitals.right();
-            let deadline = self.advance(right);
+            let mut deadline = self.advance(right);
             let has_work = self.backfill();
+            if !self.checkpoints.is_empty() {
+                deadline = deadline.min(Instant::now() + CHECKPOINT_RETRY);
+            }
             if let Some(error) = self.copy.failure.take() {
                 return Err(MountError::io("update the kernel's cache")(error));
             }
@@ -117,7 +120,9 @@ impl Engine {
         let activity = self.writer.sample_activity(&self.copy);
         self.link.outbox.send(&MountMessage::Heartbeat(activity));
         let files = &self.copy.files;
-        files.warnings.report_denials(CLOSE_TIME_MAX);
+        if files.warnings.report_denials(CLOSE_TIME_MAX) {
+            files.vitals.record_denial();
+        }
         let connected = files.locks.lock().connected();
         let offender = files.programs.lock().enforce(connected);
         if let Some(process) = offender {
@@ -140,12 +145,18 @@ impl Engine {
             Ok(false) => {}
             Err(error) => self.copy.files.report(None, &error.into()),
         }
-        for request in self.checkpoints.drain(..) {
+        for request in std::mem::take(&mut self.checkpoints) {
             match request {
                 // Programs are denied the checkpoint lock, because they must never write to the
                 // main file. The mount has just run the checkpoint for them.
                 CheckpointRequest::Lock(reply) => reply.error(Errno::EAGAIN),
-                CheckpointRequest::Open(handle, reply) => {
+                CheckpointRequest::Open(handle, deadline, _)
+                    if Instant::now() < deadline
+                        && !self.copy.files.pins.lock().is_in_main_file(handle) =>
+                {
+                    self.checkpoints.push(request);
+                }
+                CheckpointRequest::Open(handle, _, reply) => {
                     self.copy.files.open_pinned(handle, reply);
                 }
             }
@@ -181,7 +192,10 @@ impl Engine {
                 applied.map_err(|error| MountError::Copy(error.into()))?;
             }
             LeaderMessage::Lock(event) => self.writer.on_lock(&event),
-            LeaderMessage::Committed(index) => self.writer.on_outcome(Ok(index), copy),
+            LeaderMessage::Committed(index) => {
+                copy.files.vitals.record_commit();
+                self.writer.on_outcome(Ok(index), copy);
+            }
             LeaderMessage::Rejected(reason) => self.writer.on_outcome(Err(reason), copy),
             _ => self.disconnect(&ConnectionError::Unexpected),
         }
@@ -219,6 +233,7 @@ impl Drop for Engine {
     }
 }
 
+const CHECKPOINT_RETRY: Duration = Duration::from_millis(10);
 const OVERDUE: &str = "no leader has decided it within the time limit; check `wallaby status`";
 /// How long a stopping engine waits for an open transaction to end.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(3);

@@ -50,6 +50,9 @@ pub enum MountError {
     /// A program has the local file open, and would keep using it.
     #[error("a program is using {0}; stop it, and let the mount start it")]
     InUse(PathBuf),
+    /// The local file is a mount point, and cannot be replaced.
+    #[error("{0} is bind-mounted by itself; bind-mount its directory instead")]
+    BindMounted(PathBuf),
     /// A WAL or a journal is left without its database.
     #[error("{0} belongs to a database that was moved or deleted; move it along, or delete it")]
     Leftover(PathBuf),

@@ -1,6 +1,7 @@
 //! The state of a database's three files, and the events that the FUSE threads send to its engine.
 
 use std::sync::OnceLock;
+use std::time::Instant;
 
 use fuser::{FileHandle, FopenFlags, INodeNo, Notifier, ReplyEmpty, ReplyOpen, ReplyWrite};
 use parking_lot::Mutex;
@@ -82,11 +83,12 @@ impl Files {
 
     /// Completes the opening of a pinned handle, once no more frames can be backfilled.
     pub(crate) fn open_pinned(&self, handle: u64, reply: ReplyOpen) {
-        let mut flags = FopenFlags::FOPEN_KEEP_CACHE;
-        flags.set(
-            FopenFlags::FOPEN_DIRECT_IO,
-            !self.pins.lock().is_in_main_file(handle),
-        );
+        // A direct open empties the kernel's cache, so that the mount sees a use of `sendfile`.
+        let flags = if self.pins.lock().bypass_cache(handle) {
+            FopenFlags::FOPEN_DIRECT_IO
+        } else {
+            FopenFlags::FOPEN_KEEP_CACHE
+        };
         reply.opened(FileHandle(handle), flags);
     }
 
@@ -140,8 +142,8 @@ pub(crate) enum Event {
 pub(crate) enum CheckpointRequest {
     /// The program wants the checkpoint lock.
     Lock(ReplyEmpty),
-    /// The program is opening this pinned handle.
-    Open(u64, ReplyOpen),
+    /// The program is opening this pinned handle, and waits for older readers until this time.
+    Open(u64, Instant, ReplyOpen),
 }
 
 pub(crate) struct BeginRequest {

@@ -159,12 +159,11 @@ impl Filesystem for MountedFiles {
         } else {
             // To check the permissions, the kernel asks once more while it opens the file.
             let kept = 1 + usize::from(self.access.allows_others);
-            let delays_backfill = !database.uses_sqlite(process);
             database
                 .files
                 .pins
                 .lock()
-                .sight(process, kept, delays_backfill);
+                .sight(process, request.pid(), kept);
             database.files.programs.lock().enqueue(process, reply);
         }
         self.admit(database);
@@ -323,6 +322,13 @@ impl Filesystem for MountedFiles {
         let is_read_only = mode.acc_mode() == OpenAccMode::O_RDONLY;
         let read = match kind {
             // Only a read that bypasses the kernel's cache has an owner.
+            Main if !files
+                .pins
+                .lock()
+                .admit_read(handle, offset, owner.is_some()) =>
+            {
+                return reply.error(Errno::EINVAL);
+            }
             Main => match files.read_main(handle, (offset, size), owner.is_some()) {
                 Some(read) => read,
                 None => return reply.error(Errno::EIO),
@@ -398,9 +404,8 @@ impl Filesystem for MountedFiles {
             Shm => database.unlock_shm(reply, |holder, _| holder.owner == owner.0),
             Wal => reply.ok(),
             Main => {
-                let process = process_of(request.pid());
                 let mut pins = database.files.pins.lock();
-                pins.forget_sightings(process);
+                pins.forget_sightings(request.pid());
                 // The kernel's cache may have served newer pages since, without an error.
                 match pins.view(handle.0) {
                     Some(View::Revoked) => reply.error(Errno::EIO),
@@ -474,6 +479,8 @@ impl Filesystem for MountedFiles {
         let pid = request.pid();
         let bytes = start..=end;
         database.files.warnings.note_alive(owner, pid);
+        // SQLite calls `stat` all the time, and only its locks tell it from an archiver.
+        database.files.pins.lock().forget_sightings(pid);
         match (file, kind) {
             (Shm, UNLOCK) => {
                 database.unlock_shm(reply, |holder, byte| {

@@ -3,7 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{env, io};
 
@@ -11,27 +11,36 @@ use tokio::sync::watch;
 
 use crate::error::MountError;
 use crate::keeper::start_error;
+use crate::mount_point::is_mounted;
 use crate::sessions::spawn;
 use crate::vitals::HUNG;
 
 /// Dropping the probe ends its thread.
 pub(crate) struct HostProbe(watch::Receiver<Findings>);
 
+#[derive(Clone)]
 struct Findings {
     at: Instant,
     /// Since when the disk has failed the test, and why it last has.
     disk: Option<(Instant, String)>,
     program: Option<String>,
+    /// When the command's files were last searched for a local substitute, and the result.
+    substitute: (Instant, Option<PathBuf>),
 }
 
 impl Findings {
-    fn take(file: &File, program: &OsStr, failing_since: Option<Instant>) -> Self {
+    fn take(file: &File, program: &OsStr, last: Option<Self>) -> Self {
+        let failing_since = last.as_ref().and_then(|last| Some(last.disk.as_ref()?.0));
+        let substitute = last
+            .map(|last| last.substitute)
+            .filter(|(at, _)| at.elapsed() < SEARCH_INTERVAL);
         let disk = test_disk(file)
             .err()
             .map(|error| format!("the disk of -cache is unusable: {error}"));
         Self {
             disk: disk.map(|cause| (failing_since.unwrap_or_else(Instant::now), cause)),
             program: find_program(program).err().map(|error| error.to_string()),
+            substitute: substitute.unwrap_or_else(|| (Instant::now(), find_substitute())),
             at: Instant::now(),
         }
     }
@@ -45,8 +54,8 @@ impl HostProbe {
         spawn("probe", move || {
             while !sender.is_closed() {
                 std::thread::sleep(INTERVAL);
-                let failing_since = sender.borrow().disk.as_ref().map(|(since, _)| *since);
-                sender.send_replace(Findings::take(&file, &program, failing_since));
+                let last = sender.borrow().clone();
+                sender.send_replace(Findings::take(&file, &program, Some(last)));
             }
         })?;
         Ok(Self(findings))
@@ -66,6 +75,51 @@ impl HostProbe {
     pub(crate) fn missing_program(&self) -> Option<String> {
         self.0.borrow().program.clone()
     }
+
+    pub(crate) fn replaced_link(&self) -> Option<String> {
+        let file = self.0.borrow().substitute.1.clone()?;
+        Some(format!(
+            "its command has renamed a link to the mount, and uses the local database {}; mount \
+             that path in place",
+            file.display()
+        ))
+    }
+}
+
+/// Finds a local database that the command has open beside a renamed link to a mount. Applications
+/// that suspect corruption append something to the name, and start afresh.
+fn find_substitute() -> Option<PathBuf> {
+    platform::processes::files_of_descendants().find_map(|path| {
+        let name = path.to_str()?.strip_suffix("-shm")?;
+        let directory = path.parent().filter(|_| !is_mounted(&path))?;
+        let siblings = directory
+            .read_dir()
+            .ok()?
+            .flatten()
+            .map(|entry| entry.path());
+        siblings
+            .filter(|path| path.to_string_lossy().starts_with(name) && path.is_symlink())
+            .any(|link| link.canonicalize().is_ok_and(|target| is_mounted(&target)))
+            .then(|| name.into())
+    })
+}
+
+/// Checks that the interpreter of a script exists, which a moved virtual environment breaks.
+fn check_interpreter(program: &Path) -> io::Result<()> {
+    let mut start = [0; 256];
+    // A program need not be readable.
+    let length = File::open(program).and_then(|file| file.read_at(&mut start, 0));
+    let start = String::from_utf8_lossy(&start[..length.unwrap_or(0)]);
+    let line = start
+        .lines()
+        .next()
+        .and_then(|line| line.strip_prefix("#!"));
+    match line.and_then(|line| line.split_whitespace().next()) {
+        Some(path) if !Path::new(path).exists() => Err(io::Error::other(format!(
+            "its interpreter {path} is missing"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 fn test_disk(file: &File) -> io::Result<()> {
@@ -82,7 +136,7 @@ fn test_disk(file: &File) -> io::Result<()> {
 /// Checks that `program` is an executable file, by its path or in a directory of `PATH`.
 pub(crate) fn find_program(program: &OsStr) -> Result<(), MountError> {
     let check = |path: &Path| match path.metadata()? {
-        file if file.is_file() && file.permissions().mode() & 0o111 != 0 => Ok(()),
+        file if file.is_file() && file.permissions().mode() & 0o111 != 0 => check_interpreter(path),
         _ => Err(io::Error::other("not an executable file")),
     };
     if program.as_encoded_bytes().contains(&b'/') {
@@ -101,4 +155,5 @@ pub(crate) fn find_program(program: &OsStr) -> Result<(), MountError> {
 }
 
 const INTERVAL: Duration = Duration::from_secs(1);
+const SEARCH_INTERVAL: Duration = Duration::from_secs(4);
 const FREE_BYTES_MIN: u64 = 1 << 20;

@@ -20,7 +20,11 @@ use platform::{ProcessGroup, Signal, processes};
 pub const KEEPER_NAME: &str = "mount-keeper";
 
 /// The mount's handle of a keeper. Dropping it kills the command.
-pub(crate) struct Keeper(ProcessGroup);
+pub(crate) struct Keeper {
+    group: ProcessGroup,
+    /// The unkillable descendants that the mount had before, as from an entry point script.
+    inherited: Vec<u32>,
+}
 
 impl Keeper {
     pub(crate) fn spawn(config: &CommandConfig) -> io::Result<Self> {
@@ -33,20 +37,32 @@ impl Keeper {
         for name in &config.hidden_variables {
             command.env_remove(name);
         }
-        ProcessGroup::spawn(command, KILL_ALL).map(Self)
+        Ok(Self {
+            inherited: processes::unkillable_descendants().collect(),
+            group: ProcessGroup::spawn(command, KILL_ALL)?,
+        })
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        self.0.signal_child(signal);
+        self.group.signal_child(signal);
         // A keeper that has been stopped along with its command must still act.
-        self.0.signal_child(Signal::CONT);
+        self.group.signal_child(Signal::CONT);
     }
 
-    /// The command's exit status, once all its processes have ended.
+    /// The command's exit status, once all its processes have ended. A survivor is an error, which
+    /// ends the mount, because it could otherwise commit along with the command's next run.
     pub(crate) fn try_wait(&mut self) -> io::Result<Option<u8>> {
-        let status = self.0.try_wait()?;
+        let status = self.group.try_wait()?;
         if status.is_some_and(|status| status.signal().is_some()) {
             kill_descendants();
+        }
+        if status.is_some()
+            && let Some(id) =
+                processes::unkillable_descendants().find(|id| !self.inherited.contains(id))
+        {
+            return Err(io::Error::other(format!(
+                "its process {id} belongs to another user; kill it, and run the mount as that user"
+            )));
         }
         Ok(status.map(exit_code))
     }

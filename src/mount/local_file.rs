@@ -5,7 +5,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Read as _, Write as _};
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -70,6 +70,9 @@ impl LocalFile {
         if !is_placeholder && platform::is_open(&self.0) {
             return Err(MountError::InUse(self.0.clone()));
         }
+        if !is_placeholder && platform::mounted_type(&self.0).is_some() {
+            return Err(MountError::BindMounted(self.0.clone()));
+        }
         match (start.starts_with(MAGIC), log) {
             (true, None) if has_empty_schema(&start) => Ok(Content::EmptyDatabase),
             (true, _) => Ok(Content::Data),
@@ -88,6 +91,10 @@ impl LocalFile {
         let not_adopted = |error| MountError::Adoption(self.0.clone(), error);
         if self.examine()? == Content::Data {
             loader.checkpoint(&self.0).map_err(not_adopted)?;
+            // The last connection deletes the WAL. This also finds a program in another container.
+            if self.path_of(FileKind::Wal).exists() && self.is_in_wal_mode() {
+                return Err(MountError::InUse(self.0.clone()));
+            }
         }
         let content = self.examine()?;
         if content != Content::Placeholder {
@@ -120,6 +127,12 @@ impl LocalFile {
             is_untouched.then_some(()).ok_or(USED_MEANWHILE.into())
         });
         loaded.map_err(|error| MountError::Adoption(self.0.clone(), error))
+    }
+
+    fn is_in_wal_mode(&self) -> bool {
+        let mut version = [0];
+        let read = File::open(&self.0).and_then(|file| file.read_exact_at(&mut version, 18));
+        read.is_ok() && version == [2]
     }
 
     fn stamps(&self) -> [Option<(u64, SystemTime)>; 2] {

@@ -73,7 +73,7 @@ impl Mount {
             adopted = blocking(move || adoption.0.adopt(&adoption.1)) => adopted?,
         }
         Ok(Self {
-            sessions: Sessions::mount(&setup.point.layout, &databases, setup.config.allows_others)?,
+            sessions: Sessions::mount(&setup.point.layout, &databases, &setup.config)?,
             setup,
             databases,
             nodes,
@@ -208,11 +208,12 @@ fn spawn_engine(setup: Arc<MountSetup>, name: String, ready: Ready) -> Result<En
 async fn serve(setup: &MountSetup, name: &str, ready: Ready) -> Result<(), MountError> {
     let point = &setup.point;
     let (events, inbox) = unbounded_channel();
-    let found = setup
-        .nodes
-        .for_database(name)
-        .find_leader(Purpose::Pages)
-        .await?;
+    let nodes = setup.nodes.for_database(name);
+    if setup.config.command.is_some() && matches!(point.layout, Layout::InPlace(_)) {
+        // A cluster that is too old to grant the lease must say so before a file is adopted.
+        nodes.clone().find_leader(Purpose::Control).await?;
+    }
+    let found = nodes.find_leader(Purpose::Pages).await?;
     tracing::info!(cache = %point.cache.display(), "updating the local copy");
     let unusable = MountError::io(format!("use {} as -cache", point.cache.display()));
     let cache = Cache::open(&point.cache.join(name), found.cluster, found.page_size);

@@ -157,11 +157,18 @@ fn has_files(path: &Path, config: &MountConfig) -> io::Result<bool> {
     Ok(!fs::read_dir(path)?.all(|entry| entry.is_ok_and(|entry| ignored.contains(&entry.path()))))
 }
 
+fn is_mount_point(path: &Path) -> bool {
+    platform::mounted_type(path).is_some_and(|kind| kind.strip_prefix("fuse.") == Some(SUBTYPE))
+}
+
+/// Whether a Wallaby mount serves the file with this canonical path, in either layout.
+pub(crate) fn is_mounted(file: &Path) -> bool {
+    file.ancestors().take(2).any(is_mount_point)
+}
+
 /// Detaches the stale mount that a killed process has left at `path`, so that a service can restart
 /// by itself.
 pub(crate) fn clear(path: &Path) -> Result<(), MountError> {
-    let kind = platform::mounted_type(path).unwrap_or_default();
-    let is_ours = kind.strip_prefix("fuse.") == Some(SUBTYPE);
     // The kernel may answer `stat` from its cache, but never this call.
     let is_stale = rustix::fs::statvfs(path).is_err_and(|error| {
         matches!(
@@ -169,7 +176,7 @@ pub(crate) fn clear(path: &Path) -> Result<(), MountError> {
             ErrorKind::NotConnected | ErrorKind::ConnectionAborted
         )
     });
-    match (is_stale, is_ours) {
+    match (is_stale, is_mount_point(path)) {
         (true, true) if platform::detach_mount(path).is_ok() => {
             tracing::warn!("detached a stale mount; restart the programs that had it open");
             Ok(())

@@ -18,7 +18,8 @@ use crate::locks::LockHolder;
 /// The bytes of SQLite's shared lock on the main file.
 pub(crate) const SHARED: RangeInclusive<u64> = 0x4000_0002..=0x4000_01ff;
 pub(crate) const PRIVATE_WAL: &str = "a program sees the database without its -wal file, so its \
-    commits would stay local; bind-mount the whole directory, and not one file";
+    commits would stay local; bind-mount the whole directory, and not one file. SQLite before \
+    3.22 looks the same, and needs an upgrade";
 
 struct SharedLock {
     holder: LockHolder,

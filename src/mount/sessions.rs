@@ -7,6 +7,7 @@ use std::time::Duration;
 use fuser::{Config, INodeNo, MountOption, Session, SessionACL, SessionUnmounter};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
+use crate::config::MountConfig;
 use crate::database::MountedDatabase;
 use crate::error::MountError;
 use crate::files::FileKind;
@@ -24,8 +25,9 @@ impl Sessions {
     pub(crate) fn mount(
         layout: &Layout,
         databases: &[MountedDatabase],
-        allows_others: bool,
+        config: &MountConfig,
     ) -> Result<Self, MountError> {
+        let allows_others = config.allows_others;
         let mut sessions = Self {
             mounted: Vec::new(),
             lost: unbounded_channel(),
@@ -60,7 +62,7 @@ impl Sessions {
                 }
             }
         }
-        sessions.watch()?;
+        sessions.watch(config.databases.values())?;
         Ok(sessions)
     }
 
@@ -106,13 +108,11 @@ impl Sessions {
     }
 
     /// A session outlives a lazy unmount, and the renaming or deletion of its mount point in
-    /// another mount namespace. Only the path shows those.
-    fn watch(&self) -> Result<(), MountError> {
-        let paths = self
-            .mounted
-            .iter()
-            .map(|(path, _)| (path.clone(), platform::device_of(path)));
-        let paths: Vec<_> = paths.collect();
+    /// another mount namespace. Only the path shows those. The paths are also watched as they were
+    /// `given`, because a program can replace a link in them.
+    fn watch<'a>(&'a self, given: impl Iterator<Item = &'a PathBuf>) -> Result<(), MountError> {
+        let paths = self.mounted.iter().map(|(path, _)| path).chain(given);
+        let paths = Vec::from_iter(paths.map(|path| (path.clone(), platform::device_of(path))));
         let lost = self.lost.0.clone();
         spawn("mount-watch", move || {
             while !lost.is_closed() {

@@ -188,7 +188,10 @@ impl<'a> Supervisor<'a> {
                 .obstacle()
                 .map_or(CommandState::Standby, CommandState::Unfit),
             Some(instance) => {
-                let problem = instance.problem().or_else(|| self.stall(PROBLEM_AFTER));
+                let problem = instance
+                    .problem()
+                    .or_else(|| self.stall(PROBLEM_AFTER))
+                    .or_else(|| self.probe.replaced_link());
                 problem.map_or(CommandState::Healthy, CommandState::Unhealthy)
             }
         };

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::warnings::EXCLUSIVE;
 use platform::processes;
 
 /// Whether a transaction that begins now may commit.
@@ -37,6 +38,8 @@ struct State {
     /// The first and the last error of the cache since a commit was published.
     cache_errors: Option<(Instant, Failure)>,
     misuse: Option<Failure>,
+    /// The last denial of the exclusive lock since a commit in this run of the command.
+    denial: Option<Failure>,
 }
 
 struct Failure {
@@ -69,6 +72,7 @@ impl Vitals {
             staleness: None,
             cache_errors: None,
             misuse: None,
+            denial: None,
         }))
     }
 
@@ -81,6 +85,7 @@ impl Vitals {
         let mut state = self.0.lock();
         state.right = right;
         state.is_opened = false;
+        state.denial = None;
         state
             .misuse
             .take_if(|misuse| misuse.at.elapsed() >= REPORTED_FOR);
@@ -139,13 +144,24 @@ impl Vitals {
         self.0.lock().misuse = Some(Failure::now(cause));
     }
 
+    /// Records that a program has asked for a mode that the mount lacks. Some carry on without it.
+    pub(crate) fn record_denial(&self) {
+        self.0.lock().denial = Some(Failure::now(&EXCLUSIVE));
+    }
+
+    pub(crate) fn record_commit(&self) {
+        self.0.lock().denial = None;
+    }
+
     /// Why programs have recently got errors.
     pub(crate) fn failure(&self) -> Option<String> {
         let state = self.0.lock();
         let cache = state.cache_errors.as_ref().map(|(_, last)| last);
         let cache = cache.filter(|_| state.right != WriteRight::Standby);
+        let has_command = matches!(state.right, WriteRight::Leased(_));
         cache
             .into_iter()
+            .chain(state.denial.iter().filter(|_| has_command))
             .chain(&state.misuse)
             .find_map(|failure| failure.within(REPORTED_FOR))
     }

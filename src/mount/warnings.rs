@@ -79,8 +79,8 @@ impl Warnings {
     }
 
     /// Warns of the denied exclusive locks that are at least `age` old, except those that SQLite
-    /// requested to close a connection.
-    pub(crate) fn report_denials(&self, age: Duration) {
+    /// requested to close a connection. Returns whether there were any.
+    pub(crate) fn report_denials(&self, age: Duration) -> bool {
         let mut denials = self.denials.lock();
         let old = denials.extract_if(.., |denial| denial.at.elapsed() >= age);
         let pid = old
@@ -91,6 +91,7 @@ impl Warnings {
         if pid.is_some() {
             self.warn(pid, EXCLUSIVE);
         }
+        pid.is_some()
     }
 }
 
@@ -111,7 +112,7 @@ impl Denial {
     }
 }
 
-const EXCLUSIVE: &str = "exclusive lock rejected: a mount supports only journal_mode=WAL, \
+pub(crate) const EXCLUSIVE: &str = "exclusive lock rejected: a mount supports only journal_mode=WAL, \
     locking_mode=NORMAL and the default VFS; if the program reports \"database is locked\", change \
     these settings";
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);

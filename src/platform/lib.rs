@@ -203,7 +203,7 @@ pub fn wait_for_mount_change(timeout: Duration) {
 /// that holds a lock is found.
 #[must_use]
 pub fn is_open(path: &Path) -> bool {
-    system::is_open(path) || lock_holder(path).is_some()
+    system::is_open(path).unwrap_or_else(|| lock_holder(path).is_some())
 }
 
 /// Whether SQLite could have opened a file with these flags of open(2).

@@ -151,8 +151,8 @@ pub(crate) fn wait_for_mount_change(timeout: Duration) {
     thread::sleep(timeout);
 }
 
-pub(crate) const fn is_open(_: &Path) -> bool {
-    false
+pub(crate) const fn is_open(_: &Path) -> Option<bool> {
+    None
 }
 
 /// launchd has no readiness protocol.

@@ -4,10 +4,11 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::os::unix::process::ExitStatusExt as _;
+use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, test_kill_process, wait};
 
 /// A path that executes this program, even if its file has been replaced or deleted.
 pub const OWN_PROGRAM: &str = "/proc/self/exe";
@@ -73,15 +74,32 @@ pub fn kill_descendants(timeout: Duration) -> bool {
             Err(_) => return true,
         }
         // Children alone are not enough, because one that waits for a disk keeps its own children.
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        let descendants = ids.filter(|id| is_descendant(*id, std::process::id()));
-        for id in descendants.filter_map(|id: u32| Pid::from_raw(id.cast_signed())) {
+        for id in descendants() {
             let _ = kill_process(id, Signal::KILL);
         }
         std::thread::sleep(Duration::from_millis(5));
     }
     false
+}
+
+fn descendants() -> impl Iterator<Item = Pid> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let descendants = ids.filter(|id| is_descendant(*id, std::process::id()));
+    descendants.filter_map(|id: u32| Pid::from_raw(id.cast_signed()))
+}
+
+/// The IDs of the descendants that this process may not signal.
+pub fn unkillable_descendants() -> impl Iterator<Item = u32> {
+    descendants()
+        .filter(|id| test_kill_process(*id) == Err(rustix::io::Errno::PERM))
+        .map(|id| id.as_raw_pid().unsigned_abs())
+}
+
+/// The paths that the descendants have open, as far as this process may see them.
+pub fn files_of_descendants() -> impl Iterator<Item = PathBuf> {
+    let tables = descendants().flat_map(|id| fs::read_dir(format!("/proc/{}/fd", id.as_raw_pid())));
+    tables.flatten().flat_map(|entry| entry?.path().read_link())
 }
 
 /// Overwrites the arguments and the `NAME=VALUE` entries of the environment that match, except for

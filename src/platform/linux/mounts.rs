@@ -26,18 +26,18 @@ pub(crate) fn wait_for_mount_change(timeout: Duration) {
     let _ = poll(&mut changed, timeout.try_into().ok().as_ref());
 }
 
-/// The kernel denies a write lease while any other descriptor of the file exists.
-pub(crate) fn is_open(path: &Path) -> bool {
-    let Ok(file) = fs::File::open(path) else {
-        return false;
-    };
+/// The kernel denies a write lease while any other descriptor of the file exists. Returns `None`
+/// if this process cannot get leases on it.
+pub(crate) fn is_open(path: &Path) -> Option<bool> {
+    let file = fs::File::open(path).ok()?;
     // SAFETY: the descriptor is open, and both commands take an integer.
     let is_denied = unsafe {
         // An open during the lease sends a signal, which by default would end this process.
         libc::fcntl(file.as_raw_fd(), F_SETSIG, libc::SIGURG);
         libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_WRLCK) == -1
     };
-    is_denied && io::Error::last_os_error().kind() == io::ErrorKind::WouldBlock
+    let is_known = !is_denied || io::Error::last_os_error().kind() == io::ErrorKind::WouldBlock;
+    is_known.then_some(is_denied)
 }
 
 pub(crate) fn mounted_type(directory: &Path) -> Option<String> {

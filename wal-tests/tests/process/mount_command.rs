@@ -342,6 +342,65 @@ fn command_outlasts_a_stalled_disk_but_not_a_failing_one() {
 }
 
 #[test]
+fn standby_that_could_not_start_fails_the_status() {
+    let Some(mut cluster) = cluster(1) else {
+        return;
+    };
+    let a = host(&cluster, "a", "exit");
+    a.wait_log("serving");
+    a.run_script("ln -s /bin/sh sh; echo \"#!$PWD/sh\" > server; chmod +x server")
+        .unwrap();
+    let server = a.dir().join("server").display().to_string();
+    let b = start(Mount::prepare(&cluster.addresses(), &[], &[&server]));
+    a.run_script("rm sh").unwrap();
+    cluster.wait_problem(0, "mount_lease", &["standby", "interpreter"]);
+    b.pause();
+    cluster.wait_problem(0, "mount_lease", &["standby", "stopped responding"]);
+    b.resume();
+    cluster.wait_problem(0, "mount_lease", &["standby", "interpreter"]);
+    assert_rows(&mut cluster, "a");
+}
+
+#[test]
+fn command_that_leaves_the_mounted_database_fails_the_status() {
+    let Some(mut cluster) = cluster(1) else {
+        return;
+    };
+    let mut mount = Mount::prepare(&cluster.addresses(), &[], &["sh", "-c"]);
+    mount.command_line.push(format!(
+        "cd '{}'; ln -s mnt/default.db app.db
+        sqlite3 app.db 'INSERT INTO t VALUES(1); PRAGMA journal_mode = DELETE'
+        mv app.db app.db.corrupt
+        (echo 'PRAGMA journal_mode = WAL; CREATE TABLE local(x);'; sleep 600) | sqlite3 app.db",
+        mount.dir().display()
+    ));
+    mount.spawn();
+    cluster.wait_problem(0, "mount_commit", &["journal_mode=WAL"]);
+    cluster.wait_problem(0, "mount_lease", &["renamed a link", "app.db"]);
+    assert_rows(&mut cluster, "1");
+}
+
+#[test]
+fn replaced_link_in_the_given_path_ends_the_command() {
+    let Some(cluster) = cluster(1) else {
+        return;
+    };
+    let mut a = prepare(&cluster, "a", "exit", &[]);
+    a.run_script("ln -s mnt current").unwrap();
+    let path = a
+        .command_line
+        .iter_mut()
+        .find(|word| word.ends_with("default.db"))
+        .unwrap();
+    *path = path.replace("mnt/default.db", "current/default.db");
+    let mut a = start(a);
+    a.wait_log("serving");
+    a.run_script("ln -sfn . current").unwrap();
+    assert_eq!(a.wait_end().code(), Some(1));
+    assert!(!is_running(&a));
+}
+
+#[test]
 fn frozen_holder_cannot_write_and_becomes_a_standby() {
     let Some(mut cluster) = cluster(1) else {
         return;

@@ -79,6 +79,9 @@ fn copy_fits_the_size_that_was_seen_before_the_open() {
         let started = std::time::Instant::now();
         let size = fs::metadata(mount.database()).unwrap().len();
         assert_eq!(writer.run(COMMIT), "");
+        let path = mount.database();
+        let other_thread = std::thread::spawn(|| fs::metadata(path).unwrap());
+        other_thread.join().unwrap();
         commits += 2;
         let mut file = File::open(mount.database()).unwrap();
         let is_close = started.elapsed().as_millis() < 200;
@@ -110,4 +113,60 @@ fn read_only_connections_hold_no_commit_back() {
             .len()
             > 500 * 4096
     });
+}
+
+/// Python, Node and Java copy with `sendfile`, and fall back to `read` if that fails at once.
+#[cfg(target_os = "linux")]
+#[test]
+fn sendfile_never_returns_an_old_state() {
+    let Some(fixture) = Fixture::start(1, &[]) else {
+        return;
+    };
+    fixture.write(FILL);
+    let mount = fixture.mount();
+    let mut old_reader = shell(&mount);
+    for commits in 1..=3 {
+        mount
+            .run_script(&format!("sqlite3 mnt/default.db '{COMMIT}'"))
+            .unwrap();
+        let mut file = File::open(mount.database()).unwrap();
+        let path = mount.dir().join("copy");
+        if rustix::fs::sendfile(File::create(&path).unwrap(), &file, None, 1 << 30).is_err() {
+            let mut bytes = Vec::new();
+            file.read_to_end(&mut bytes).unwrap();
+            fs::write(path, bytes).unwrap();
+        }
+        assert_eq!(counter_in(&mount, "copy"), commits);
+        assert_eq!(old_reader.run("SAVEPOINT s; PRAGMA integrity_check"), "ok");
+    }
+}
+
+#[test]
+fn own_backup_of_an_application_is_complete_and_can_be_restored() {
+    let Some(fixture) = Fixture::start(1, &[]) else {
+        return;
+    };
+    fixture.write(FILL);
+    let mount = fixture.mount();
+    let copy = mount.dir().join("copy");
+    for commits in 1..=3 {
+        let connection = mount.connect();
+        connection.execute_batch(COMMIT).unwrap();
+        fs::write(&copy, fs::read(mount.database()).unwrap()).unwrap();
+        assert_eq!(counter_in(&mount, "copy"), commits);
+    }
+    mount
+        .run_script("cp mnt/default.db mnt/default.db-wal .")
+        .unwrap();
+    fixture.write(INCREMENT);
+    let (address, file) = (fixture.cluster.address(0), mount.dir().join("default.db"));
+    let output = wal_tests::process::run(&[
+        "import",
+        "-replace",
+        "-host",
+        address,
+        file.to_str().unwrap(),
+    ]);
+    assert!(output.status.success(), "{output:?}");
+    wal_tests::mount::wait("the restore", || shell(&mount).run(COUNTER) == "3");
 }
