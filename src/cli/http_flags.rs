@@ -77,6 +77,11 @@ pub(crate) struct HttpFlags {
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub(crate) libsql_extended_codes: bool,
+    /// Let libSQL clients write strings in double quotes. A misspelled column then becomes a string
+    /// too, which can destroy data in a migration.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    pub(crate) libsql_double_quoted_strings: bool,
     /// Log SQL requests slower than this, with the start of their SQL but no values; 0s
     /// disables the slow query log.
     #[arg(long, value_name = "DURATION", default_value = "500ms", value_parser = parse_duration)]

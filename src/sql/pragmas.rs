@@ -92,7 +92,8 @@ pub(crate) fn treat(name: &str, value: Option<&str>, is_read_only: bool) -> Trea
     })
 }
 
-/// A set of [`REQUEST_SCOPED`] pragmas, one bit each.
+/// A set of [`REQUEST_SCOPED`] pragmas, one bit each. The highest bit is a setting without a
+/// pragma, which release 0.3 keeps but ignores.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) struct Flags(u16);
 
@@ -101,6 +102,8 @@ impl Flags {
     pub(crate) const CASE_SENSITIVE_LIKE: Self = Self(1);
     /// `defer_foreign_keys`, which ends with its transaction.
     pub(crate) const DEFER_FOREIGN_KEYS: Self = Self(1 << 2);
+    /// An unknown name in double quotes is an error, and not a string.
+    pub(crate) const STRICT_QUOTES: Self = Self(1 << 15);
 
     /// Returns whether all of `flags` are in the set.
     pub(crate) fn contains(self, flags: Self) -> bool {

@@ -168,6 +168,12 @@ impl Reader {
     /// Returns whether all statements of a request are known to be read-only
     /// (`sqlite3_stmt_readonly`).
     pub(crate) fn is_read_only(&self, request: &Program, cancel_token: &CancelToken) -> bool {
+        let settings = &self.executor.settings;
+        if matches!(request, Program::Rqlite(_))
+            && settings.set_strict_quotes(&self.connection, false).is_err()
+        {
+            return false;
+        }
         self.executor.set_cancel_token(Some(cancel_token));
         let mut statements = request.statements();
         let is_read_only = statements

@@ -28,6 +28,7 @@ pub(crate) struct Settings {
     pub(crate) foreign_keys_pending: Option<bool>,
     /// Whether the connection has lost its built-in LIKE: see [`functions::restore_like`].
     pub(crate) has_replaced_like: Cell<bool>,
+    has_strict_quotes: Cell<bool>,
 }
 
 impl Settings {
@@ -40,6 +41,7 @@ impl Settings {
             foreign_keys_requested: None,
             foreign_keys_pending: None,
             has_replaced_like: Cell::new(false),
+            has_strict_quotes: Cell::new(false),
         }
     }
 
@@ -53,6 +55,21 @@ impl Settings {
         if self.foreign_keys != is_on {
             connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, is_on)?;
             self.foreign_keys = is_on;
+        }
+        Ok(())
+    }
+
+    /// Rejects or accepts strings in double quotes. A change expires all prepared statements, so
+    /// the setting stays until a request needs the other one.
+    pub(crate) fn set_strict_quotes(
+        &self,
+        connection: &Connection,
+        is_strict: bool,
+    ) -> Result<(), Failure> {
+        if self.has_strict_quotes.get() != is_strict {
+            connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, !is_strict)?;
+            connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DDL, !is_strict)?;
+            self.has_strict_quotes.set(is_strict);
         }
         Ok(())
     }
@@ -87,6 +104,7 @@ impl Settings {
     /// Resets all settings that the current request changed.
     pub(crate) fn restore(&mut self, connection: &Connection) -> Result<(), Failure> {
         self.reset_pragmas(connection)?;
+        self.set_strict_quotes(connection, false)?;
         let is_on = self.foreign_keys_set.load(Ordering::Relaxed);
         self.foreign_keys_requested = None;
         self.enforce_foreign_keys(connection, self.foreign_keys_pending.unwrap_or(is_on))
@@ -126,6 +144,7 @@ impl Settings {
     ) -> Result<(), Failure> {
         self.reset_pragmas(connection)?;
         self.enforce_foreign_keys(connection, state.foreign_keys)?;
+        self.set_strict_quotes(connection, state.flags.contains(Flags::STRICT_QUOTES))?;
         self.set_flags(connection, state.flags, false)
     }
 

@@ -89,6 +89,11 @@ async fn run_request(
     let statements = prepared.plan.statements();
     let steps = prepared.plan.steps;
     let mut stream = prepared.stream;
+    let is_accepted = server.options.libsql_double_quoted_strings;
+    stream
+        .session
+        .state
+        .accept_double_quoted_strings(is_accepted);
     let was_autocommit = stream.session.is_autocommit();
     let may_write = client.permits(&[Permission::Execute]);
     let mut results = Vec::new();

@@ -32,6 +32,8 @@ pub struct HttpOptions {
     pub header_timeout: Duration,
     /// How long a connection may stay open without a request.
     pub idle_timeout: Duration,
+    /// Whether libSQL's clients may write strings in double quotes.
+    pub libsql_double_quoted_strings: bool,
     /// Whether libSQL's clients get SQLite's extended code for a failed constraint.
     pub libsql_extended_codes: bool,
     /// Whether libSQL's clients are directed to the leader when they begin a write transaction.
@@ -72,6 +74,7 @@ impl Default for HttpOptions {
             database_domain: None,
             header_timeout: Duration::from_secs(5),
             idle_timeout: Duration::from_secs(120),
+            libsql_double_quoted_strings: false,
             libsql_extended_codes: false,
             libsql_redirect: false,
             libsql_timeout: Duration::from_secs(30),

@@ -33,6 +33,12 @@ impl Default for SessionState {
 }
 
 impl SessionState {
+    /// Chooses whether an unknown name in double quotes is a string. An open transaction keeps the
+    /// choice with which it began.
+    pub fn accept_double_quoted_strings(&mut self, is_accepted: bool) {
+        self.flags.set(Flags::STRICT_QUOTES, !is_accepted);
+    }
+
     /// Resets the settings that end with a transaction.
     pub fn end_transaction(&mut self) {
         self.flags.set(Flags::DEFER_FOREIGN_KEYS, false);

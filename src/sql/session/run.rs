@@ -289,7 +289,8 @@ impl<'a> Run<'a> {
             if !may_read {
                 return Err(denied("query"));
             }
-            let description = inspection::describe(self.executor, self.connection, &statement.sql)?;
+            let description = inspection::describe(self.executor, self.connection, &statement.sql)
+                .map_err(|failure| self.explain(failure))?;
             self.space.reserve_text(description.weight())?;
             return Ok(StepOutcome::Described(description));
         }
@@ -441,8 +442,17 @@ impl<'a> Run<'a> {
         result
     }
 
-    /// Gives the reason why a write is not allowed.
-    fn explain(&self, failure: Failure) -> Failure {
+    /// Gives the reason why a write or a string is not allowed.
+    fn explain(&self, mut failure: Failure) -> Failure {
+        // SQLite has no code for this error.
+        if self.state.flags.contains(Flags::STRICT_QUOTES)
+            && failure
+                .message
+                .ends_with("string literal in single-quotes?")
+        {
+            failure.message +=
+                " If the SQL cannot be changed, start the nodes with -libsql-double-quoted-strings";
+        }
         if failure.code & 0xff != ffi::SQLITE_READONLY || self.may_write() {
             failure
         } else if self.segment.access.may_write {

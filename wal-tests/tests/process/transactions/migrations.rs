@@ -129,6 +129,46 @@ fn rebuild_keeps_children_and_commit_checks_deferred_keys() {
     cluster.assert_healthy_logs();
 }
 
+/// drizzle-kit selects a renamed column from the old table by its new name.
+#[test]
+fn unknown_column_in_double_quotes_is_no_string() {
+    let cluster = start(2, &[]);
+    let old = [
+        r#"CREATE TABLE t(body CHECK(body != "spam"))"#,
+        r#"INSERT INTO t VALUES("kept")"#,
+        "CREATE TABLE new(content)",
+    ];
+    rqlite(&cluster, 0, "/db/execute", &old);
+    let select = r#"SELECT "content" FROM t"#;
+    let copy = &format!("INSERT INTO new {select}");
+    for node in 0..2 {
+        let mut stream = Connection::new(&cluster, node);
+        for (begin, end) in [("SELECT 1", "VACUUM"), ("BEGIN", "COMMIT")] {
+            // The other API leaves the same texts in the statement caches.
+            rqlite(&cluster, node, "/db/execute", &[copy, "DELETE FROM new"]);
+            let results = rqlite(&cluster, node, "/db/request", &[select]);
+            assert_eq!(json!(results.rows(0)), json!([["content"]]));
+            stream.run(&[begin]);
+            for sql in [select, copy, r#"CREATE INDEX i ON t("content")"#] {
+                let message = stream.fails(sql, "SQLITE_ERROR");
+                assert!(
+                    message.contains("-libsql-double-quoted-strings"),
+                    "{message}"
+                );
+            }
+            stream.fails("INSERT INTO t VALUES('spam')", "SQLITE_CONSTRAINT");
+            stream.run(&[end]);
+            let rows = stream.rows(r#"SELECT "body" FROM t UNION ALL SELECT * FROM new"#);
+            assert_eq!(rows, json!([["kept"]]));
+        }
+    }
+    let lenient = start(1, &["-libsql-double-quoted-strings"]);
+    assert_eq!(
+        Connection::new(&lenient, 0).rows(r#"SELECT "a""#),
+        json!([["a"]])
+    );
+}
+
 fn wait_dangling(cluster: &mut ProcessCluster, is_expected: bool) {
     cluster.wait("the check of dangling keys", |cluster| {
         let health = client().get(cluster.address(0), "/status?key=health");
