@@ -7,7 +7,7 @@
 /// A token of SQL text.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Token<'s> {
-    /// A keyword, an unquoted identifier or a number.
+    /// A keyword, an unquoted identifier, a number, or a parameter with a subscript.
     Word(&'s str),
     /// A string or a quoted identifier, without its quotes. A doubled quote ends one token and
     /// starts the next.
@@ -142,6 +142,14 @@ impl<'s> Tokens<'s> {
             let rest = self.rest();
             let length = match (rest, Delimited::opened_by(rest)) {
                 ([b' ' | b'\t' | b'\n' | b'\r' | b'\x0c', ..], _) => 1,
+                // A vertical tab can continue whitespace, but not begin it.
+                ([b'\x0b', ..], _)
+                    if self.sql.as_bytes()[..self.position]
+                        .last()
+                        .is_some_and(|&byte| is_space(byte)) =>
+                {
+                    1
+                }
                 ([0xef, 0xbb, 0xbf, ..], _) => 3,
                 (_, Some(comment @ (Delimited::LineComment | Delimited::BlockComment))) => {
                     let end = comment.end(rest, comment.opener_bytes());
@@ -172,9 +180,12 @@ impl<'s> Iterator for Tokens<'s> {
             let text = self.consume(quoted.end(rest, 1).unwrap_or(rest.len()));
             return Some(Token::Quoted(text[1..].trim_end_matches(char::from(close))));
         }
+        if let Some(opener) = subscript_opener(rest) {
+            let end = Delimited::Subscript.end(rest, opener);
+            return Some(Token::Word(self.consume(end.unwrap_or(rest.len()))));
+        }
         if is_word_byte(first) {
-            let length = rest.iter().take_while(|&&byte| is_word_byte(byte)).count();
-            return Some(Token::Word(self.consume(length)));
+            return Some(Token::Word(self.consume(word_bytes(rest))));
         }
         self.position += 1;
         Some(Token::Symbol(first))
@@ -185,6 +196,28 @@ fn is_word_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'$' || byte >= 0x80
 }
 
+fn word_bytes(text: &[u8]) -> usize {
+    text.iter().take_while(|&&byte| is_word_byte(byte)).count()
+}
+
+fn is_space(byte: u8) -> bool {
+    matches!(byte, b' ' | b'\t'..=b'\r')
+}
+
+/// If `text` starts with a parameter in Tcl's form `$name(subscript)`, returns the offset of the
+/// subscript. Quotes, comments and semicolons have no meaning there.
+fn subscript_opener(text: &[u8]) -> Option<usize> {
+    let [b'$' | b'@' | b':' | b'#', rest @ ..] = text else {
+        return None;
+    };
+    let name_bytes = rest.iter().position(|&byte| !is_word_byte(byte));
+    let mut rest = &rest[name_bytes.filter(|&bytes| bytes > 0)?..];
+    while let [b':', b':', tail @ ..] = rest {
+        rest = tail;
+    }
+    Some(text.len() - rest.strip_prefix(b"(")?.len())
+}
+
 /// A region of SQL text in which only the closing delimiter is significant.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Delimited {
@@ -192,6 +225,8 @@ enum Delimited {
     Quoted(u8),
     LineComment,
     BlockComment,
+    /// See [`subscript_opener`].
+    Subscript,
 }
 
 impl Delimited {
@@ -208,7 +243,7 @@ impl Delimited {
 
     fn opener_bytes(self) -> usize {
         match self {
-            Self::Quoted(_) => 1,
+            Self::Quoted(_) | Self::Subscript => 1,
             Self::LineComment | Self::BlockComment => 2,
         }
     }
@@ -219,6 +254,11 @@ impl Delimited {
         let after = |close| body.iter().position(|&byte| byte == close).map(|at| at + 1);
         let length = match self {
             Self::Quoted(close) => after(close)?,
+            Self::Subscript => {
+                body.iter()
+                    .position(|&byte| byte == b')' || is_space(byte))?
+                    + 1
+            }
             Self::LineComment => after(b'\n')?,
             Self::BlockComment => body.windows(2).position(|pair| pair == b"*/")? + 2,
         };
@@ -236,7 +276,7 @@ pub(crate) struct SemicolonScanner {
 impl SemicolonScanner {
     /// Returns the offset just past the first such semicolon in `chunk`.
     ///
-    /// A chunk must not end in the middle of a two-character delimiter. A chunk that ends with a
+    /// A chunk must not end in the middle of a word or a delimiter. A chunk that ends with a
     /// semicolon never does.
     pub(crate) fn scan(&mut self, chunk: &[u8]) -> Option<usize> {
         let mut offset = 0;
@@ -248,8 +288,19 @@ impl SemicolonScanner {
             if *chunk.get(offset)? == b';' {
                 return Some(offset + 1);
             }
-            self.open = Delimited::opened_by(&chunk[offset..]);
-            offset += self.open.map_or(1, Delimited::opener_bytes);
+            let rest = &chunk[offset..];
+            if let Some(opener) = subscript_opener(rest) {
+                self.open = Some(Delimited::Subscript);
+                offset += opener;
+                continue;
+            }
+            self.open = Delimited::opened_by(rest);
+            offset += match (self.open, rest) {
+                (Some(region), _) => region.opener_bytes(),
+                (None, [0xef, 0xbb, 0xbf, ..]) => 3,
+                // A dollar sign inside a word begins no parameter.
+                (None, _) => word_bytes(rest).max(1),
+            };
         }
     }
 }
@@ -476,6 +527,35 @@ mod tests {
     fn split_ignores_semicolons_in_quotes_and_comments() {
         let sql = SEGMENTS.concat() + "SELECT ';";
         assert_eq!(split_at_semicolons(&sql).collect::<Vec<_>>(), SEGMENTS);
+    }
+
+    /// Puts every short sequence of awkward pieces before a DROP, and lets SQLite run the text.
+    #[test]
+    fn drop_is_found_exactly_where_sqlite_finds_it() {
+        use rusqlite::fallible_iterator::FallibleIterator as _;
+        const PIECES: [&str; 18] = [
+            "", " ", "\n", "\x0b", "\u{feff}", ";", "'", "\"", "[", "--", "/*", "*/", "$a(",
+            ":a::(", "a", "$", ")", ");",
+        ];
+        let connection = rusqlite::Connection::open_in_memory().unwrap();
+        connection.execute_batch("CREATE TABLE t(a)").unwrap();
+        let drops = |sql: &str| {
+            rusqlite::Batch::new(&connection, sql).any(|statement| Ok(!statement.readonly()))
+        };
+        let mut valid = 0;
+        for number in 0..PIECES.len().pow(4) {
+            let pieces =
+                [0, 1, 2, 3].map(|digit| PIECES[number / PIECES.len().pow(digit) % PIECES.len()]);
+            for start in ["", "SELECT "] {
+                let sql = format!("{start}{}DROP TABLE t;", pieces.concat());
+                let Ok(expected) = drops(&sql) else { continue };
+                let by_scanner = split_at_semicolons(&sql).any(|it| keyword(it) == Keyword::Define);
+                let by_tokens = starts(&sql).any(|mut tokens| tokens.skip_word("DROP"));
+                assert_eq!([by_scanner, by_tokens], [expected; 2], "{sql:?}");
+                valid += 1;
+            }
+        }
+        assert!(valid > 1000);
     }
 
     #[test]

@@ -16,7 +16,7 @@ const REBUILD: &str = "CREATE TABLE new(id INTEGER PRIMARY KEY, v);
     INSERT INTO new(id) SELECT id FROM p; DROP TABLE p; ALTER TABLE new RENAME TO p";
 const RENAME_FIRST: &str = "ALTER TABLE p RENAME TO old; CREATE TABLE p(id INTEGER PRIMARY KEY, v);
     INSERT INTO p(id) SELECT id FROM old; DROP TABLE old";
-const RECREATE: &str = "drop table if exists main.[P]; CREATE TABLE p(id INTEGER PRIMARY KEY)";
+const RECREATE: &str = " \x0bdrop table if exists main.[P]; CREATE TABLE p(id INTEGER PRIMARY KEY)";
 const STATE: &str = "SELECT (SELECT group_concat(p) FROM c), (SELECT group_concat(p) FROM d),
     (SELECT group_concat(sql) FROM (SELECT sql FROM sqlite_schema ORDER BY name))";
 
