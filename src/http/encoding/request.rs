@@ -139,7 +139,7 @@ fn first_value(body: &[u8]) -> Result<Json, ParseError> {
 }
 
 /// Replaces escapes of lone surrogates with `\ufffd`. Returns `None` if there are none.
-fn without_lone_surrogates(text: &str) -> Option<String> {
+pub(crate) fn without_lone_surrogates(text: &str) -> Option<String> {
     let unit = |at: usize| {
         let digits = text.get(at..at + 6)?.strip_prefix("\\u")?;
         u16::from_str_radix(digits, 16).ok()

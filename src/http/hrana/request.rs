@@ -7,6 +7,7 @@
 
 use serde::Deserialize;
 
+use crate::encoding::request::without_lone_surrogates;
 use crate::hrana::api::Api;
 use crate::hrana::error::ProtocolError;
 use crate::hrana::value::Argument;
@@ -106,7 +107,13 @@ impl Pipeline {
     /// # Errors
     /// Fails if the body is not JSON of the expected structure.
     pub fn parse(api: Api, body: &[u8]) -> Result<Self, ProtocolError> {
-        let body: Body = serde_json::from_slice(body)?;
+        // JavaScript can cut a string inside an emoji, and a local file stores U+FFFD for that half.
+        let body: Body = serde_json::from_slice(body).or_else(|error| {
+            let repaired = std::str::from_utf8(body)
+                .ok()
+                .and_then(without_lone_surrogates);
+            serde_json::from_str(&repaired.ok_or(error)?)
+        })?;
         let only = |kind| Request {
             kind,
             stmt: body.stmt,

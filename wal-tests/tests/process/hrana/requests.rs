@@ -46,6 +46,8 @@ fn values_survive_a_round_trip() {
         let storage_class = row[0]["type"].as_str().unwrap().replace("float", "real");
         assert_eq!(row[1]["value"], storage_class);
     }
+    let half = select("SELECT ?", r#"{"type":"text","value":"a\ud83d"}"#);
+    assert_eq!(half[0]["value"], "a\u{fffd}");
     let invalid = select("SELECT CAST(x'61ff62' AS TEXT)", "");
     assert_eq!(invalid[0]["value"], "a\u{fffd}b");
 }
