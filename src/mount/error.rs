@@ -109,6 +109,12 @@ pub enum MountError {
     /// Another process has taken a mounted file or directory away.
     #[error("{0} was unmounted, moved or deleted; start the mount again")]
     Unmounted(PathBuf),
+    /// The command writes to a local database, where a link to the mount used to be.
+    #[error(
+        "the command has renamed a link to the mount, and has written to the local database {0}; \
+         move that file away, and mount its path in place"
+    )]
+    Substituted(PathBuf),
     /// A thread has panicked, which has been logged.
     #[error("the mount has failed because of a bug; restart it and its programs")]
     Panicked,

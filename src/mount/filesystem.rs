@@ -478,7 +478,10 @@ impl Filesystem for MountedFiles {
         let holder = LockHolder { owner, handle };
         let pid = request.pid();
         let bytes = start..=end;
-        database.files.warnings.note_alive(owner, pid);
+        // A statement that was denied the exclusive lock also releases its read lock.
+        if (*file, kind) != (Shm, UNLOCK) {
+            database.files.warnings.note_alive(owner, pid);
+        }
         // SQLite calls `stat` all the time, and only its locks tell it from an archiver.
         database.files.pins.lock().forget_sightings(pid);
         match (file, kind) {

@@ -76,13 +76,9 @@ impl HostProbe {
         self.0.borrow().program.clone()
     }
 
-    pub(crate) fn replaced_link(&self) -> Option<String> {
-        let file = self.0.borrow().substitute.1.clone()?;
-        Some(format!(
-            "its command has renamed a link to the mount, and uses the local database {}; mount \
-             that path in place",
-            file.display()
-        ))
+    /// The local database that the command uses instead of the mount.
+    pub(crate) fn substitute(&self) -> Option<PathBuf> {
+        self.0.borrow().substitute.1.clone()
     }
 }
 

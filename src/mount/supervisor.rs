@@ -120,6 +120,11 @@ impl<'a> Supervisor<'a> {
 
     /// Stops a command that may not run any longer. Returns when its lease needs the next look.
     fn enforce(&mut self) -> Option<Instant> {
+        if self.failure.is_none()
+            && let Some(file) = self.probe.substitute()
+        {
+            self.fail(MountError::Substituted(file));
+        }
         let recall = self.leases.take_recall().map(StopReason::Move);
         let fault = self.cache_fault().or_else(|| self.stall(FAULT_AFTER));
         let instance = self.instance.as_mut()?;
@@ -188,10 +193,7 @@ impl<'a> Supervisor<'a> {
                 .obstacle()
                 .map_or(CommandState::Standby, CommandState::Unfit),
             Some(instance) => {
-                let problem = instance
-                    .problem()
-                    .or_else(|| self.stall(PROBLEM_AFTER))
-                    .or_else(|| self.probe.replaced_link());
+                let problem = instance.problem().or_else(|| self.stall(PROBLEM_AFTER));
                 problem.map_or(CommandState::Healthy, CommandState::Unhealthy)
             }
         };

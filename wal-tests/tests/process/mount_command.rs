@@ -369,13 +369,16 @@ fn command_that_leaves_the_mounted_database_fails_the_status() {
     let mut mount = Mount::prepare(&cluster.addresses(), &[], &["sh", "-c"]);
     mount.command_line.push(format!(
         "cd '{}'; ln -s mnt/default.db app.db
-        sqlite3 app.db 'INSERT INTO t VALUES(1); PRAGMA journal_mode = DELETE'
+        sqlite3 app.db 'INSERT INTO t VALUES(1); PRAGMA locking_mode = EXCLUSIVE; DELETE FROM t'
+        until [ -e go ]; do sleep 0.1; done
         mv app.db app.db.corrupt
         (echo 'PRAGMA journal_mode = WAL; CREATE TABLE local(x);'; sleep 600) | sqlite3 app.db",
         mount.dir().display()
     ));
     mount.spawn();
     cluster.wait_problem(0, "mount_commit", &["journal_mode=WAL"]);
+    mount.run_script("touch go").unwrap();
+    assert_eq!(mount.wait_end().code(), Some(1));
     cluster.wait_problem(0, "mount_lease", &["renamed a link", "app.db"]);
     assert_rows(&mut cluster, "1");
 }
