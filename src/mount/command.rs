@@ -120,7 +120,7 @@ impl<'a> Instance<'a> {
     }
 
     /// The exit status once the command has ended, and why the mount has stopped it, if it has. A
-    /// failure counts only after a heartbeat, which may reveal that a load or a lost lease caused it.
+    /// failure counts only after a heartbeat, which may reveal a load or a lost lease as its cause.
     pub(crate) fn outcome(&mut self) -> io::Result<Option<(u8, Option<StopReason>)>> {
         if self.exit.is_none() {
             self.exit = self

@@ -434,8 +434,8 @@ pub(crate) fn has_empty_schema(page: &[u8]) -> bool {
     matches!(page.get(100..105), Some([0x0d, _, _, 0, 0]))
 }
 
-const REVOKED: &str = "a program has had the file open for reading during too many writes; if it is \
-    making a copy, discard that, and use `wallaby backup`";
+const REVOKED: &str = "a program has had the file open for reading during too many writes; if it \
+    is making a copy, discard that, and use `wallaby backup`";
 /// How much of the WAL a pin may hold back, unless the database itself is larger.
 const PINNED_WAL_BYTES: u32 = 256 << 20;
 /// The WAL size from which the mount runs a checkpoint, as SQLite does by default.

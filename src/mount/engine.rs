@@ -1,7 +1,7 @@
 //! The event loop of one database, which owns all state that the FUSE threads do not need.
 //!
 //! The engine takes one input at a time from the kernel, the leader or a timer, and then lets the
-//! writer and the follower proceed. It works on the disk in short steps, so that neither waits long.
+//! writer and the follower proceed. It uses the disk in short steps, so that neither waits long.
 
 use std::time::{Duration, Instant};
 

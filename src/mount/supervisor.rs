@@ -82,7 +82,9 @@ impl<'a> Supervisor<'a> {
                 biased;
                 error = &mut failed, if self.failure.is_none() => self.fail(error),
                 signal = signals.next() => self.on_signal(signal),
-                received = self.leases.receive() => received.unwrap_or_else(|error| self.fail(error)),
+                received = self.leases.receive() => {
+                    received.unwrap_or_else(|error| self.fail(error));
+                }
                 () = sleep_until(deadline.into()) => {}
             }
         };

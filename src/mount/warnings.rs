@@ -112,9 +112,9 @@ impl Denial {
     }
 }
 
-pub(crate) const EXCLUSIVE: &str = "exclusive lock rejected: a mount supports only journal_mode=WAL, \
-    locking_mode=NORMAL and the default VFS; if the program reports \"database is locked\", change \
-    these settings";
+pub(crate) const EXCLUSIVE: &str = "exclusive lock rejected: a mount supports only \
+    journal_mode=WAL, locking_mode=NORMAL and the default VFS; if the program reports \"database \
+    is locked\", change these settings";
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 const RECENT_MAX: usize = 16;
 /// How long the warning of a denied exclusive lock is postponed. SQLite takes much less time to

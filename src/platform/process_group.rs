@@ -140,7 +140,7 @@ fn take_terminal() {
     }
 }
 
-/// Makes the kernel send a signal to the caller's process group when the other end of a pipe closes.
+/// Makes the kernel signal the caller's process group when the other end of a pipe closes.
 ///
 /// The child calls this for both ends before `exec`, after which only the parent has them. When the
 /// parent dies, the end that closes first triggers the other. The parent-death signal would miss

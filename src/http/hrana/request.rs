@@ -107,7 +107,7 @@ impl Pipeline {
     /// # Errors
     /// Fails if the body is not JSON of the expected structure.
     pub fn parse(api: Api, body: &[u8]) -> Result<Self, ProtocolError> {
-        // JavaScript can cut a string inside an emoji, and a local file stores U+FFFD for that half.
+        // JavaScript can cut a string inside an emoji. A local file stores U+FFFD for that half.
         let body: Body = serde_json::from_slice(body).or_else(|error| {
             let repaired = std::str::from_utf8(body)
                 .ok()
