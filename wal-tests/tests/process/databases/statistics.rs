@@ -80,6 +80,7 @@ fn use_every_path(cluster: &ProcessCluster) {
 #[test]
 fn every_path_counts_once_and_without_values() {
     let flags = [
+        "-libsql-double-quoted-strings",
         "-raft-election-timeout=20s",
         "-transaction-idle-timeout=10m",
     ];
