@@ -124,6 +124,7 @@ impl Engine {
             files.vitals.record_denial();
         }
         let connected = files.locks.lock().connected();
+        files.vitals.record_use(connected > 0);
         let offender = files.programs.lock().enforce(connected);
         if let Some(process) = offender {
             files.report_misuse(process, &PRIVATE_WAL);

@@ -4,7 +4,7 @@ use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use std::{env, io};
 
 use tokio::sync::watch;
@@ -24,23 +24,46 @@ struct Findings {
     /// Since when the disk has failed the test, and why it last has.
     disk: Option<(Instant, String)>,
     program: Option<String>,
-    /// When the command's files were last searched for a local substitute, and the result.
-    substitute: (Instant, Option<PathBuf>),
+    local: LocalDatabases,
+}
+
+/// What the command has open outside the mount.
+#[derive(Clone)]
+struct LocalDatabases {
+    searched_at: Instant,
+    substitute: Option<PathBuf>,
+    newest: Option<(SystemTime, PathBuf)>,
+}
+
+impl LocalDatabases {
+    fn search() -> Self {
+        let local = |path: PathBuf| {
+            let main = path.to_str()?.strip_suffix("-shm")?;
+            (!is_mounted(&path)).then(|| PathBuf::from(main))
+        };
+        let paths = Vec::from_iter(platform::processes::files_of_descendants().filter_map(local));
+        let created = |path: &PathBuf| Some((path.metadata().ok()?.created().ok()?, path.clone()));
+        Self {
+            searched_at: Instant::now(),
+            newest: paths.iter().filter_map(created).max(),
+            substitute: paths.into_iter().find(|path| is_substitute(path)),
+        }
+    }
 }
 
 impl Findings {
     fn take(file: &File, program: &OsStr, last: Option<Self>) -> Self {
         let failing_since = last.as_ref().and_then(|last| Some(last.disk.as_ref()?.0));
-        let substitute = last
-            .map(|last| last.substitute)
-            .filter(|(at, _)| at.elapsed() < SEARCH_INTERVAL);
+        let local = last
+            .map(|last| last.local)
+            .filter(|local| local.searched_at.elapsed() < SEARCH_INTERVAL);
         let disk = test_disk(file)
             .err()
             .map(|error| format!("the disk of -cache is unusable: {error}"));
         Self {
             disk: disk.map(|cause| (failing_since.unwrap_or_else(Instant::now), cause)),
             program: find_program(program).err().map(|error| error.to_string()),
-            substitute: substitute.unwrap_or_else(|| (Instant::now(), find_substitute())),
+            local: local.unwrap_or_else(LocalDatabases::search),
             at: Instant::now(),
         }
     }
@@ -78,26 +101,29 @@ impl HostProbe {
 
     /// The local database that the command uses instead of the mount.
     pub(crate) fn substitute(&self) -> Option<PathBuf> {
-        self.0.borrow().substitute.1.clone()
+        self.0.borrow().local.substitute.clone()
+    }
+
+    /// The newest local database that the command has open, and when it was created.
+    pub(crate) fn newest_database(&self) -> Option<(SystemTime, PathBuf)> {
+        self.0.borrow().local.newest.clone()
     }
 }
 
-/// Finds a local database that the command has open beside a renamed link to a mount. Applications
-/// that suspect corruption append something to the name, and start afresh.
-fn find_substitute() -> Option<PathBuf> {
-    platform::processes::files_of_descendants().find_map(|path| {
-        let name = path.to_str()?.strip_suffix("-shm")?;
-        let directory = path.parent().filter(|_| !is_mounted(&path))?;
-        let siblings = directory
-            .read_dir()
-            .ok()?
-            .flatten()
-            .map(|entry| entry.path());
-        siblings
-            .filter(|path| path.to_string_lossy().starts_with(name) && path.is_symlink())
-            .any(|link| link.canonicalize().is_ok_and(|target| is_mounted(&target)))
-            .then(|| name.into())
-    })
+/// Whether a local database lies beside a renamed link to a mount. Applications that suspect
+/// corruption append something to the name, and start afresh.
+fn is_substitute(database: &Path) -> bool {
+    let name = database.to_string_lossy();
+    let siblings = database
+        .parent()
+        .into_iter()
+        .flat_map(Path::read_dir)
+        .flatten();
+    siblings
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(|path| path.to_string_lossy().starts_with(&*name) && path.is_symlink())
+        .any(|link| link.canonicalize().is_ok_and(|target| is_mounted(&target)))
 }
 
 /// Checks that the interpreter of a script exists, which a moved virtual environment breaks.

@@ -127,6 +127,7 @@ impl<'a> Supervisor<'a> {
         {
             self.fail(MountError::Substituted(file));
         }
+        self.report_local_database();
         let recall = self.leases.take_recall().map(StopReason::Move);
         let fault = self.cache_fault().or_else(|| self.stall(FAULT_AFTER));
         let instance = self.instance.as_mut()?;
@@ -255,6 +256,27 @@ impl<'a> Supervisor<'a> {
     fn stall(&self, time: Duration) -> Option<String> {
         let stall = self.leases.vitals().find_map(|vitals| vitals.stall(time));
         stall.or_else(|| self.probe.stall(time))
+    }
+
+    /// Fails the status if the command seems to have moved to a new file, as after deleting a link.
+    /// That file may also be a cache, so the command keeps running and stays ready.
+    fn report_local_database(&self) {
+        if let Some((created, file)) = self.probe.newest_database()
+            && self.disuse().is_none()
+            && self
+                .leases
+                .vitals()
+                .all(|vitals| vitals.is_unused_since(created))
+        {
+            let cause = format!(
+                "the command has closed the database and created {}, which is not replicated; \
+                 mount the database at the application's own path",
+                file.display()
+            );
+            self.leases
+                .vitals()
+                .for_each(|vitals| vitals.record_misuse(&cause));
+        }
     }
 
     /// Why the command uses none of the databases. It may open some only for a request.

@@ -3,7 +3,7 @@
 //! Good news is kept as a time, because a thread that hangs could not reset a flag.
 
 use std::fmt::Display;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 
@@ -26,7 +26,9 @@ pub(crate) struct Vitals(Mutex<State>);
 
 struct State {
     right: WriteRight,
-    is_opened: bool,
+    /// When the running command last opened the database.
+    opened_at: Option<SystemTime>,
+    is_in_use: bool,
     has_tables: bool,
     index: u64,
     /// When the engine last ran.
@@ -64,7 +66,8 @@ impl Vitals {
     pub(crate) fn new(right: WriteRight) -> Self {
         Self(Mutex::new(State {
             right,
-            is_opened: false,
+            opened_at: None,
+            is_in_use: false,
             has_tables: false,
             index: 0,
             alive_at: Instant::now(),
@@ -84,7 +87,7 @@ impl Vitals {
     pub(crate) fn set_right(&self, right: WriteRight) {
         let mut state = self.0.lock();
         state.right = right;
-        state.is_opened = false;
+        state.opened_at = None;
         state.denial = None;
         state
             .misuse
@@ -120,14 +123,26 @@ impl Vitals {
     /// Records that a process has opened the database with SQLite. An operator's shell does not
     /// count as the command, but a container does, because the command may be `docker run`.
     pub(crate) fn record_open(&self, process: u32) {
-        let is_opened = self.0.lock().is_opened;
-        if !is_opened
-            && matches!(self.right(), WriteRight::Leased(_))
+        if matches!(self.right(), WriteRight::Leased(_))
             && (processes::is_descendant(process, std::process::id())
                 || processes::is_in_other_container(process))
         {
-            self.0.lock().is_opened = true;
+            self.0.lock().opened_at = Some(SystemTime::now());
         }
+    }
+
+    /// Records whether any program has the database open.
+    pub(crate) fn record_use(&self, is_in_use: bool) {
+        self.0.lock().is_in_use = is_in_use;
+    }
+
+    /// Whether the command has closed the database, and has not opened it after `time`.
+    pub(crate) fn is_unused_since(&self, time: SystemTime) -> bool {
+        let state = self.0.lock();
+        !state.is_in_use
+            && state
+                .opened_at
+                .is_none_or(|at| at < time + FILE_TIME_RESOLUTION)
     }
 
     pub(crate) fn record_cache_error(&self, error: &dyn Display) {
@@ -192,7 +207,7 @@ impl Vitals {
     /// Why the running command does not seem to keep its data in this database.
     pub(crate) fn disuse(&self) -> Option<String> {
         let state = self.0.lock();
-        if !state.is_opened {
+        if state.opened_at.is_none() {
             let misuse = state.misuse.as_ref();
             let hint = misuse.map_or("it may be using another file", |misuse| &misuse.cause);
             return Some(format!("its command has not opened the database: {hint}"));
@@ -204,6 +219,8 @@ impl Vitals {
 pub(crate) const HUNG: &str = "the disk of -cache does not respond";
 const NO_TABLES: &str = "its command has created no table; if the application rejects an empty \
     database, stop the mount, delete the file, and run the application once without Wallaby";
+/// The kernel dates files by a clock that lags by up to one tick.
+const FILE_TIME_RESOLUTION: Duration = Duration::from_millis(10);
 const REPORTED_FOR: Duration = Duration::from_secs(30);
 const PERSISTENT_AFTER: Duration = Duration::from_secs(3);
 const HUNG_AFTER: Duration = Duration::from_secs(3);

@@ -362,6 +362,22 @@ fn standby_that_could_not_start_fails_the_status() {
 }
 
 #[test]
+fn command_that_deletes_its_link_fails_the_status() {
+    let Some(mut cluster) = cluster(1) else {
+        return;
+    };
+    let mut mount = Mount::prepare(&cluster.addresses(), &[], &["sh", "-c"]);
+    mount.command_line.push(format!(
+        "cd '{}'; ln -s mnt/default.db app.db; sqlite3 app.db 'INSERT INTO t VALUES(1)'; rm app.db
+        (echo 'PRAGMA journal_mode = WAL; CREATE TABLE local(x);'; sleep 600) | sqlite3 app.db",
+        mount.dir().display()
+    ));
+    mount.spawn();
+    cluster.wait_problem(0, "mount_commit", &["app.db, which is not replicated"]);
+    assert_rows(&mut cluster, "1");
+}
+
+#[test]
 fn command_that_leaves_the_mounted_database_fails_the_status() {
     let Some(mut cluster) = cluster(1) else {
         return;
