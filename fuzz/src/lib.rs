@@ -35,6 +35,7 @@ pub use targets::snapshot::snapshot;
 pub use targets::sql::sql;
 pub use targets::urls::urls;
 pub use targets::users::users;
+pub use targets::vector::vector;
 pub use targets::wal_index::wal_index;
 pub use targets::wal_reader::wal_reader;
 
@@ -104,7 +105,7 @@ const fn target(
 }
 
 /// All fuzz targets.
-pub const TARGETS: [Target; 19] = [
+pub const TARGETS: [Target; 20] = [
     target("responses", responses, targets::responses::samples),
     Target {
         words: &targets::bodies::WORDS,
@@ -141,6 +142,7 @@ pub const TARGETS: [Target; 19] = [
         words: &targets::users::WORDS,
         ..target("users", users, targets::users::samples)
     },
+    target("vector", vector, targets::vector::samples),
     target("wal_index", wal_index, targets::wal_index::samples),
     Target {
         bytes_max: 8 << 10,

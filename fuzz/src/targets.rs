@@ -18,5 +18,6 @@ pub(crate) mod sql;
 mod sql_grammar;
 pub(crate) mod urls;
 pub(crate) mod users;
+pub(crate) mod vector;
 pub(crate) mod wal_index;
 pub(crate) mod wal_reader;

@@ -44,6 +44,12 @@ impl From<rusqlite::Error> for Failure {
     }
 }
 
+impl From<Failure> for rusqlite::Error {
+    fn from(failure: Failure) -> Self {
+        Self::SqliteFailure(ffi::Error::new(failure.code), Some(failure.message))
+    }
+}
+
 /// Replaces SQLite's generic `SQLITE_FULL` with the reason that the VFS recorded, if any.
 pub(crate) fn explain_full(connection: &Connection, failure: Failure) -> Failure {
     let is_full = failure.code == ffi::SQLITE_FULL;

@@ -17,6 +17,7 @@ use super::failure::Failure;
 use super::raw;
 use super::schema::{each_row, identifier, prepare, strings, text_of};
 use super::tokens::{Token, Tokens};
+use super::vector;
 
 /// SQLite's default limit on the findings of one check.
 const FINDINGS_MAX: usize = 100;
@@ -55,7 +56,10 @@ impl From<Failure> for IntegrityError {
 ///
 /// See [`IntegrityError`].
 pub fn check_integrity(path: &Path) -> Result<Vec<String>, IntegrityError> {
-    let mut report = check(open_immutable(path)?)?;
+    let connection = open_immutable(path)?;
+    // REGEXP stays undefined, because a program on a mount may have indexed with its own.
+    vector::install(&connection)?;
+    let mut report = check(connection)?;
     if let Some(first) = report.inconsistencies.into_iter().next() {
         return Err(IntegrityError::Corrupt(first));
     }
@@ -138,7 +142,7 @@ pub(super) fn check(connection: Connection) -> Result<Report, Failure> {
             report.unchecked.push(line);
         }
     }
-    if report.inconsistencies.len() + report.unused_pages >= FINDINGS_MAX {
+    if report.is_truncated() {
         let line = format!("the check stopped after {FINDINGS_MAX} findings");
         report.unchecked.push(line);
     }
@@ -146,6 +150,17 @@ pub(super) fn check(connection: Connection) -> Result<Report, Failure> {
 }
 
 impl Report {
+    const fn is_truncated(&self) -> bool {
+        self.inconsistencies.len() + self.unused_pages >= FINDINGS_MAX
+    }
+
+    /// Whether a finding names this index, or the check may have stopped before it.
+    pub(super) fn suspects_index(&self, name: &str) -> bool {
+        let mention = format!(" index {name} ");
+        let is_about_it = |finding| format!(" {finding} ").contains(&mention);
+        self.is_truncated() || self.inconsistencies.iter().any(is_about_it)
+    }
+
     /// Runs a checking pragma. Findings about rows count only if `is_reliable` accepts them.
     fn run(
         &mut self,

@@ -20,12 +20,13 @@
 //! | `readers`, `reader`, `fast_path` | queries |
 //! | `session` | conditional steps, session state and interactive transactions |
 //! | `dropped_tables`, `alter_column` | the schema changes of migration tools |
+//! | `builtins`, `vector` | libSQL's functions and vector search |
 //! | `changes`, `schema_log` | capturing row and schema changes |
 //! | `statement`, `raw`, `values`, `result_rows` | statement execution and results |
 //! | `result_space`, `packed_rows`, `detached_rows` | the storage of results |
 //! | `tokens`, `syntax` | the SQL lexer and syntax checks |
 //! | `normalize`, `statistics` | SQL without its values, and what each statement costs |
-//! | `load`, `validate`, `integrity`, `dump`, `rebuild`, `private` | whole databases |
+//! | `load`, `validate`, `integrity`, `dump`, `rebuild`, `reindex`, `private` | whole databases |
 //! | `script`, `splitter`, `tables`, `violations`, `schema` | loading SQL scripts and tables |
 //!
 //! This crate accesses the live database's files only through SQLite, and has no knowledge of other
@@ -34,6 +35,7 @@
 mod action;
 mod alter_column;
 mod authorizer;
+mod builtins;
 mod cancellation;
 mod changes;
 mod client_transaction;
@@ -63,6 +65,7 @@ mod read_only;
 mod reader;
 mod readers;
 mod rebuild;
+mod reindex;
 mod result_rows;
 mod result_space;
 mod run_time;
@@ -86,6 +89,7 @@ mod temporary;
 mod tokens;
 mod validate;
 mod values;
+mod vector;
 mod violations;
 mod writer;
 
@@ -127,5 +131,6 @@ pub use temporary::set_temp_directory;
 pub use tokens::{Token, Tokens, split_at_semicolons};
 pub use validate::{HeaderError, MAGIC, ValidatedFile, ValidationError, validate};
 pub use values::{Outcome, Parameter, Reply, RequestKind, Rows, Statement, StatementResult, Value};
+pub use vector::{Vector, VectorError};
 pub use violations::ForeignKeyError;
 pub use writer::{BatchResult, Import, Member, SetupError, SqlCommit, Writer, WriterOptions};

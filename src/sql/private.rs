@@ -10,6 +10,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, OpenFlags};
 
+use super::builtins;
 use super::extensions::Extensions;
 use super::limits::Limits;
 use super::patterns::VALUE_BYTES_MAX;
@@ -91,13 +92,14 @@ pub(super) fn configure(
     ] {
         connection.set_db_config(option, is_on)?;
     }
+    let deadline = Instant::now() + timeout;
+    let has_timed_out = move || Instant::now() >= deadline;
+    builtins::install(&connection, has_timed_out).map_err(rusqlite::Error::from)?;
     let limited = Limits::default().set(&connection);
     let ready = limited.and_then(|()| extensions.load(&connection));
     ready.map_err(|failure| Error::ConnectionSetup(failure.message))?;
     // Allow values of any size, because no other request waits for this connection.
     connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)?;
-    let deadline = Instant::now() + timeout;
-    let has_timed_out = move || Instant::now() >= deadline;
     connection.progress_handler(PROGRESS_INSTRUCTIONS, Some(has_timed_out))?;
     connection.execute_batch("PRAGMA cell_size_check = ON; PRAGMA mmap_size = 0;")?;
     connection.execute_batch("PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = MEMORY;")?;

@@ -9,6 +9,7 @@
 
 mod callbacks;
 mod capture;
+mod table_function;
 
 use super::failure::Failure;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
@@ -24,6 +25,7 @@ use super::packed_rows::ValueRef;
 use super::values::Value;
 pub(crate) use callbacks::install;
 pub(crate) use capture::{start_capture, stop_capture};
+pub(crate) use table_function::{TableFunction, TableRows};
 
 /// Returns the error of the last call on `database`.
 ///

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, ffi};
 
+use super::builtins;
 use super::cancellation::CancelToken;
 use super::dump::{self, DumpError};
 use super::extensions::Extensions;
@@ -19,6 +20,7 @@ use super::shadow_dependents;
 use super::temporary;
 use super::tokens::{self, Keyword};
 use super::validate::ValidationError;
+use super::vector::index::VectorIndex;
 use super::violations::Violations;
 use pages::{Error, HeapAccount};
 
@@ -84,6 +86,11 @@ pub fn build(
 }
 
 fn run_statement(connection: &Connection, sql: &str) -> Result<(), Failure> {
+    if let Some(index) = VectorIndex::parse(sql)?
+        && let Some(sql) = index.rewrite(connection)?
+    {
+        return run_statement(connection, &sql);
+    }
     each_row(connection, sql, |_| Ok::<_, Failure>(()))?;
     if matches!(
         tokens::keyword(sql),
@@ -166,10 +173,11 @@ fn begin(
     into: &Path,
     (page_bytes, bytes_max): (u32, u64),
     extensions: &Extensions,
-    is_over: impl Fn() -> bool + Send + 'static,
+    is_over: impl Fn() -> bool + Clone + Send + 'static,
 ) -> Result<Connection, ValidationError> {
     let begin = || {
         let mut connection = Connection::open(into)?;
+        builtins::install(&connection, is_over.clone()).map_err(rusqlite::Error::from)?;
         let loaded = extensions.load(&connection);
         loaded.map_err(|failure| Error::ConnectionSetup(failure.message))?;
         connection.pragma_update(None, "page_size", page_bytes)?;

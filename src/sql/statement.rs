@@ -42,6 +42,7 @@ use super::statement_cache::StatementCache;
 use super::statistics::meter::{Meter, Running};
 use super::tokens::{self, Keyword};
 use super::values::{Outcome, RequestKind, Statement, StatementResult};
+use super::vector::index::VectorIndex;
 
 /// The replacement for `PRAGMA database_list`, which hides the server's file path from clients.
 const DATABASES: &CStr = c"SELECT 0 AS seq, 'main' AS name, '' AS file";
@@ -477,6 +478,14 @@ impl Executor {
             && self.guard.has_ignored_database_list()
         {
             *prepared = Prepared::new(connection, DATABASES, 0)?.0;
+        }
+        if let Ok((prepared, end)) = &mut compiled
+            && keyword == Keyword::Define
+            && let Ok(text) = str::from_utf8(&sql.to_bytes()[offset..*end])
+            && let Some(index) = VectorIndex::parse(text)?
+            && let Some(text) = index.rewrite(connection)?
+        {
+            *prepared = protection::compile(connection, &self.guard, &terminate(&text)?, 0)?.0;
         }
         if !compiled.as_ref().is_err_and(Limits::is_too_many_arguments)
             || self.default_limits.is_some()

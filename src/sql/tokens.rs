@@ -382,9 +382,9 @@ impl Keyword {
     }
 
     /// Whether the statement may be cached. Statements whose authorization depends on the request
-    /// are compiled every time.
+    /// are compiled every time, and so are definitions, which may be rewritten for the schema.
     pub(crate) fn is_cacheable(self) -> bool {
-        !self.is_control() && !matches!(self, Self::Pragma | Self::Vacuum)
+        !self.is_control() && !matches!(self, Self::Define | Self::Pragma | Self::Vacuum)
     }
 }
 

@@ -7,9 +7,9 @@
 //! | content | the b-tree structure is corrupt |
 //! | schema | it is too large, or an object has an invalid type or would break a virtual table |
 //!
-//! Other findings of `PRAGMA integrity_check` are returned as notices, as are objects that need an
-//! application-defined function or collation. SQLite also opens such files, and only some
-//! statements fail.
+//! An index that contradicts its table is rebuilt. Other findings of `PRAGMA integrity_check` are
+//! returned as notices, as are objects that need an application-defined function or collation.
+//! SQLite also opens such files, and only some statements fail.
 //!
 //! A file with a different page size or in UTF-16 is converted. Both journal modes and all
 //! `auto_vacuum` modes are accepted.
@@ -27,6 +27,7 @@ use super::failure::Failure;
 use super::integrity::{self, IntegrityError, Report};
 use super::private::{self, JournalMode, Origin};
 use super::rebuild;
+use super::reindex;
 use super::schema::strings;
 use super::schema_size::{self, SchemaTooLarge};
 use super::shadow_dependents;
@@ -170,7 +171,7 @@ fn check_and_convert(
     extensions: &Extensions,
     timeout: Duration,
 ) -> Result<ValidatedFile, ValidationError> {
-    let header = Header::read(path)?;
+    let mut header = Header::read(path)?;
     private::set_journal_mode(path, JournalMode::Delete).map_err(ValidationError::Internal)?;
     // Opening parses the schema.
     let open = || match private::open(path, Origin::Received, extensions, timeout) {
@@ -186,8 +187,23 @@ fn check_and_convert(
         ffi::SQLITE_ERROR => ValidationError::UnsafeSchema(failure.message),
         _ => failure.into(),
     })?;
-    let mut notices = notices(integrity::check(connection)?);
-    if header.page_bytes == page_bytes && !header.is_utf16 {
+    let mut report = integrity::check(connection)?;
+    let mut repairs = reindex::repair(&open()?, &report)?;
+    if !repairs.notices.is_empty() {
+        // An index that could not be evaluated may have hidden the findings about others.
+        report = integrity::check(open()?)?;
+        if !report.inconsistencies.is_empty() {
+            repairs
+                .notices
+                .extend(reindex::repair(&open()?, &report)?.notices);
+            repairs.notices.sort();
+            repairs.notices.dedup();
+            report = integrity::check(open()?)?;
+        }
+        header = Header::read(path)?;
+    }
+    let mut notices = [repairs.notices, notices(report)].concat();
+    if header.page_bytes == page_bytes && !header.is_utf16 && !repairs.has_dropped_tables {
         return Ok(ValidatedFile {
             path: path.to_owned(),
             bytes: header.bytes,

@@ -30,6 +30,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ffi};
 
 use super::authorizer::{Guard, Mode};
+use super::builtins;
 use super::cancellation::{CancelToken, Transition};
 use super::changes::recorder::Capture;
 use super::changes::tracker::Tracker;
@@ -604,6 +605,8 @@ pub(crate) fn set_up(
     connection.remove_function("fts3_tokenizer", 1)?;
     connection.remove_function("fts3_tokenizer", 2)?;
     functions::install(connection, limits, guard)?;
+    let guard = Arc::clone(guard);
+    builtins::install(connection, move || guard.interrupts())?;
     Ok(limits.set_all(connection)?)
 }
 

@@ -18,7 +18,8 @@ use crate::script::{Script, Summary};
 use crate::statement::{Executor, Scope, no_statement, protection, terminate};
 use crate::tables::Tables;
 use crate::tokens::{self, Keyword};
-use crate::values::{Outcome, Reply, RequestKind, StatementResult};
+use crate::values::{Outcome, Reply, RequestKind, Statement, StatementResult};
+use crate::vector::index;
 use crate::violations::Violations;
 use crate::{patterns, schema_size, shadow_dependents};
 
@@ -71,6 +72,9 @@ pub(super) fn apply_checked(
         };
         let written = executor.guard.take_written_tables();
         let mut summary = summary?;
+        if matches!(import, Import::Script(_)) && !existing.contains(index::LIBSQL_CATALOG) {
+            drop_libsql_tables(executor, connection)?;
+        }
         if let Some(loss) = temporary_loss(&executor.guard, connection, &[])? {
             return Err(loss.into());
         }
@@ -103,6 +107,18 @@ pub(super) fn apply_checked(
         }
         baseline = Some(before);
     }
+}
+
+/// A dump of libSQL includes the tables of its vector indexes, which nothing here reads.
+fn drop_libsql_tables(executor: &mut Executor, connection: &Connection) -> Result<(), Failure> {
+    executor.guard.set_running(Mode::Write);
+    let statement = Statement {
+        sql: index::drop_libsql_tables(connection)?.join(";"),
+        parameters: Vec::new(),
+    };
+    let mut space = executor.result_space();
+    let (_, failure) = executor.run(connection, &statement, SCOPE, &mut space);
+    failure.map_or(Ok(()), Err)
 }
 
 /// Runs a script, and leaves the result of its last statement in `result`.

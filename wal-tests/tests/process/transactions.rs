@@ -11,6 +11,7 @@ mod read_only;
 mod resending;
 mod statements;
 mod temporary;
+mod vectors;
 mod workload;
 
 use std::thread::{self, JoinHandle};
