@@ -131,7 +131,7 @@ pub(crate) struct Guard {
     /// The time at which statements are preempted: interrupted, to be rerun later.
     preempt_at: Mutex<Option<Instant>>,
     was_preempted: AtomicBool,
-    /// During a load: the tables that its statements write, in lower case.
+    /// While they are recorded: the tables that statements write, in lower case.
     written_tables: Mutex<Option<BTreeSet<String>>>,
 }
 

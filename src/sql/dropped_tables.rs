@@ -8,7 +8,9 @@
 //! SQLite counts a transaction's deferred violations as rows come and go, and does not see those
 //! two statements. Its count can then be too high, or fall when a row finds the parent that it lost
 //! to the DROP. From then on the count only says whether a statement has left a violation. If one
-//! has, COMMIT searches the tables. This applies only if a foreign key leads from or to the table.
+//! has, COMMIT searches the tables. A statement can also make one violation and repair another, so
+//! COMMIT always searches the keys of the tables that were written later. All this applies only if
+//! a foreign key leads from or to the table.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -84,6 +86,8 @@ impl Unenforced {
 pub(crate) struct DeferredKeys {
     /// Whether a statement has left a violation.
     is_suspect: bool,
+    /// The tables whose rows later statements may have changed, in lower case.
+    written: BTreeSet<String>,
     /// Each dropped table, with the keys that new orphans sought in it at that time.
     violated: BTreeSet<(String, KeyHash)>,
 }
@@ -91,7 +95,12 @@ pub(crate) struct DeferredKeys {
 impl DeferredKeys {
     /// Notes whether the last statement has left a violation, and resets SQLite's count, which
     /// would otherwise affect later statements and the other members of the batch.
-    pub(crate) fn sample(&mut self, connection: &Connection) -> Result<(), Failure> {
+    pub(crate) fn sample(
+        &mut self,
+        connection: &Connection,
+        written: BTreeSet<String>,
+    ) -> Result<(), Failure> {
+        self.written.extend(written);
         self.is_suspect |= raw::deferred_foreign_keys_open(connection);
         let is_deferred = strings(connection, "PRAGMA defer_foreign_keys", &[])? == ["1"];
         // Turning this pragma off is the only way to reset the count.
@@ -128,11 +137,15 @@ impl DeferredKeys {
         connection: &Connection,
         page_check: Option<&Arc<PageCheck>>,
     ) -> Result<(), Failure> {
-        if !self.is_suspect {
+        if !self.is_suspect && self.written.is_empty() {
             return Ok(());
         }
         let tables = table_names(connection)?;
-        let mut found = Orphans::find(connection, |_| true)?;
+        let mut found = Orphans::find(connection, |key| {
+            self.is_suspect
+                || self.written.contains(&key.child)
+                || self.written.contains(&key.parent)
+        })?;
         for group in &mut found.0 {
             let parent = &group.key.parent;
             if !tables.contains(parent) {

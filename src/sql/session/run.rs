@@ -393,8 +393,15 @@ impl<'a> Run<'a> {
             }
             executor.settings.enforce_foreign_keys(connection, false)?;
         }
+        if matches!(keyword, Keyword::Change | Keyword::With)
+            && executor.transaction.deferred_keys.is_some()
+        {
+            // Each sample expires the cached statements, so the authorizer sees this one.
+            executor.guard.record_written_tables();
+        }
         let result = work(self);
         let executor = &mut *self.executor;
+        let written = executor.guard.take_written_tables();
         if unenforced.is_some() {
             executor.settings.enforce_foreign_keys(connection, true)?;
         }
@@ -403,7 +410,7 @@ impl<'a> Run<'a> {
             && executor.has_open_transaction()
             && let Some(keys) = &mut executor.transaction.deferred_keys
         {
-            keys.sample(connection)?;
+            keys.sample(connection, written)?;
         }
         result
     }

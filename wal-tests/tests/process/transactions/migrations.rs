@@ -44,7 +44,24 @@ const RENAMED: &str = "ALTER TABLE d RENAME TO e; CREATE TABLE d(p)";
 const REPAIR_RENAMED: &str = "DELETE FROM e WHERE p = 9";
 
 /// What precedes a transaction, the transaction, and whether it is valid.
-const TRANSACTIONS: [(&str, &[&str], bool); 22] = [
+const TRANSACTIONS: [(&str, &[&str], bool); 25] = [
+    // One statement makes a violation and repairs another.
+    (
+        "SELECT 1",
+        &[
+            RECREATE,
+            "INSERT INTO p VALUES(1)",
+            "UPDATE d SET p = iif(p = 1, 9, 1)",
+            "INSERT INTO p VALUES(2)",
+        ],
+        false,
+    ),
+    (
+        "DELETE FROM c",
+        &[RECREATE, "INSERT INTO p VALUES(1)", "UPDATE p SET id = 2"],
+        false,
+    ),
+    (ORPHAN, &[RECREATE, REFILL], true),
     // Without a rebuild, writing an old orphan again is a violation, as in SQLite.
     (
         ORPHAN,
