@@ -92,8 +92,8 @@ pub(crate) fn treat(name: &str, value: Option<&str>, is_read_only: bool) -> Trea
     })
 }
 
-/// A set of [`REQUEST_SCOPED`] pragmas, one bit each. The highest bit is a setting without a
-/// pragma, which release 0.3 keeps but ignores.
+/// A set of [`REQUEST_SCOPED`] pragmas, one bit each. The highest bits are state of a
+/// session, which release 0.3 keeps but ignores.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) struct Flags(u16);
 
@@ -102,6 +102,10 @@ impl Flags {
     pub(crate) const CASE_SENSITIVE_LIKE: Self = Self(1);
     /// `defer_foreign_keys`, which ends with its transaction.
     pub(crate) const DEFER_FOREIGN_KEYS: Self = Self(1 << 2);
+    /// The session has turned foreign keys off, and has run only pragmas since.
+    pub(crate) const UNUSED_PRAGMA: Self = Self(1 << 13);
+    /// `query_only`, which would also stop the server's statements if SQLite enforced it.
+    pub(crate) const QUERY_ONLY: Self = Self(1 << 14);
     /// An unknown name in double quotes is an error, and not a string.
     pub(crate) const STRICT_QUOTES: Self = Self(1 << 15);
 

@@ -262,14 +262,15 @@ impl Segment {
         let Some((first, later)) = self.steps.split_first() else {
             return Plan::Read;
         };
-        if !self.access.may_write {
+        let is_query_only = self.state.is_query_only();
+        if !self.access.may_write || (is_query_only && self.access.may_read) {
             return Plan::Read;
         }
         let stays_open = |_: &_| stop == Stop::NeedsTransaction || !first.may_end_in(later);
         match first.begin_mode().filter(stays_open) {
             Some(BeginMode::ReadOnly) => Plan::Read,
             Some(_) => Plan::Interactive,
-            None if first.is_vacuum() => Plan::Vacuum,
+            None if first.is_vacuum() && !is_query_only => Plan::Vacuum,
             None if stop == Stop::NeedsWriter || !self.access.may_read => Plan::Batch,
             None if self.has_write_keyword() => Plan::Batch,
             None => Plan::Read,

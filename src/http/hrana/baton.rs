@@ -28,6 +28,8 @@ pub(super) const STORED_TEXTS_MAX: usize = 128;
 pub(super) const STORED_BYTES_MAX: usize = 256 << 10;
 
 const VERSION: u8 = 2;
+/// The same format, which release 0.3 rejects because it would ignore `query_only`.
+const QUERY_ONLY_VERSION: u8 = 3;
 const TAG_BYTES: usize = 32;
 
 /// The state of a stream between two requests. The default is a new stream.
@@ -63,7 +65,11 @@ impl BatonKey {
     #[must_use]
     pub fn sign(&self, stream: &Stream) -> String {
         let mut bytes = Vec::with_capacity(256);
-        bytes.push(VERSION);
+        bytes.push(if stream.session.state.is_query_only() {
+            QUERY_ONLY_VERSION
+        } else {
+            VERSION
+        });
         bytes.extend_from_slice(&stream.sequence.wrapping_add(1).to_le_bytes());
         put_string(&mut bytes, &stream.session.encode());
         for (id, sql) in &stream.stored {
@@ -102,7 +108,7 @@ impl Stream {
     #[must_use]
     pub fn decode(mut payload: &[u8]) -> Option<Self> {
         let rest = &mut payload;
-        if rest.try_get_u8() != Ok(VERSION) {
+        if !matches!(rest.try_get_u8(), Ok(VERSION | QUERY_ONLY_VERSION)) {
             return None;
         }
         let mut stream = Self {

@@ -1,9 +1,6 @@
 //! Emulates the pragmas that applications send when they connect, and that cannot take effect on a
 //! shared connection. Where SQLite returns a row, so must the session: drivers read it.
 
-use rusqlite::ffi;
-
-use crate::failure::Failure;
 use crate::pragmas::is_on;
 use crate::tokens::{self, Token, Tokens};
 
@@ -19,18 +16,11 @@ const REPORTED: [&str; 8] = [
     "wal_autocheckpoint",
 ];
 
-/// Returns the query that takes the place of the pragma `sql`, if any. Without `may_read`, no query
-/// does, and the authorizer ignores the pragma.
-///
-/// # Errors
-///
-/// The client would rely on a protection that it does not get.
-pub(super) fn replacement(sql: &str, may_read: bool) -> Result<Option<String>, Failure> {
+/// The name of the pragma `sql`, and the value that it assigns.
+fn parse(sql: &str) -> Option<(String, Option<&str>)> {
     let mut tokens = Tokens::new(sql);
     tokens.find(|token| token.is_word("PRAGMA"));
-    let Some((name, next, mut rest)) = tokens::pragma(tokens) else {
-        return Ok(None);
-    };
+    let (name, next, mut rest) = tokens::pragma(tokens)?;
     let is_assigned = matches!(next, Some(Token::Symbol(b'=' | b'(')));
     let value = match rest.find(|token| *token != Token::Symbol(b'+')) {
         Some(Token::Word(value) | Token::Quoted(value)) => Some(value),
@@ -38,7 +28,19 @@ pub(super) fn replacement(sql: &str, may_read: bool) -> Result<Option<String>, F
         Some(Token::Symbol(b'-')) => Some("0"),
         _ => None,
     };
-    let query = match (name.as_str(), value.filter(|_| is_assigned)) {
+    Some((name, value.filter(|_| is_assigned)))
+}
+
+/// The value that the pragma `sql` assigns to `query_only`, if any.
+pub(super) fn query_only(sql: &str) -> Option<bool> {
+    let (name, value) = parse(sql)?;
+    value.filter(|_| name == "query_only").map(is_on)
+}
+
+/// Returns the query that takes the place of the pragma `sql`, if any.
+pub(super) fn replacement(sql: &str, is_query_only: bool) -> Option<String> {
+    let (name, value) = parse(sql)?;
+    Some(match (name.as_str(), value) {
         // Commits are durable in the Raft log, and each node checkpoints by itself.
         ("wal_checkpoint", _) => "SELECT 0 AS busy, 0 AS log, 0 AS checkpointed".to_owned(),
         ("busy_timeout", Some(value)) => {
@@ -48,14 +50,8 @@ pub(super) fn replacement(sql: &str, may_read: bool) -> Result<Option<String>, F
             )
         }
         // A reader would report its own setting.
-        ("query_only", None) => "SELECT 0 AS query_only".to_owned(),
-        ("query_only", Some(value)) if is_on(value) => {
-            let message = "PRAGMA query_only is not supported; use BEGIN TRANSACTION READONLY, or \
-                a user without the `execute` permission";
-            return Err(Failure::new(ffi::SQLITE_ERROR, message));
-        }
+        ("query_only", None) => format!("SELECT {is_query_only} AS query_only"),
         (name, Some(_)) if REPORTED.contains(&name) => format!("PRAGMA {name}"),
-        _ => return Ok(None),
-    };
-    Ok(may_read.then_some(query))
+        _ => return None,
+    })
 }

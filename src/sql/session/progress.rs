@@ -39,6 +39,12 @@ impl SessionState {
         self.flags.set(Flags::STRICT_QUOTES, !is_accepted);
     }
 
+    /// Whether `PRAGMA query_only` is on.
+    #[must_use]
+    pub fn is_query_only(&self) -> bool {
+        self.flags.contains(Flags::QUERY_ONLY)
+    }
+
     /// Resets the settings that end with a transaction.
     pub fn end_transaction(&mut self) {
         self.flags.set(Flags::DEFER_FOREIGN_KEYS, false);

@@ -240,7 +240,7 @@ impl<'a> Run<'a> {
     /// Returns whether this connection can run `step` outside a transaction, and notes the mode of
     /// the transaction that the step begins.
     fn admit(&mut self, step: &Step, later: &[Step]) -> bool {
-        let may_write = self.segment.access.may_write;
+        let may_write = self.may_write();
         let Some(mode) = step.begin_mode() else {
             return !(may_write && step.is_vacuum());
         };
@@ -255,7 +255,9 @@ impl<'a> Run<'a> {
 
     fn may_write(&self) -> bool {
         let is_read_only = self.executor.begin_mode == BeginMode::ReadOnly;
-        self.segment.access.may_write && !(self.is_in_transaction() && is_read_only)
+        self.segment.access.may_write
+            && !self.state.is_query_only()
+            && !(self.is_in_transaction() && is_read_only)
     }
 
     fn record(&mut self, outcome: StepOutcome) {
@@ -284,7 +286,7 @@ impl<'a> Run<'a> {
 
     fn execute(&mut self, offset: usize, step: &Step) -> Result<StepOutcome, Failure> {
         let may_read = self.segment.access.may_read;
-        let statement = substitute(step, self.is_in_transaction(), may_read)?;
+        let statement = substitute(step, self.is_in_transaction(), may_read, &self.state)?;
         if step.action == StepAction::Describe {
             if !may_read {
                 return Err(denied("query"));
@@ -302,6 +304,13 @@ impl<'a> Run<'a> {
             self.executor.meter.rename_last(&step.statement.sql);
         }
         let outcome = outcome.map_err(|failure| self.explain(failure))?;
+        if keyword == Keyword::Pragma
+            && let Some(is_on) = pragmas::query_only(&statement.sql)
+        {
+            self.executor
+                .settings
+                .set_flags(self.connection, Flags::QUERY_ONLY, !is_on)?;
+        }
         let mut execution = Execution {
             has_more: self.executor.is_suspended(),
             elapsed: outcome.elapsed,
@@ -462,8 +471,12 @@ impl<'a> Run<'a> {
         }
         if failure.code & 0xff != ffi::SQLITE_READONLY || self.may_write() {
             failure
+        } else if self.state.is_query_only() {
+            let message = "attempt to write a readonly database: PRAGMA query_only is on";
+            Failure::new(ffi::SQLITE_READONLY, message)
         } else if self.segment.access.may_write {
-            let message = "attempt to write in a read-only transaction; begin it without READONLY";
+            let message = "attempt to write in a read-only transaction; begin it without READONLY \
+                and with query_only off";
             Failure::new(ffi::SQLITE_READONLY, message)
         } else {
             denied("execute")
@@ -498,11 +511,12 @@ fn denied(permission: &str) -> Failure {
 
 /// Returns the statement to run for `step`, which differs where SQLite's behaviour must be
 /// emulated, or the error that the step has without running.
-fn substitute(
-    step: &Step,
+fn substitute<'a>(
+    step: &'a Step,
     is_in_transaction: bool,
     may_read: bool,
-) -> Result<Cow<'_, Statement>, Failure> {
+    state: &SessionState,
+) -> Result<Cow<'a, Statement>, Failure> {
     let error = |message| Err(Failure::new(ffi::SQLITE_ERROR, message));
     let replacement = |sql: &str| {
         let sql = sql.to_owned();
@@ -520,7 +534,8 @@ fn substitute(
         }
         // This includes a step that only describes, from which some drivers learn the columns.
         _ if tokens::keyword(sql) == Keyword::Pragma && step.is_single() => {
-            match pragmas::replacement(sql, may_read)? {
+            // Without a replacement, the authorizer ignores the pragma.
+            match pragmas::replacement(sql, state.is_query_only()).filter(|_| may_read) {
                 Some(query) => replacement(&query),
                 None => Ok(Cow::Borrowed(&step.statement)),
             }

@@ -71,7 +71,6 @@ fn pragmas_belong_to_their_stream() {
     }
     assert_eq!(other.rows("PRAGMA journal_mode = DELETE"), json!([["wal"]]));
     other.run(&["PRAGMA synchronous = OFF"]);
-    assert!(other.execute("PRAGMA query_only = ON").is_err());
     other.run(&["INSERT INTO parent VALUES(1)"]);
     cluster.assert_healthy_logs();
 }
@@ -108,7 +107,6 @@ fn harmless_pragmas_respond_as_in_sqlite() {
             let described = observed(stream.stream.request(&stream.address, &describe));
             assert_eq!(described[0], expected["columns"], "{sql}");
         }
-        stream.fails("PRAGMA query_only = +1", "SQLITE_ERROR");
         stream.fails("PRAGMA writable_schema = on", "SQLITE_AUTH");
         stream.fails("SELECT ?", "ARGS_INVALID");
     }

@@ -75,3 +75,25 @@ fn revoked_permission_applies_to_an_open_transaction() {
     assert_eq!(error.code(), Some("SQLITE_AUTH"), "{error:?}");
     cluster.assert_healthy_logs();
 }
+
+#[test]
+fn query_only_stops_the_writes_of_its_stream() {
+    const ON: &str = "PRAGMA query_only = +1";
+    const OFF: &str = "PRAGMA query_only = OFF";
+    let cluster = start(2, &[]);
+    let mut stream = Connection::new(&cluster, 1);
+    stream.run(&["CREATE TABLE t AS SELECT 1 AS v"]);
+    for sql in WRITES {
+        let codes = stream.codes(&[ON, sql, OFF, "UPDATE t SET v = v + 1"]);
+        assert_eq!(codes, ["ok", "SQLITE_READONLY", "ok", "ok"], "{sql}");
+        for before in [&[ON][..], &[ON, "BEGIN"], &["BEGIN IMMEDIATE", ON]] {
+            stream.run(before);
+            stream.fails(sql, "SQLITE_READONLY");
+            stream.codes(&["COMMIT"]);
+            Connection::new(&cluster, 0).run(&["UPDATE t SET v = v"]);
+            assert_eq!(stream.rows("PRAGMA query_only"), json!([[1]]));
+            stream.run(&[OFF]);
+        }
+    }
+    assert_eq!(stream.rows(SELECT), json!([[7]]));
+}
