@@ -4,14 +4,19 @@
 //! rows are converted and checked, and the change feed carries SQL that SQLite understands. The
 //! rows pass through a temporary table of the same name and definition. Most violations are found
 //! there, before the database has changed, and no rename rewrites the views and triggers.
+//!
+//! If only the default changes, the text is edited here too, unless a row depends on the default.
 
 use std::ops::Range;
 
+use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ffi};
 
+use super::authorizer::{Guard, Mode};
 use super::failure::Failure;
 use super::orphans::{ForeignKey, Orphans};
 use super::schema::{identifier, strings};
+use super::schema_size;
 use super::tokens::{Token, Tokens};
 
 /// A parsed statement.
@@ -54,20 +59,71 @@ impl<'s> AlterColumn<'s> {
         })
     }
 
-    /// Rebuilds the table. The caller turns foreign keys off, and undoes everything on failure.
-    pub(crate) fn apply(&self, connection: &Connection, run: Run<'_>) -> Result<(), Failure> {
+    /// Changes the table. The caller turns foreign keys off, and undoes everything on failure.
+    /// `may_edit` tells whether the text of a table may change without any statement.
+    pub(crate) fn apply(
+        &self,
+        connection: &Connection,
+        guard: &Guard,
+        may_edit: bool,
+        run: Run<'_>,
+    ) -> Result<(), Failure> {
         let table = self.find_table(connection)?;
-        let query = |sql: &str| strings(connection, sql, &[&table]);
         let sql = "SELECT sql FROM main.sqlite_schema WHERE tbl_name = ?1 COLLATE NOCASE \
             AND sql NOT NULL ORDER BY type != 'table', rowid";
-        let mut dependents = query(sql)?;
+        let mut dependents = strings(connection, sql, &[&table])?;
         if dependents.iter().any(|sql| sql.contains('\u{fffd}')) {
             return Err(unsupported("its definition is not valid UTF-8"));
         }
         let old = dependents.remove(0);
-        let Some(body) = self.new_body(&old, connection, &table)? else {
+        let Some([before, current, after]) = self.split_body(&old, connection, &table)? else {
             return Ok(());
         };
+        let body = [before, self.definition, after].concat();
+        let is_shadow = guard
+            .protection
+            .lock()
+            .main
+            .owner(table.as_bytes())
+            .is_some();
+        if may_edit && !is_shadow && differs_only_in_default(current, self.definition) {
+            // SQLite checks the definition before it becomes part of the schema.
+            run(format!(
+                "CREATE TEMP TABLE {}",
+                without_autoincrement(&body)
+            ))?;
+            run(format!("DROP TABLE temp.{}", identifier(&table)))?;
+            let marked = format!("CREATE TABLE {before}{current} DEFAULT {MARK}{after}");
+            edit(connection, guard, &table, &marked)?;
+            if self.is_stored_in_all_rows(connection, &table)? {
+                return edit(connection, guard, &table, &format!("CREATE TABLE {body}"));
+            }
+            edit(connection, guard, &table, &old)?;
+        }
+        self.rebuild(connection, &table, &body, dependents, run)
+    }
+
+    /// Rows that are older than the column lack it, and would change with its default. They show
+    /// while the default is [`MARK`].
+    fn is_stored_in_all_rows(&self, connection: &Connection, table: &str) -> Result<bool, Failure> {
+        let [name, column] = [table, &self.column].map(identifier);
+        // Without a rowid, SQLite may read the column from an index despite NOT INDEXED.
+        let sql = format!(
+            "SELECT wr OR EXISTS (SELECT 1 FROM main.{name} NOT INDEXED WHERE {column} = {MARK}) \
+             FROM pragma_table_list(?1) WHERE schema = 'main'"
+        );
+        Ok(strings(connection, &sql, &[table])? == ["0"])
+    }
+
+    fn rebuild(
+        &self,
+        connection: &Connection,
+        table: &str,
+        body: &str,
+        dependents: Vec<String>,
+        run: Run<'_>,
+    ) -> Result<(), Failure> {
+        let query = |sql: &str| strings(connection, sql, &[table]);
         let lower = table.to_ascii_lowercase();
         let is_affected = |key: &ForeignKey| key.child == lower || key.parent == lower;
         let tolerated = Orphans::find(connection, |key| {
@@ -87,11 +143,11 @@ impl<'s> AlterColumn<'s> {
         )?;
         let statistics = has_rows_in("sqlite_stat1", "1 FROM main.sqlite_stat1 WHERE tbl")?;
 
-        let name = identifier(&table);
-        let plain_body = without_autoincrement(&body);
+        let name = identifier(table);
+        let plain_body = without_autoincrement(body);
         run(format!("CREATE TEMP TABLE {plain_body}"))?;
-        check_keys(connection, &table)?;
-        let columns = copied_columns(connection, &table)?;
+        check_keys(connection, table)?;
+        let columns = copied_columns(connection, table)?;
         // OR ABORT overrides the conflict clauses of the table, which could discard rows.
         let copy = |into: &str, from: &str| {
             format!(
@@ -99,11 +155,11 @@ impl<'s> AlterColumn<'s> {
             )
         };
         run(copy("temp", "main"))?;
-        self.check_no_key_was_generated(connection, &table)?;
+        self.check_no_key_was_generated(connection, table)?;
         run(format!("DROP TABLE main.{name}"))?;
         run(format!("CREATE TABLE main.{body}"))?;
         if let Some(sequence) = sequence.filter(|_| plain_body != body) {
-            let [name, sequence] = [&table, &sequence].map(|text| text.replace('\'', "''"));
+            let [name, sequence] = [table, &sequence].map(|text| text.replace('\'', "''"));
             run(format!(
                 "INSERT INTO main.sqlite_sequence VALUES('{name}', 0 + '{sequence}')"
             ))?;
@@ -170,13 +226,14 @@ impl<'s> AlterColumn<'s> {
         Ok(name)
     }
 
-    /// The text after `CREATE TABLE` with the new definition, or `None` if that changes nothing.
-    fn new_body(
+    /// Splits the text after `CREATE TABLE` around the column's definition. Returns `None` if the
+    /// new one changes nothing.
+    fn split_body<'a>(
         &self,
-        old: &str,
+        old: &'a str,
         connection: &Connection,
         table: &str,
-    ) -> Result<Option<String>, Failure> {
+    ) -> Result<Option<[&'a str; 3]>, Failure> {
         let names = "SELECT name FROM pragma_table_xinfo(?1, 'main')";
         let names = strings(connection, names, &[table])?;
         let is_column = |name: &String| name.eq_ignore_ascii_case(&self.column);
@@ -212,8 +269,71 @@ impl<'s> AlterColumn<'s> {
         header.nth(1);
         let before = &old[header.next_offset()..range.start];
         let after = &old[range.end..];
-        Ok(Some([before, self.definition, after].concat()))
+        Ok(Some([before, &old[range], after]))
     }
+}
+
+/// Replaces the definition of a table (SQLite: "ALTER TABLE", section 8).
+fn edit(connection: &Connection, guard: &Guard, table: &str, sql: &str) -> Result<(), Failure> {
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_WRITABLE_SCHEMA, true)?;
+    let update = "UPDATE main.sqlite_schema SET sql = ?2 WHERE type = 'table' AND name = ?1";
+    let updated = strings(connection, update, &[table, sql]);
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_WRITABLE_SCHEMA, false)?;
+    updated?;
+    guard.set_mode(Mode::Server);
+    let version: i32 = connection.query_row("PRAGMA main.schema_version", (), |row| row.get(0))?;
+    connection.execute_batch(&format!(
+        "PRAGMA main.schema_version={}",
+        version.wrapping_add(1)
+    ))?;
+    // SQLite loads the new schema only when a statement runs.
+    strings(connection, "SELECT 1 FROM main.sqlite_schema LIMIT 0", &[])?;
+    schema_size::check(connection)?;
+    guard.set_running(Mode::Write);
+    Ok(())
+}
+
+/// Whether two definitions of a stored column are equal apart from their DEFAULT clauses.
+fn differs_only_in_default(old: &str, new: &str) -> bool {
+    without_default(old) == without_default(new)
+        && !Tokens::new(old).any(|token| token.is_word("AS"))
+}
+
+/// The tokens after the name, with each group in parentheses as one, and keywords in upper case.
+fn without_default(definition: &str) -> Vec<String> {
+    const CLAUSES: [&str; 11] = [
+        "AS",
+        "CHECK",
+        "COLLATE",
+        "CONSTRAINT",
+        "DEFERRABLE",
+        "GENERATED",
+        "NOT",
+        "NULL",
+        "PRIMARY",
+        "REFERENCES",
+        "UNIQUE",
+    ];
+    let mut tokens = Tokens::new(definition);
+    tokens.name();
+    let mut kept = Vec::new();
+    let mut previous = SEMICOLON;
+    let mut is_default = false;
+    while let (start, Some(token)) = (tokens.next_offset(), tokens.next()) {
+        if token == Token::Symbol(b'(') {
+            tokens.skip_group();
+        }
+        is_default &=
+            previous.is_word("DEFAULT") || !CLAUSES.iter().any(|word| token.is_word(word));
+        is_default |= token.is_word("DEFAULT") && !previous.is_word("SET");
+        match token {
+            _ if is_default => {}
+            Token::Word(word) => kept.push(word.to_ascii_uppercase()),
+            _ => kept.push(definition[start..tokens.offset()].to_owned()),
+        }
+        previous = token;
+    }
+    kept
 }
 
 fn reject(orphans: &Orphans) -> Result<(), Failure> {
@@ -316,4 +436,6 @@ fn unsupported(reason: &str) -> Failure {
     ))
 }
 
+/// A default that no application uses. If one does, its table is merely rebuilt.
+const MARK: &str = "x'8f3a61c7d0924be5'";
 const SEMICOLON: Token<'static> = Token::Symbol(b';');

@@ -1,5 +1,7 @@
 //! Runs the statements of which ALTER COLUMN consists, as one statement of the client.
 
+use std::sync::Arc;
+
 use rusqlite::Connection;
 
 use super::{Executor, Scope, write_in_query};
@@ -65,9 +67,13 @@ fn apply(
         ..scope
     };
     let mut space = executor.result_space();
+    executor.update_protection(connection)?;
+    let guard = Arc::clone(&executor.guard);
+    // The change feed needs statements that SQLite understands.
+    let may_edit = !executor.tracker.is_active();
     // The queries between the statements read whole tables, so they must be cancellable too.
     executor.guard.set_running(Mode::Write);
-    alter.apply(connection, &mut |sql| {
+    alter.apply(connection, &guard, may_edit, &mut |sql| {
         let parameters = Vec::new();
         let statement = Statement { sql, parameters };
         executor.run_each(connection, &statement, scope, &mut space)?;

@@ -264,11 +264,36 @@ fn alter_column_converts_rows_and_keeps_everything_else() {
     let _ = cluster.assert_identical();
 }
 
+#[test]
+fn new_default_copies_no_row() {
+    let mut cluster = start(2, &[]);
+    let mut stream = Connection::new(&cluster, 1);
+    let insert = "INSERT INTO t DEFAULT VALUES";
+    let alter = "ALTER TABLE t ALTER v TO \"v\" integer NOT NULL DEFAULT";
+    stream.run(&[
+        "CREATE TABLE t(v INTEGER DEFAULT -1.5 NOT NULL)",
+        "INSERT INTO t SELECT 0 FROM generate_series(1, 1000)",
+        "BEGIN",
+        &format!("{alter} 9"),
+        insert,
+        "ROLLBACK",
+        insert,
+        &format!("{alter} (1 + 1)"),
+        insert,
+    ]);
+    stream.fails(&format!("{alter} (v)"), ERROR);
+    assert_eq!(stream.rows("SELECT v FROM t WHERE v"), json!([[-1.5], [2]]));
+    let default = "SELECT dflt_value, total_changes() < 2000 FROM pragma_table_info('t')";
+    assert_eq!(stream.rows(default), json!([["1 + 1", 1]]));
+    let _ = cluster.assert_identical();
+}
+
 const CONSTRAINT: &str = "SQLITE_CONSTRAINT";
 const ERROR: &str = "SQLITE_ERROR";
 
 /// An alteration, its error code, and a part of its message.
-const REJECTED: [(&str, &str, &str); 19] = [
+const REJECTED: [(&str, &str, &str); 20] = [
+    ("f_content ALTER c0 TO c0 DEFAULT 1", ERROR, "f_content"),
     (
         "[a \"t] ALTER n TO n NOT NULL ON CONFLICT IGNORE",
         CONSTRAINT,
