@@ -38,6 +38,12 @@ enum Action {
         #[arg(long, value_name = "LEVEL", default_value = "linearizable",
             value_parser = ["linearizable", "weak"])]
         libsql_level: String,
+        /// Whether libSQL clients start with foreign keys on; use =false for migrations.
+        #[arg(long, require_equals = true, value_parser = switch, value_name = "BOOL")]
+        libsql_foreign_keys: Option<bool>,
+        /// Timeout of the requests of libSQL clients (default: -libsql-timeout of the nodes).
+        #[arg(long, value_name = "DURATION")]
+        libsql_timeout: Option<String>,
     },
     /// Revoke all tokens of a database.
     Revoke {
@@ -58,6 +64,8 @@ pub fn run(flags: &TokenFlags) -> Result<(), ClientError> {
             read_only,
             expires,
             libsql_level: level,
+            libsql_foreign_keys,
+            libsql_timeout,
         } => {
             let access = if *read_only {
                 "read-only"
@@ -65,9 +73,13 @@ pub fn run(flags: &TokenFlags) -> Result<(), ClientError> {
                 "full-access"
             };
             let expires = percent_encode(expires);
-            let operation = format!(
+            let mut operation = format!(
                 "/auth/tokens?authorization={access}&expiration={expires}&libsql_level={level}"
             );
+            operation
+                .extend(libsql_foreign_keys.map(|is_on| format!("&libsql_foreign_keys={is_on}")));
+            let timeout = libsql_timeout.as_deref().map(percent_encode);
+            operation.extend(timeout.map(|timeout| format!("&libsql_timeout={timeout}")));
             let reply = cluster.post_idempotent(&path(name, &operation)?, &json!({}))?;
             report(text(&reply["jwt"]), &reply);
         }

@@ -17,7 +17,7 @@ use crate::databases::Databases;
 use crate::error::DatabaseError;
 use crate::host::Host;
 use crate::record::DatabaseRecord;
-use runtime::auth::{Credentials, SessionLevel, UserDatabases};
+use runtime::auth::{Credentials, SessionOptions, UserDatabases};
 use runtime::authorizer::Authorizer;
 use runtime::client::Client;
 use runtime::logins::LoginError;
@@ -100,12 +100,19 @@ impl Access<'_> {
         self,
         name: &str,
         access: TokenAccess,
-        level: SessionLevel,
+        options: SessionOptions,
         lifetime: Option<Duration>,
     ) -> Result<String, DatabaseError> {
         static WARNING: Once = Once::new();
         // A token with a stale generation would be revoked from the start.
         self.databases.refresh().await?;
+        if (options.foreign_keys.is_some() || options.timeout.is_some())
+            && let Some(node) = self.databases.node_of_previous_release()
+        {
+            return Err(DatabaseError::Invalid(format!(
+                "node {node} runs version 0.3, which would ignore these options; upgrade it first"
+            )));
+        }
         let record = self.databases.find(name).await?;
         let secret = self.databases.catalog().token_secret().ok_or_else(|| {
             DatabaseError::Unavailable("the key for tokens is not known yet; try again".to_owned())
@@ -123,7 +130,7 @@ impl Access<'_> {
             uuid: record.uuid,
             generation: record.token_generation,
             access,
-            level,
+            options,
             expires_at: lifetime
                 .map(|lifetime| now().saturating_add(lifetime).as_secs().saturating_add(1)),
         };

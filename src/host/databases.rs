@@ -151,6 +151,17 @@ impl Databases {
         Ok(records)
     }
 
+    /// A member that runs release 0.3.
+    pub(crate) fn node_of_previous_release(&self) -> Option<String> {
+        let mut names = self
+            .nodes
+            .list()
+            .members()
+            .into_iter()
+            .map(|member| member.name);
+        names.find(|name| self.nodes.runs_previous_release(name))
+    }
+
     /// Wakes the database if this node is to serve it, and otherwise names the nodes that are.
     pub fn locate(&self, uuid: DatabaseId) -> BoxFuture<'_, Result<Location>> {
         Box::pin(async move {

@@ -20,6 +20,7 @@ mod delivery;
 pub mod error;
 mod fields;
 pub(crate) mod handler;
+mod migration;
 pub mod plan;
 pub mod request;
 pub mod response;

@@ -32,6 +32,8 @@ pub enum AuditKind {
     Definition,
     /// A DROP or an ALTER.
     Destruction,
+    /// A schema change that has failed, or a pragma that it needs and that was lost.
+    FailedMigration,
 }
 
 /// Something that a client did.
@@ -125,6 +127,11 @@ impl AuditLog {
         let Some(line) = self.state.lock().admit(event.kind, source, line) else {
             return;
         };
+        if event.kind == AuditKind::FailedMigration {
+            return tracing::warn!(target: AUDIT_TARGET, user = line.user, client = line.client,
+                action = line.action, outcome = event.outcome, database = line.database,
+                "{}", event.kind.name());
+        }
         tracing::info!(target: AUDIT_TARGET, user = line.user, client = line.client,
             raft_index = line.raft_index, action = line.action, outcome = event.outcome,
             database = line.database, "{}", event.kind.name());
@@ -196,6 +203,7 @@ impl AuditKind {
             Self::Denied => "denied request",
             Self::Request(_) => "administrative request",
             Self::Load => "load",
+            Self::FailedMigration => "migration problem",
             Self::Definition | Self::Destruction => "schema change",
         }
     }
@@ -203,7 +211,7 @@ impl AuditKind {
     /// The budget of one source for each [`WINDOW`].
     const fn lines_max(self) -> u32 {
         match self {
-            Self::FailedLogin | Self::Denied => 20,
+            Self::FailedLogin | Self::Denied | Self::FailedMigration => 20,
             Self::Request(_) | Self::Load => 100,
             Self::Definition | Self::Destruction => 1000,
         }

@@ -148,8 +148,19 @@ impl UserDatabases {
     }
 }
 
-/// The consistency level of a session's reads. libSQL's clients cannot send one, so it belongs to
-/// their credentials.
+/// How a client's sessions behave. libSQL's clients cannot send these options, or lose them with
+/// each stream, so they belong to the credentials.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct SessionOptions {
+    /// The level of reads.
+    pub level: SessionLevel,
+    /// Whether a session starts with foreign keys on, as it does by default.
+    pub foreign_keys: Option<bool>,
+    /// Replaces `-libsql-timeout`.
+    pub timeout: Option<Duration>,
+}
+
+/// The consistency level of a session's reads.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SessionLevel {
@@ -171,8 +182,8 @@ pub trait DatabaseScope: fmt::Debug + Send + Sync {
     /// The permissions that `token` grants on the database now.
     fn token_permissions(&self, token: &str) -> &'static [Permission];
 
-    /// The level that `token` was issued with.
-    fn token_level(&self, token: &str) -> SessionLevel;
+    /// The options that `token` was issued with.
+    fn token_options(&self, token: &str) -> SessionOptions;
 }
 
 /// What a credential store knows about a password without computing a hash.
@@ -227,9 +238,9 @@ pub trait CredentialStore: fmt::Debug + Send + Sync {
         None
     }
 
-    /// The level of this user, or with `None` that of anonymous clients.
-    fn session_level(&self, _username: Option<&str>) -> SessionLevel {
-        SessionLevel::default()
+    /// The options of this user, or with `None` those of anonymous clients.
+    fn session_options(&self, _username: Option<&str>) -> SessionOptions {
+        SessionOptions::default()
     }
 
     /// The user's own [`hold_timeout`](crate::session::TransactionLimits::hold_timeout), if it has

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::audit::AuditEvent;
-use crate::auth::{Credentials, Permission, SessionLevel, UserDatabases, address_group};
+use crate::auth::{Credentials, Permission, SessionOptions, UserDatabases, address_group};
 use crate::authorizer::Authorizer;
 use crate::events::EventKind;
 use crate::logins::LoginError;
@@ -166,20 +166,20 @@ impl Client {
         self.0.authorizer.store()?.hold_limit(self.user())
     }
 
-    /// The level of the client's reads in a session.
+    /// The options of the client's sessions.
     #[must_use]
-    pub fn session_level(&self) -> SessionLevel {
+    pub fn session_options(&self) -> SessionOptions {
         let authorizer = &self.0.authorizer;
-        let level = match self.caller().and_then(Credentials::token) {
+        let options = match self.caller().and_then(Credentials::token) {
             Some((_, token)) => authorizer
                 .scope
                 .as_ref()
-                .map(|scope| scope.token_level(token)),
+                .map(|scope| scope.token_options(token)),
             None => authorizer
                 .store()
-                .map(|store| store.session_level(self.user())),
+                .map(|store| store.session_options(self.user())),
         };
-        level.unwrap_or_default()
+        options.unwrap_or_default()
     }
 
     /// Also applies the time limit of the node that forwarded the request.

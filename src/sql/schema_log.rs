@@ -90,7 +90,7 @@ impl SchemaLog {
 }
 
 /// Joins the tokens before the first place where a statement can have a value or a query.
-fn summarize<'s>(tokens: impl Iterator<Item = Token<'s>>) -> String {
+pub(crate) fn summarize<'s>(tokens: impl Iterator<Item = Token<'s>>) -> String {
     let mut summary = String::new();
     let mut has_target = false;
     for token in tokens {

@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use super::token::Token;
 use crate::catalog::Catalog;
 use crate::record::DatabaseId;
-use runtime::auth::{DatabaseScope, Permission, SessionLevel};
+use runtime::auth::{DatabaseScope, Permission, SessionOptions};
 use runtime::authorizer::Authorizer;
 use runtime::logins::LoginError;
 
@@ -44,8 +44,8 @@ impl DatabaseScope for Scope {
         }
     }
 
-    fn token_level(&self, token: &str) -> SessionLevel {
-        check(&self.catalog, token).map_or(SessionLevel::default(), |token| token.level)
+    fn token_options(&self, token: &str) -> SessionOptions {
+        check(&self.catalog, token).map_or(SessionOptions::default(), |token| token.options)
     }
 }
 

@@ -8,10 +8,12 @@
 //! | `gen` | the token generation of the database, which a revocation raises |
 //! | `exp` | the expiry, if there is one |
 //! | `libsql_level` | `weak`, or absent for linearizable reads |
+//! | `libsql_foreign_keys`, `libsql_timeout_ms` | the other [`SessionOptions`], if they are set |
 //! | `iss` | `wallaby` |
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use jsonwebtoken::{Algorithm, Header, Validation, dangerous};
 use parking_lot::RwLock;
@@ -20,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ed25519;
 use crate::record::DatabaseId;
-use runtime::auth::{Permission, SessionLevel};
+use runtime::auth::{Permission, SessionLevel, SessionOptions};
 
 /// What a token allows on its database.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
@@ -50,7 +52,7 @@ pub(super) struct Token {
     pub(super) uuid: DatabaseId,
     pub(super) generation: u64,
     pub(super) access: TokenAccess,
-    pub(super) level: SessionLevel,
+    pub(super) options: SessionOptions,
     /// When the token expires, in seconds since 1970.
     pub(super) expires_at: Option<u64>,
 }
@@ -68,6 +70,10 @@ struct Claims {
     exp: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     libsql_level: Option<SessionLevel>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    libsql_foreign_keys: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    libsql_timeout_ms: Option<u32>,
     iss: String,
 }
 
@@ -104,7 +110,13 @@ impl Token {
             sub: self.uuid.to_string(),
             generation: self.generation,
             exp: self.expires_at,
-            libsql_level: Some(self.level).filter(|level| *level != SessionLevel::default()),
+            libsql_level: Some(self.options.level)
+                .filter(|level| *level != SessionLevel::default()),
+            libsql_foreign_keys: self.options.foreign_keys,
+            libsql_timeout_ms: self
+                .options
+                .timeout
+                .map(|timeout| timeout.as_millis().try_into().unwrap_or(u32::MAX)),
             iss: ISSUER.to_owned(),
         }
     }
@@ -146,7 +158,13 @@ impl Token {
             uuid: claims.sub.parse().ok()?,
             generation: claims.generation,
             access,
-            level: claims.libsql_level.unwrap_or_default(),
+            options: SessionOptions {
+                level: claims.libsql_level.unwrap_or_default(),
+                foreign_keys: claims.libsql_foreign_keys,
+                timeout: claims
+                    .libsql_timeout_ms
+                    .map(|ms| Duration::from_millis(ms.into())),
+            },
             expires_at: claims.exp,
         })
     }
@@ -179,7 +197,11 @@ mod tests {
             uuid: DatabaseId::CATALOG,
             generation: 3,
             access: TokenAccess::ReadOnly,
-            level: SessionLevel::Weak,
+            options: SessionOptions {
+                level: SessionLevel::Weak,
+                foreign_keys: Some(false),
+                timeout: Some(Duration::from_secs(90)),
+            },
             expires_at: Some(1),
         }
     }

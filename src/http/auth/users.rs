@@ -16,6 +16,7 @@
 //! | `time_limit` | how long the statements of a request may run; defaults to that of `*` |
 //! | `hold_limit` | replaces `-transaction-hold-timeout`; defaults to that of `*` |
 //! | `libsql_level` | `linearizable` or `weak`, for libSQL's reads; not inherited from `*` |
+//! | `libsql_foreign_keys`, `libsql_timeout` | the other [`SessionOptions`]; not inherited |
 //!
 //! Other fields are ignored with a warning. If two entries have the same name, the later one wins.
 //!
@@ -39,7 +40,8 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, error::Category};
 
 use runtime::auth::{
-    CredentialStore, Credentials, PasswordCheck, Permission, SessionLevel, UserDatabases,
+    CredentialStore, Credentials, PasswordCheck, Permission, SessionLevel, SessionOptions,
+    UserDatabases,
 };
 use transport::FileWatcher;
 
@@ -116,6 +118,9 @@ pub enum EntryError {
     /// `libsql_level` is not a level that a session can have.
     #[error("`libsql_level` must be \"linearizable\" or \"weak\"")]
     InvalidLevel,
+    /// `libsql_foreign_keys` is not a Boolean.
+    #[error("`libsql_foreign_keys` must be true or false")]
+    InvalidForeignKeys,
     /// `databases` is not a list of names.
     #[error(
         "`databases` must be an array of database names (lowercase letters, digits and dashes), \
@@ -173,12 +178,12 @@ struct User {
     limits: Limits,
 }
 
-/// What an entry permits, where, and at which level it reads.
+/// What an entry permits, where, and how its sessions behave.
 #[derive(Default)]
 struct Grant {
     permissions: Permissions,
     databases: UserDatabases,
-    level: SessionLevel,
+    sessions: SessionOptions,
 }
 
 /// The limits that an entry sets. Zero means no limit.
@@ -219,6 +224,10 @@ struct Entry {
     hold_limit: Option<Box<Value>>,
     #[serde(default)]
     libsql_level: Option<Box<Value>>,
+    #[serde(default)]
+    libsql_foreign_keys: Option<Box<Value>>,
+    #[serde(default)]
+    libsql_timeout: Option<Box<Value>>,
     #[serde(flatten)]
     unknown: BTreeMap<String, IgnoredAny>,
 }
@@ -338,13 +347,13 @@ impl CredentialStore for Users {
         own.or(table.limits.time).filter(|limit| !limit.is_zero())
     }
 
-    fn session_level(&self, username: Option<&str>) -> SessionLevel {
+    fn session_options(&self, username: Option<&str>) -> SessionOptions {
         let table = self.table.read();
         let grant = match username {
             Some(username) => table.users.get(username).map(|user| &user.grant),
             None => Some(&table.anonymous),
         };
-        grant.map(|grant| grant.level).unwrap_or_default()
+        grant.map(|grant| grant.sessions).unwrap_or_default()
     }
 
     fn hold_limit(&self, username: Option<&str>) -> Option<Duration> {
@@ -482,6 +491,12 @@ impl Grant {
         let names = entry.databases.as_deref();
         let level = entry.libsql_level.as_deref();
         let level = level.map_or(Ok(SessionLevel::default()), SessionLevel::deserialize);
+        let foreign_keys = entry
+            .libsql_foreign_keys
+            .as_deref()
+            .map(bool::deserialize)
+            .transpose();
+        let timeout = parse_limit("libsql_timeout", entry.libsql_timeout.as_deref())?;
         let names = names.map(BTreeSet::<String>::deserialize).transpose();
         let is_valid = |name: &String| {
             [ALL_DATABASES, UserDatabases::DEFAULT_NAME].contains(&name.as_str())
@@ -500,7 +515,17 @@ impl Grant {
         Ok(Self {
             permissions,
             databases,
-            level: level.map_err(|_| EntryError::InvalidLevel)?,
+            sessions: SessionOptions {
+                level: level.map_err(|_| EntryError::InvalidLevel)?,
+                foreign_keys: foreign_keys.map_err(|_| EntryError::InvalidForeignKeys)?,
+                timeout: timeout.map(|timeout| {
+                    if timeout.is_zero() {
+                        Duration::MAX
+                    } else {
+                        timeout
+                    }
+                }),
+            },
         })
     }
 

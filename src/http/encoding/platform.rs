@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use archive::timestamp;
 use host::{DatabaseError, RecoverFrom, Seed, TokenAccess};
-use runtime::auth::SessionLevel;
+use runtime::auth::{SessionLevel, SessionOptions};
 
 use crate::encoding::duration;
 
@@ -104,13 +104,26 @@ pub(crate) fn token_access(text: Option<&str>, body: &[u8]) -> Result<TokenAcces
     }
 }
 
-/// Parses the parameter `libsql_level`.
-pub(crate) fn token_level(text: Option<&str>) -> Result<SessionLevel, DatabaseError> {
-    match text {
-        None | Some("linearizable") => Ok(SessionLevel::Linearizable),
-        Some("weak") => Ok(SessionLevel::Weak),
-        Some(other) => Err(invalid("libsql_level", other, "linearizable or weak")),
-    }
+/// Parses the parameters whose names begin with `libsql_`.
+pub(crate) fn token_options<'a>(
+    parameter: impl Fn(&'static str) -> Option<&'a str>,
+) -> Result<SessionOptions, DatabaseError> {
+    let foreign_keys = |text| switch("libsql_foreign_keys", Some(text));
+    let timeout = |text| {
+        let timeout = duration::parse(text).filter(|timeout| timeout.as_millis() > 0);
+        timeout.ok_or_else(|| invalid("libsql_timeout", text, "a duration like 10m"))
+    };
+    Ok(SessionOptions {
+        level: match parameter("libsql_level") {
+            None | Some("linearizable") => SessionLevel::Linearizable,
+            Some("weak") => SessionLevel::Weak,
+            Some(other) => return Err(invalid("libsql_level", other, "linearizable or weak")),
+        },
+        foreign_keys: parameter("libsql_foreign_keys")
+            .map(foreign_keys)
+            .transpose()?,
+        timeout: parameter("libsql_timeout").map(timeout).transpose()?,
+    })
 }
 
 /// Parses the parameter `expiration`: `never`, or a duration that may start with weeks and days.

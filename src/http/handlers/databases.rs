@@ -126,7 +126,11 @@ impl Operation {
                 | (Self::Delete, "purge")
                 | (
                     Self::IssueToken,
-                    "authorization" | "expiration" | "libsql_level"
+                    "authorization"
+                        | "expiration"
+                        | "libsql_level"
+                        | "libsql_foreign_keys"
+                        | "libsql_timeout"
                 )
         )
     }
@@ -163,9 +167,9 @@ impl Call<'_> {
             Operation::IssueToken => {
                 let access = platform::token_access(parameter("authorization"), body)?;
                 let lifetime = platform::token_lifetime(parameter("expiration"))?;
-                let level = platform::token_level(parameter("libsql_level"))?;
+                let options = platform::token_options(parameter)?;
                 let issuer = self.server.host.access();
-                json!({ "jwt": issuer.issue_token(name, access, level, lifetime).await? })
+                json!({ "jwt": issuer.issue_token(name, access, options, lifetime).await? })
             }
             Operation::RevokeTokens => admin.revoke_tokens(name).await.map(|()| json!({}))?,
             Operation::Undelete => {

@@ -96,6 +96,13 @@ impl BatonKey {
 }
 
 impl Stream {
+    /// Creates a stream whose session starts in `state`.
+    pub(super) fn new(state: sql::SessionState) -> Self {
+        let mut stream = Self::default();
+        stream.session.state = state;
+        stream
+    }
+
     /// Whether a baton claims to belong to a write transaction, without verifying it.
     pub(super) fn claims_write_lock(baton: &str) -> bool {
         let bytes = URL_SAFE_NO_PAD.decode(baton).unwrap_or_default();

@@ -11,7 +11,7 @@ use runtime::auth::{Permission, SessionLevel};
 use runtime::client::Client;
 use runtime::requests::{Level, RequestError};
 use runtime::session::{Session, SessionRequest};
-use sql::{ErrorCode, Execution, StepError, StepOutcome, StepResult};
+use sql::{ErrorCode, Execution, SessionState, StepError, StepOutcome, StepResult};
 
 use crate::handlers::active_requests;
 use crate::handlers::statements::offload;
@@ -20,6 +20,7 @@ use crate::hrana::baton::{BatonKey, Stream};
 use crate::hrana::cursor::Entries;
 use crate::hrana::delivery::{self, Completed};
 use crate::hrana::error::{self, ProtocolError};
+use crate::hrana::migration::MigrationWatch;
 use crate::hrana::plan::Plan;
 use crate::hrana::request::Pipeline;
 use crate::hrana::response::{self, Continuation};
@@ -69,21 +70,22 @@ async fn run_request(
     let started = Instant::now();
     let context = RequestContext::of(&request);
     let name = active_requests::request_id(request.headers());
+    let options = client.session_options();
     let timeout = match parameters.text("timeout") {
         Some(_) => parameters.timeout,
-        None => server
-            .options
-            .libsql_timeout
-            .min(server.options.timeout_max),
+        None => options.timeout.unwrap_or(server.options.libsql_timeout),
     };
-    let prepared = prepare(server, api, client, &context, timeout, request).await?;
-    if is_level_unmet(parameters, client) {
-        let message = "these credentials choose weak reads, which `level` cannot override; use a \
-                       user or a token whose `libsql_level` is linearizable";
+    let timeout = timeout.min(server.options.timeout_max);
+    let first_state = options
+        .foreign_keys
+        .map(SessionState::new)
+        .unwrap_or_default();
+    let prepared = prepare(server, api, client, first_state, &context, timeout, request).await?;
+    if options.level == SessionLevel::Weak && asks_for_quorum(parameters) {
         return Err(error::response(
             StatusCode::BAD_REQUEST,
             "PROTOCOL_ERROR",
-            message,
+            UNMET_LEVEL,
         ));
     }
     let statements = prepared.plan.statements();
@@ -96,6 +98,7 @@ async fn run_request(
         .accept_double_quoted_strings(is_accepted);
     let was_autocommit = stream.session.is_autocommit();
     let may_write = client.permits(&[Permission::Execute]);
+    let watch = may_write.then(|| MigrationWatch::new(&steps, stream.session.state));
     let mut results = Vec::new();
     let mut cursor = None;
     if let Some(first) = steps.first() {
@@ -112,6 +115,10 @@ async fn run_request(
         results = served.results;
         cursor = served.cursor;
     }
+    if let Some(watch) = watch {
+        let is_closed = prepared.key.is_none();
+        watch.report(client, &results, &mut stream.session.state, is_closed);
+    }
     let continuation = prepared.key.map(|key| Continuation {
         baton: Some(key.sign(&stream)),
         base_url: base_url(server, &stream.session),
@@ -127,13 +134,13 @@ async fn run_request(
     Ok(delivery::response(server, &prepared.lease, completed).await)
 }
 
-/// Whether the request asks for a stronger level than its reads would have.
-fn is_level_unmet(parameters: &Parameters, client: &Client) -> bool {
+/// Whether the request asks for a stronger level than `weak`.
+fn asks_for_quorum(parameters: &Parameters) -> bool {
     let level = parameters.level();
     matches!(
         level,
         RequestedLevel::Fixed(Level::Linearizable | Level::Strong)
-    ) && client.session_level() == SessionLevel::Weak
+    )
 }
 
 /// Reads and validates a request without running any of it.
@@ -141,6 +148,7 @@ async fn prepare(
     server: &Server,
     api: Api,
     client: &Client,
+    first_state: SessionState,
     context: &RequestContext,
     timeout: Duration,
     request: Request<Body>,
@@ -180,7 +188,7 @@ async fn prepare(
     let planned = offload(work_bytes, move || {
         let mut stream = match pipeline.baton.as_ref().zip(key.as_ref()) {
             Some((baton, key)) => key.verify(baton)?,
-            None => Stream::default(),
+            None => Stream::new(first_state),
         };
         let plan = Plan::new(pipeline, &mut stream, bytes_max)?;
         Ok::<_, ProtocolError>((plan, stream, key, lease))
@@ -328,6 +336,8 @@ fn unavailable(
     respond::json(StatusCode::OK, output.text)
 }
 
+const UNMET_LEVEL: &str = "these credentials choose weak reads, which `level` cannot override; use \
+    a user or a token whose `libsql_level` is linearizable";
 /// Bounds the response of [`unavailable`], which repeats its error for every request.
 const UNAVAILABLE_REQUESTS_MAX: usize = 1024;
 

@@ -94,6 +94,11 @@ components:
       schema: {enum: [full-access, read-only], default: full-access}}
     expiration: {name: expiration, in: query,
       schema: {type: string, default: never, examples: [2w1d30m]}}
+    libsql_foreign_keys: {name: libsql_foreign_keys, in: query,
+      schema: {type: boolean, default: true},
+      description: Whether the token's libSQL streams start with foreign keys on.}
+    libsql_timeout: {name: libsql_timeout, in: query, schema: {type: string},
+      description: The timeout of the token's libSQL requests.}
     libsql_level: {name: libsql_level, in: query,
       schema: {enum: [linearizable, weak], default: linearizable},
       description: The consistency level of the token's reads over libSQL's protocol.}

@@ -550,6 +550,8 @@ paths:
         - $ref: '#/components/parameters/authorization'
         - $ref: '#/components/parameters/expiration'
         - $ref: '#/components/parameters/libsql_level'
+        - $ref: '#/components/parameters/libsql_foreign_keys'
+        - $ref: '#/components/parameters/libsql_timeout'
       responses:
         '200': {$ref: '#/components/responses/Token'}
         '4XX': {$ref: '#/components/responses/Rejected'}

@@ -144,7 +144,7 @@ fn is_administrative(endpoint: Endpoint, method: &Method) -> bool {
 }
 
 /// The parameters that determine what a request affects. Any other could be a client's secret.
-const LOGGED_PARAMETERS: [&str; 8] = [
+const LOGGED_PARAMETERS: [&str; 10] = [
     "replace",
     "fmt",
     "tables",
@@ -153,4 +153,6 @@ const LOGGED_PARAMETERS: [&str; 8] = [
     "authorization",
     "expiration",
     "libsql_level",
+    "libsql_foreign_keys",
+    "libsql_timeout",
 ];

@@ -7,7 +7,7 @@
 mod dispatch;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::Database;
 use super::routing::run_on_leader;
@@ -232,6 +232,7 @@ impl Runner {
                 return Ok(());
             }
             self.may_commit = false;
+            let started = Instant::now();
             match self.dispatch().await {
                 Ok((SessionReply::Ran(progress, batch), handle)) => {
                     self.traced_batches.extend(batch);
@@ -248,6 +249,17 @@ impl Runner {
                 }
                 Ok((SessionReply::Stale, _)) => return Err(StaleSession),
                 Ok((SessionReply::Failed(error), _)) => self.fail(error),
+                // The leader's deadline is a little earlier than this node's.
+                Err(RequestError::NotCommitted(reason) | RequestError::TimedOut(reason))
+                    if self.is_autocommit() && started.elapsed() >= self.timeout * 9 / 10 =>
+                {
+                    let message = format!(
+                        "not committed: {reason}; if the SQL needs more than {:?}, a retry fails \
+                         too, so use a user or a token with a longer `libsql_timeout`",
+                        self.timeout
+                    );
+                    self.fail(StepError::new(ErrorCode::BUSY, message));
+                }
                 Err(error) => self.fail(self.step_error(&error)),
             }
             if self.segment.paging == Paging::Resume && self.failure.is_none() {

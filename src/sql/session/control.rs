@@ -1,6 +1,7 @@
 //! Recognizes the steps that begin and end transactions.
 
 use super::step::{Step, StepAction};
+use crate::schema_log::summarize;
 use crate::splitter::split_statements;
 use crate::tokens::{self, Keyword, Token, Tokens};
 
@@ -35,6 +36,19 @@ impl Step {
             StepAction::Describe => Keyword::Other,
             StepAction::Query | StepAction::Execute => tokens::keyword(&self.statement.sql),
         }
+    }
+
+    /// Whether the step runs or describes a pragma.
+    #[must_use]
+    pub fn is_pragma(&self) -> bool {
+        tokens::keyword(&self.statement.sql) == Keyword::Pragma
+    }
+
+    /// If the step changes the schema: the beginning of its statement, without any value.
+    #[must_use]
+    pub fn schema_change(&self) -> Option<String> {
+        let is_change = matches!(self.keyword(), Keyword::Define | Keyword::DefineVirtual);
+        is_change.then(|| summarize(Tokens::new(&self.statement.sql)))
     }
 
     /// How the step affects the boundaries of a transaction, if at all.

@@ -33,6 +33,24 @@ impl Default for SessionState {
 }
 
 impl SessionState {
+    /// The state of a new session that starts with foreign keys on or off.
+    #[must_use]
+    pub fn new(foreign_keys: bool) -> Self {
+        Self {
+            foreign_keys,
+            ..Self::default()
+        }
+    }
+
+    /// Notes a request that began in the state `before`. Returns whether the session has turned
+    /// foreign keys off, and has run only pragmas since.
+    pub fn track_unused_pragma(&mut self, before: Self, has_only_pragmas: bool) -> bool {
+        let is_new = before.foreign_keys || before.flags.contains(Flags::UNUSED_PRAGMA);
+        let is_unused = is_new && has_only_pragmas && !self.foreign_keys;
+        self.flags.set(Flags::UNUSED_PRAGMA, is_unused);
+        is_unused
+    }
+
     /// Chooses whether an unknown name in double quotes is a string. An open transaction keeps the
     /// choice with which it began.
     pub fn accept_double_quoted_strings(&mut self, is_accepted: bool) {

@@ -110,7 +110,7 @@ impl Runner {
     /// Runs steps on a reader of this node, once it has caught up with the leader.
     async fn read(&self, deadline: Instant) -> Dispatched {
         let index_key = ReadIndexKey {
-            purpose: match self.client.session_level() {
+            purpose: match self.client.session_options().level {
                 SessionLevel::Linearizable => ReadPurpose::Query,
                 SessionLevel::Weak => ReadPurpose::WeakQuery,
             },

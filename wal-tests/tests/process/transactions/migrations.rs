@@ -2,8 +2,10 @@
 
 use serde_json::{Value, json};
 use wal_tests::cluster::ProcessCluster;
+use wal_tests::{databases, process};
 
 use super::{Connection, client, rqlite, start};
+use crate::security::users::{UsersFile, user};
 
 /// `c` cascades at once, and `d` is checked at COMMIT.
 const FAMILY: &str = "DROP TABLE IF EXISTS c; DROP TABLE IF EXISTS d; DROP TABLE IF EXISTS p;
@@ -184,6 +186,62 @@ fn unknown_column_in_double_quotes_is_no_string() {
         Connection::new(&lenient, 0).rows(r#"SELECT "a""#),
         json!([["a"]])
     );
+}
+
+#[test]
+fn credentials_choose_foreign_keys_and_the_timeout() {
+    let mut migrator = user("migrator", &[]);
+    migrator["libsql_foreign_keys"] = json!(false);
+    migrator["libsql_timeout"] = json!("4s");
+    let file = UsersFile::new(&json!([{"username": "*", "perms": ["all"]}, migrator]));
+    let cluster = start(2, &["-auth", file.text()]);
+    let host = cluster.address(0);
+    databases::create(host, "a");
+    let line = format!("token create a -libsql-foreign-keys=false -libsql-timeout 4s -host {host}");
+    let token = String::from_utf8(process::run(&Vec::from_iter(line.split(' '))).stdout).unwrap();
+    for token in ["migrator:migrator-secret", token.trim()] {
+        let mut stream = Connection::new(&cluster, 1);
+        stream.stream = stream.stream.with_token(token);
+        stream.run_together(&split(FAMILY));
+        let endless = "INSERT INTO p SELECT count(*) FROM generate_series(1, 1e15)";
+        let message = stream.fails(endless, "SQLITE_BUSY");
+        assert!(
+            message.contains("than 4s") && message.contains("libsql_timeout"),
+            "{message}"
+        );
+        let replace = [
+            "INSERT OR REPLACE INTO p SELECT * FROM p",
+            "SELECT p FROM c",
+        ];
+        assert_eq!(stream.run_together(&replace), json!([[1], [2]]));
+    }
+}
+
+#[test]
+fn lost_pragma_and_failed_change_appear_in_the_events() {
+    const OFF: &str = "PRAGMA foreign_keys = OFF";
+    let mut cluster = start(1, &[]);
+    for statements in [
+        &[OFF, "PRAGMA busy_timeout = 1"][..],
+        &[OFF, "CREATE TABLE new(v)", "INSERT INTO new SELECT gone"],
+        &["CREATE TABLE t(v) 'a' 'private'"],
+        &["SELECT unrelated"],
+    ] {
+        let mut stream = Connection::new(&cluster, 0);
+        stream.codes(statements);
+        stream.stream.close(&stream.address).unwrap();
+    }
+    let events = client().get(cluster.address(0), "/events").unwrap().body;
+    for (text, count) in [
+        ("had no effect", 1),
+        ("failed after CREATE TABLE new: no such column: gone", 1),
+        ("failed at CREATE TABLE t", 1),
+        ("private", 0),
+        ("unrelated", 0),
+    ] {
+        assert_eq!(events.matches(text).count(), count, "{text}: {events}");
+    }
+    cluster.wait_log(0, "libsql_foreign_keys=false");
 }
 
 fn wait_dangling(cluster: &mut ProcessCluster, is_expected: bool) {

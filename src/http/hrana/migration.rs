@@ -1,0 +1,76 @@
+//! Reports the mishaps of migration tools that the tools themselves do not print.
+
+use runtime::audit::{AuditEvent, AuditKind};
+use runtime::client::Client;
+use runtime::events::EventKind;
+use sql::{SessionState, Step, StepOutcome, StepResult};
+
+const LOST_PRAGMA: &str = "PRAGMA foreign_keys=OFF had no effect, because the client closed its \
+    stream; migrate with a user or token that has libsql_foreign_keys=false";
+const CHANGES_MAX: usize = 1000;
+
+/// What has to be known of a request after its steps have run.
+pub(super) struct MigrationWatch {
+    before: SessionState,
+    has_only_pragmas: bool,
+    /// The schema changes, each with the position of its step.
+    changes: Vec<(usize, String)>,
+}
+
+impl MigrationWatch {
+    pub(super) fn new(steps: &[Step], before: SessionState) -> Self {
+        let change = |(position, step): (usize, &Step)| Some((position, step.schema_change()?));
+        Self {
+            before,
+            has_only_pragmas: steps.iter().all(Step::is_pragma),
+            changes: steps
+                .iter()
+                .enumerate()
+                .filter_map(change)
+                .take(CHANGES_MAX)
+                .collect(),
+        }
+    }
+
+    pub(super) fn report(
+        self,
+        client: &Client,
+        results: &[StepResult],
+        state: &mut SessionState,
+        is_closed: bool,
+    ) {
+        if state.track_unused_pragma(self.before, self.has_only_pragmas) && is_closed {
+            warn(client, LOST_PRAGMA, "ignored");
+        }
+        if let Some(failure) = self.failure(results) {
+            warn(client, &failure, "failed");
+        }
+    }
+
+    /// A rebuild often fails in the INSERT that follows its CREATE TABLE.
+    fn failure(&self, results: &[StepResult]) -> Option<String> {
+        results.iter().enumerate().find_map(|(failed, result)| {
+            let StepOutcome::Failed(error) = &result.outcome else {
+                return None;
+            };
+            let (position, change) = self
+                .changes
+                .iter()
+                .rfind(|(position, _)| *position <= failed)?;
+            let place = if *position == failed { "at" } else { "after" };
+            // SQLite puts values in single quotes, and an event must not contain any.
+            let reason = error.message.split('\'').next()?;
+            Some(format!("failed {place} {change}: {reason}"))
+        })
+    }
+}
+
+fn warn(client: &Client, action: &str, outcome: &str) {
+    client.record_event(EventKind::Schema, action);
+    client.audit(AuditEvent {
+        kind: AuditKind::FailedMigration,
+        action,
+        outcome,
+        raft_index: None,
+    });
+}
