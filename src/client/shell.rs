@@ -106,6 +106,7 @@ pub fn run(flags: &ShellFlags) -> Result<(), ClientError> {
             ..Format::new(flags.mode.mode.unwrap_or(default_mode))
         },
     );
+    session.is_piped = flags.statements.is_empty() && !is_stdin_terminal;
     session.bail = flags.bail;
     session.level.clone_from(&flags.level);
     session.timeout.clone_from(&flags.timeout);
@@ -146,6 +147,9 @@ fn greeting(cluster: &Cluster) -> String {
                 ..
             },
         ) => format!("Cannot run queries: {error}"),
-        _ => format!("Connected to {}. Enter .help for usage.", cluster.node()),
+        _ => format!(
+            "Connected to {}. Foreign keys are on. Enter .help for usage.",
+            cluster.node()
+        ),
     }
 }

@@ -88,6 +88,7 @@ impl Settings {
                 self.foreign_keys_requested = Some(is_on);
                 self.enforce_foreign_keys(connection, is_on)
             }
+            ForeignKeysPragma::Request(is_on) if is_on == self.foreign_keys => Ok(()),
             ForeignKeysPragma::Request(is_on) => {
                 // An open deferred violation would otherwise fail the COMMIT of the whole batch.
                 self.check_foreign_keys(connection)?;

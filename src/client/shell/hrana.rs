@@ -131,7 +131,10 @@ fn value(value: &Value) -> Value {
     let content = &value["value"];
     match value["type"].as_str() {
         Some("integer") => json!(content.as_str().and_then(|text| text.parse::<i64>().ok())),
-        Some("float") => json!(content.as_f64()),
+        // Only the text of a number can hold infinity.
+        Some("float") => content
+            .as_f64()
+            .map_or_else(|| content.clone(), Value::from),
         Some("blob") => {
             let encoded = value["base64"].as_str().unwrap_or_default();
             json!(STANDARD_NO_PAD.decode(encoded.trim_end_matches('=')).ok())

@@ -38,6 +38,8 @@ pub(super) struct Session {
     pub(super) shows_time: bool,
     /// Whether a user is at the terminal. Hints are printed only then.
     pub(super) is_interactive: bool,
+    /// Whether the input comes from a pipe or a file, and not from a terminal or the arguments.
+    pub(super) is_piped: bool,
     /// Whether the names for tab completion must be reloaded.
     pub(super) is_schema_stale: bool,
     /// Set by `.quit` and `.exit`.
@@ -50,7 +52,7 @@ pub(super) struct Session {
     changes: u64,
     /// The value of `changes` when the transaction began.
     changes_at_begin: u64,
-    /// This session's `PRAGMA foreign_keys`; `None` follows the cluster's setting.
+    /// This session's `PRAGMA foreign_keys`, if it has run one.
     foreign_keys: Option<bool>,
     transaction: Transaction,
 }
@@ -67,6 +69,7 @@ impl Session {
             shows_changes: false,
             shows_time: false,
             is_interactive: false,
+            is_piped: false,
             is_schema_stale: true,
             should_exit: false,
             is_aborted: false,
@@ -87,6 +90,15 @@ impl Session {
     /// Whether the input comes from a file, a pipe or the arguments, and not from a user.
     fn is_script(&self) -> bool {
         !self.is_interactive || self.depth > 0
+    }
+
+    /// Whether a statement enforces foreign keys; `None` follows the cluster's setting. What a user
+    /// types behaves as in a libSQL session, where DROP TABLE never changes another table.
+    fn foreign_keys_for(&self, text: &str) -> Option<bool> {
+        if self.is_piped || self.depth > 0 || statement::has_verb(text, &["SELECT"]) {
+            return self.foreign_keys;
+        }
+        Some(self.foreign_keys.unwrap_or(true) && !statement::drops_or_renames(text))
     }
 
     /// Clears the error or Ctrl-C of the previous line, so that it does not abort the next one.
@@ -253,9 +265,18 @@ impl Session {
     pub(super) fn request(
         &mut self,
         query: &str,
-        mut statements: Vec<Value>,
+        statements: Vec<Value>,
     ) -> Result<Value, ClientError> {
-        match (self.state(), self.foreign_keys) {
+        self.request_with(query, statements, self.foreign_keys)
+    }
+
+    fn request_with(
+        &mut self,
+        query: &str,
+        mut statements: Vec<Value>,
+        foreign_keys: Option<bool>,
+    ) -> Result<Value, ClientError> {
+        match (self.state(), foreign_keys) {
             (State::Aborted, _) => Err(ShellError::TransactionAborted.into()),
             (State::Open, _) => self.run_in_transaction(Kind::Other, &statements),
             (State::Autocommit, None) => self.autocommit(query, statements),
@@ -303,7 +324,7 @@ impl Session {
     fn begin(&mut self, text: &str) -> Result<Value, ClientError> {
         self.transaction = Transaction::default();
         self.changes_at_begin = self.changes;
-        let is_on = match self.foreign_keys {
+        let is_on = match self.foreign_keys_for(text) {
             Some(is_on) => Ok(is_on),
             None => self.evaluate_foreign_keys("PRAGMA foreign_keys"),
         };
@@ -346,7 +367,7 @@ impl Session {
                 let timeout = percent_encode(&self.timeout);
                 let query =
                     format!("blob_array&raw_values&timings&level={level}&timeout={timeout}");
-                self.request(&query, vec![json!(text)])?
+                self.request_with(&query, vec![json!(text)], self.foreign_keys_for(text))?
             }
         };
         let elapsed = started.elapsed();

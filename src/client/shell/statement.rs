@@ -69,8 +69,23 @@ pub(super) fn kind(statement: &str) -> Kind {
 
 /// Returns whether a statement begins like one that only reads.
 pub(super) fn is_read(statement: &str) -> bool {
+    has_verb(
+        statement,
+        &["EXPLAIN", "PRAGMA", "SELECT", "VALUES", "WITH"],
+    )
+}
+
+/// Returns whether the first word of a statement is one of `verbs`.
+pub(super) fn has_verb(statement: &str, verbs: &[&str]) -> bool {
     let first = tokens(statement).find(|token| *token != SEMICOLON);
-    first.is_some_and(|token| is_any_of(token, &["EXPLAIN", "PRAGMA", "SELECT", "VALUES", "WITH"]))
+    first.is_some_and(|token| is_any_of(token, verbs))
+}
+
+/// Returns whether a statement drops or renames something.
+pub(super) fn drops_or_renames(statement: &str) -> bool {
+    has_verb(statement, &["DROP"])
+        || (has_verb(statement, &["ALTER"])
+            && tokens(statement).any(|token| token.is_word("RENAME")))
 }
 
 /// Returns whether a statement begins with `EXPLAIN QUERY PLAN`.
@@ -82,8 +97,7 @@ pub(super) fn explains_plan(statement: &str) -> bool {
 
 /// Returns whether a statement may create, rename or drop a table or a column.
 pub(super) fn changes_schema(statement: &str) -> bool {
-    let first = tokens(statement).next();
-    first.is_some_and(|token| is_any_of(token, &["ALTER", "CREATE", "DROP", "ROLLBACK"]))
+    has_verb(statement, &["ALTER", "CREATE", "DROP", "ROLLBACK"])
 }
 
 /// Returns whether a statement assigns to `PRAGMA foreign_keys`, in any spelling.

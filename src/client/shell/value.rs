@@ -95,7 +95,7 @@ fn rounded(value: f64) -> String {
     const DIGITS: i32 = 15;
     let scientific = format!("{value:.*e}", 14);
     let Some((digits, exponent)) = scientific.split_once('e') else {
-        return scientific;
+        return scientific.replace("inf", "Inf");
     };
     let exponent: i32 = exponent.parse().unwrap_or_default();
     let whole = |text: &str| {
@@ -117,7 +117,7 @@ fn rounded(value: f64) -> String {
 
 /// The shortest text that parses back to the same real.
 fn exact(value: f64) -> String {
-    format!("{value:?}")
+    format!("{value:?}").replace("inf", "9.0e+999")
 }
 
 #[cfg(test)]

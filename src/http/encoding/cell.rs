@@ -16,7 +16,7 @@
 //!
 //! The third rule applies only to declared column types. An expression that yields text in one row
 //! and a BLOB in a later row therefore keeps all bytes of the BLOB. `raw_values` turns the first
-//! three rules off.
+//! three rules off, and writes infinity as `1e999`.
 
 use sql::{Rows, ValueRef};
 
@@ -36,6 +36,7 @@ enum Kind {
 pub(crate) struct Cells {
     kinds: Vec<Kind>,
     blob_array: bool,
+    raw_values: bool,
     /// If rows are objects: the column and the encoded name of each field.
     names: Option<Vec<(usize, Vec<u8>)>>,
 }
@@ -62,6 +63,7 @@ impl Cells {
         Self {
             kinds: rows.types.iter().zip(declared).map(kind).collect(),
             blob_array,
+            raw_values,
             names,
         }
     }
@@ -108,6 +110,7 @@ impl RowFormat for Cells {
                 json::string(out, &date::from_integer(value));
             }
             (ValueRef::Integer(value), _) => json::integer(out, value),
+            (ValueRef::Real(value), _) if self.raw_values => json::number_or_infinity(out, value),
             (ValueRef::Real(value), _) => json::number(out, value),
             (ValueRef::Text(text), Kind::Date) => json::string(out, &date::from_text(text)),
             (ValueRef::Text(bytes), _) | (ValueRef::Blob(bytes), Kind::Textual) => {

@@ -27,6 +27,15 @@ pub fn unsigned(out: &mut Vec<u8>, value: u64) {
     write!(out, "{value}").expect("writing to a Vec cannot fail");
 }
 
+/// Like [`number`], but writes infinity as `1e999`, as SQLite's JSON functions do.
+pub(crate) fn number_or_infinity(out: &mut Vec<u8>, value: f64) {
+    if value.is_infinite() {
+        out.extend_from_slice(if value < 0.0 { b"-1e999" } else { b"1e999" });
+    } else {
+        number(out, value);
+    }
+}
+
 /// Appends a double. JSON cannot represent infinity and NaN, so they are written as `null`.
 pub fn number(out: &mut Vec<u8>, value: f64) {
     let size = value.abs();

@@ -155,11 +155,7 @@ pub(super) fn write<'a>(out: &mut Vec<u8>, value: ValueRef<'a>) -> Option<LongVa
         }
         ValueRef::Real(value) if !value.is_nan() => {
             out.extend_from_slice(br#"{"type":"float","value":"#);
-            if value.is_finite() {
-                json::number(out, value);
-            } else {
-                out.extend_from_slice(if value < 0.0 { b"-1e999" } else { b"1e999" });
-            }
+            json::number_or_infinity(out, value);
         }
         // SQLite also turns NaN into NULL.
         ValueRef::Null | ValueRef::Real(_) => out.extend_from_slice(br#"{"type":"null""#),

@@ -160,3 +160,19 @@ fn pragma_in_the_shell_applies_to_that_session_only() {
     assert!(shell(&format!("{ON}; BEGIN; {ORPHAN}; COMMIT;")).contains("FOREIGN KEY"));
     assert!(!is_enforced(cluster));
 }
+
+#[test]
+fn arguments_of_the_shell_behave_as_in_a_session() {
+    for flags in [&[][..], &["-fk"]] {
+        let cluster = ProcessCluster::start(1, &Formation::Join, flags);
+        for (begin, end) in [("", ""), ("BEGIN;", "COMMIT;")] {
+            let sql = format!(
+                "{SCHEMA} INSERT INTO p VALUES(2); INSERT INTO c VALUES(2); {begin}
+                 DELETE FROM p WHERE id = 1; DROP TABLE p; SELECT p, -1e999 FROM c; {end}
+                 DROP TABLE c;"
+            );
+            let output = run(&["shell", "-host", cluster.address(0), &sql]);
+            assert_eq!(output.stdout, b"2|-Inf\n", "{flags:?} {begin} {output:?}");
+        }
+    }
+}

@@ -14,7 +14,8 @@ function exact(key, value, context) {
 
 // Encodes a result value as JSON.
 export function literal(value) {
-  return typeof value === "string" ? JSON.stringify(value) : String(value);
+  if (typeof value === "string") return JSON.stringify(value);
+  return String(value).replace("Infinity", "1e999");
 }
 
 export function isNumber(value) {

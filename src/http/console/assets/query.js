@@ -7,7 +7,7 @@ import * as editor from "./editor.js";
 import { element, failure, fill, find } from "./elements.js";
 import * as outline from "./outline.js";
 import { renderResult } from "./result.js";
-import { isDestructive, oneLine, split, verb } from "./statements.js";
+import { isDestructive, oneLine, split, verb, withForeignKeys } from "./statements.js";
 import { count, duration } from "./units.js";
 
 const HISTORY = "wallaby.history";
@@ -108,7 +108,7 @@ function execute(statements, signal) {
   // `db/request` would reject a user who has only the query permission.
   const onlyReads = statements.every((text) => READ_KEYWORDS.includes(verb(text)));
   const endpoint = onlyReads || !may("execute") ? "db/query" : "db/request";
-  return run(endpoint, statements, parameters, signal);
+  return run(endpoint, onlyReads ? statements : withForeignKeys(statements), parameters, signal);
 }
 
 function summary(results, statements, ms) {
