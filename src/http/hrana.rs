@@ -24,4 +24,5 @@ mod migration;
 pub mod plan;
 pub mod request;
 pub mod response;
+pub(crate) mod unsupported;
 mod value;

@@ -3,7 +3,9 @@
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::os::fd::AsFd as _;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
@@ -11,9 +13,9 @@ use futures_util::{FutureExt, StreamExt};
 use http::{Request, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
+use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto::Builder;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
@@ -21,6 +23,7 @@ use tokio_rustls::TlsAcceptor;
 
 use host::{DatabaseError, DatabaseGuard, DatabaseRecord, Location};
 
+use crate::hrana::unsupported;
 use crate::server::activity::{Activity, ConnectionTimeout, ShutdownSignal, TrackedStream};
 use crate::server::budget::{Budget, ClientId, EvictionDelay, Lease, LeaseHolder, Resource};
 use crate::server::repoll::Repolled;
@@ -39,19 +42,18 @@ pub(crate) struct Connections {
     backlog: Budget,
     /// One unit per active HTTP/2 request, which takes about as much memory as a connection.
     streams: Budget,
-    http1: Builder<TokioExecutor>,
-    http2: Builder<TokioExecutor>,
+    http1: http1::Builder,
+    http2: http2::Builder<TokioExecutor>,
 }
 
 impl Connections {
     pub(crate) fn new(server: Arc<Server>) -> Arc<Self> {
-        let mut http1 = Builder::new(TokioExecutor::new()).http1_only();
-        http1.http1().max_buf_size(BUFFER_BYTES_MAX);
-        let mut http2 = Builder::new(TokioExecutor::new()).http2_only();
+        let mut http1 = http1::Builder::new();
+        http1.max_buf_size(BUFFER_BYTES_MAX);
+        let mut http2 = http2::Builder::new(TokioExecutor::new());
         // Limit the concurrent work that one client can cause. The `h2` crate's own limits on
         // resets and CONTINUATION frames apply too.
         http2
-            .http2()
             .timer(TokioTimer::new())
             .max_concurrent_streams(STREAMS_MAX)
             .max_header_list_size(HEAD_BYTES_MAX)
@@ -193,11 +195,7 @@ impl Connections {
         activity: &Arc<Activity>,
         forwarded: Option<(Arc<DatabaseRecord>, DatabaseGuard)>,
     ) {
-        let builder = if activity.is_h2() {
-            &self.http2
-        } else {
-            &self.http1
-        };
+        let is_websocket = AtomicBool::new(false);
         let stream = TokioIo::new(TrackedStream::new(stream, Arc::clone(activity)));
         let service = service_fn(|mut request: Request<Incoming>| {
             if let Some((record, guard)) = &forwarded {
@@ -207,7 +205,12 @@ impl Connections {
             let server = Arc::clone(&self.server);
             let mut guard = activity.begin_request();
             let is_admitted = !activity.is_h2() || guard.charge(&self.streams).is_ok();
+            let upgrade = unsupported::accept_websocket(request.headers()).map(Box::new);
+            is_websocket.store(upgrade.is_some(), Ordering::Relaxed);
             async move {
+                if let Some(response) = upgrade {
+                    return Ok(guard.until_sent(*response));
+                }
                 if !is_admitted {
                     // A body would keep the stream in memory until the client reads it.
                     let busy = respond::json(StatusCode::SERVICE_UNAVAILABLE, "");
@@ -219,8 +222,32 @@ impl Connections {
                 Ok::<_, Infallible>(guard.until_sent(response))
             }
         });
-        let connection = builder.serve_connection(stream, service);
-        tokio::pin!(connection);
+        if activity.is_h2() {
+            let connection = pin!(self.http2.serve_connection(stream, service));
+            return self
+                .drive(connection, activity, http2::Connection::graceful_shutdown)
+                .await;
+        }
+        let mut connection = self.http1.serve_connection(stream, service);
+        self.drive(
+            Pin::new(&mut connection),
+            activity,
+            http1::Connection::graceful_shutdown,
+        )
+        .await;
+        if is_websocket.load(Ordering::Relaxed) {
+            let closing = unsupported::close_websocket(connection.into_parts().io.into_inner());
+            drop(timeout(WEBSOCKET_CLOSE_TIMEOUT, Box::pin(closing)).await);
+        }
+    }
+
+    /// Polls a connection until it ends or must be closed.
+    async fn drive<C: Future<Output = hyper::Result<()>>>(
+        &self,
+        mut connection: Pin<&mut C>,
+        activity: &Activity,
+        shut_down: fn(Pin<&mut C>),
+    ) {
         // `FuturesUnordered` polls each signal only when it is woken, not on every received byte.
         let mut close_signals = FuturesUnordered::from_iter([
             self.timed_out(activity).boxed(),
@@ -236,7 +263,7 @@ impl Connections {
                         tracing::debug!(%reason, "closing HTTP connection");
                         return;
                     }
-                    Close::Graceful => connection.as_mut().graceful_shutdown(),
+                    Close::Graceful => shut_down(connection.as_mut()),
                 },
             }
         };
@@ -279,6 +306,7 @@ enum Close {
 const IDLE_EVICTION_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of connections waiting for a slot, across all clients.
 const BACKLOG_MAX: usize = 64;
+const WEBSOCKET_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const ADMISSION_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a connection is checked for expired timeouts.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -15,7 +15,7 @@ use std::time::Instant;
 
 use http::header::{
     ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
-    ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CONTENT_TYPE, RETRY_AFTER, UPGRADE, WWW_AUTHENTICATE,
+    ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use http_body::Body as _;
@@ -429,19 +429,19 @@ enum Unrouted {
          its last slash"
     )]
     NotFoundInDatabase(String, String),
-    /// libSQL's clients open a WebSocket at the root path.
-    #[error("WebSocket is not supported; give the libSQL client an http:// or https:// URL")]
-    WebSocket,
 }
 
 impl Unrouted {
     fn response(&self) -> Response<Body> {
+        if let Self::NotFound(path) | Self::NotFoundInDatabase(_, path) = self
+            && let Some(response) = hrana::unsupported::sync_response(path)
+        {
+            return response;
+        }
         let status = match self {
             Self::Origin(error) => error.status(),
             Self::Preflight => return respond::empty(StatusCode::OK),
-            Self::InvalidUrl(_) | Self::Contradiction(_) | Self::WebSocket => {
-                StatusCode::BAD_REQUEST
-            }
+            Self::InvalidUrl(_) | Self::Contradiction(_) => StatusCode::BAD_REQUEST,
             Self::NotFound(_) | Self::NotFoundInDatabase(..) | Self::ClusterWide(_) => {
                 StatusCode::NOT_FOUND
             }
@@ -478,10 +478,6 @@ fn route_request(
         return Err(Unrouted::Preflight);
     }
     let path = path?;
-    let is_websocket = |value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(b"websocket");
-    if path == "/" && request.headers().get(UPGRADE).is_some_and(is_websocket) {
-        return Err(Unrouted::WebSocket);
-    }
     let parameters = Parameters::parse(request.uri().query().unwrap_or_default())?;
     let parameters = parameters.within(server.options.timeout_max);
     let Some(route) = route else {

@@ -243,9 +243,35 @@ fn only_json_over_http_is_offered() {
     let status = |path| send(address, &format!("GET {path}"), &[]).status;
     let paths = ["/v1", "/v2", "/v3", "/v3-protobuf", "/v4"];
     assert_eq!(paths.map(status), [200, 200, 200, 404, 404]);
-    let response = send(address, "GET /", &["Upgrade: websocket"]);
-    assert_eq!(response.status, 400);
-    assert!(response.text().contains("an http:// or https:// URL"));
+    assert_eq!(status("/info"), 200);
+    for line in [
+        "GET /export/1",
+        "POST /pull-updates",
+        "POST /d/a/pull-updates",
+    ] {
+        assert!(
+            send(address, line, &[])
+                .text()
+                .contains("without `syncUrl`"),
+            "{line}"
+        );
+    }
+    // The key and its answer are the example of RFC 6455.
+    let handshake = "GET / HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\n\
+        Upgrade: websocket\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
+    let mut socket = std::net::TcpStream::connect(address).unwrap();
+    std::io::Write::write_all(&mut socket, handshake.as_bytes()).unwrap();
+    let mut response = Vec::new();
+    std::io::copy(&mut socket, &mut response).unwrap();
+    let response = String::from_utf8_lossy(&response);
+    assert!(
+        response.contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="),
+        "{response}"
+    );
+    assert!(
+        response.ends_with("an http:// or https:// URL"),
+        "{response}"
+    );
 }
 
 #[test]
