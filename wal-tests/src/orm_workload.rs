@@ -206,6 +206,8 @@ pub const TOKEN: &str = "app:secret";
 pub const USERS: &str = r#"[
     {"username": "*", "perms": ["backup", "join", "ready", "status"]},
     {"username": "platform", "password": "secret", "perms": ["databases"]},
+    {"username": "migrator", "password": "secret", "perms": ["query", "execute"],
+     "libsql_foreign_keys": false, "libsql_timeout": "10m"},
     {"username": "app", "password": "secret", "perms": ["query", "execute"]}
 ]"#;
 

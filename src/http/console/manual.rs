@@ -54,6 +54,7 @@ pub const MANUAL: &[Section] = &[
     Section {
         title: "Applications",
         pages: &[
+            embed!("libsql"),
             embed!("transactions"),
             embed!("prisma"),
             embed!("drizzle"),

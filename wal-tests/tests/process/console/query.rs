@@ -64,6 +64,26 @@ impl Console {
 }
 
 #[test]
+fn delete_cascades_and_drop_does_not() {
+    with_private_network(|| {
+        Console::with(&[], |it| {
+            let schema = "CREATE TABLE p(id INTEGER PRIMARY KEY); INSERT INTO p VALUES(1), (2);
+                CREATE TABLE c(p REFERENCES p ON DELETE CASCADE); INSERT INTO c VALUES(1), (2)";
+            execute(&it.address, "default", schema);
+            it.open("", "#query");
+            it.shows("#outline summary", &["c", "p"]);
+            it.submit(
+                "DELETE FROM p WHERE id = 1; DROP TABLE p; SELECT p FROM c",
+                "run",
+            );
+            it.shows("#confirm-title", &["Run 1 destructive statement?"]);
+            it.click("#confirm-yes");
+            it.shows("#results td", &["2"]);
+        });
+    });
+}
+
+#[test]
 fn editor_completes_explains_and_asks_before_dropping() {
     with_private_network(|| {
         Console::with(&[], |it| {

@@ -220,7 +220,7 @@ fn credentials_choose_foreign_keys_and_the_timeout() {
 #[test]
 fn lost_pragma_and_failed_change_appear_in_the_events() {
     const OFF: &str = "PRAGMA foreign_keys = OFF";
-    let mut cluster = start(1, &[]);
+    let cluster = start(1, &[]);
     for statements in [
         &[OFF, "PRAGMA busy_timeout = 1"][..],
         &[OFF, "CREATE TABLE new(v)", "INSERT INTO new SELECT gone"],
@@ -231,7 +231,10 @@ fn lost_pragma_and_failed_change_appear_in_the_events() {
         stream.codes(statements);
         stream.stream.close(&stream.address).unwrap();
     }
-    let events = client().get(cluster.address(0), "/events").unwrap().body;
+    let events = client()
+        .get(cluster.address(0), "/wallaby/events")
+        .unwrap()
+        .body;
     for (text, count) in [
         ("had no effect", 1),
         ("failed after CREATE TABLE new: no such column: gone", 1),

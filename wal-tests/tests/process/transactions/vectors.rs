@@ -137,6 +137,7 @@ fn index_checks_dimensions_and_finds_the_nearest_rows() {
         format!("{result:?}").contains("query timeout"),
         "{result:?}"
     );
+    stream.run(&["DROP INDEX i"]);
     let _ = cluster.assert_identical();
 }
 
