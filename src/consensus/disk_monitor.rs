@@ -15,7 +15,7 @@ use raft_log::log::Log;
 use runtime::config::DatabaseConfig;
 use runtime::environment::Environment;
 use runtime::health::Health;
-use runtime::timers::{Timer, wait_for_multiple};
+use runtime::timers::Timer;
 use store::disk_space::{BlockedOperation, DiskSpace, reserve};
 use store::open::Store;
 
@@ -64,8 +64,9 @@ impl DiskMonitor {
             }
             let is_ample = self.disk_space.limits().free_bytes > AMPLE_BYTES;
             if is_ample {
-                wait_for_multiple(self.options.disk_poll_interval).await;
+                self.health.timers.wait(Timer::DiskSpace).await;
             } else {
+                self.health.timers.wait_active().await;
                 Timer::DiskSpace.wait().await;
             }
         }

@@ -25,7 +25,7 @@ use runtime::health::Health;
 use runtime::health_report::HealthReport;
 use runtime::request;
 use runtime::status::{MemberStatus, Progress};
-use runtime::timers::Timer;
+use runtime::timers::{Polling, Timer};
 use store::applied_state::AppliedStateTracker;
 use store::disk_space::{DiskSpace, PURGE_TIMEOUT};
 use store::open::Store;
@@ -84,6 +84,7 @@ struct PolledProgress {
 /// The last reports of the other members, by Raft ID, and the source of this node's own.
 pub struct MembersProgress {
     polled: Mutex<BTreeMap<u64, PolledProgress>>,
+    polled_at: Mutex<Instant>,
     reports: Mutex<BTreeMap<u64, PeerHealth>>,
     consensus: Arc<Consensus>,
     transfers: Arc<Transfers>,
@@ -103,6 +104,7 @@ impl MembersProgress {
     ) -> Arc<Self> {
         Arc::new(Self {
             polled: Mutex::default(),
+            polled_at: Mutex::new(Instant::now()),
             reports: Mutex::default(),
             consensus: Arc::clone(consensus),
             transfers: Arc::clone(transfers),
@@ -239,7 +241,10 @@ impl MembersProgress {
         while self.health.failure().is_none() {
             self.retain(&self.consensus.known_members());
             // Concurrently, so that a dead member does not delay the reports of the others.
-            tokio::join!(self.poll_all_progress(POLL_TIMEOUT), Timer::Progress.wait());
+            tokio::join!(
+                self.poll_all_progress(POLL_TIMEOUT),
+                self.health.timers.wait(Timer::Progress)
+            );
         }
     }
 
@@ -267,9 +272,22 @@ impl MembersProgress {
         }
     }
 
+    /// Polls the members, unless the timer does so often enough.
+    pub async fn refresh(&self) {
+        if self.is_outdated() {
+            self.poll_all_progress(POLL_TIMEOUT / 2).await;
+        }
+    }
+
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.health.timers.polling() != Polling::Full
+            && self.polled_at.lock().elapsed() > Timer::Progress.period()
+    }
+
     /// Polls all other members concurrently.
     pub async fn poll_all_progress(&self, timeout: Duration) {
         self.poll_selected(&|_, _| true, timeout).await;
+        *self.polled_at.lock() = Instant::now();
     }
 
     /// Polls the members that `select` accepts, given the Raft ID and whether the last poll got a

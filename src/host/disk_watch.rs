@@ -29,7 +29,10 @@ impl DiskWatch {
         let watch = move || {
             while stopped.recv_timeout(DISK_WATCH_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout)
             {
-                registry.slots().iter().for_each(|slot| slot.observe_disk());
+                let pending = health.pending_calls();
+                for slot in registry.slots() {
+                    slot.observe_disk(&pending);
+                }
                 // A query may block the worker that polls the sockets and timers, while the other
                 // workers are parked. Spawning an empty task wakes one of them to take over.
                 if health.has_inline_reads() {

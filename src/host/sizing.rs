@@ -24,8 +24,8 @@ pub fn size_for_named(config: &mut DatabaseConfig) {
     config.leader_wait = Some(config.election_timeout() * 4);
     // The election timeout is twice as long, but a mount's machine must be replaced as quickly.
     config.mount_lease_elections /= 2;
-    config.disk_poll_interval = Duration::from_secs(1);
-    config.schema_read_interval = Duration::from_secs(5);
+    // A checkpoint costs several syncs, which must not follow each of a few rare writes.
+    config.idle_checkpoint = Duration::from_secs(15);
 
     config.entry_bytes_max = config.entry_bytes_max.min(memory::SMALL_ENTRY_BYTES);
     config.spool_bytes_max = config.spool_bytes_max.min(512 << 10);

@@ -48,6 +48,7 @@ pub struct PendingCall {
     /// The most that the call may have to write back, in bytes. 0 unless it syncs a large file.
     pub bytes: u64,
     thread: u64,
+    owner: u64,
     progress: u64,
 }
 
@@ -138,20 +139,25 @@ impl DiskCalls {
         self.threads.lock().sync_latency
     }
 
-    /// The calls that have not returned.
+    /// Whether this set includes a call of its host.
+    #[must_use]
+    pub fn includes(&self, call: &PendingCall) -> bool {
+        [0, self.owner].contains(&call.owner)
+    }
+
+    /// The calls of the whole host that have not returned.
     #[must_use]
     pub fn pending(&self) -> Vec<PendingCall> {
         let threads = self.threads.lock();
         let pending = threads.slots.iter().filter_map(|(thread, slot)| {
-            let is_own =
-                |slot: &Arc<Slot>| [0, self.owner].contains(&slot.owner.load(Ordering::Relaxed));
-            let slot = slot.upgrade().filter(is_own)?;
+            let slot = slot.upgrade()?;
             let state = slot.state.load(Ordering::Relaxed);
             let mut targets = DiskTarget::ALL.into_iter();
             Some(PendingCall {
                 target: targets.find(|target| *target as u64 == state & TARGET_MASK)?,
                 bytes: slot.bytes.load(Ordering::Relaxed),
                 thread: *thread,
+                owner: slot.owner.load(Ordering::Relaxed),
                 progress: state >> TARGET_BITS,
             })
         });

@@ -175,8 +175,8 @@ impl Slot {
 
     /// Looks for calls to the disk that do not return. Call this once per
     /// [`DISK_WATCH_INTERVAL`](crate::DISK_WATCH_INTERVAL), from a thread that never uses the disk.
-    pub fn observe_disk(&self) {
-        self.call_ages.lock().observe(&self.health);
+    pub fn observe_disk(&self, pending: &[pages::PendingCall]) {
+        self.call_ages.lock().observe(&self.health, pending);
     }
 
     /// Whether [`Self::observe_disk`] has found a call that does not return.

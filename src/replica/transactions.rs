@@ -349,6 +349,7 @@ impl TransactionService {
     pub(crate) async fn expire_transactions(self: Arc<Self>, router: Arc<Router>) {
         loop {
             Timer::Transactions.wait().await;
+            let is_idle = self.transactions.all().is_empty();
             let wal_bytes = self.watches.db_stats.borrow().wal_bytes;
             let growth_bytes_max = self.options.snapshot_wal_bytes_max;
             self.transactions.expire(wal_bytes, growth_bytes_max);
@@ -358,6 +359,14 @@ impl TransactionService {
                 && !self.consensus.is_acting_leader()
             {
                 holder.abort(lost("the leader changed"));
+            }
+            // One more round follows the last transaction, and returns its share of the heap.
+            if is_idle {
+                tokio::select! {
+                    biased;
+                    () = self.transactions.wait_any() => {}
+                    () = router.large_results.wait_any() => {}
+                }
             }
         }
     }

@@ -94,10 +94,8 @@ pub struct DatabaseConfig {
     pub leader_wait: Option<Duration>,
     /// The number of election timeouts that the lease of the mounts outlasts.
     pub mount_lease_elections: u32,
-    /// The time between two checks that the schema is readable, while they succeed.
-    pub schema_read_interval: Duration,
-    /// The time between two measurements of the disk, while it is far from full.
-    pub disk_poll_interval: Duration,
+    /// An idle replica checkpoints after this time, so that its next start is fast.
+    pub idle_checkpoint: Duration,
     /// The bytes of entries that may be in flight to one follower.
     pub replication_window_bytes: usize,
     /// The size of each cache of every SQLite connection. With `None`, the caches are sized for a
@@ -216,8 +214,7 @@ impl DatabaseConfig {
             opening_wait: Duration::ZERO,
             leader_wait: None,
             mount_lease_elections: 4,
-            disk_poll_interval: crate::timers::Timer::DiskSpace.period(),
-            schema_read_interval: Duration::from_secs(1),
+            idle_checkpoint: Duration::from_secs(2),
             replication_window_bytes: REPLICATION_WINDOW_BYTES,
             connection_cache_bytes: None,
             log_limits: LogOptions {

@@ -14,6 +14,7 @@ use crate::host_health::HostHealth;
 use crate::incidents::Incidents;
 use crate::outcomes::Outcomes;
 use crate::reported::Reported;
+use crate::timers::Timers;
 
 /// The service state of a slot or of one opening of its replica. Everything except the failure
 /// belongs to the slot.
@@ -35,6 +36,8 @@ pub struct Health {
     pub outcomes: Arc<Outcomes>,
     /// The failures that the database has survived.
     pub incidents: Arc<Incidents>,
+    /// Paces the checks and the other periodic work.
+    pub timers: Timers,
     /// Has the name of a named database.
     span: Option<Span>,
 }
@@ -62,6 +65,7 @@ impl Health {
             disk: Arc::clone(&slot.disk),
             outcomes: Arc::clone(&slot.outcomes),
             incidents: Arc::clone(&slot.incidents),
+            timers: slot.timers.clone(),
             span: slot.span.clone(),
         }
     }

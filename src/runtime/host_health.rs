@@ -29,6 +29,11 @@ impl HostHealth {
         self.disk_calls.attach_thread();
     }
 
+    /// The calls to the disk that have not returned.
+    pub fn pending_calls(&self) -> Vec<pages::PendingCall> {
+        self.disk_calls.pending()
+    }
+
     /// Remembers a panic for the health checks. `cause` must contain no client data.
     pub fn record_panic(&self, cause: String) {
         self.panic.lock().get_or_insert(cause);

@@ -43,9 +43,12 @@ impl CallAges {
     }
 
     /// Looks at the pending calls, and publishes the verdict. Reads memory only.
-    pub fn observe(&mut self, health: &Health) {
+    pub fn observe(&mut self, health: &Health, of_host: &[PendingCall]) {
+        let own = of_host
+            .iter()
+            .filter(|call| health.disk.calls.includes(call));
         let was_hung = health.disk.hung();
-        let (is_stalled, mut hung) = self.advance(health.disk.calls.pending());
+        let (is_stalled, mut hung) = self.advance(own.copied().collect());
         // A long election timeout postpones the resignation, but not the report.
         let overdue = hung.or(self.older_than(HUNG_AFTER_MIN));
         let mut is_writer_late = self.observe_writer(&health.disk, is_stalled);

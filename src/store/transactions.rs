@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::fairness::largest_holder;
 use crate::transaction::{Ending, Location, Transaction, lost, revoked, timed_out};
@@ -23,6 +23,7 @@ pub struct Transactions {
     pub limits: TransactionLimits,
     counters: Arc<Counters<NodeCounter>>,
     state: Mutex<State>,
+    inserted: Notify,
     /// One permit for each read connection that transactions may hold.
     reader_slots: Arc<Semaphore>,
     /// One permit for each request that may wait for such a slot.
@@ -52,6 +53,7 @@ impl Transactions {
             idle_heap,
             counters: Arc::clone(counters),
             state: Mutex::default(),
+            inserted: Notify::new(),
             reader_slots: Arc::new(Semaphore::new(limits.readers_max)),
             reader_waiters: Semaphore::new(limits.waiters_max),
         })
@@ -66,6 +68,7 @@ impl Transactions {
     ) -> Arc<Transaction> {
         let transaction = Arc::new(Transaction::new(id, owner, location, Arc::downgrade(self)));
         self.state.lock().open.insert(id, Arc::clone(&transaction));
+        self.inserted.notify_one();
         self.counters.count(NodeCounter::TransactionsBegun);
         transaction
     }
@@ -95,6 +98,13 @@ impl Transactions {
             let ended = state.ended.iter().rfind(|(ended, _)| *ended == id);
             ended.map(|(_, ending)| ending.clone())
         })
+    }
+
+    /// Waits until a transaction is open, or was since the last call. Only one task may wait.
+    pub async fn wait_any(&self) {
+        if self.state.lock().open.is_empty() {
+            self.inserted.notified().await;
+        }
     }
 
     /// The open transactions, in no particular order.

@@ -284,8 +284,17 @@ impl<'a> WriterThread<'a> {
                 self.postponed.extend(self.deferred.drain(..));
             }
             let postponed = self.postponed.pop_front();
-            return postponed
-                .map_or_else(|| queue.recv_timeout(self.checkpointer.step_timeout()), Ok);
+            let is_settled = self.snapshot_requested_at.is_none()
+                && self
+                    .storage
+                    .get_mut()
+                    .is_some_and(|open| self.checkpointer.is_settled(open));
+            let timeout = if is_settled {
+                Duration::MAX
+            } else {
+                self.checkpointer.step_timeout()
+            };
+            return postponed.map_or_else(|| queue.recv_timeout(timeout), Ok);
         }
         let is_waiting = |job: &Job| match job {
             Job::Writes(queue) => queue.waiting() > 0,

@@ -7,11 +7,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::messages::Evict;
+use tokio::time::{sleep, timeout};
+
 use super::nodes::Nodes;
 use super::open_replica::OpenReplica;
 use super::opener::Opener;
 use super::sleep::{Reason, STARVED_IDLE_MIN, Sleep};
 use super::waking::LEADER_TIMEOUT;
+use crate::registry::Registry;
 use runtime::tasks::Tasks;
 
 /// Starts and paces the attempts to close replicas.
@@ -40,14 +43,36 @@ impl Evictor {
         })
     }
 
+    /// Looks for replicas to close whenever a place is needed, and once in a while.
+    pub(crate) async fn run(self: Arc<Self>, registry: &Registry) {
+        loop {
+            let open = registry.all();
+            // A replica that was opened only for maintenance is to close again promptly.
+            let is_new = |replica: &Arc<OpenReplica>| replica.open_for() < INSPECTION_INTERVAL;
+            let is_urgent = self.opener.waiting() > 0 || open.iter().any(is_new);
+            self.close_idle(open);
+            let pause = INSPECTION_INTERVAL.min(self.sleep_after / 4).max(INTERVAL);
+            if timeout(
+                if is_urgent { INTERVAL } else { pause },
+                self.opener.wait_demand(),
+            )
+            .await
+            .is_ok()
+            {
+                // Each pass visits every replica, so one serves all that ask at about this time.
+                sleep(DEMAND_DELAY).await;
+            }
+        }
+    }
+
     /// Starts attempts to close the replicas that are idle, or least recently used if places are
     /// few.
-    pub(crate) fn close_idle(self: &Arc<Self>, mut open: Vec<Arc<OpenReplica>>) {
+    fn close_idle(self: &Arc<Self>, mut open: Vec<Arc<OpenReplica>>) {
         let running = open
             .iter()
             .filter(|replica| replica.is_trying_to_sleep())
             .count();
-        let wanted = self.opener.open_max() / 8 + self.opener.waiting();
+        let wanted = (self.opener.open_max() / 8).min(2 * CLOSES_MAX) + self.opener.waiting();
         let mut shortage = wanted.saturating_sub(self.opener.free_places() + running);
         let idle_min = if self.opener.is_starved() {
             STARVED_IDLE_MIN
@@ -63,12 +88,20 @@ impl Evictor {
             replica.mark_evictable();
         }
         open.retain(|replica| replica.may_try_to_sleep());
-        open.sort_by_cached_key(|replica| Reverse(replica.idle_for()));
+        if shortage > 0 {
+            // A replica that no client has used goes first.
+            open.sort_by_cached_key(|replica| {
+                Reverse((
+                    replica.idle_for() == Some(Duration::MAX),
+                    replica.inactive_for(),
+                ))
+            });
+        }
         let attempts = open.into_iter().filter_map(|replica| {
             let idle = replica.idle_for()?;
             let is_evicted = shortage > 0 && idle >= idle_min;
             shortage -= usize::from(is_evicted);
-            let is_due = replica.database().is_leader() && idle >= self.sleep_after;
+            let is_due = idle >= self.sleep_after && replica.database().is_leader();
             let reason = if is_evicted {
                 Reason::Evicted(idle_min)
             } else {
@@ -117,15 +150,17 @@ impl Evictor {
     /// Whether the replica is unused, and no leader will tell it to close.
     fn is_orphan(&self, replica: &OpenReplica) -> bool {
         // Closing a replica during a slow election would make the group start over.
-        let leaderless_max = self.nodes.list().allow_for_syncs(LEADER_TIMEOUT / 2);
-        replica.leaderless_for() > leaderless_max
+        let leaderless = replica.leaderless_for();
+        leaderless > LEADER_TIMEOUT / 2
+            && leaderless > self.nodes.list().allow_for_syncs(LEADER_TIMEOUT / 2)
             && replica
                 .idle_for()
                 .is_some_and(|idle| idle > INSPECTION_INTERVAL)
     }
 }
 
-/// How often the supervisor looks for replicas to close.
+const DEMAND_DELAY: Duration = Duration::from_millis(10);
+/// How often replicas are looked at while that is urgent.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(100);
 /// How often the supervisor checks the peers and the health of each open replica.
 pub(crate) const INSPECTION_INTERVAL: Duration = Duration::from_secs(1);

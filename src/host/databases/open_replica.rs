@@ -32,6 +32,8 @@ struct ReplicaState {
     clients: usize,
     /// When a client last used the database on any node, as far as this one knows.
     used_at: Option<Instant>,
+    /// The applied index, and when the replica opened or that index was last seen to change.
+    applied: (u64, Instant),
     /// When the replica opened, or last had a leader.
     led_at: Instant,
     /// When the replica opened, or was last seen to be idle for long enough to be evicted.
@@ -56,6 +58,7 @@ impl OpenReplica {
             guards: 0,
             clients: 0,
             used_at: None,
+            applied: (0, now),
             led_at: now,
             evictable_at: now,
             next_attempt: Some(now),
@@ -104,6 +107,17 @@ impl OpenReplica {
         let state = self.state.lock();
         let idle = state.used_at.map_or(Duration::MAX, |at| at.elapsed());
         (state.guards == 0 && !has_transactions).then_some(idle)
+    }
+
+    /// The time since the replica opened, was used here, or applied the write of any node's client.
+    pub(crate) fn inactive_for(&self) -> Duration {
+        let idle = self.idle_for().unwrap_or_default();
+        let index = self.database.group().applied_index();
+        let applied = &mut self.state.lock().applied;
+        if applied.0 != index {
+            *applied = (index, Instant::now());
+        }
+        idle.min(applied.1.elapsed())
     }
 
     /// Records that the group has a leader now.

@@ -267,11 +267,9 @@ impl Sleep {
             }
         });
         database.admin().compact().await;
-        self.opener
-            .close(lock?, decision.is_settled)
-            .await
-            .ok()
-            .map(drop)
+        // The leader may not have polled this replica since its problem arose.
+        let is_settled = decision.is_settled && !self.inventory.has_problem(proposal.key);
+        self.opener.close(lock?, is_settled).await.ok().map(drop)
     }
 
     /// Tries to put a group to sleep because a follower needs its place. Serves `Evict`.

@@ -13,12 +13,13 @@ use super::nodes::{NodeList, Nodes};
 use super::open_replica::OpenReplica;
 use super::opener::{FAILURE_REMEDY, Opener};
 use super::statistics::NodeStatistics;
-use super::waking::Waker;
+use super::waking::{HEALTH_CHECK_WAIT, Waker};
 use crate::error::Result;
 use crate::record::DatabaseId;
 use crate::registry::Registry;
 use runtime::checks::{Check, Problem};
 use runtime::tasks::Tasks;
+use runtime::timers::Polling;
 
 /// Keeps this node's open replicas in line with the catalog and the cluster.
 pub(crate) struct Supervisor {
@@ -59,68 +60,110 @@ impl Supervisor {
         evictor: Arc<Evictor>,
         statistics: Arc<NodeStatistics>,
     ) {
-        let mut inspected_at = Instant::now();
-        loop {
-            let open = self.registry.all();
-            self.enforce_catalog();
-            if inspected_at.elapsed() >= INSPECTION_INTERVAL {
-                inspected_at = Instant::now();
-                let nodes = self.nodes.list();
-                for replica in &open {
-                    replica
-                        .database()
-                        .group()
-                        .follow_addresses(&nodes.members());
-                    self.wake_missing_peers(replica, &nodes);
-                    self.record_health(replica);
-                }
-                self.spread_leaders(&open, &nodes);
-                statistics.maintain(&self.catalog).await;
+        let mut changes = self.catalog.subscribe();
+        let applying = async {
+            while changes.changed().await.is_ok() {
+                self.enforce_catalog();
+                sleep(INTERVAL).await;
             }
-            let is_quiet = open.len() <= 1 && self.opener.free_places() == self.opener.open_max();
-            evictor.close_idle(open);
-            let pause = if is_quiet {
-                INSPECTION_INTERVAL
-            } else {
-                INTERVAL
-            };
-            let _ = timeout(pause, self.opener.wait_demand()).await;
+        };
+        tokio::join!(
+            applying,
+            evictor.run(&self.registry),
+            self.inspect_all(&statistics)
+        );
+    }
+
+    async fn inspect_all(&self, statistics: &NodeStatistics) {
+        let mut last_trouble = None;
+        for round in 0_u128.. {
+            sleep(INSPECTION_INTERVAL).await;
+            let nodes = self.nodes.list();
+            let members = nodes.members();
+            if nodes.0.values().any(|node| node.report.has_disk_problem) {
+                last_trouble = Some(Instant::now());
+            }
+            // The timers must also see that the problem has ended.
+            let has_disk_problem = last_trouble.is_some_and(|at| at.elapsed() < ACTIVE_FOR);
+            let open = self.registry.all();
+            for batch in open.chunks(INSPECTIONS_PER_YIELD) {
+                for replica in batch {
+                    let polling = self.polling_of(replica, has_disk_problem);
+                    let group = replica.database().group();
+                    group.timers().set_polling(polling);
+                    let is_due = replica.key().id.0 % SWEEP_ROUNDS == round % SWEEP_ROUNDS;
+                    if polling != Polling::Off || is_due {
+                        self.enforce(replica);
+                        self.inventory.sample(replica.key(), replica.database());
+                        self.wake_missing_peers(replica, &nodes);
+                    }
+                    if polling == Polling::Full || is_due {
+                        group.follow_addresses(&members);
+                        self.record_health(replica);
+                    }
+                }
+                tokio::task::yield_now().await;
+            }
+            self.spread_leaders(&open, &nodes);
+            statistics.maintain(&self.catalog).await;
         }
     }
 
-    /// Applies the catalog to the open replicas, and closes those that must not keep serving.
+    /// How closely a replica must be watched. This is all that an idle one costs in most rounds.
+    fn polling_of(&self, replica: &OpenReplica, has_disk_problem: bool) -> Polling {
+        let group = replica.database().group();
+        let has_leader = group.has_leader();
+        if has_leader {
+            replica.mark_led();
+        }
+        let is_active = replica.inactive_for() < ACTIVE_FOR || group.has_waiting_work();
+        if replica.open_for() < HEALTH_CHECK_WAIT
+            || replica.key().uuid == DatabaseId::CATALOG
+            || self.inventory.has_problem(replica.key())
+            || (is_active && has_disk_problem)
+        {
+            Polling::Full
+        } else if is_active || has_disk_problem || !has_leader {
+            Polling::Slow
+        } else {
+            Polling::Off
+        }
+    }
+
     fn enforce_catalog(&self) {
-        for replica in self.registry.all() {
-            self.opener.configure(&replica);
-            let key = replica.key();
-            let database = replica.database();
-            let has_leader = database.group().has_leader();
-            // The clients are counted before the record is read. In the other order, the first
-            // client of a group that has just been published would seem to use a withdrawn group.
-            let has_clients = replica.has_clients();
-            let is_withdrawn = self
-                .catalog
-                .by_uuid(key.uuid)
-                .is_some_and(|record| !record.is_served_by(key));
-            let failure = database.failure().borrow().clone();
-            if let Some(cause) = &failure {
-                let problem =
-                    Problem::warning(format!("The replica has failed: {cause}."), FAILURE_REMEDY);
-                self.inventory.record_failure(key, problem);
-            }
-            if has_leader {
-                replica.mark_led();
-            }
-            if is_withdrawn {
-                replica.set_used_at(None);
-            }
-            let must_close = (is_withdrawn && has_clients) || failure.is_some();
-            if must_close && replica.mark_closed() {
-                let opener = Arc::clone(&self.opener);
-                let replica = Arc::clone(&replica);
-                let closing = async move { opener.close_alone_if(&replica, || true).await };
-                self.tasks.spawn("close a replica", closing);
-            }
+        self.registry
+            .all()
+            .iter()
+            .for_each(|replica| self.enforce(replica));
+    }
+
+    /// Applies the catalog to an open replica, and closes the replica if it must not keep serving.
+    fn enforce(&self, replica: &Arc<OpenReplica>) {
+        self.opener.configure(replica);
+        let key = replica.key();
+        let database = replica.database();
+        // The clients are counted before the record is read. In the other order, the first
+        // client of a group that has just been published would seem to use a withdrawn group.
+        let has_clients = replica.has_clients();
+        let is_withdrawn = self
+            .catalog
+            .by_uuid(key.uuid)
+            .is_some_and(|record| !record.is_served_by(key));
+        let failure = database.failure().borrow().clone();
+        if let Some(cause) = &failure {
+            let problem =
+                Problem::warning(format!("The replica has failed: {cause}."), FAILURE_REMEDY);
+            self.inventory.record_failure(key, problem);
+        }
+        if is_withdrawn {
+            replica.set_used_at(None);
+        }
+        let must_close = (is_withdrawn && has_clients) || failure.is_some();
+        if must_close && replica.mark_closed() {
+            let opener = Arc::clone(&self.opener);
+            let replica = Arc::clone(replica);
+            let closing = async move { opener.close_alone_if(&replica, || true).await };
+            self.tasks.spawn("close a replica", closing);
         }
     }
 
@@ -152,7 +195,6 @@ impl Supervisor {
 
     fn record_health(&self, replica: &OpenReplica) {
         let key = replica.key();
-        self.inventory.sample(key, replica.database());
         let database = replica.database();
         let is_member = || {
             let members = database.group().members();
@@ -234,6 +276,12 @@ impl Supervisor {
     }
 }
 
+/// For how long the timers of a replica run after its last use.
+const ACTIVE_FOR: Duration = Duration::from_secs(6);
+/// Every replica's health is recorded once in this many rounds, well within the 10 s of the status.
+const SWEEP_ROUNDS: u128 = 4;
+/// Heartbeats wait for no more inspections than these.
+const INSPECTIONS_PER_YIELD: usize = 32;
 /// The checks that concern a whole node. The default database reports them, so named ones do not.
 const NODE_CHECKS: [Check; 9] = [
     Check::ArchiveConfig,

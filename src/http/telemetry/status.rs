@@ -43,6 +43,7 @@ pub(crate) async fn handle(
     let section = parameters.text("key").and_then(|key| key.split('.').next());
     let shows_health = matches!(section, None | Some("health" | "databases"))
         && client.permits(&[Permission::Status]);
+    server.database.monitor().refresh().await;
     let health = if shows_health {
         // Clients and the console request the whole status often, and the store bills each request.
         if section == Some("health") || parameters.flag("probe") {

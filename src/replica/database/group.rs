@@ -12,6 +12,7 @@ use raft_log::{Member, Role};
 use runtime::requests::{LeaderError, RequestError};
 use runtime::status::MemberStatus;
 use runtime::tasks::Tasks;
+use runtime::timers::Timers;
 use store::settings::Change;
 use transport::BoxFuture;
 use wal::{CatalogLocation, Position};
@@ -125,6 +126,21 @@ impl<'a> Group<'a> {
     pub fn has_transactions(self) -> bool {
         let replica = self.slot.cell.get();
         replica.is_some_and(|replica| !replica.store.transactions.all().is_empty())
+    }
+
+    /// Whether writes or a checkpoint are waiting, possibly for clients of other nodes.
+    #[must_use]
+    pub fn has_waiting_work(self) -> bool {
+        self.slot.cell.get().is_some_and(|replica| {
+            replica.writes.activity().waiting_since.is_some()
+                || replica.store.watches.blocked.borrow().is_some()
+        })
+    }
+
+    /// The timers of this replica.
+    #[must_use]
+    pub fn timers(self) -> &'a Timers {
+        &self.slot.health.timers
     }
 
     /// The index of the last applied entry, or 0 while the replica is not open.

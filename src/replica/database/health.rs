@@ -41,6 +41,13 @@ impl Monitor<'_> {
         }
     }
 
+    /// Updates the peers' reports, which a named database polls only rarely.
+    pub async fn refresh(self) {
+        if let Ok(replica) = self.slot.replica() {
+            replica.group.progress.refresh().await;
+        }
+    }
+
     /// The checks of all members. Uses the peers' last reports, and never waits for I/O.
     #[must_use]
     pub fn health(self) -> ClusterHealth {

@@ -268,6 +268,7 @@ impl Monitor<'_> {
         if let Some(error) = leader.error {
             return Err(LeaderProbeError::Unreachable(error));
         }
+        replica.group.progress.refresh().await;
         if replica.monitor.reaches_majority() {
             return Ok(());
         }

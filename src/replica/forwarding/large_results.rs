@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use futures_util::{TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
 
 use pages::SpillFile;
@@ -60,12 +60,14 @@ pub(crate) struct LargeResults {
     /// not wait for the end of a large one.
     pieces: Arc<Semaphore>,
     tasks: Tasks,
+    inserted: Notify,
 }
 
 impl LargeResults {
     pub(crate) fn new(tasks: &Tasks, pieces: Arc<Semaphore>) -> Self {
         Self {
             kept: Mutex::default(),
+            inserted: Notify::new(),
             pieces,
             tasks: tasks.clone(),
         }
@@ -75,6 +77,14 @@ impl LargeResults {
     pub(crate) fn keep(&self, ticket: Ticket, rows: DetachedRows) {
         let entry = (Arc::new(rows), Instant::now());
         self.kept.lock().insert(ticket, entry);
+        self.inserted.notify_one();
+    }
+
+    /// Waits until rows are kept. Only one task may wait.
+    pub(crate) async fn wait_any(&self) {
+        if self.kept.lock().is_empty() {
+            self.inserted.notified().await;
+        }
     }
 
     /// Discards the rows that no peer has asked for recently.

@@ -15,10 +15,14 @@ pub(super) async fn monitor(health: &Health, watches: &Watches, consensus: &Cons
     let mut seen = None;
     let mut checked = None;
     while health.failure().is_none() {
-        Timer::DanglingKeys.wait().await;
+        if seen == checked {
+            health.timers.wait(Timer::DanglingKeys).await;
+        } else {
+            Timer::DanglingKeys.wait().await;
+        }
         // The schema is the same everywhere, and `schema_read` reports failures.
         let (Ok(readers), Some(_)) = (watches.readers(), consensus.leading()) else {
-            checked = None;
+            (seen, checked) = (None, None);
             health.reported.set(Check::DanglingKeys, None);
             continue;
         };

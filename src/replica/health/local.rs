@@ -25,7 +25,7 @@ impl HealthMonitor {
         // Separate loops, because a hung disk must not stop the one that needs only memory.
         tokio::join!(
             self.monitor_storage(),
-            schema_read::monitor(&self.health, &self.watches, &self.disk_space, &self.options),
+            schema_read::monitor(&self.health, &self.watches, &self.disk_space),
             dangling_keys::monitor(&self.health, &self.watches, &self.consensus),
             self.monitor_requests(),
         );
@@ -57,7 +57,7 @@ impl HealthMonitor {
             for (check, problem) in self.check_mounts() {
                 health.reported.set(check, problem);
             }
-            Timer::Health.wait().await;
+            self.health.timers.wait(Timer::Health).await;
         }
     }
 
@@ -85,7 +85,7 @@ impl HealthMonitor {
             for flag in &self.backup_flags {
                 flag.remember(&self.options.backups, leader.as_ref()).await;
             }
-            Timer::Health.wait().await;
+            self.health.timers.wait(Timer::Health).await;
         }
     }
 

@@ -9,19 +9,13 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use runtime::checks::{Check, Problem};
-use runtime::config::DatabaseConfig;
 use runtime::health::Health;
-use runtime::timers::{Timer, wait_for_multiple};
+use runtime::timers::Timer;
 use sql::{CancelToken, Readers, RequestKind, RqliteProgram, StatementResult, Value};
 use store::disk_space::DiskSpace;
 use store::watches::Watches;
 
-pub(super) async fn monitor(
-    health: &Health,
-    watches: &Watches,
-    disk_space: &DiskSpace,
-    options: &DatabaseConfig,
-) {
+pub(super) async fn monitor(health: &Health, watches: &Watches, disk_space: &DiskSpace) {
     let mut failures = 0_u32;
     let report = |error: Option<&str>| {
         let problem = error.map(problem);
@@ -62,7 +56,7 @@ pub(super) async fn monitor(
             }
         }
         if failures == 0 {
-            wait_for_multiple(options.schema_read_interval).await;
+            health.timers.wait(Timer::SchemaRead).await;
         } else {
             Timer::Health.wait().await;
         }

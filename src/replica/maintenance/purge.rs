@@ -48,7 +48,7 @@ impl Maintenance {
                 biased;
                 changed = recorded.changed() => if changed.is_err() { return },
                 () = requests.arrived() => {}
-                () = Timer::Purge.wait() => {}
+                () = self.health.timers.wait(Timer::Purge) => {}
                 () = tokio::time::sleep(SNAPSHOT_DELAY),
                     if mutants::is(Bug::PurgedBeforeRecord) => {}
             }

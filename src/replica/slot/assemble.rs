@@ -27,7 +27,7 @@ use runtime::error::Error;
 use runtime::health::Health;
 use runtime::idempotency_key::KeyGenerator;
 use runtime::tasks::Tasks;
-use runtime::timers::Timer;
+use runtime::timers::{Timer, Timers};
 use store::applied_state::AppliedStateTracker;
 use store::gate::Origin;
 use store::identity::random_u64;
@@ -63,7 +63,11 @@ impl Slot {
         let requests = send_requests(Arc::clone(&replica), runner);
         replica.env.tasks.spawn("request read index", requests);
         let applied_state = Arc::clone(&replica.store.applied_state);
-        let expiry = expire_snapshot_spools(Arc::clone(&self.snapshots), applied_state);
+        let expiry = expire_snapshot_spools(
+            Arc::clone(&self.snapshots),
+            applied_state,
+            self.health.timers.clone(),
+        );
         replica.env.tasks.spawn("expire spools", expiry);
         replica.start_tasks(was_closed);
         Ok(replica)
@@ -169,9 +173,10 @@ impl Slot {
 async fn expire_snapshot_spools(
     snapshots: Arc<SnapshotReceiver>,
     applied_state: Arc<AppliedStateTracker>,
+    timers: Timers,
 ) {
     loop {
-        Timer::Spools.wait().await;
+        timers.wait(Timer::Spools).await;
         // A node without a database still needs the snapshot.
         if applied_state.positions().data.is_some() {
             snapshots.remove_stale_spool(SPOOL_RETENTION).await;

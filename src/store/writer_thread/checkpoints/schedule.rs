@@ -7,6 +7,7 @@ use super::super::recorder::Requester;
 use super::super::storage::Open;
 use super::{Checkpointer, Next, PendingRequest, RETRY, RETRY_REQUESTED, is_large};
 use runtime::status::CheckpointResult;
+use runtime::timers::Polling;
 use wal::Position;
 
 impl Checkpointer<'_> {
@@ -16,13 +17,22 @@ impl Checkpointer<'_> {
             Next::Now => Duration::ZERO,
             Next::Soon => SOON,
             Next::Later if !self.requesters.is_empty() => RETRY_REQUESTED,
-            Next::Idle | Next::Later => IDLE_CHECKPOINT,
+            Next::Later => RETRY_BLOCKED,
+            Next::Idle => self.options.idle_checkpoint,
         }
+    }
+
+    /// Whether the replica is idle, and only a job can give the checkpointer something to do.
+    pub(in super::super) fn is_settled(&self, open: &Open) -> bool {
+        self.health.timers.polling() == Polling::Off
+            && self.next == Next::Idle
+            && !(self.is_behind() && open.wal_bytes() > 0)
+            && !is_large(self.disk_space, &open.database)
     }
 
     /// Called when no job has arrived within [`Self::step_timeout`].
     pub(in super::super) fn step_when_idle(&mut self, open: &mut Open) {
-        if self.step_timeout() == IDLE_CHECKPOINT {
+        if self.step_timeout() >= RETRY_BLOCKED {
             // On a slow disk, the syncs of this optional checkpoint would hold up the next write.
             let is_fast = !self.health.disk.calls.sync_latency().is_suspect();
             if is_fast && self.is_behind() && open.wal_bytes() > 0 {
@@ -214,8 +224,8 @@ impl Checkpointer<'_> {
     }
 }
 
-/// An idle node checkpoints after this time, so that its next start is fast.
-const IDLE_CHECKPOINT: Duration = Duration::from_secs(2);
+/// The pause after a step that a reader has blocked.
+const RETRY_BLOCKED: Duration = Duration::from_secs(2);
 /// Writes wait meanwhile.
 const HURRY_TIME_MAX: Duration = Duration::from_secs(2);
 /// The WAL is flooded at this multiple of the size that starts a checkpoint, within these limits.
