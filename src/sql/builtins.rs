@@ -4,7 +4,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use regex_automata::nfa::thompson::{self, WhichCaptures, pikevm::PikeVM};
+use regex_automata::hybrid::dfa::DFA;
+use regex_automata::nfa::thompson::{self, NFA, WhichCaptures, pikevm::PikeVM};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ffi};
 
@@ -16,10 +17,10 @@ use crate::vector::{self, PURE};
 const PATTERN_BYTES_MAX: usize = 4096;
 const AUTOMATON_BYTES_MAX: usize = 6 << 20;
 /// The automata that the process keeps, beyond the newest.
-const CACHE_BYTES_MAX: usize = 2 << 20;
+const CACHE_BYTES_MAX: usize = 2 * AUTOMATON_BYTES_MAX;
 const CACHE_ENTRIES_MAX: usize = 64;
-/// The limit for an automaton's states times the bytes of the text. A match cannot be interrupted.
-const MATCH_STEPS_MAX: usize = 1 << 28;
+/// The limit for an automaton's states times the bytes that it reads without being interruptible.
+const MATCH_STEPS_MAX: usize = 1 << 26;
 
 /// Defines the functions. Extensions that are loaded later can replace them.
 pub(crate) fn install(
@@ -27,14 +28,9 @@ pub(crate) fn install(
     is_interrupted: impl Fn() -> bool + Send + 'static,
 ) -> Result<(), Failure> {
     connection.create_scalar_function("regexp", 2, PURE, move |call| {
-        // SQLite makes hundreds of calls between two of the progress handler.
-        if is_interrupted() {
-            let code = ffi::Error::new(ffi::SQLITE_INTERRUPT);
-            return Err(rusqlite::Error::SqliteFailure(code, None));
-        }
         let texts = text(call.get_raw(0)).zip(text(call.get_raw(1)));
         Ok(texts
-            .map(|(pattern, text)| is_match(&pattern, &text))
+            .map(|(pattern, text)| is_match(&pattern, &text, &is_interrupted))
             .transpose()?)
     })?;
     let function = TableFunction {
@@ -55,16 +51,50 @@ fn text(value: ValueRef<'_>) -> Option<std::borrow::Cow<'_, [u8]>> {
     }
 }
 
-fn is_match(pattern: &[u8], text: &[u8]) -> Result<bool, Failure> {
+fn is_match(
+    pattern: &[u8],
+    text: &[u8],
+    is_interrupted: impl Fn() -> bool,
+) -> Result<bool, Failure> {
     let automaton = compile_cached(pattern)?;
-    let bytes_max = MATCH_STEPS_MAX / automaton.get_nfa().states().len();
-    if text.len() > bytes_max {
-        return Err(invalid(format!(
-            "REGEXP would take too long: use a simpler pattern, or a text of at most {bytes_max} \
-             bytes"
-        )));
+    let states = automaton.get_nfa();
+    let bytes_max = MATCH_STEPS_MAX / states.states().len();
+    let is_long = text.len() > bytes_max;
+    let found = is_long.then(|| search_in_steps(states, text, &is_interrupted));
+    match found {
+        // SQLite makes hundreds of calls between two of the progress handler.
+        _ if is_interrupted() => Err(Failure::new(ffi::SQLITE_INTERRUPT, "interrupted")),
+        None => Ok(automaton.is_match(&mut automaton.create_cache(), text)),
+        Some(found) => found.ok_or_else(|| {
+            invalid(format!(
+                "REGEXP would take too long: write \\b as (?-u:\\b), or use a text of at most \
+                 {bytes_max} bytes"
+            ))
+        }),
     }
-    Ok(automaton.is_match(&mut automaton.create_cache(), text))
+}
+
+/// Returns `None` if it is interrupted, or needs to find a word boundary outside of ASCII.
+fn search_in_steps(states: &NFA, text: &[u8], is_interrupted: impl Fn() -> bool) -> Option<bool> {
+    let config = DFA::config()
+        .unicode_word_boundary(true)
+        .skip_cache_capacity_check(true);
+    let automaton = DFA::builder()
+        .configure(config)
+        .build_from_nfa(states.clone())
+        .ok()?;
+    let cache = &mut automaton.create_cache();
+    let mut state = automaton.start_state_forward(cache, &text.into()).ok()?;
+    for (position, byte) in text.iter().enumerate() {
+        state = automaton.next_state(cache, state, *byte).ok()?;
+        if state.is_quit() || (position % 64 == 0 && is_interrupted()) {
+            return None;
+        }
+        if state.is_match() || state.is_dead() {
+            return Some(state.is_match());
+        }
+    }
+    Some(automaton.next_eoi_state(cache, state).ok()?.is_match())
 }
 
 /// The cache is shared, because SQLite's limit on memory does not cover it.
@@ -85,6 +115,10 @@ fn compile_cached(pattern: &[u8]) -> Result<Arc<PikeVM>, Failure> {
         .thompson(config)
         .build(&String::from_utf8_lossy(pattern));
     let automaton = Arc::new(built.map_err(|error| {
+        if error.size_limit().is_some() {
+            let advice = "use smaller counts, or [[:word:]], because \\w matches all of Unicode";
+            return invalid(format!("the REGEXP pattern is too large: {advice}"));
+        }
         let cause = std::error::Error::source(&error).unwrap_or(&error);
         invalid(format!("invalid REGEXP pattern: {cause}"))
     })?);

@@ -98,7 +98,7 @@ async fn run_request(
         .accept_double_quoted_strings(is_accepted);
     let was_autocommit = stream.session.is_autocommit();
     let may_write = client.permits(&[Permission::Execute]);
-    let watch = may_write.then(|| MigrationWatch::new(&steps, stream.session.state));
+    let watch = may_write.then(|| MigrationWatch::new(&steps[..statements], stream.session.state));
     let mut results = Vec::new();
     let mut cursor = None;
     if let Some(first) = steps.first() {

@@ -100,6 +100,7 @@ unsafe impl<'table> VTab<'table> for Table {
             table: self,
             rows: Box::new(|| Ok(None)),
             value: None,
+            position: 0,
         })
     }
 }
@@ -110,6 +111,7 @@ struct Cursor<'table> {
     table: &'table Table,
     rows: TableRows,
     value: Option<Value>,
+    position: i64,
 }
 
 // SAFETY: the type has C's layout, and begins with SQLite's part.
@@ -125,10 +127,12 @@ unsafe impl VTabCursor for Cursor<'_> {
             let arguments = [1, 2, 4].map(|bit| (given & bit != 0).then(|| values.next())?);
             (self.table.call)(&self.table.connection, arguments)
         })?;
+        self.position = 0;
         self.next()
     }
 
     fn next(&mut self) -> rusqlite::Result<()> {
+        self.position += 1;
         self.value = contain_panic(&mut self.rows)?;
         Ok(())
     }
@@ -152,7 +156,7 @@ unsafe impl VTabCursor for Cursor<'_> {
     fn rowid(&self) -> rusqlite::Result<i64> {
         Ok(match self.value {
             Some(Value::Integer(integer)) => integer,
-            _ => 0,
+            _ => self.position,
         })
     }
 }

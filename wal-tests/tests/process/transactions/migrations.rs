@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use wal_tests::cluster::ProcessCluster;
-use wal_tests::{databases, process};
+use wal_tests::{databases, hrana, process};
 
 use super::{Connection, client, rqlite, start};
 use crate::security::users::{UsersFile, user};
@@ -194,7 +194,8 @@ fn credentials_choose_foreign_keys_and_the_timeout() {
     migrator["libsql_foreign_keys"] = json!(false);
     migrator["libsql_timeout"] = json!("4s");
     let file = UsersFile::new(&json!([{"username": "*", "perms": ["all"]}, migrator]));
-    let cluster = start(2, &["-auth", file.text()]);
+    // No database wakes within an election timeout of the start.
+    let cluster = start(2, &["-auth", file.text(), "-raft-election-timeout", "3s"]);
     let host = cluster.address(0);
     databases::create(host, "a");
     let line = format!("token create a -libsql-foreign-keys=false -libsql-timeout 4s -host {host}");
@@ -231,12 +232,17 @@ fn lost_pragma_and_failed_change_appear_in_the_events() {
         stream.codes(statements);
         stream.stream.close(&stream.address).unwrap();
     }
+    // `@libsql/client` closes the stream in the same request.
+    let requests = [hrana::execute_request(OFF, &[]), json!({"type": "close"})];
+    hrana::Stream::new()
+        .pipeline(cluster.address(0), &requests)
+        .unwrap();
     let events = client()
         .get(cluster.address(0), "/wallaby/events")
         .unwrap()
         .body;
     for (text, count) in [
-        ("had no effect", 1),
+        ("had no effect", 2),
         ("failed after CREATE TABLE new: no such column: gone", 1),
         ("failed at CREATE TABLE t", 1),
         ("private", 0),

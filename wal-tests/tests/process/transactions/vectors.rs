@@ -52,6 +52,8 @@ fn functions_return_what_libsql_does() {
             "count(*) FROM generate_series(1, 9223372036854775807, 1 << 62)",
             json!(2),
         ),
+        (r"hex(zeroblob(1e4)) || 'é@' REGEXP '\w{1,64}@'", json!(1)),
+        (r"hex(zeroblob(1e4)) REGEXP '\w{1,64}@'", json!(0)),
         ("median(value) FROM generate_series(1, 4)", json!(2.5)),
         (
             "json_array('ab' REGEXP 'B', 12 REGEXP '^\\d+$', NULL REGEXP 'a')",
@@ -72,7 +74,11 @@ fn functions_return_what_libsql_does() {
         ("vector(x'000000000000F03F02')", "vector64 is not supported"),
         ("vector_distance_l2('[1]', '[1,2]')", "1 != 2"),
         ("'a' REGEXP '('", "unclosed group"),
-        ("hex(zeroblob(1e6)) REGEXP '(0?){999}1'", "too long"),
+        (
+            r"'é' || hex(zeroblob(1e6)) REGEXP '(0?){999}\b1'",
+            "too long",
+        ),
+        (r"'a' REGEXP '\w{999}'", "[[:word:]]"),
     ] {
         let message = stream.fails(&format!("SELECT {query}"), "SQLITE_ERROR");
         assert!(message.contains(reason), "{query}: {message}");
@@ -127,6 +133,9 @@ fn index_checks_dimensions_and_finds_the_nearest_rows() {
         stream.rows("SELECT * FROM vector_top_k('i', '[2]', 1)"),
         json!([["key"]])
     );
+    stream.run(&["INSERT INTO t VALUES('other', '[1]')"]);
+    let join = "SELECT id FROM (SELECT 'key' x) FULL JOIN vector_top_k('i', '[2]', 2) ON id = x";
+    assert_eq!(stream.rows(join), json!([["key"], ["other"]]));
     let endless = "SELECT count(*) FROM generate_series(1, 1e15), vector_top_k('i', '[2]', value)";
     let result = client().write(
         cluster.address(1),
