@@ -19,8 +19,9 @@ pub(crate) struct DatabasesFlags {
     /// How long a named database stays awake after its last request.
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_timeout)]
     database_sleep_after: Duration,
-    /// How many named databases may be awake on this node. The default follows from -memory-limit.
-    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(1..=256))]
+    /// How many named databases may be awake on this node. The default follows from the memory
+    /// limit and the limit on open files.
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(1..))]
     database_max_open: Option<u16>,
 }
 

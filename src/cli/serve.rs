@@ -80,7 +80,9 @@ fn divide_descriptors(host: &mut host::HostConfig, connections_max: &mut usize) 
         *connections_max = available.max(1);
     }
     let left = available.saturating_sub(*connections_max) + RESERVED_DESCRIPTORS / 2;
-    let fitting = left / DESCRIPTORS_PER_DATABASE;
+    let fitting = (left / DESCRIPTORS_PER_DATABASE)
+        .min(platform::threads_max() / THREADS_PER_DATABASE)
+        .max(1);
     if fitting < host.memory.open_databases() {
         host.databases.open_max.get_or_insert(fitting);
     }
@@ -315,5 +317,7 @@ const SMALL_MACHINE_CPUS: usize = 4;
 /// File descriptors reserved for the log, the database, its readers and peer connections.
 /// Named databases may take half.
 const RESERVED_DESCRIPTORS: usize = 512;
-/// A named database with a few readers and log segments.
-const DESCRIPTORS_PER_DATABASE: usize = 24;
+/// A named database needs 10, and each further reader 2. The reader threads are shared.
+const DESCRIPTORS_PER_DATABASE: usize = 14;
+/// A named database needs 2, which leaves half of the limit to the rest of the process.
+const THREADS_PER_DATABASE: usize = 4;

@@ -15,7 +15,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use crate::error::{MemberChangeError, ProposeError};
 use crate::peers::quorum::Quorum;
 use crate::peers::wire::{Greeting, JoinReply, JoinRequest};
-use crate::raft::{Raft, leader_addr, membership};
+use crate::raft::{Raft, leader_addr, membership, renew_lease};
 use crate::rounds;
 use raft_log::{Member, Membership, Role};
 use runtime::call::call;
@@ -158,6 +158,7 @@ impl MemberChanges {
             let left = ChangeMembers::RemoveNodes(BTreeSet::from([id]));
             change(raft, left, false).await?;
         }
+        renew_lease(raft).await;
         let added = raft.add_learner(id, member.clone(), false).await;
         added.map(drop).map_err(|error| Box::new(error).into())
     }
@@ -371,6 +372,7 @@ pub(crate) async fn change(
     change: ChangeMembers<u64, Member>,
     retain: bool,
 ) -> Result<(), ProposeError> {
+    renew_lease(raft).await;
     let changed = raft.change_membership(change, retain).await;
     changed.map(drop).map_err(Box::new)
 }

@@ -13,8 +13,8 @@ use crate::leader_contact::LeaderContact;
 use crate::membership::Membership;
 use crate::peers::addresses::Addresses;
 use crate::peers::probe::Prober;
-use crate::peers::quorum::Quorum;
-use crate::raft::{Raft, known_membership};
+use crate::peers::quorum::{Quorum, Round};
+use crate::raft::{Raft, known_membership, renew_lease};
 use crate::rounds::Confirmations;
 use mutants::Bug;
 use raft_log::{LeaderId, Member, Role, StoredMembership, TypeConfig, log_id_of};
@@ -27,7 +27,7 @@ use runtime::status::{MemberRole, MemberStatus};
 use store::applied_state::AppliedStateTracker;
 use store::members::MembershipView;
 use store::open::Store;
-use transport::{Endpoint, Peer};
+use transport::{BoxFuture, Endpoint, Peer};
 use wal::{ClusterId, Position};
 
 /// This node's current view of the leader.
@@ -44,6 +44,7 @@ pub struct Consensus {
     raft: Raft,
     membership: Arc<Membership>,
     election_timeout: Duration,
+    shares_heartbeats: bool,
     view: MembershipView,
     leader_view: watch::Sender<LeaderView>,
     leader_changed_at: Mutex<Option<Instant>>,
@@ -88,6 +89,7 @@ impl Consensus {
             raft,
             membership: Arc::clone(membership),
             election_timeout,
+            shares_heartbeats: env.options.shares_heartbeats,
             view: store.view.clone(),
             leader_view: watch::Sender::default(),
             leader_changed_at: Mutex::default(),
@@ -119,6 +121,36 @@ impl Consensus {
     /// How long a follower waits for a silent leader, which is also the length of a lease.
     pub const fn election_timeout(&self) -> Duration {
         self.election_timeout
+    }
+
+    /// The lease that this follower grants. A named group's leader in release 0.3 counts on two.
+    pub fn leader_lease(&self) -> Duration {
+        let is_doubled = self.shares_heartbeats && self.contact.is_previous_release();
+        self.election_timeout * (1 + u32::from(is_doubled))
+    }
+
+    /// Whether the heartbeats of the host stand for those of this group.
+    pub(crate) const fn shares_heartbeats(&self) -> bool {
+        self.shares_heartbeats
+    }
+
+    pub(crate) const fn quorum(&self) -> &Quorum {
+        &self.quorum
+    }
+
+    /// Lets Raft know of the lease that the host's heartbeats have kept. This sends nothing.
+    pub async fn renew_lease(&self) {
+        if self.shares_heartbeats && self.leads_quorum() {
+            let _running = self.quorum.begin_round(Round::Renewal);
+            let renewing: BoxFuture<'_, ()> = Box::pin(renew_lease(&self.raft));
+            renewing.await;
+        }
+    }
+
+    /// Whether Raft regards this node as the leader, and a quorum has replied within the lease.
+    pub(crate) fn leads_quorum(&self) -> bool {
+        let leader = self.raft.metrics().borrow_watched().vote.leader_id;
+        self.raft.is_leader() && self.has_lease(leader)
     }
 
     /// The arrival times of the leader's messages.
@@ -375,7 +407,7 @@ impl Consensus {
     }
 
     /// Returns the leader's Raft id, unless the contact timeout has expired.
-    fn live_leader(&self) -> Option<u64> {
+    pub(crate) fn live_leader(&self) -> Option<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let leader = self.known_leader(&metrics)?;
@@ -445,14 +477,18 @@ impl Consensus {
 
     /// Returns whether `peer` has recently acknowledged a heartbeat from this node.
     pub fn is_responsive(&self, peer: u64) -> bool {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let last_ack = metrics
-            .heartbeat
-            .as_ref()
-            .and_then(|peers| peers.get(&peer));
-        let limit = self.contact_timeout();
-        last_ack.is_some_and(|last| last.is_some_and(|last| last.elapsed() < limit))
+        self.silence_of(peer)
+            .is_some_and(|silence| silence < self.contact_timeout())
+    }
+
+    /// On the leader, the age of the last message that `peer` has acknowledged.
+    pub fn silence_of(&self, peer: u64) -> Option<Duration> {
+        let leader = self.raft.metrics().borrow_watched().vote.leader_id;
+        self.raft.is_leader().then_some(())?;
+        if peer == leader.node_id {
+            return Some(Duration::ZERO);
+        }
+        Some(self.quorum.last_acknowledged_by(peer, leader)?.elapsed())
     }
 }
 

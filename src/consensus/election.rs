@@ -8,18 +8,23 @@
 //!   nothing, and cannot disturb a leader that the others still follow.
 //! * Once the voter has saved a vote, for any candidate, it gives that election time to finish.
 //! * That time doubles with each term that commits nothing, because other disks may be slower.
+//!
+//! A named group has no timer while it has a leader: its host's heartbeats wake it. When a host
+//! fails, hundreds lose their leader at once, so those without a waiting client take turns.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver as _;
+use openraft::errors::Fatal;
 use openraft::raft::TransferLeaderRequest;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 use crate::consensus::Consensus;
-use raft_log::Vote;
 use raft_log::log::Log;
+use raft_log::{TypeConfig, Vote};
 use runtime::environment::Environment;
 use runtime::health::Health;
 use runtime::tasks::Tasks;
@@ -74,6 +79,11 @@ pub struct Elections {
     health: Arc<Health>,
     tasks: Tasks,
     log: Log,
+    campaigns: Arc<Semaphore>,
+    /// Whether the task waits without a timer.
+    is_parked: AtomicBool,
+    /// Whether a client has waited since the group last had a leader.
+    is_urgent: AtomicBool,
 }
 
 impl Elections {
@@ -85,6 +95,9 @@ impl Elections {
             health: Arc::clone(&env.health),
             tasks: env.tasks.clone(),
             log: store.log.clone(),
+            campaigns: Arc::clone(&env.budgets.campaigns),
+            is_parked: AtomicBool::new(false),
+            is_urgent: AtomicBool::new(false),
         })
     }
 
@@ -109,6 +122,13 @@ impl Elections {
                 return self.consensus.raft().runtime_config().elect(false);
             };
             self.watch_transfer();
+            if self.needs_no_timer() {
+                retry_pause = RETRY_PAUSE_MIN;
+                self.is_urgent.store(false, Ordering::Relaxed);
+                self.is_parked.store(true, Ordering::Relaxed);
+                drop(candidacy.changed().await);
+                continue;
+            }
             let left = election_left.max(self.leader_time_left());
             let pause = if !left.is_zero() {
                 retry_pause = RETRY_PAUSE_MIN;
@@ -118,13 +138,94 @@ impl Elections {
             } else if from > Instant::now() {
                 from.saturating_duration_since(Instant::now())
             } else {
-                if self.consensus.raft().trigger().elect(true).await.is_err() {
-                    return;
+                tokio::select! {
+                    biased;
+                    _ = candidacy.changed() => continue,
+                    stood = self.stand(election.vote) => if stood.is_err() { return },
                 }
                 retry_pause = (retry_pause * 3 / 2).min(lease);
                 retry_pause
             };
             drop(timeout(pause, candidacy.changed()).await);
+        }
+    }
+
+    /// Requests pre-votes when it is this group's turn, unless `vote` has changed by then.
+    async fn stand(&self, vote: Option<Vote>) -> Result<(), Fatal<TypeConfig>> {
+        let turn = if self.is_paced() {
+            self.campaigns.acquire().await.ok()
+        } else {
+            None
+        };
+        let mut view = self.consensus.watch_leader();
+        if self.log.vote() != vote || !self.leave_leader() {
+            return Ok(());
+        }
+        self.consensus.raft().trigger().elect(true).await?;
+        // A group without a quorum must not keep its turn for long.
+        if turn.is_some()
+            && timeout(self.consensus.election_timeout() / 8, view.changed())
+                .await
+                .is_ok()
+        {
+            drop(
+                timeout(
+                    self.step_time(),
+                    view.wait_for(|view| view.leader.is_some()),
+                )
+                .await,
+            );
+        }
+        Ok(())
+    }
+
+    /// Whether this named group is to replace a leader for which no client waits.
+    fn is_paced(&self) -> bool {
+        self.consensus.shares_heartbeats()
+            && !self.is_urgent.load(Ordering::Relaxed)
+            && self.consensus.contact().last_sender().is_some()
+    }
+
+    /// The number of voters that stand before this one. Raft IDs are random, so the leaders spread.
+    fn rank(&self) -> u32 {
+        let lost = self
+            .consensus
+            .contact()
+            .last_sender()
+            .map(|leader| leader.node_id);
+        let is_ahead = |id: u64| id > self.consensus.raft_id() && Some(id) != lost;
+        self.consensus
+            .last_membership()
+            .voter_ids()
+            .map(|id| u32::from(is_ahead(id)))
+            .sum()
+    }
+
+    /// Notes that a client waits for a leader, so that the group does not wait for its turn.
+    pub fn hurry(&self) {
+        if self.is_paced() {
+            self.is_urgent.store(true, Ordering::Relaxed);
+            self.stands_from.send_modify(|_| {});
+        }
+    }
+
+    /// Whether nothing can become due before the next heartbeat of the host.
+    fn needs_no_timer(&self) -> bool {
+        let is_recent = |silence| silence < self.consensus.election_timeout() / 2;
+        self.consensus.shares_heartbeats()
+            && if self.consensus.raft().is_leader() {
+                self.log
+                    .vote()
+                    .is_some_and(|vote| vote.leader_id.term != self.consensus.paused_term())
+            } else {
+                self.leader_silence().is_some_and(is_recent)
+            }
+    }
+
+    /// Gives the task its timer back if it needs one. The host calls this with each heartbeat.
+    pub(crate) fn wake_if_needed(&self) {
+        if !self.needs_no_timer() && self.is_parked.swap(false, Ordering::Relaxed) {
+            self.stands_from.send_modify(|_| {});
         }
     }
 
@@ -147,7 +248,14 @@ impl Elections {
         };
         // The voter with the fastest disk stands first, but each one within the two leases for
         // which a leader without a quorum is silent.
-        let silence_max = lease + self.health.disk.sync_time().min(lease / 2);
+        let turn = if self.is_paced() {
+            lease / 4 * self.rank()
+        } else {
+            Duration::ZERO
+        };
+        let silence_max = self.consensus.leader_lease()
+            + self.health.disk.sync_time().min(lease / 2)
+            + turn.min(lease / 2);
         let transfer_left = left(self.step_time(), self.consensus.contact().since_transfer());
         left(silence_max, self.leader_silence()).max(transfer_left)
     }
@@ -181,16 +289,28 @@ impl Elections {
     }
 
     /// Whether a leader holds this node's lease, so that no other node may get its vote. openraft
-    /// checks that too, except after [`Self::end_lease`].
+    /// checks that too, but knows neither of [`Self::end_lease`] nor of the host's heartbeats.
     pub fn is_leased(&self) -> bool {
         self.leader_silence()
-            .is_some_and(|silence| silence < self.consensus.election_timeout())
+            .is_some_and(|silence| silence < self.consensus.leader_lease())
+            || (self.consensus.shares_heartbeats()
+                && self.consensus.leader_id_if_leased().is_some())
+    }
+
+    /// Returns whether the lease has expired, and then keeps the host from renewing it. That must
+    /// precede any vote, or the leader could serve weak reads beside its successor.
+    pub(crate) fn leave_leader(&self) -> bool {
+        if self.is_leased() {
+            return false;
+        }
+        self.consensus.contact().withdraw();
+        !self.is_leased()
     }
 
     /// Whether this node leads a quorum, or has heard from a leader within its lease.
     pub fn has_leader(&self) -> bool {
         if self.consensus.raft().is_leader() {
-            return self.consensus.leader().is_some();
+            return self.consensus.live_leader().is_some();
         }
         self.is_leased()
     }

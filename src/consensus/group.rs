@@ -14,8 +14,10 @@ use crate::consensus::Consensus;
 use crate::disk_monitor::DiskMonitor;
 use crate::election::Elections;
 use crate::handler::RaftHandler;
+use crate::host_heartbeats::HostHeartbeats;
 use crate::join::Joiner;
 use crate::leadership_transfer::{LeadershipTransfer, TransferHooks};
+use crate::liveness::Liveness;
 use crate::member_admin::MemberAdmin;
 use crate::membership::Membership;
 use crate::peers::addresses::Addresses;
@@ -44,7 +46,7 @@ use store::apply::StateMachine;
 use store::open::Store;
 use store::proposer::Leadership;
 use store::reservation::Reservation;
-use transport::BoxFuture;
+use transport::{BoxFuture, GroupId};
 
 /// The handles to the parts of one replica's consensus, each of which uses only those before it.
 /// It has no state of its own, and other parts take it only when they start.
@@ -196,6 +198,24 @@ impl RaftGroup {
         tasks.spawn("stop Raft", stop_raft_on_failure(raft(), health()));
     }
 
+    /// Lets the heartbeats of the host stand for those of this group, until the replica closes.
+    pub fn share_heartbeats(
+        &self,
+        env: &Environment,
+        store: &Store,
+        id: GroupId,
+        host: &HostHeartbeats,
+    ) {
+        let registration = host.register(
+            id,
+            Liveness::new(env, store, &self.consensus, &self.elections),
+        );
+        env.tasks.spawn("share heartbeats", async move {
+            let _registration = registration;
+            std::future::pending::<()>().await;
+        });
+    }
+
     /// Starts the tasks that a node runs only once, in the group that defines its cluster.
     pub fn start_cluster_tasks(&self, env: &Environment, store: &Store) {
         let tasks = &env.tasks;
@@ -259,12 +279,10 @@ impl Leadership for GroupLeadership {
         responder: ProposalResponder<ClientWriteResult<TypeConfig>>,
     ) -> BoxFuture<'_, Result<(), Fatal<TypeConfig>>> {
         let proposal = self.consensus.raft().write(Payload(chunk));
-        Box::pin(
-            proposal
-                .with_leader(leader)
-                .responder(responder)
-                .into_future(),
-        )
+        Box::pin(async move {
+            self.consensus.renew_lease().await;
+            proposal.with_leader(leader).responder(responder).await
+        })
     }
 
     fn wait_handled(&self) -> BoxFuture<'_, ()> {

@@ -20,8 +20,9 @@ use crate::peers::wire::{
 };
 use crate::peers::{append_frame, wire};
 use crate::validation::MessageValidator;
+use mutants::Bug;
 use raft_log::log::Log;
-use raft_log::{Entry, TypeConfig, Vote, log_id_of};
+use raft_log::{Entry, LeaderId, TypeConfig, Vote, log_id_of};
 use runtime::call::Rejection;
 use runtime::environment::Environment;
 use runtime::health::Health;
@@ -33,7 +34,7 @@ use store::open::Store;
 use store::reply_cache::ReplyCache;
 use store::watches::Watches;
 use store::writer_thread::WriterHandle;
-use transport::{FrameReader, FrameWriter, PeerReplica, TransportError};
+use transport::{FrameReader, FrameWriter, PeerReplica, ProtocolVersion, TransportError};
 
 /// Validates each message, and passes it to Raft.
 pub struct RaftHandler {
@@ -99,7 +100,15 @@ impl RaftHandler {
             message.leadership_transfer
                 && own.leader_id.term.checked_add(1) == Some(vote.leader_id.term)
         });
-        if request.leadership_transfer_from.is_none() && self.elections.is_leased() {
+        let is_free = if is_pre_vote {
+            !self.elections.is_leased()
+        } else {
+            self.elections.leave_leader()
+        };
+        if request.leadership_transfer_from.is_none()
+            && !is_free
+            && !mutants::is(Bug::QuietFollowerVotes)
+        {
             return Err(Rejection::declined("the node follows a leader"));
         }
         let result = if is_pre_vote {
@@ -147,7 +156,7 @@ impl RaftHandler {
             Ok(request) => request,
             Err(reply) => return Ok(reply),
         };
-        let message = self.record_arrival(&request);
+        let message = self.record_arrival(peer, &request);
         let result = self.consensus.raft().append_entries(request).await;
         let reply = result.map_or(AppendReply::Stopped, AppendReply::from);
         self.record_reply(message, reply);
@@ -176,7 +185,7 @@ impl RaftHandler {
                 match arriving.validate_append(&peer, &frame).await {
                     Ok(request) => {
                         // If the receiver is gone, no more replies are sent.
-                        let _ = note.send(arriving.record_arrival(&request));
+                        let _ = note.send(arriving.record_arrival(&peer, &request));
                         Some((request, (frames, note, arriving, rejecting)))
                     }
                     Err(reply) => {
@@ -308,13 +317,19 @@ impl RaftHandler {
             .try_reserve(entries, applied, self.watches.database_bytes())
     }
 
-    fn record_arrival(&self, request: &AppendEntriesRequest<TypeConfig>) -> LeaderMessage {
+    fn record_arrival(
+        &self,
+        peer: &PeerReplica,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> LeaderMessage {
         let at = Instant::now();
         self.consensus
             .contact()
             .record_contact(at, request.vote.leader_id);
         LeaderMessage {
             at,
+            leader: request.vote.leader_id,
+            is_previous_release: peer.host.version < ProtocolVersion::V4,
             committed: request.leader_commit.map(|id| id.index),
         }
     }
@@ -323,9 +338,9 @@ impl RaftHandler {
     fn record_reply(&self, message: LeaderMessage, reply: AppendReply) {
         if matches!(reply, AppendReply::Conflict(_) | AppendReply::Matching(_)) {
             let applied = self.applied_state.positions().index();
-            self.consensus
-                .contact()
-                .record_accepted(message.at, message.committed, applied);
+            let contact = self.consensus.contact();
+            contact.record_followed(message.at, message.leader, message.is_previous_release);
+            contact.record_accepted(message.at, message.committed, applied);
         }
     }
 }
@@ -334,5 +349,7 @@ impl RaftHandler {
 #[derive(Clone, Copy)]
 struct LeaderMessage {
     at: Instant,
+    leader: LeaderId,
+    is_previous_release: bool,
     committed: Option<u64>,
 }

@@ -20,6 +20,12 @@ pub struct LeaderContact(Mutex<ContactState>);
 struct ContactState {
     /// The arrival time and sender of the last message from a node that claims to be the leader.
     arrived: Option<(Instant, LeaderId)>,
+    /// The same for the last message that Raft's core has accepted.
+    followed: Option<(Instant, LeaderId)>,
+    /// When this node last prepared to vote or to stand for election.
+    withdrawn: Option<Instant>,
+    /// Whether the sender of the last message runs release 0.3.
+    is_previous_release: bool,
     /// When the leader last announced a leadership transfer.
     transfer: Option<Instant>,
     /// The arrival time of the last accepted message.
@@ -62,8 +68,42 @@ impl LeaderContact {
         let mut state = self.0.lock();
         // A deposed leader must not hide the messages of its successor.
         if state.arrived.is_none_or(|(_, last)| last <= from) {
-            state.arrived = Some((at, from));
+            state.arrived = Some((state.arrived.map_or(at, |(last, _)| last.max(at)), from));
         }
+    }
+
+    /// Records that Raft's core has accepted a message of `leader` that arrived at `at`.
+    pub(crate) fn record_followed(&self, at: Instant, leader: LeaderId, is_previous_release: bool) {
+        let mut state = self.0.lock();
+        state.followed = state.followed.max(Some((at, leader)));
+        state.is_previous_release = is_previous_release;
+    }
+
+    pub(crate) fn is_previous_release(&self) -> bool {
+        self.0.lock().is_previous_release
+    }
+
+    /// Accepts a message without Raft's core, if the core has accepted one from `leader` since the
+    /// last [`Self::withdraw`]. Returns the age of that one. The arrival must be recorded first.
+    pub(crate) fn renew(
+        &self,
+        at: Instant,
+        leader: LeaderId,
+        committed: Option<u64>,
+        applied: u64,
+    ) -> Option<Duration> {
+        let state = self.0.lock();
+        let (followed_at, _) = state
+            .followed
+            .filter(|(at, from)| *from == leader && Some(*at) > state.withdrawn)?;
+        drop(state);
+        self.record_accepted(at, committed, applied);
+        Some(at.saturating_duration_since(followed_at))
+    }
+
+    /// Ends the renewals. A lease that is found expired after this call stays so.
+    pub(crate) fn withdraw(&self) {
+        self.0.lock().withdrawn = Some(Instant::now());
     }
 
     /// Returns the sender of the last message, whether or not Raft has processed it.

@@ -14,6 +14,7 @@
 //! | `member_admin`, `reaping` | other membership changes |
 //! | `leadership_transfer` | stepping down in favor of another voter |
 //! | `election` | standing for election |
+//! | `liveness`, `host_heartbeats` | the heartbeats that the named groups of a host share |
 //! | `resignation`, `slow_disk` | giving up leadership while the disk hangs or is slow |
 //! | `error` | errors of membership changes and leadership transfer |
 //! | `lost_quorum` | recognizing that a majority has lost its data |
@@ -33,11 +34,13 @@ mod error;
 pub mod group;
 mod handler;
 mod handshakes;
+pub mod host_heartbeats;
 mod install_snapshot;
 mod join;
 pub mod join_auth;
 mod leader_contact;
 pub mod leadership_transfer;
+mod liveness;
 pub mod lost_quorum;
 pub mod match_index;
 mod member_admin;

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::join_all;
-use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -392,14 +391,10 @@ impl MembersProgress {
     /// Returns the time of the last Raft contact with a member. The leader has one for each
     /// follower, and a follower only for the leader.
     fn last_raft_contact(&self, id: u64) -> Option<SystemTime> {
-        let metrics = self.consensus.raft().metrics();
-        let metrics = metrics.borrow_watched();
-        let since_contact = match &metrics.heartbeat {
-            Some(polled) => polled.get(&id).copied().flatten()?.elapsed(),
-            None if metrics.current_leader == Some(id) => {
-                self.consensus.contact().since_contact()?
-            }
-            None => return None,
+        let since_contact = if self.consensus.leader_view().leader == Some(id) {
+            self.consensus.contact().since_contact()?
+        } else {
+            self.consensus.silence_of(id)?
         };
         SystemTime::now().checked_sub(since_contact)
     }

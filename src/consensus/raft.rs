@@ -1,8 +1,10 @@
 //! The type of openraft's handle, and queries on its membership.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
+use openraft::{Instant as _, LinearizerOption};
 
 use raft_log::{Membership, TypeConfig};
 use store::apply::StateMachine;
@@ -17,6 +19,18 @@ pub fn leader_addr(raft: &Raft) -> Option<String> {
     membership(raft)
         .get_node(&leader)
         .map(|node| node.raft_addr.clone())
+}
+
+/// Has a leader send heartbeats, unless Raft's own lease has half of its time left. Raft rejects
+/// proposals without that lease, which expires in a group that shares its host's heartbeats.
+pub(crate) async fn renew_lease(raft: &Raft) {
+    let lease = Duration::from_millis(raft.config().election_timeout_max);
+    let acknowledged = raft.metrics().borrow_watched().last_quorum_acked;
+    if acknowledged.is_none_or(|at| at.elapsed() > lease / 2) {
+        let renewal = raft.get_read_linearizer(LinearizerOption::new(Some(lease / 2), true));
+        // After a failure, Raft's rejection of the proposal gives the reason.
+        drop(tokio::time::timeout(lease, renewal).await);
+    }
 }
 
 /// The effective membership.

@@ -22,7 +22,9 @@ pub(crate) fn raft_config(options: &DatabaseConfig) -> Result<Config, Error> {
         // A restarted leader must win a new election. Leadership then implies a new term, and
         // applying the first entry of that term proves that all earlier entries are applied.
         enable_leader_restore: Some(false),
-        quorum_loss_probe_interval: Some(ms(options.election_timeout() * 2)),
+        // Raft would take the silence of a group that shares heartbeats for a lost quorum.
+        quorum_loss_probe_interval: (!options.shares_heartbeats)
+            .then(|| ms(options.election_timeout() * 2)),
         max_payload_entries: 512,
         // Raft's core answers no heartbeat while this queue is full. Each commit takes a place, and
         // a follower that applies a large transaction falls behind by thousands.

@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep_until;
 
 use crate::peers::probe::Prober;
-use crate::peers::quorum::{Quorum, QuorumError};
+use crate::peers::quorum::{Quorum, QuorumError, Round};
 use crate::raft::Raft;
 use mutants::{self, Bug};
 use raft_log::{TypeConfig, position_of};
@@ -250,6 +250,7 @@ pub(crate) async fn confirmed(
     quorum: &Quorum,
     timeout: Duration,
 ) -> Result<Position, ConfirmError> {
+    let _running = quorum.begin_round(Round::Confirmation);
     let round = async {
         let started = Instant::now();
         let linearizer = raft.get_read_linearizer(ReadPolicy::ReadIndex).await;

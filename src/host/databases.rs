@@ -102,6 +102,8 @@ pub struct Databases {
     reviewer: Arc<Reviewer>,
     admin: DatabasesAdmin,
     tasks: Tasks,
+    /// These outlast the other tasks, because the groups need them while they hand over.
+    heartbeat_tasks: Tasks,
 }
 
 /// Where a request for a database is served.
@@ -119,6 +121,11 @@ impl Databases {
         let _ = tokio::time::timeout_at(deadline.into(), self.tasks.close()).await;
         self.catalog.attach(None);
         self.opener.hand_over(deadline.into()).await;
+    }
+
+    /// Stops the heartbeats, once all named replicas have closed.
+    pub(crate) async fn stop_heartbeats(&self) {
+        self.heartbeat_tasks.close().await;
     }
 
     /// The operations of operators.

@@ -14,6 +14,7 @@ use crate::listen::listen;
 use crate::registry::{Registry, open_or_rebuild};
 use crate::sizing::HostBudgets;
 use pages::SpillOptions;
+use replica::host_heartbeats::HostHeartbeats;
 use replica::{ClaimedDirectory, Database, Resources};
 use runtime::authorizer::Authorizer;
 use runtime::blocking::blocking;
@@ -227,6 +228,7 @@ impl Host {
                     .is_none_or(|default| !Arc::ptr_eq(slot, default))
             });
             join_all(others.iter().map(|slot| slot.close(deadline))).await;
+            self.databases.stop_heartbeats().await;
             if leaves {
                 self.default.admin().leave(deadline).await;
             }
@@ -321,6 +323,7 @@ async fn open_default(
     let mut resources = Resources {
         on_open: replica::Slot::start_cluster_tasks,
         endpoint: listen(&config, &claimed)?,
+        heartbeats: HostHeartbeats::default(),
         authorizer: Arc::new(users),
         readers: readers.map_err(Error::io("start the reader threads"))?,
         budgets: budgets.default,

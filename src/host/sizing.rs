@@ -9,7 +9,7 @@ use tokio::sync::Semaphore;
 use crate::config::HostConfig;
 use runtime::budgets::{Budgets, DiskClaims};
 use runtime::config::{CloseMode, DatabaseConfig, HealthScope, MembershipPolicy};
-use runtime::memory::{self, MemoryLimit};
+use runtime::memory;
 use runtime::pool::Pool;
 
 /// Adapts the configuration of the default database to a named one, of which a node has hundreds
@@ -20,10 +20,8 @@ pub fn size_for_named(config: &mut DatabaseConfig) {
     config.health_scope = HealthScope::Database;
 
     // Neither peers nor clients must notice that the database has slept or moved.
-    config.opening_wait = config.election_timeout();
-    config.leader_wait = Some(config.election_timeout() * 4);
-    // The election timeout is twice as long, but a mount's machine must be replaced as quickly.
-    config.mount_lease_elections /= 2;
+    config.opening_wait = config.election_timeout() * 2;
+    config.leader_wait = Some(config.election_timeout() * 8);
     // A checkpoint costs several syncs, which must not follow each of a few rare writes.
     config.idle_checkpoint = Duration::from_secs(15);
 
@@ -46,9 +44,12 @@ pub fn size_for_named(config: &mut DatabaseConfig) {
     config.connection_cache_bytes = Some(cache_bytes.min(2 << 20));
 }
 
-/// The default for the number of named databases that a node keeps open.
-pub(crate) fn open_max(memory: MemoryLimit) -> usize {
-    memory.open_databases()
+/// The number of named databases that a node keeps open.
+pub(crate) fn open_max(config: &HostConfig) -> usize {
+    config
+        .databases
+        .open_max
+        .unwrap_or_else(|| config.memory.open_databases())
 }
 
 /// The budgets of all databases of a host.
@@ -84,6 +85,7 @@ impl HostBudgets {
             disk: DiskClaims::default(),
             reading_feeds: turns(memory.reading_feeds()),
             result_pieces: turns(memory.result_pieces()),
+            campaigns: turns(CAMPAIGNS_MAX),
             sent_snapshots: turns(SENT_SNAPSHOTS_MAX),
         };
         let default = Budgets {
@@ -99,6 +101,7 @@ impl HostBudgets {
             disk: named.disk.clone(),
             reading_feeds: turns(memory.reading_feeds()),
             result_pieces: turns(memory.result_pieces()),
+            campaigns: turns(1),
             // One database sends at most one snapshot to each member.
             sent_snapshots: turns(Semaphore::MAX_PERMITS),
         };
@@ -109,6 +112,8 @@ impl HostBudgets {
     }
 }
 
+/// An election costs eight syncs, which must leave the disk to the groups whose clients wait.
+const CAMPAIGNS_MAX: usize = 16;
 const COMMON_BACKUPS: usize = 6;
 const RESERVED_BACKUPS: usize = 1;
 /// The limit of snapshots that the named databases send at once. A node that returns may need

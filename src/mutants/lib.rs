@@ -108,6 +108,10 @@ pub enum Bug {
     DatabaseUuidReused,
     /// A database that slept while one of its nodes was down is not woken when that node returns.
     LaggingReplicaForgotten,
+    /// An answer that the leader gives in place of a peer confirms a linearizable read.
+    LocalAnswerConfirmsRead,
+    /// A follower grants votes although the heartbeats of its leader's host arrive.
+    QuietFollowerVotes,
     /// A corrupt prefix of the log is discarded although the checkpoint record does not cover it.
     NeededPrefixDiscarded,
     /// The status counts a missing or incomplete replica of a named database as complete.
@@ -120,7 +124,7 @@ pub enum Bug {
 
 impl Bug {
     /// Every bug, in declaration order.
-    pub const ALL: [Self; 47] = [
+    pub const ALL: [Self; 49] = [
         Self::AckBeforeSync,
         Self::AckBeforeWrite,
         Self::VoteNotSynced,
@@ -164,6 +168,8 @@ impl Bug {
         Self::MissingReplicaRecreated,
         Self::DatabaseUuidReused,
         Self::LaggingReplicaForgotten,
+        Self::LocalAnswerConfirmsRead,
+        Self::QuietFollowerVotes,
         Self::NeededPrefixDiscarded,
         Self::LostReplicaCounted,
         Self::UnarchivedCommitsIgnored,
@@ -222,6 +228,8 @@ impl Bug {
             Self::MissingReplicaRecreated => ("process", "missing_replica_does_not_vote"),
             Self::DatabaseUuidReused => ("process", "reused_name_is_another_database"),
             Self::LaggingReplicaForgotten => ("process", "returning_node_catches_up_unasked"),
+            Self::LocalAnswerConfirmsRead => ("process", "isolated_quiet_leader_confirms_no_read"),
+            Self::QuietFollowerVotes => ("process", "cut_link_deposes_no_quiet_leader"),
             Self::NeededPrefixDiscarded => ("layers", "prefix_after_checkpoint_is_kept"),
             Self::LostReplicaCounted => ("nightly", "drill::promises_hold_after_wipe"),
             Self::UnarchivedCommitsIgnored => ("nightly", "drill::promises_hold_with_slow_store"),

@@ -103,6 +103,14 @@ pub fn deprioritize_thread() {
     system::deprioritize_thread();
 }
 
+/// The number of threads that the process can have.
+#[must_use]
+pub fn threads_max() -> usize {
+    system::threads_max()
+        .and_then(|count| count.try_into().ok())
+        .unwrap_or(usize::MAX)
+}
+
 /// Raises the soft limit on open files as far as possible, and returns the resulting limit.
 #[must_use]
 pub fn raise_open_file_limit() -> usize {

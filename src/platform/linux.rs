@@ -20,7 +20,7 @@ use socket2::SockFilter;
 use crate::ServiceState;
 
 pub(crate) use locks::{lock_holder, record_lock_holders};
-pub(crate) use memory::{memory_limit_bytes, resident_bytes};
+pub(crate) use memory::{memory_limit_bytes, resident_bytes, threads_max};
 pub(crate) use mounts::{detach_mount, device_of, is_open, mounted_type, wait_for_mount_change};
 
 pub(crate) const GO_OS_NAME: &str = "linux";

@@ -91,6 +91,11 @@ pub(crate) fn deprioritize_thread() {
     unsafe { libc::pthread_set_qos_class_self_np(libc::qos_class_t::QOS_CLASS_UTILITY, 0) };
 }
 
+/// The lowest value of `kern.num_taskthreads` on any Mac.
+pub(crate) const fn threads_max() -> Option<u64> {
+    Some(2048)
+}
+
 /// The hard limit is usually infinite on macOS, but the kernel enforces this ceiling.
 pub(crate) fn open_files_max() -> Option<u64> {
     sysctl(c"kern.maxfilesperproc")

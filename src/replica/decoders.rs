@@ -14,6 +14,7 @@ use crate::forwarding::large_results::RowsRequest;
 use crate::forwarding::messages::{ForwardedReply, ForwardedRequest, LoadStream};
 use crate::forwarding::stream::{self as forward_stream, ForwardStream};
 use crate::replica::active_requests::ActiveRequestsQuery;
+use consensus::host_heartbeats;
 use consensus::match_index::MatchIndexRequest;
 use consensus::peers::append_frame;
 use consensus::peers::snapshot_frame::{self, Pages, ReceiverFrame, SenderFrame};
@@ -54,6 +55,12 @@ pub fn messages() -> Vec<(String, Decoder)> {
     }
     all
 }
+
+/// The decoders of the heartbeats between hosts.
+pub const HOST_HEARTBEATS: [(&str, Decoder); 2] = [
+    ("host heartbeat", message::<host_heartbeats::Heartbeat>),
+    ("host heartbeat answer", message::<host_heartbeats::Answer>),
+];
 
 /// The decoders of a request and of its response.
 fn decoders(kind: Kind) -> [Decoder; 2] {

@@ -48,6 +48,7 @@ mod settings_leader;
 mod slot;
 mod transactions;
 
+pub use consensus::host_heartbeats;
 pub use database::Database;
 pub use database::admin::{Admin, SingleNodeError};
 pub use database::archiving::{AppliedState, Archiving, Deltas};

@@ -407,6 +407,7 @@ impl Reads {
         if applied == self.log.last() {
             return applied;
         }
+        self.consensus.renew_lease().await;
         let asking: BoxFuture<'_, _> = Box::pin(
             self.consensus
                 .raft()

@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 
 use crate::health::backups::Backups;
 use claim::ClaimedDirectory;
+use consensus::host_heartbeats::HostHeartbeats;
 use consensus::join_auth::JoinAuthorizer;
 use consensus::membership::Membership;
 use consensus::peers::snapshot_receiver::SnapshotReceiver;
@@ -51,6 +52,8 @@ use transport::{Endpoint, GroupId};
 pub struct Resources {
     /// The endpoint for peers.
     pub endpoint: Endpoint,
+    /// The heartbeats that the named groups share.
+    pub heartbeats: HostHeartbeats,
     /// The users.
     pub authorizer: Arc<Authorizer>,
     /// The threads that run queries.

@@ -28,6 +28,8 @@ pub struct Budgets {
     pub reading_feeds: Arc<Semaphore>,
     /// The pieces of forwarded results that are in transit to this node.
     pub result_pieces: Arc<Semaphore>,
+    /// The elections for which no client waits.
+    pub campaigns: Arc<Semaphore>,
     /// The snapshots that are being sent.
     pub sent_snapshots: Arc<Semaphore>,
 }

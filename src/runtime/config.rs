@@ -92,8 +92,8 @@ pub struct DatabaseConfig {
     pub opening_wait: Duration,
     /// How long any request waits for a leader. With `None`, that depends on the request.
     pub leader_wait: Option<Duration>,
-    /// The number of election timeouts that the lease of the mounts outlasts.
-    pub mount_lease_elections: u32,
+    /// Whether the heartbeats of the host stand for those of this group.
+    pub shares_heartbeats: bool,
     /// An idle replica checkpoints after this time, so that its next start is fast.
     pub idle_checkpoint: Duration,
     /// The bytes of entries that may be in flight to one follower.
@@ -213,7 +213,7 @@ impl DatabaseConfig {
             health_scope: HealthScope::Node,
             opening_wait: Duration::ZERO,
             leader_wait: None,
-            mount_lease_elections: 4,
+            shares_heartbeats: false,
             idle_checkpoint: Duration::from_secs(2),
             replication_window_bytes: REPLICATION_WINDOW_BYTES,
             connection_cache_bytes: None,

@@ -179,10 +179,10 @@ impl MemoryLimit {
         self.part(16 * CONNECTION_BYTES as u64, 4096)
     }
 
-    /// The number of databases that are awake. Their timers take much of a core at the maximum.
+    /// The number of databases that are awake.
     #[must_use]
     pub fn open_databases(self) -> usize {
-        self.part(16 * OPEN_DATABASE_BYTES as u64, 200)
+        self.part(16 * OPEN_DATABASE_BYTES as u64, u16::MAX.into())
     }
 
     /// The number of databases in the catalog, which every node has in memory.

@@ -29,7 +29,7 @@ use super::dial::{
 use super::endpoint::EndpointState;
 use super::error::{CloseCode, TransportError};
 use super::hello::{self, Hello};
-use super::limits::{DATA_REQUESTS_MAX, LONG_STREAMS_MAX, NAMED_REQUESTS_MAX, NAMED_STREAMS_MAX};
+use super::limits::{DATA_REQUESTS_MAX, LONG_STREAMS_MAX, NAMED_REQUESTS_MAX, named_streams};
 use super::peer_identity::PeerIdentity;
 use super::stream::{FrameReader, FrameWriter};
 use super::stream_header::{GroupId, StreamHeader};
@@ -473,7 +473,9 @@ async fn attempt(
         identity,
         number: endpoint.dialed_count.fetch_add(1, Ordering::Relaxed),
         long_streams: Arc::new(Semaphore::new(LONG_STREAMS_MAX as usize)),
-        named_streams: Arc::new(Semaphore::new(NAMED_STREAMS_MAX as usize)),
+        named_streams: Arc::new(Semaphore::new(
+            named_streams(endpoint.databases_max()) as usize
+        )),
     })
 }
 

@@ -156,6 +156,11 @@ impl Endpoint {
             .store(bytes_max, Ordering::Relaxed);
     }
 
+    /// Gives later connections enough streams for this many open databases.
+    pub fn allow_databases(&self, count: usize) {
+        self.inner.databases_max.fetch_max(count, Ordering::Relaxed);
+    }
+
     /// Returns a handle to the peer at `addr` (`host:port`, resolved at every connection attempt).
     /// If `raft_id` is set, any other replica at that address is rejected. Calls with equal
     /// arguments share one connection, as do all databases other than the default one.
@@ -310,6 +315,7 @@ pub(super) struct EndpointState {
     /// The size of the large requests that the handler holds, and its limit.
     request_bytes: AtomicUsize,
     request_bytes_max: AtomicUsize,
+    databases_max: AtomicUsize,
     rejection_log: RejectionLog,
 }
 
@@ -331,6 +337,14 @@ struct Registry {
 pub(super) struct CountedRequest<'a>(&'a AtomicUsize, usize);
 
 impl EndpointState {
+    /// The number of databases for which a new connection has streams.
+    pub(super) fn databases_max(&self) -> u16 {
+        self.databases_max
+            .load(Ordering::Relaxed)
+            .try_into()
+            .unwrap_or(u16::MAX)
+    }
+
     fn open(
         sockets: &dyn Sockets,
         options: &EndpointOptions,
@@ -389,6 +403,7 @@ impl EndpointState {
             links: Mutex::default(),
             replicas: RwLock::default(),
             request_bytes: AtomicUsize::new(0),
+            databases_max: AtomicUsize::new(limits::DATABASES_MIN.into()),
             request_bytes_max: AtomicUsize::new(limits::REQUEST_BYTES_BUFFERED_MAX),
             rejection_log: RejectionLog::default(),
         };
@@ -644,7 +659,7 @@ fn transport_config(
         .congestion_controller_factory(Arc::new(super::congestion::Factory))
         .keep_alive_interval(Some(options.keep_alive))
         .max_idle_timeout(Some(IdleTimeout::try_from(options.idle_timeout)?))
-        .max_concurrent_bidi_streams(limits::STREAMS_MAX.into())
+        .max_concurrent_bidi_streams(limits::streams(limits::DATABASES_MIN).into())
         .max_concurrent_uni_streams(0_u32.into())
         .stream_receive_window(limits::STREAM_WINDOW_BYTES.into())
         .receive_window(VarInt::from_u64(limits::CONNECTION_WINDOW_BYTES)?)

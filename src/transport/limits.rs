@@ -25,18 +25,25 @@ pub(super) const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 /// stream and two for forwarding, plus earlier ones that have not closed yet.
 pub(super) const LONG_STREAMS_MAX: u32 = 16;
 
-/// The same for all other databases together: four for each of 256 open ones, and 1,024 for the
-/// HTTP requests of a node that has no replica.
-pub(super) const NAMED_STREAMS_MAX: u32 = 2048;
+/// The same for all other databases together: four for each open one, and 1,024 for the HTTP
+/// requests of a node that has no replica.
+pub(super) const fn named_streams(databases: u16) -> u32 {
+    4 * databases as u32 + 1024
+}
+
+/// The number of open databases that every node can serve, as in release 0.3.
+pub(super) const DATABASES_MIN: u16 = 256;
 
 /// The acceptor allows twice as many because it learns about closed streams later.
-pub(super) const LONG_STREAMS_ACCEPTED_MAX: u32 = 2 * (LONG_STREAMS_MAX + NAMED_STREAMS_MAX);
+pub(super) const fn long_streams_accepted(databases: u16) -> u32 {
+    2 * (LONG_STREAMS_MAX + named_streams(databases))
+}
 
 /// Per-connection flow control window. Requests are read as they arrive, so only long-lived streams
 /// can stall. Even all of them leave 64 MiB, so unread streams never take the credit that control
 /// requests need. This is no limit on memory: the protocol of each stream bounds what is in flight.
 pub(super) const CONNECTION_WINDOW_BYTES: u64 =
-    LONG_STREAMS_ACCEPTED_MAX as u64 * STREAM_WINDOW_BYTES as u64 + (64 << 20);
+    long_streams_accepted(u16::MAX) as u64 * STREAM_WINDOW_BYTES as u64 + (64 << 20);
 
 /// Maximum unacknowledged bytes per connection. Equal to the receive window, so that the stream
 /// windows are the effective limit and one stream cannot exhaust the send window.
@@ -55,7 +62,9 @@ pub(super) const NAMED_REQUESTS_MAX: usize = DATA_REQUESTS_MAX / 8;
 /// Maximum open streams per connection. The peer returns stream credit only after acknowledging the
 /// end of a stream, a few milliseconds later. Four times the data request limit leaves streams for
 /// control requests even then, beside the long-lived ones.
-pub(super) const STREAMS_MAX: u32 = 4096 + NAMED_STREAMS_MAX;
+pub(super) const fn streams(databases: u16) -> u32 {
+    4096 + named_streams(databases)
+}
 
 /// The default for the total bytes of requests held for the handler, across all peers. A request
 /// that would exceed the limit is rejected before it is read.

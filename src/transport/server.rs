@@ -13,7 +13,7 @@ use super::error::{CloseCode, TransportError};
 use super::frame::{Header, Role};
 use super::hello::{self, HelloReply, HelloVerdict};
 use super::limits::{
-    CONNECTIONS_ACCEPTED_MAX, CONNECTIONS_BEFORE_RETRY, LINGER, LONG_STREAMS_ACCEPTED_MAX,
+    CONNECTIONS_ACCEPTED_MAX, CONNECTIONS_BEFORE_RETRY, LINGER, long_streams_accepted, streams,
 };
 use super::misdirected::MisdirectedDial;
 use super::peer_identity::PeerIdentity;
@@ -187,7 +187,9 @@ impl Session {
 
     /// Serves streams until the connection closes, then cancels any handlers still running.
     async fn serve(&self, connection: &quinn::Connection, peer: PeerIdentity, addr: &Arc<str>) {
-        let long_streams = Arc::new(Semaphore::new(LONG_STREAMS_ACCEPTED_MAX as usize));
+        let databases = self.endpoint.databases_max();
+        connection.set_max_concurrent_bi_streams(streams(databases).into());
+        let long_streams = Arc::new(Semaphore::new(long_streams_accepted(databases) as usize));
         let mut tasks = JoinSet::new();
         loop {
             tokio::select! {

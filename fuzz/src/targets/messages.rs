@@ -51,8 +51,9 @@ const EXACT: [(&str, Decoder); 7] = [
 ];
 
 static MESSAGES: LazyLock<Vec<(String, decoders::Decoder)>> = LazyLock::new(|| {
-    let between_hosts = host::DECODERS.map(|(name, decode)| (name.to_owned(), decode));
-    [decoders::messages(), between_hosts.to_vec()].concat()
+    let between_hosts = host::DECODERS.into_iter().chain(decoders::HOST_HEARTBEATS);
+    let between_hosts = between_hosts.map(|(name, decode)| (name.to_owned(), decode));
+    [decoders::messages(), between_hosts.collect()].concat()
 });
 
 fn text(error: codec::CodecError) -> String {
@@ -207,6 +208,8 @@ fn peer_message(name: &str) -> Vec<u8> {
         "activerequests response" => {
             b"\0\x01\x02id\x01n\x09\x01c\x01\x01u\0\x01\x01q\x01s".to_vec()
         }
+        "host heartbeat" => vec![2, 7, 1, 2, 9, 8, 1, 4, 8, 0],
+        "host heartbeat answer" => vec![1, 7, 3],
         _ => host_message(name).into(),
     }
 }

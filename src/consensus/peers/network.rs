@@ -244,6 +244,15 @@ impl RaftNetworkV2<TypeConfig> for Link {
         if self.health.disk.has_resigned(request.vote.leader_id.term) {
             return Err(disk_hung());
         }
+        let leader = request.vote.leader_id;
+        if self.quorum.is_muted(leader) {
+            return Err(RPCError::Unreachable(Unreachable::from_string(
+                "this leader has lost its quorum",
+            )));
+        }
+        if self.quorum.answers_locally(self.target, leader, self.lease) {
+            return Ok(Ok(request.prev_log_id));
+        }
         let request = self.commit_notices.restrict(request);
         let previous = request.prev_log_id;
         let exchange = self.tasks.adopt("heartbeat", self.heartbeat(&request));

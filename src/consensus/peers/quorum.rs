@@ -9,6 +9,8 @@
 //! that resumes after a pause can find old acknowledgements in its socket buffers, attribute them
 //! to requests that it has just sent, and serve stale reads. Leadership checks therefore also
 //! consult this module, which matches each reply to its own request.
+//!
+//! The answers to a host's heartbeats are kept apart. They renew the lease, but confirm no read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,6 +20,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::watch;
 
 use crate::raft::Raft;
+use mutants::Bug;
 use raft_log::{LeaderId, Membership};
 
 /// Why waiting for a quorum acknowledgement ended without one.
@@ -36,10 +39,88 @@ pub struct Quorum(Arc<watch::Sender<Acknowledged>>);
 #[derive(Default)]
 struct Acknowledged {
     requests: BTreeMap<u64, (LeaderId, Instant)>,
+    /// The same for the heartbeats of the host.
+    supports: BTreeMap<u64, (LeaderId, Instant)>,
+    /// The number of running rounds, by [`Round`].
+    rounds: [usize; 2],
+    /// Whether a member has asked for a real heartbeat.
+    needs_heartbeat: bool,
+    /// The leadership that must send no heartbeats for now.
+    muted: Option<LeaderId>,
     append_times: BTreeMap<u64, Duration>,
 }
 
+/// Why Raft is made to send a round of heartbeats.
+#[derive(Clone, Copy)]
+pub(crate) enum Round {
+    /// Raft is to accept proposals, which only real acknowledgements then commit.
+    Renewal,
+    /// The members are to confirm the leader.
+    Confirmation,
+}
+
+/// Counts a round until it is dropped.
+pub(crate) struct RunningRound<'a>(&'a Quorum, Round);
+
+impl Drop for RunningRound<'_> {
+    fn drop(&mut self) {
+        self.0.change(|state| state.rounds[self.1 as usize] -= 1);
+    }
+}
+
 impl Quorum {
+    /// Makes a change that no waiter needs to see.
+    fn change(&self, change: impl FnOnce(&mut Acknowledged)) {
+        self.0.send_if_modified(|state| {
+            change(state);
+            false
+        });
+    }
+
+    pub(crate) fn begin_round(&self, round: Round) -> RunningRound<'_> {
+        self.change(|state| state.rounds[round as usize] += 1);
+        RunningRound(self, round)
+    }
+
+    /// Like [`Self::acknowledged`], for a heartbeat of the host.
+    pub(crate) fn supported(&self, peer: u64, leader: LeaderId, sent: Instant) {
+        self.change(|state| {
+            state.supports.insert(peer, (leader, sent));
+        });
+    }
+
+    /// Whether a heartbeat to `peer` needs no packet: it only renews Raft's own lease, and the peer
+    /// has answered the host within `lease`.
+    pub(crate) fn answers_locally(&self, peer: u64, leader: LeaderId, lease: Duration) -> bool {
+        let state = self.0.borrow();
+        let is_supported =
+            sent_by(&state.supports, peer, leader).is_some_and(|at| at.elapsed() < lease);
+        let is_renewal = matches!(state.rounds, [renewals, 0] if renewals > 0);
+        drop(state);
+        if is_supported && mutants::is(Bug::LocalAnswerConfirmsRead) {
+            self.acknowledged(peer, leader, Instant::now());
+        }
+        is_supported && is_renewal
+    }
+
+    pub(crate) fn request_heartbeat(&self) {
+        self.change(|state| state.needs_heartbeat = true);
+    }
+
+    pub(crate) fn take_heartbeat_request(&self) -> bool {
+        let mut is_needed = false;
+        self.change(|state| is_needed = std::mem::take(&mut state.needs_heartbeat));
+        is_needed
+    }
+
+    pub(crate) fn mute(&self, leader: Option<LeaderId>) {
+        self.change(|state| state.muted = leader);
+    }
+
+    pub(crate) fn is_muted(&self, leader: LeaderId) -> bool {
+        self.0.borrow().muted == Some(leader)
+    }
+
     /// Records that `peer` accepted a request that this node sent at `sent` as `leader`.
     pub(crate) fn acknowledged(&self, peer: u64, leader: LeaderId, sent: Instant) {
         self.0.send_modify(|acknowledged| {
@@ -51,9 +132,8 @@ impl Quorum {
 
     /// Records that `peer` has acknowledged entries `time` after they were sent.
     pub(crate) fn record_append_time(&self, peer: u64, time: Duration) {
-        self.0.send_if_modified(|acknowledged| {
-            acknowledged.append_times.insert(peer, time);
-            false
+        self.change(|state| {
+            state.append_times.insert(peer, time);
         });
     }
 
@@ -68,13 +148,13 @@ impl Quorum {
         leader: LeaderId,
         config: &Membership,
     ) -> Option<Instant> {
-        self.0.borrow().last_acknowledged(leader, config)
+        let state = self.0.borrow();
+        quorum_time(leader, config, |peer| state.last_sent(peer, leader))
     }
 
     /// Returns when `leader` sent the last request that `peer` has accepted.
     pub(crate) fn last_acknowledged_by(&self, peer: u64, leader: LeaderId) -> Option<Instant> {
-        let (of, sent) = *self.0.borrow().requests.get(&peer)?;
-        (of == leader).then_some(sent)
+        self.0.borrow().last_sent(peer, leader)
     }
 
     /// Waits until a quorum has acknowledged a request that `leader` sent later than `after`.
@@ -98,7 +178,11 @@ impl Quorum {
                     return Err(QuorumError::TermChanged);
                 }
                 let config = metrics.membership_config.membership();
-                if self.last_acknowledged(leader, config) > Some(after) {
+                let state = self.0.borrow();
+                if quorum_time(leader, config, |peer| {
+                    sent_by(&state.requests, peer, leader)
+                }) > Some(after)
+                {
                     return Ok(());
                 }
             }
@@ -111,19 +195,37 @@ impl Quorum {
 }
 
 impl Acknowledged {
-    fn last_acknowledged(&self, leader: LeaderId, config: &Membership) -> Option<Instant> {
-        let now = Instant::now();
-        let last_acknowledged = |peer: &u64| match self.requests.get(peer) {
-            _ if *peer == leader.node_id => Some(now),
-            Some((of, sent)) if *of == leader => Some(*sent),
-            _ => None,
-        };
-        // A joint configuration requires a majority of each voter set.
-        let configs = config.get_joint_config().iter();
-        configs
-            .map(|voters| majority_time(voters, last_acknowledged))
-            .min()?
+    fn last_sent(&self, peer: u64, leader: LeaderId) -> Option<Instant> {
+        sent_by(&self.requests, peer, leader).max(sent_by(&self.supports, peer, leader))
     }
+}
+
+fn sent_by(
+    requests: &BTreeMap<u64, (LeaderId, Instant)>,
+    peer: u64,
+    leader: LeaderId,
+) -> Option<Instant> {
+    let (of, sent) = *requests.get(&peer)?;
+    (of == leader).then_some(sent)
+}
+
+/// Returns the latest time that a quorum has reached, given the time of each peer.
+fn quorum_time(
+    leader: LeaderId,
+    config: &Membership,
+    time: impl Fn(u64) -> Option<Instant>,
+) -> Option<Instant> {
+    let now = Instant::now();
+    let time = |peer: &u64| {
+        if *peer == leader.node_id {
+            Some(now)
+        } else {
+            time(*peer)
+        }
+    };
+    // A joint configuration requires a majority of each voter set.
+    let configs = config.get_joint_config().iter();
+    configs.map(|voters| majority_time(voters, time)).min()?
 }
 
 /// Returns the latest time that a majority of `voters` has acknowledged.

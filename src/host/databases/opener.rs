@@ -88,8 +88,7 @@ impl Opener {
         statistics: &Arc<NodeStatistics>,
         tasks: &Tasks,
     ) -> Arc<Self> {
-        let open_max = config.databases.open_max;
-        let open_max = open_max.unwrap_or_else(|| sizing::open_max(config.memory));
+        let open_max = sizing::open_max(config);
         Arc::new(Self {
             config: Arc::clone(config),
             node: NodeConfig {
@@ -314,9 +313,9 @@ impl Opener {
         let mut config = DatabaseConfig {
             data_dir: self.directory.replica(id),
 
-            // Heartbeats are most of the cost of an open database.
-            heartbeat: Some(default.heartbeat() * 2),
-            election: Some(default.election_timeout() * 2),
+            shares_heartbeats: true,
+            // The group's own heartbeats are only a fallback, and have the interval of release 0.3.
+            heartbeat: Some((default.heartbeat() * 2).min(default.election_timeout() / 2)),
             join: Vec::new(),
             discovery: None,
             bootstrap_expect: 0,

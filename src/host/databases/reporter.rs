@@ -117,17 +117,12 @@ impl Reporter {
         let mut default = self.default_history.lock();
         default.sample(&self.default);
         replicas.insert(GroupId::DEFAULT, default.evidence());
-        // The catalog has the timeouts of the named databases.
-        let slowest = self
-            .catalog
-            .attached()
-            .unwrap_or_else(|| self.default.clone());
         let occupants = open.iter().map(|replica| replica.key().id);
         Evidence {
             report,
             runs_previous_release: false,
             is_archived: self.default.config().is_archived,
-            election_timeout: slowest.config().election_timeout(),
+            election_timeout: self.default.config().election_timeout(),
             verifications: self.verifications(),
             unreachable,
             has_current_inventory,

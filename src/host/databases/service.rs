@@ -43,6 +43,7 @@ use super::waking::Waker;
 use crate::config::HostConfig;
 use crate::error::{DatabaseError, Result};
 use crate::registry::Registry;
+use replica::host_heartbeats::{self, HostHeartbeats};
 use replica::{Database, Resources};
 use runtime::blocking::blocking;
 use runtime::tasks::Tasks;
@@ -195,6 +196,7 @@ impl Databases {
             scrub: ClusterScrub::new(&catalog, &nodes, &local_scrub),
             reviewer: Arc::clone(&reviewer),
             admin,
+            heartbeat_tasks: start_heartbeats(&resources.heartbeats, &nodes, default),
             tasks: tasks.clone(),
         };
 
@@ -235,6 +237,22 @@ impl Databases {
         });
         databases
     }
+}
+
+fn start_heartbeats(heartbeats: &HostHeartbeats, nodes: &Arc<Nodes>, default: &Database) -> Tasks {
+    nodes
+        .endpoint(host_heartbeats::SERVICE)
+        .serve(Arc::new(heartbeats.clone()));
+    let tasks = default.group().new_tasks();
+    let nodes = Arc::clone(nodes);
+    let peer = move |name: &str| nodes.peer(name, host_heartbeats::SERVICE).ok();
+    tasks.spawn(
+        "collect heartbeats",
+        heartbeats
+            .clone()
+            .run(default.config().heartbeat(), tasks.clone(), peer),
+    );
+    tasks
 }
 
 /// Runs each request of another host as a task that ends when this host closes.

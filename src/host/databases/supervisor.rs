@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use tokio::time::{Instant, timeout};
+use tokio::time::{Duration, Instant, sleep};
 
 use super::catalog_store::CatalogStore;
 use super::eviction::{Evictor, INSPECTION_INTERVAL, INTERVAL};

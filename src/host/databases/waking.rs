@@ -88,6 +88,7 @@ impl Waker {
             if is_late || is_closed || !self.nodes.list().has_quorum(&record.nodes, key.id) {
                 break;
             }
+            group.hurry_election();
             let pause = (waited / 16).clamp(PAUSE_MIN, PAUSE_MIN * 50);
             sleep(pause).await;
             waited += pause;

@@ -1,4 +1,4 @@
-//! The memory that the process uses, and the memory that is available to it.
+//! The memory that the process uses, and the memory and threads that are available to it.
 
 use std::fs;
 use std::path::Path;
@@ -11,10 +11,30 @@ pub(crate) fn resident_bytes() -> Option<u64> {
 }
 
 pub(crate) fn memory_limit_bytes() -> Option<u64> {
-    let read = |file: &Path| fs::read_to_string(file).ok();
     let machine = read("/proc/meminfo".as_ref()).and_then(|text| total(&text))?;
+    lowest_limit(&VERSIONS).into_iter().chain([machine]).min()
+}
+
+pub(crate) fn threads_max() -> Option<u64> {
+    // A thread maps two stacks, each with a guard page.
+    let mappings = read("/proc/sys/vm/max_map_count".as_ref());
+    let by_mappings = mappings.and_then(|text| Some(text.trim().parse::<u64>().ok()? / 4));
+    let by_user = rustix::process::getrlimit(rustix::process::Resource::Nproc).current;
+    let by_cgroup = lowest_limit(&[("", "pids.max"), ("pids", "pids.max")]);
+    [by_mappings, by_user, by_cgroup]
+        .into_iter()
+        .flatten()
+        .min()
+}
+
+fn read(file: &Path) -> Option<String> {
+    fs::read_to_string(file).ok()
+}
+
+/// The lowest number in these files of these cgroup controllers.
+fn lowest_limit(files: &[(&str, &str)]) -> Option<u64> {
     let groups = read("/proc/self/cgroup".as_ref()).unwrap_or_default();
-    let limits = VERSIONS.iter().filter_map(|(controller, file)| {
+    let limits = files.iter().filter_map(|(controller, file)| {
         cgroup_limit(&groups, controller, |group| {
             let limit = Path::new(CGROUP_ROOT)
                 .join(controller)
@@ -24,7 +44,7 @@ pub(crate) fn memory_limit_bytes() -> Option<u64> {
             read(&limit)?.trim().parse().ok()
         })
     });
-    limits.chain([machine]).min()
+    limits.min()
 }
 
 /// Parses `MemTotal` from `/proc/meminfo` and returns it in bytes.

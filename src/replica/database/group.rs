@@ -212,6 +212,13 @@ impl<'a> Group<'a> {
         }
     }
 
+    /// Notes that a client waits for a leader.
+    pub fn hurry_election(self) {
+        if let Some(replica) = self.slot.cell.get() {
+            replica.group.elections.hurry();
+        }
+    }
+
     /// Makes `members` the only members, once the new voters have caught up. Every step is taken
     /// in `term` or not at all, and the call can be repeated.
     ///

@@ -110,6 +110,7 @@ where
         if is_over {
             return Err(RequestError::LeaderNotFound);
         }
+        replica.group.elections.hurry();
         Box::pin(replica.router.wait_before_retry(left)).await;
     }
 }

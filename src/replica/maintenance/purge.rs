@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
 
@@ -177,15 +176,13 @@ impl Maintenance {
         let options = &self.options;
         let receivers = self.transfers.needed();
         let metrics = self.consensus.raft().metrics();
-        let metrics = metrics.borrow_watched();
-        let matched = metrics.replication.as_ref();
-        let heartbeats = metrics.heartbeat.as_ref();
-        let followers = matched.zip(heartbeats).and_then(|(matched, heartbeats)| {
+        let matched = metrics.borrow_watched().replication.clone();
+        let followers = matched.and_then(|matched| {
+            let silence_max = options.heartbeat() * 2 + ACK_GRACE_PERIOD;
             let is_there = |id: &u64| {
-                let acked = heartbeats.get(id).copied().flatten();
-                acked.is_some_and(|acked| {
-                    acked.elapsed() < options.heartbeat() * 2 + ACK_GRACE_PERIOD
-                })
+                self.consensus
+                    .silence_of(*id)
+                    .is_some_and(|silence| silence < silence_max)
             };
             let behind = matched.iter().filter(|(id, _)| is_there(id));
             // A follower without a matched entry receives a snapshot instead.

@@ -273,7 +273,7 @@ async fn pass_on(
 /// How long a renewal lasts. The holder must be able to find the next leader within this time.
 fn term(mounts: &Mounts) -> Duration {
     let options = &mounts.options;
-    TERM_MIN.max(RECONNECT_TIME + options.election_timeout() * options.mount_lease_elections)
+    TERM_MIN.max(RECONNECT_TIME + options.election_timeout() * 4)
 }
 
 /// A dead host is replaced within ten seconds, even if it also ran the leader.

@@ -69,6 +69,14 @@ impl Slot {
             self.health.timers.clone(),
         );
         replica.env.tasks.spawn("expire spools", expiry);
+        if self.options.shares_heartbeats {
+            replica.group.share_heartbeats(
+                &replica.env,
+                &replica.store,
+                self.id,
+                &self.resources.heartbeats,
+            );
+        }
         replica.start_tasks(was_closed);
         Ok(replica)
     }

@@ -24,7 +24,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use runtime::idempotency_key::IdempotencyKey;
-use runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
+use runtime::requests::{Freshness, Level, RequestError, SqlRequest, SqlResponse};
 use sql::{Parameter, Program, RequestKind, RqliteProgram, Statement, StatementResult, Value};
 
 use super::cluster::Cluster;
@@ -54,6 +54,8 @@ pub struct Ledger {
     index_max: u64,
     /// The log index, client and mark of each acknowledged write.
     indexes: Vec<(u64, usize, u64)>,
+    /// The simulated time, client and mark of each acknowledged write.
+    times: Vec<(Duration, usize, u64)>,
     /// Operation counts by outcome.
     pub counters: Counters,
 }
@@ -239,6 +241,9 @@ impl Client {
             CommitStatus::Acknowledged => {
                 ledger.acknowledged[self.number] = value;
                 ledger.counters.acknowledged += 1;
+                ledger
+                    .times
+                    .push((super::threads::elapsed(), self.number, value));
                 match index {
                     Some(index) if index > index_before => {
                         ledger.index_max = ledger.index_max.max(index);
@@ -289,6 +294,9 @@ impl Client {
         let mut read = SqlRequest::read(request, level, timeout);
         let incarnation = self.cluster.incarnation_number(node).unwrap_or(0);
         let waits_for_index = level == Level::None && self.random.chance(30);
+        if level == Level::None && self.database.is_some() && self.random.chance(70) {
+            read.freshness = Some(FRESHNESS);
+        }
         let least = {
             let ledger = self.ledger();
             if waits_for_index {
@@ -304,8 +312,17 @@ impl Client {
                     {
                         floor[*client] = floor[*client].max(*value);
                     }
+                    for (at, client, value) in
+                        ledger.times.iter().filter(|_| read.freshness.is_some())
+                    {
+                        if *at + STALENESS_MAX < super::threads::elapsed() {
+                            floor[*client] = floor[*client].max(*value);
+                        }
+                    }
                     floor
                 }
+                // The simulated clocks do not drift, so a lease excludes any other leader.
+                Level::Weak if self.database.is_some() => ledger.acknowledged.clone(),
                 Level::Weak => vec![0; ledger.begun.len()],
             }
         };
@@ -361,6 +378,12 @@ impl Client {
     }
 }
 
+const FRESHNESS: Freshness = Freshness {
+    max: Duration::from_millis(300),
+    strict: true,
+};
+/// Adds the two leases in which a deposed leader still sends its commit index, and their delay.
+const STALENESS_MAX: Duration = Duration::from_millis(2500);
 /// The maximum number of attempts for a write with an idempotency key.
 const ATTEMPTS_MAX: u32 = 8;
 

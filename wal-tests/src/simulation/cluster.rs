@@ -44,6 +44,8 @@ pub struct Cluster {
     pub is_archived: bool,
     /// Whether the run has named databases, and wipes and drains nodes.
     pub has_databases: bool,
+    /// Whether those stay open between their bursts, and with five nodes have five voters.
+    pub keeps_databases_open: bool,
     dir: PathBuf,
     slots: Vec<Mutex<Slot>>,
     incarnations: Mutex<u32>,
@@ -125,6 +127,7 @@ impl Cluster {
             events,
             is_archived: false,
             has_databases: false,
+            keeps_databases_open: false,
             dir: dir.to_owned(),
             slots: (0..nodes).map(slot).collect(),
             incarnations: Mutex::default(),
@@ -197,9 +200,24 @@ impl Cluster {
         options.database.checkpoint_interval = Duration::from_secs(2);
         options.database.transactions.idle_timeout = super::transactions::IDLE_TIMEOUT;
         options.database.transactions.age_max = Duration::from_secs(10);
-        options.databases.sleep_after = Duration::from_millis(300);
-        options.databases.open_max = Some(3);
+        if self.keeps_databases_open {
+            options.databases.open_max = Some(16);
+        } else {
+            options.databases.sleep_after = Duration::from_millis(300);
+            options.databases.open_max = Some(3);
+        }
+        options.databases.replicas = self.database_replicas();
         options
+    }
+
+    /// The number of voters of each named database.
+    #[must_use]
+    pub fn database_replicas(&self) -> usize {
+        if self.keeps_databases_open && self.size() == 5 {
+            5
+        } else {
+            3
+        }
     }
 
     /// Starts a node.

@@ -225,7 +225,7 @@ impl Tenant<'_> {
     }
 }
 
-/// Returns the record of a database that has three equal replicas.
+/// Returns the record of a database whose replicas are complete and equal.
 async fn identical_replicas(
     cluster: &Cluster,
     uuid: DatabaseId,
@@ -242,7 +242,9 @@ async fn identical_replicas(
         let copy = copy.ok_or("the node has stopped")?;
         copies.push(copy.map_err(|error| error.to_string())?.bytes);
     }
-    if copies.len() != cluster.size().min(3) || copies.iter().any(|it| *it != copies[0]) {
+    if copies.len() != cluster.size().min(cluster.database_replicas())
+        || copies.iter().any(|it| *it != copies[0])
+    {
         return Err(format!("the copies on {:?} differ", record.nodes));
     }
     Ok(record)

@@ -161,6 +161,7 @@ pub fn run(plan: Plan, dir: &Path) -> Verdict {
     let mut cluster = Cluster::new(nodes, dir, network, Arc::clone(&events), plan.disks_lie);
     // Any four consecutive seeds cover all combinations of the archive and change data capture.
     cluster.is_archived = plan.seed % 4 < 2 && !plan.has_databases;
+    cluster.keeps_databases_open = plan.seed % 4 < 2;
     cluster.has_databases = plan.has_databases;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

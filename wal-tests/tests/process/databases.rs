@@ -3,6 +3,7 @@
 mod access;
 mod commands;
 mod forwarding;
+mod heartbeats;
 mod lifecycle;
 mod placement;
 mod promises;

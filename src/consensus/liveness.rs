@@ -1,0 +1,178 @@
+//! A named replica's part in the heartbeats of its host.
+//!
+//! A [`Claim`] is a heartbeat that bypasses Raft's core. It can only renew a lease that the core has
+//! granted to a real message, so it changes no vote and no log. Its results go where those of real
+//! heartbeats do: to [`LeaderContact`](crate::leader_contact::LeaderContact) on a follower, and to
+//! [`Quorum`] on the leader. Whatever a claim cannot settle is repaired by a real heartbeat.
+//!
+//! Elections, weak reads and `freshness` rely on claims. Commits and linearizable reads never do.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures_util::FutureExt as _;
+use openraft::async_runtime::WatchReceiver as _;
+use serde::{Deserialize, Serialize};
+
+use crate::Consensus;
+use crate::election::Elections;
+use crate::peers::quorum::Quorum;
+use raft_log::LeaderId;
+use raft_log::log::Log;
+use runtime::environment::Environment;
+use runtime::health::Health;
+use store::applied_state::AppliedStateTracker;
+use store::open::Store;
+
+/// A leader's statement to one member that it still leads.
+#[derive(Clone, Copy, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) struct Claim {
+    term: u64,
+    /// The Raft IDs of the leader and of the member.
+    from: u64,
+    to: u64,
+    /// The commit index, unless the leader has lost its quorum.
+    committed: Option<u64>,
+}
+
+/// A member's answer to a [`Claim`].
+#[derive(Clone, Copy, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) enum Verdict {
+    /// The member has renewed the leader's lease.
+    Follows,
+    /// It has done so too, but may have missed the commit index.
+    Lags,
+    /// Only Raft's core can tell whether the member accepts this leader.
+    Unconfirmed,
+    /// The replica is closed, has failed, or cannot use its log.
+    Absent,
+}
+
+impl Claim {
+    const fn leader(&self) -> LeaderId {
+        LeaderId {
+            term: self.term,
+            node_id: self.from,
+        }
+    }
+
+    /// Records the verdict on this claim, which the leader has sent at the time `sent`.
+    pub(crate) fn conclude(&self, verdict: Verdict, sent: Instant, quorum: &Quorum) {
+        if matches!(verdict, Verdict::Follows | Verdict::Lags) {
+            quorum.supported(self.to, self.leader(), sent);
+        }
+        if matches!(verdict, Verdict::Lags | Verdict::Unconfirmed) {
+            quorum.request_heartbeat();
+        }
+    }
+}
+
+/// Makes and judges the claims of one replica. No method waits.
+pub(crate) struct Liveness {
+    consensus: Arc<Consensus>,
+    elections: Arc<Elections>,
+    health: Arc<Health>,
+    applied_state: Arc<AppliedStateTracker>,
+    log: Log,
+    /// The last leadership of this replica, and when it began.
+    elected: Option<(LeaderId, Instant)>,
+}
+
+impl Liveness {
+    pub(crate) fn new(
+        env: &Environment,
+        store: &Store,
+        consensus: &Arc<Consensus>,
+        elections: &Arc<Elections>,
+    ) -> Self {
+        Self {
+            consensus: Arc::clone(consensus),
+            elections: Arc::clone(elections),
+            health: Arc::clone(&env.health),
+            applied_state: Arc::clone(&store.applied_state),
+            log: store.log.clone(),
+            elected: None,
+        }
+    }
+
+    /// Does what the replica's timers would do in one interval. On a leader, `send` gets a claim
+    /// for each member with the name of its node, and returns whether that is enough.
+    pub(crate) fn beat(&mut self, mut send: impl FnMut(&str, Claim, &Quorum) -> bool) {
+        self.elections.wake_if_needed();
+        let raft = self.consensus.raft();
+        let metrics = raft.metrics();
+        let metrics = metrics.borrow_watched();
+        if !metrics.state.is_leader() || self.health.failure().is_some() {
+            return;
+        }
+        let leader = metrics.vote.leader_id;
+        let config = metrics.membership_config.membership();
+        let quorum = self.consensus.quorum();
+        self.elected.take_if(|(last, _)| *last != leader);
+        let (_, elected_at) = *self.elected.get_or_insert_with(|| (leader, Instant::now()));
+        let followed_at = quorum.last_acknowledged(leader, config);
+        // A leader without a quorum is silent in every second period of two leases. The followers
+        // that still hear it could otherwise never vote for another.
+        let period = self.consensus.election_timeout() * 2;
+        let periods = followed_at.unwrap_or(elected_at).elapsed().as_millis() / period.as_millis();
+        let is_muted = periods % 2 == 1;
+        quorum.mute(is_muted.then_some(leader));
+        // During a transfer or a change of the voters, Raft knows best when to send heartbeats.
+        let is_steady = metrics.vote.committed
+            && !self.consensus.is_closing()
+            && self.consensus.paused_term() != leader.term
+            && matches!(&config.get_joint_config()[..], [voters] if voters.contains(&metrics.id));
+        let mut is_sufficient = is_steady;
+        if is_steady && !is_muted && !self.health.disk.has_resigned(leader.term) {
+            // The metrics may lag behind a write that its client has already seen.
+            let own = metrics
+                .local_committed
+                .filter(|id| id.leader_id == leader && periods == 0);
+            let committed = own.map(|id| id.index.max(self.applied_state.positions().index()));
+            for (&to, member) in config.nodes().filter(|(id, _)| **id != metrics.id) {
+                let claim = Claim {
+                    term: leader.term,
+                    from: leader.node_id,
+                    to,
+                    committed,
+                };
+                is_sufficient &= send(&member.name, claim, quorum);
+            }
+        }
+        drop(metrics);
+        if raft.runtime_config().is_heartbeat_enabled() == is_sufficient {
+            raft.runtime_config().heartbeat(!is_sufficient);
+        }
+        if quorum.take_heartbeat_request() && is_sufficient {
+            // If Raft's queue is full, the member asks again.
+            tokio::task::unconstrained(raft.trigger().heartbeat()).now_or_never();
+        }
+    }
+
+    /// Renews the lease of the claim's leader if possible. The claim has arrived by `now`.
+    pub(crate) fn judge(&self, claim: &Claim, now: Instant) -> Verdict {
+        if claim.to != self.consensus.raft_id() || self.health.failure().is_some() {
+            return Verdict::Absent;
+        }
+        let contact = self.consensus.contact();
+        let leader = claim.leader();
+        // A leader is known only from a real message, which has been validated.
+        if contact.last_sender() != Some(leader) {
+            return Verdict::Unconfirmed;
+        }
+        contact.record_contact(now, leader);
+        if self.health.disk.is_log_hung() {
+            return Verdict::Absent;
+        }
+        if self.log.vote().map(|vote| vote.leader_id) != Some(leader) {
+            return Verdict::Unconfirmed;
+        }
+        let applied = self.applied_state.positions().index();
+        let repair_delay = self.consensus.election_timeout() / 2;
+        match contact.renew(now, leader, claim.committed, applied) {
+            None => Verdict::Unconfirmed,
+            Some(age) if claim.committed > Some(applied) && age > repair_delay => Verdict::Lags,
+            Some(_) => Verdict::Follows,
+        }
+    }
+}

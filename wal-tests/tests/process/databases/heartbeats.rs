@@ -1,0 +1,102 @@
+//! Open databases that are quiet: only the heartbeats of their hosts keep their leaders.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use serde_json::json;
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::databases::{at, client, create, execute, query};
+use wal_tests::links::{Links, Rule};
+use wal_tests::partition::prepare_behind_proxies;
+use wal_tests::seed::seed;
+
+const RAISE: &str = "UPDATE t SET n = n + 1";
+
+/// Returns a cluster with the database `a`, and the leader of that database.
+fn start(lease: &str) -> (ProcessCluster, Links, usize) {
+    let flags = ["-raft-election-timeout", lease, "-database-sleep-after=1h"];
+    let (mut cluster, links) = prepare_behind_proxies(3, &flags, seed());
+    cluster.start_all(&Formation::Expect);
+    create(cluster.address(0), "a");
+    execute(cluster.address(0), "a", "CREATE TABLE t AS SELECT 0 AS n");
+    wal_tests::databases::wait_settled(&mut cluster);
+    let leader = wait_leader(&mut cluster, None);
+    (cluster, links, leader)
+}
+
+fn wait_leader(cluster: &mut ProcessCluster, except: Option<usize>) -> usize {
+    cluster.wait("a leader of the database", |cluster| {
+        let leads = |node: &usize| {
+            let state = client().json(
+                &at(cluster.address(*node), "a"),
+                "/status?key=store.raft.state",
+            );
+            state.is_ok_and(|state| state == "Leader")
+        };
+        (0..3)
+            .filter(|node| Some(*node) != except)
+            .find(leads)
+            .ok_or_else(String::new)
+    })
+}
+
+fn is_readable(cluster: &ProcessCluster, node: usize, level: &str) -> bool {
+    let path = format!("/db/query?q=SELECT+n+FROM+t&timeout=1s&level={level}");
+    let response = client().json(&at(cluster.address(node), "a"), &path);
+    response.is_ok_and(|response| response["results"][0]["values"].is_array())
+}
+
+#[test]
+fn isolated_quiet_leader_confirms_no_read() {
+    let (cluster, links, leader) = start("8s");
+    // The hosts exchange a few heartbeats.
+    sleep(Duration::from_secs(1));
+    links.set_around(leader, Rule::Cut);
+    assert!(is_readable(&cluster, leader, "weak"));
+    assert!(!is_readable(&cluster, leader, "linearizable"));
+}
+
+#[test]
+fn cut_link_deposes_no_quiet_leader() {
+    let (mut cluster, links, leader) = start("3s");
+    let (cut, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let term = |cluster: &ProcessCluster| {
+        client()
+            .json(
+                &at(cluster.address(other), "a"),
+                "/status?key=store.raft.term",
+            )
+            .unwrap()
+    };
+    let before = term(&cluster);
+    links.set_pair(leader, cut, Rule::Cut);
+    // The lease expires, and the follower asks for votes several times.
+    sleep(Duration::from_secs(7));
+    assert_eq!(term(&cluster), before);
+    assert!(is_readable(&cluster, leader, "weak"));
+    assert!(is_readable(
+        &cluster,
+        other,
+        "none&freshness=3s&freshness_strict"
+    ));
+    execute(cluster.address(leader), "a", RAISE);
+
+    // A leader that can only send must release its followers.
+    links.set_all(Rule::Open);
+    for node in [cut, other] {
+        links.set(node, leader, Rule::Cut);
+    }
+    let next = wait_leader(&mut cluster, Some(leader));
+    execute(cluster.address(next), "a", RAISE);
+    assert!(!is_readable(&cluster, leader, "weak"));
+    links.set_all(Rule::Open);
+    cluster.wait("the former leader to follow", |cluster| {
+        is_readable(cluster, leader, "linearizable")
+            .then_some(())
+            .ok_or_else(String::new)
+    });
+    assert_eq!(
+        query(cluster.address(leader), "a", "SELECT n FROM t"),
+        json!([[2]])
+    );
+}
