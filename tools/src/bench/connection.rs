@@ -31,6 +31,8 @@ pub struct Endpoint {
     pub is_h2: bool,
     /// The value of the `Authorization` header.
     pub authorization: Option<String>,
+    /// Unless this is 0, each request goes to a random one of the databases `db0`, `db1` and so on.
+    pub databases: usize,
 }
 
 impl Endpoint {
@@ -70,6 +72,7 @@ impl Endpoint {
             tls,
             is_h2,
             authorization: user.map(encode),
+            databases: 0,
         })
     }
 }
@@ -107,6 +110,8 @@ pub struct Connection {
     host: HeaderValue,
     authorization: Option<HeaderValue>,
     authority: String,
+    /// What precedes each path.
+    pub(super) prefix: String,
 }
 
 /// A TCP stream, with or without TLS.
@@ -163,6 +168,7 @@ impl Connection {
         let header = |text: &str| HeaderValue::from_str(text).map_err(|error| context(&error));
         Ok(Self {
             sender,
+            prefix: String::new(),
             host: header(&endpoint.address)?,
             authorization: endpoint.authorization.as_deref().map(header).transpose()?,
             authority: format!(
@@ -184,8 +190,8 @@ impl Connection {
     /// Fails on a transport error, a status other than 200, or an error in the response body.
     pub async fn send(&mut self, request: Request) -> Result<Bytes, BoxError> {
         let uri = match &self.sender {
-            Sender::Http1(_) => request.path.to_owned(),
-            Sender::Http2(_) => format!("{}{}", self.authority, request.path),
+            Sender::Http1(_) => format!("{}{}", self.prefix, request.path),
+            Sender::Http2(_) => format!("{}{}{}", self.authority, self.prefix, request.path),
         };
         let mut http_request = hyper::Request::builder()
             .method(Method::POST)

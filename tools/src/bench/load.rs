@@ -117,6 +117,9 @@ impl Sender {
             if let Some(due) = due {
                 sleep_until(due).await;
             }
+            if let databases @ 1.. = load.endpoints[0].databases {
+                connection.prefix = format!("/d/db{}", random.below(databases));
+            }
             let requests = load.workload.next(&mut random, load.table_rows);
             // In an open loop, latency includes any send delay, to avoid coordinated omission.
             let start = due.unwrap_or_else(Instant::now);

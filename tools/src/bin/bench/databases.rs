@@ -1,4 +1,5 @@
-//! `bench databases`: how the costs of a five-node cluster grow with its number of databases.
+//! `bench databases`: how the costs of a cluster grow with its number of databases. They are all
+//! open on three nodes, or with `--asleep` mostly asleep on five.
 //!
 //! One cluster grows through the steps, so each figure includes what earlier loads left behind.
 
@@ -11,13 +12,17 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, value_parser};
 use tools::BoxError;
+use tools::bench::connection::Endpoint;
+use tools::bench::load::run;
 use tools::bench::measurement::median;
 use tools::bench::processes;
+use tools::bench::workload::Workload;
 use wal_tests::client::Outcome;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::databases::{at, client, create, execute, holders, query, record, replica_dir};
 use wal_tests::databases::{overhead_bytes, wait_asleep, wait_settled};
 
+use super::rounds::one_client;
 use super::seconds;
 
 #[derive(Args)]
@@ -26,16 +31,19 @@ pub(crate) struct Databases {
     #[arg(long, value_name = "FILE")]
     binary: PathBuf,
     /// Ascending numbers of databases, separated by commas.
-    #[arg(long, value_delimiter = ',', default_value = "10,100,1000,10000")]
+    #[arg(long, value_delimiter = ',', default_value = "1,10,100,190,400,1000")]
     steps: Vec<usize>,
-    /// Number of databases that are written at once, by one client each.
-    #[arg(long, default_value_t = 100, value_parser = value_parser!(u16).range(1..))]
+    /// Let the databases sleep.
+    #[arg(long)]
+    asleep: bool,
+    /// Number of databases that are written while a node is killed, by one client each.
+    #[arg(long, default_value_t = 200, value_parser = value_parser!(u16).range(1..))]
     writers: u16,
     /// Duration of the idle period and of the writes, in seconds.
     #[arg(long, default_value_t = 10.0)]
     seconds: f64,
     /// The nodes' -memory-limit.
-    #[arg(long, default_value = "512MiB")]
+    #[arg(long, default_value = "12GiB")]
     memory_limit: String,
 }
 
@@ -44,6 +52,70 @@ impl Databases {
         if self.steps.contains(&0) || !self.steps.is_sorted_by(|a, b| a < b) {
             return Err("--steps must be positive and ascending".into());
         }
+        if self.asleep {
+            self.run_asleep()
+        } else {
+            self.run_open()
+        }
+    }
+
+    fn run_open(&self) -> Result<(), BoxError> {
+        let flags = [
+            "-database-sleep-after=1h",
+            "-memory-limit",
+            &self.memory_limit,
+        ];
+        let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &flags);
+        cluster.use_binary(&self.binary);
+        cluster.start_all(&Formation::Expect);
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let (time, mut names) = (seconds(self.seconds)?, Vec::new());
+        println!(
+            "| Databases | Writes/s | One client | CPU per write | Idle cores | Leader changes |"
+        );
+        println!("|---:|---:|---:|---:|---:|---:|");
+        for &count in &self.steps {
+            let existing = names.len();
+            names.extend((existing..count).map(|number| format!("db{number}")));
+            create_all(&cluster, &names[existing..]);
+            thread::sleep(QUIET_TIME);
+            let changes = leader_changes(&cluster)?;
+            let cores = idle_cores(&cluster, time);
+            let endpoint = |address: &String| Endpoint::parse(address, false, None, None);
+            let leader = cluster.wait_leader();
+            let mut load = one_client(
+                endpoint(&cluster.addresses()[leader])?,
+                Workload::Insert,
+                time / 2,
+                0,
+            );
+            let alone = runtime.block_on(run(&load))?.rate();
+            load.endpoints = cluster
+                .addresses()
+                .iter()
+                .map(endpoint)
+                .collect::<Result<_, _>>()?;
+            load.endpoints[0].databases = count;
+            (load.connections, load.time) = (CONNECTIONS, time);
+            load.process_ids = process_ids(&cluster);
+            let measured = runtime.block_on(run(&load))?;
+            let rate = measured.rate();
+            let cpu_ms = measured.cpu_per_request().iter().sum::<f64>() / 1e3;
+            let changes = leader_changes(&cluster)? - changes;
+            println!(
+                "| {count} | {rate:.0} | {alone:.0} | {cpu_ms:.2} ms | {cores:.2} | {changes} |"
+            );
+            if let Some(error) = measured.first_failure {
+                println!("{} writes failed, the first with: {error}", measured.failed);
+            }
+        }
+        names.truncate(self.writers.into());
+        write_and_kill(&mut cluster, &names, time)
+    }
+
+    fn run_asleep(&self) -> Result<(), BoxError> {
         let flags = [
             "-database-sleep-after=2s",
             "-memory-limit",
@@ -85,16 +157,7 @@ impl Databases {
 fn grow(cluster: &ProcessCluster, names: &[String]) {
     let (bulk, timed) = names.split_at(names.len().saturating_sub(SAMPLES));
     let started = Instant::now();
-    thread::scope(|scope| {
-        for (node, address) in cluster.addresses().into_iter().enumerate() {
-            scope.spawn(move || {
-                for name in bulk.iter().skip(node).step_by(NODES) {
-                    create(&address, name);
-                    execute(&address, name, SCHEMA);
-                }
-            });
-        }
-    });
+    create_all(cluster, bulk);
     let (count, elapsed) = (bulk.len(), started.elapsed());
     thread::sleep(SETTLE_TIME);
     let created = median_ms(cluster, timed, create);
@@ -102,6 +165,31 @@ fn grow(cluster: &ProcessCluster, names: &[String]) {
     for name in timed {
         execute(cluster.address(0), name, SCHEMA);
     }
+}
+
+fn create_all(cluster: &ProcessCluster, names: &[String]) {
+    let nodes = cluster.size();
+    thread::scope(|scope| {
+        for (node, address) in cluster.addresses().into_iter().enumerate() {
+            scope.spawn(move || {
+                for name in names.iter().skip(node).step_by(nodes) {
+                    create(&address, name);
+                    execute(&address, name, SCHEMA);
+                }
+            });
+        }
+    });
+}
+
+/// The changes that all replicas have seen. An election causes several.
+fn leader_changes(cluster: &ProcessCluster) -> Result<u64, BoxError> {
+    let count = |address: &String| {
+        let counters = client().json(address, "/debug/vars")?;
+        Ok(counters["store"]["leader_changes_observed"]
+            .as_u64()
+            .ok_or("no counter")?)
+    };
+    cluster.addresses().iter().map(count).sum()
 }
 
 /// Times one request for each database, at the nodes in turn.
@@ -122,18 +210,34 @@ fn fall_asleep(cluster: &mut ProcessCluster, names: &[String]) {
     }
 }
 
-fn process_ids(cluster: &ProcessCluster) -> [u32; NODES] {
-    std::array::from_fn(|node| cluster.process_id(node))
+fn process_ids(cluster: &ProcessCluster) -> Vec<u32> {
+    (0..cluster.size())
+        .map(|node| cluster.process_id(node))
+        .collect()
+}
+
+fn idle_cores(cluster: &ProcessCluster, time: Duration) -> f64 {
+    let used = || {
+        processes::times(&process_ids(cluster))
+            .into_iter()
+            .sum::<Duration>()
+    };
+    let before = used();
+    thread::sleep(time);
+    used().saturating_sub(before).div_duration_f64(time)
+}
+
+fn mebibytes(cluster: &ProcessCluster, bytes: fn(u32) -> u64) -> Vec<u64> {
+    process_ids(cluster)
+        .into_iter()
+        .map(|id| bytes(id) >> 20)
+        .collect()
 }
 
 fn idle(cluster: &ProcessCluster, time: Duration) {
     thread::sleep(SETTLE_TIME);
-    let ids = process_ids(cluster);
-    let used = || processes::times(&ids).into_iter().sum::<Duration>();
-    let before = used();
-    thread::sleep(time);
-    let percent = used().saturating_sub(before).div_duration_f64(time) * 100.0 / NODES as f64;
-    let mib = ids.map(|id| processes::resident_bytes(id) >> 20);
+    let percent = idle_cores(cluster, time) * 100.0 / NODES as f64;
+    let mib = mebibytes(cluster, processes::resident_bytes);
     println!("  idle: {percent:.2}% of a core per node, resident {mib:?} MiB");
 }
 
@@ -181,11 +285,11 @@ fn write_and_kill(
 ) -> Result<(), BoxError> {
     let (addresses, killed) = (cluster.addresses(), &OnceLock::new());
     let results: Result<Vec<_>, _> = thread::scope(|scope| {
-        let targets = names.iter().zip(addresses[..VICTIM].iter().cycle());
+        let targets = names.iter().zip(addresses[VICTIM + 1..].iter().cycle());
         let writers = targets.map(|(name, to)| scope.spawn(move || write(to, name, killed)));
         let writers: Vec<_> = writers.collect();
         thread::sleep(time);
-        let mib = process_ids(cluster).map(|id| processes::peak_resident_bytes(id) >> 20);
+        let mib = mebibytes(cluster, processes::peak_resident_bytes);
         println!("  {} written at once: peak {mib:?} MiB", names.len());
         cluster.kill(VICTIM);
         killed.get_or_init(Instant::now);
@@ -214,7 +318,7 @@ struct Written {
 }
 
 fn write(address: &str, name: &str, killed: &OnceLock<Instant>) -> Written {
-    let rows = || query(address, name, "SELECT count(*) FROM t")[0][0].as_u64();
+    let rows = || query(address, name, "SELECT count(*) FROM bench_log")[0][0].as_u64();
     let (client, before, mut written) = (client(), rows(), Written::default());
     loop {
         let since = killed.get();
@@ -245,10 +349,13 @@ fn disk(cluster: &ProcessCluster, names: &[String]) {
 }
 
 const NODES: usize = 5;
-const VICTIM: usize = NODES - 1;
+const VICTIM: usize = 0;
+const CONNECTIONS: usize = 64;
+/// Long enough for the last checkpoint after a write.
+const QUIET_TIME: Duration = Duration::from_secs(20);
 const SAMPLES: usize = 21;
-const SCHEMA: &str = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
-const INSERT: &str = "INSERT INTO t(v) VALUES(randomblob(100))";
+const SCHEMA: &str = "CREATE TABLE bench_log(id INTEGER PRIMARY KEY, name TEXT, n INTEGER)";
+const INSERT: &str = "INSERT INTO bench_log(name) VALUES(randomblob(100))";
 /// Each request takes a new connection, and with it a port.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Long enough for databases to fall asleep.
