@@ -160,6 +160,7 @@ fn divide_cpus(host: &mut host::HostConfig) -> usize {
     let cpus = chosen
         .or_else(|| std::thread::available_parallelism().ok())
         .map_or(1, usize::from);
+    host.bulk_threads = (cpus / 2).clamp(1, 8);
     if cpus > SMALL_MACHINE_CPUS {
         return cpus;
     }

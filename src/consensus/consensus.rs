@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Instant as _, RaftMetrics};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use crate::leader_contact::LeaderContact;
 use crate::membership::Membership;
@@ -45,6 +45,7 @@ pub struct Consensus {
     membership: Arc<Membership>,
     election_timeout: Duration,
     shares_heartbeats: bool,
+    renewals: Arc<Semaphore>,
     view: MembershipView,
     leader_view: watch::Sender<LeaderView>,
     leader_changed_at: Mutex<Option<Instant>>,
@@ -90,6 +91,7 @@ impl Consensus {
             membership: Arc::clone(membership),
             election_timeout,
             shares_heartbeats: env.options.shares_heartbeats,
+            renewals: Arc::clone(&env.budgets.renewals),
             view: store.view.clone(),
             leader_view: watch::Sender::default(),
             leader_changed_at: Mutex::default(),
@@ -140,7 +142,11 @@ impl Consensus {
 
     /// Lets Raft know of the lease that the host's heartbeats have kept. This sends nothing.
     pub async fn renew_lease(&self) {
-        if self.shares_heartbeats && self.leads_quorum() {
+        if !self.shares_heartbeats || !crate::raft::needs_renewal(&self.raft) {
+            return;
+        }
+        let _turn = self.renewals.acquire().await;
+        if self.leads_quorum() {
             let _running = self.quorum.begin_round(Round::Renewal);
             let renewing: BoxFuture<'_, ()> = Box::pin(renew_lease(&self.raft));
             renewing.await;

@@ -10,7 +10,8 @@
 //! * That time doubles with each term that commits nothing, because other disks may be slower.
 //!
 //! A named group has no timer while it has a leader: its host's heartbeats wake it. When a host
-//! fails, hundreds lose their leader at once, so those without a waiting client take turns.
+//! fails, hundreds lose their leader at once, so they take turns. Those with a waiting client have
+//! a queue of their own.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -80,6 +81,7 @@ pub struct Elections {
     tasks: Tasks,
     log: Log,
     campaigns: Arc<Semaphore>,
+    urgent_campaigns: Arc<Semaphore>,
     /// Whether the task waits without a timer.
     is_parked: AtomicBool,
     /// Whether a client has waited since the group last had a leader.
@@ -96,6 +98,7 @@ impl Elections {
             tasks: env.tasks.clone(),
             log: store.log.clone(),
             campaigns: Arc::clone(&env.budgets.campaigns),
+            urgent_campaigns: Arc::clone(&env.budgets.urgent_campaigns),
             is_parked: AtomicBool::new(false),
             is_urgent: AtomicBool::new(false),
         })
@@ -154,6 +157,8 @@ impl Elections {
     async fn stand(&self, vote: Option<Vote>) -> Result<(), Fatal<TypeConfig>> {
         let turn = if self.is_paced() {
             self.campaigns.acquire().await.ok()
+        } else if self.is_urgent.load(Ordering::Relaxed) {
+            self.urgent_campaigns.acquire().await.ok()
         } else {
             None
         };
@@ -201,7 +206,7 @@ impl Elections {
             .sum()
     }
 
-    /// Notes that a client waits for a leader, so that the group does not wait for its turn.
+    /// Notes that a client waits for a leader, so that the group passes those without one.
     pub fn hurry(&self) {
         if self.is_paced() {
             self.is_urgent.store(true, Ordering::Relaxed);

@@ -80,15 +80,23 @@ impl HostHeartbeats {
     pub async fn run(
         self,
         interval: Duration,
+        lease: Duration,
         tasks: Tasks,
         peer: impl Fn(&str) -> Option<Peer> + Clone + Send + 'static,
     ) {
         let mut links = BTreeMap::<String, Link>::new();
         self.registered.notified().await;
         loop {
-            wait_for_multiple(interval).await;
+            let is_crowded = self.replicas.lock().len() > CROWD;
+            wait_for_multiple(if is_crowded {
+                interval.max(lease / 4)
+            } else {
+                interval
+            })
+            .await;
+            let now = Instant::now();
             for (group, replica) in &mut *self.replicas.lock() {
-                replica.beat(|node, claim, quorum| {
+                replica.beat(now, |node, claim, quorum| {
                     let link = match links.get_mut(node) {
                         Some(link) => link,
                         None => links.entry(node.to_owned()).or_default(),
@@ -140,9 +148,9 @@ impl HostHeartbeats {
 
     fn judge(&self, claims: &BTreeMap<GroupId, Claim>) -> Answer {
         let now = Instant::now();
-        let replicas = self.replicas.lock();
+        let mut replicas = self.replicas.lock();
         let verdicts = claims.iter().map(|(group, claim)| {
-            let replica = replicas.get(group);
+            let replica = replicas.get_mut(group);
             (
                 *group,
                 replica.map_or(Verdict::Absent, |replica| replica.judge(claim, now)),
@@ -253,6 +261,8 @@ fn difference(old: &Claims, new: &Claims) -> Heartbeat {
     Heartbeat(changes)
 }
 
+/// With more replicas than this, a heartbeat takes enough time to be worth sending less often.
+const CROWD: usize = 256;
 /// Covers a round trip of several leases.
 const UNANSWERED_MAX: usize = 32;
 /// More groups than a host can have open.

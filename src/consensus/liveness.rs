@@ -8,7 +8,7 @@
 //! Elections, weak reads and `freshness` rely on claims. Commits and linearizable reads never do.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use openraft::async_runtime::WatchReceiver as _;
@@ -74,6 +74,11 @@ pub(crate) struct Liveness {
     health: Arc<Health>,
     applied_state: Arc<AppliedStateTracker>,
     log: Log,
+    /// Copies, because each access to a quiet replica misses the CPU's cache.
+    raft_id: u64,
+    lease: Duration,
+    /// When a claim last renewed the lease of another node.
+    followed_at: Option<Instant>,
     /// The last leadership of this replica, and when it began.
     elected: Option<(LeaderId, Instant)>,
 }
@@ -91,13 +96,23 @@ impl Liveness {
             health: Arc::clone(&env.health),
             applied_state: Arc::clone(&store.applied_state),
             log: store.log.clone(),
+            raft_id: consensus.raft_id(),
+            lease: consensus.election_timeout(),
+            followed_at: None,
             elected: None,
         }
     }
 
     /// Does what the replica's timers would do in one interval. On a leader, `send` gets a claim
     /// for each member with the name of its node, and returns whether that is enough.
-    pub(crate) fn beat(&mut self, mut send: impl FnMut(&str, Claim, &Quorum) -> bool) {
+    pub(crate) fn beat(
+        &mut self,
+        now: Instant,
+        mut send: impl FnMut(&str, Claim, &Quorum) -> bool,
+    ) {
+        if self.followed_at.is_some_and(|at| now < at + self.lease / 3) {
+            return;
+        }
         self.elections.wake_if_needed();
         let raft = self.consensus.raft();
         let metrics = raft.metrics();
@@ -109,11 +124,11 @@ impl Liveness {
         let config = metrics.membership_config.membership();
         let quorum = self.consensus.quorum();
         self.elected.take_if(|(last, _)| *last != leader);
-        let (_, elected_at) = *self.elected.get_or_insert_with(|| (leader, Instant::now()));
+        let (_, elected_at) = *self.elected.get_or_insert_with(|| (leader, now));
         let followed_at = quorum.last_acknowledged(leader, config);
         // A leader without a quorum is silent in every second period of two leases. The followers
         // that still hear it could otherwise never vote for another.
-        let period = self.consensus.election_timeout() * 2;
+        let period = self.lease * 2;
         let periods = followed_at.unwrap_or(elected_at).elapsed().as_millis() / period.as_millis();
         let is_muted = periods % 2 == 1;
         quorum.mute(is_muted.then_some(leader));
@@ -150,8 +165,8 @@ impl Liveness {
     }
 
     /// Renews the lease of the claim's leader if possible. The claim has arrived by `now`.
-    pub(crate) fn judge(&self, claim: &Claim, now: Instant) -> Verdict {
-        if claim.to != self.consensus.raft_id() || self.health.failure().is_some() {
+    pub(crate) fn judge(&mut self, claim: &Claim, now: Instant) -> Verdict {
+        if claim.to != self.raft_id || self.health.failure().is_some() {
             return Verdict::Absent;
         }
         let contact = self.consensus.contact();
@@ -168,8 +183,10 @@ impl Liveness {
             return Verdict::Unconfirmed;
         }
         let applied = self.applied_state.positions().index();
-        let repair_delay = self.consensus.election_timeout() / 2;
-        match contact.renew(now, leader, claim.committed, applied) {
+        let repair_delay = self.lease / 2;
+        let age = contact.renew(now, leader, claim.committed, applied);
+        self.followed_at = age.and(Some(now));
+        match age {
             None => Verdict::Unconfirmed,
             Some(age) if claim.committed > Some(applied) && age > repair_delay => Verdict::Lags,
             Some(_) => Verdict::Follows,

@@ -25,12 +25,17 @@ pub fn leader_addr(raft: &Raft) -> Option<String> {
 /// proposals without that lease, which expires in a group that shares its host's heartbeats.
 pub(crate) async fn renew_lease(raft: &Raft) {
     let lease = Duration::from_millis(raft.config().election_timeout_max);
-    let acknowledged = raft.metrics().borrow_watched().last_quorum_acked;
-    if acknowledged.is_none_or(|at| at.elapsed() > lease / 2) {
+    if needs_renewal(raft) {
         let renewal = raft.get_read_linearizer(LinearizerOption::new(Some(lease / 2), true));
         // After a failure, Raft's rejection of the proposal gives the reason.
         drop(tokio::time::timeout(lease, renewal).await);
     }
+}
+
+pub(crate) fn needs_renewal(raft: &Raft) -> bool {
+    let lease = Duration::from_millis(raft.config().election_timeout_max);
+    let acknowledged = raft.metrics().borrow_watched().last_quorum_acked;
+    acknowledged.is_none_or(|at| at.elapsed() > lease / 2)
 }
 
 /// The effective membership.

@@ -37,6 +37,8 @@ pub struct HostConfig {
     pub readers: usize,
     /// The number of threads for Raft and QUIC.
     pub raft_threads: usize,
+    /// The number of threads for the replicas of many named databases.
+    pub bulk_threads: usize,
     /// Bytes that SQLite may allocate in this process.
     pub heap_bytes_max: u64,
     /// The disk space for large results, sorts and statement journals.
@@ -92,6 +94,7 @@ impl HostConfig {
             credential_store: None,
             readers: memory.readers(),
             raft_threads: RAFT_THREADS,
+            bulk_threads: 1,
             heap_bytes_max: memory.heap_bytes(),
             spill_bytes_max: SPILL_BYTES_MAX,
         }

@@ -23,7 +23,7 @@ impl DiskWatch {
     pub(crate) fn start(
         registry: Arc<Registry>,
         health: Arc<HostHealth>,
-        runtimes: [Handle; 2],
+        runtimes: [Handle; 3],
     ) -> io::Result<Self> {
         let (stop, stopped) = mpsc::channel();
         let watch = move || {

@@ -45,6 +45,8 @@ pub struct Host {
 /// The host's own threads. Dropping this value stops them, and blocks until they have ended.
 struct Threads {
     runtime: Runtime,
+    /// Runs all but a few named replicas, so that no heartbeat queues behind their work.
+    bulk: Runtime,
     _disk_watch: DiskWatch,
 }
 
@@ -70,7 +72,8 @@ impl Host {
         let health = Arc::<HostHealth>::default();
         let threads = Threads::start(config, &registry, &health)?;
         let runtime = threads.runtime.handle().clone();
-        let opening = open_default(Arc::clone(config), Arc::clone(&registry), health);
+        let bulk = threads.bulk.handle().clone();
+        let opening = open_default(Arc::clone(config), Arc::clone(&registry), health, bulk);
         match runtime
             .spawn(opening)
             .await
@@ -87,7 +90,7 @@ impl Host {
             }),
             Err(error) => {
                 // The runtime's tasks hold the socket, whose port the next attempt to start needs.
-                blocking(|| threads.runtime.shutdown_timeout(TASK_SHUTDOWN_TIMEOUT)).await;
+                blocking(|| threads.stop(TASK_SHUTDOWN_TIMEOUT)).await;
                 Err(error)
             }
         }
@@ -242,7 +245,7 @@ impl Host {
                 // at their next await; only file I/O can take longer.
                 let left = deadline.saturating_duration_since(Instant::now());
                 blocking(move || {
-                    threads.runtime.shutdown_timeout(left);
+                    threads.stop(left);
                     readers.close();
                 })
                 .await;
@@ -257,28 +260,51 @@ impl Threads {
         registry: &Arc<Registry>,
         health: &Arc<HostHealth>,
     ) -> Result<Self, Error> {
-        let attaching = Arc::clone(health);
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .on_thread_start(move || attaching.attach_thread())
-            .worker_threads(config.raft_threads)
-            .thread_name("raft")
-            .thread_keep_alive(SPARE_THREAD_LIFETIME)
-            .thread_stack_size(STACK_BYTES)
-            .enable_all()
-            .build()
-            .map_err(Error::io("start the Raft runtime"))?;
-        let runtimes = [Handle::current(), runtime.handle().clone()];
+        let build = |name, workers| {
+            let attaching = Arc::clone(health);
+            tokio::runtime::Builder::new_multi_thread()
+                .on_thread_start(move || attaching.attach_thread())
+                .worker_threads(workers)
+                .thread_name(name)
+                .thread_keep_alive(SPARE_THREAD_LIFETIME)
+                .thread_stack_size(STACK_BYTES)
+                .enable_all()
+                .build()
+                .map_err(Error::io("start a Raft runtime"))
+        };
+        let runtime = build("raft", config.raft_threads)?;
+        // Dropping a runtime would block this async worker.
+        let bulk = match build("raft bulk", config.bulk_threads) {
+            Ok(bulk) => bulk,
+            Err(error) => {
+                runtime.shutdown_background();
+                return Err(error);
+            }
+        };
+        let runtimes = [
+            Handle::current(),
+            runtime.handle().clone(),
+            bulk.handle().clone(),
+        ];
         match DiskWatch::start(Arc::clone(registry), Arc::clone(health), runtimes) {
             Ok(_disk_watch) => Ok(Self {
                 runtime,
+                bulk,
                 _disk_watch,
             }),
             Err(error) => {
-                // Dropping the runtime would block this async worker.
                 runtime.shutdown_background();
+                bulk.shutdown_background();
                 Err(Error::io("start the disk watch thread")(error))
             }
         }
+    }
+
+    fn stop(self, timeout: Duration) {
+        let started = Instant::now();
+        self.bulk.shutdown_timeout(timeout);
+        self.runtime
+            .shutdown_timeout(timeout.saturating_sub(started.elapsed()));
     }
 }
 
@@ -303,6 +329,7 @@ async fn open_default(
     config: Arc<HostConfig>,
     registry: Arc<Registry>,
     health: Arc<HostHealth>,
+    bulk: Handle,
 ) -> Result<(Resources, Database, Databases), Error> {
     let id = GroupId::DEFAULT;
     let claimed = ClaimedDirectory::claim(id, config.node.clone(), config.database.clone()).await?;
@@ -334,7 +361,7 @@ async fn open_default(
     };
     let default = registry.fill(id, claimed, &resources).await?;
     resources.budgets = budgets.named;
-    let databases = Databases::start(&config, &resources, &registry, &default).await;
+    let databases = Databases::start(&config, &resources, &registry, &default, bulk).await;
     Ok((resources, default, databases))
 }
 

@@ -86,6 +86,8 @@ impl HostBudgets {
             reading_feeds: turns(memory.reading_feeds()),
             result_pieces: turns(memory.result_pieces()),
             campaigns: turns(CAMPAIGNS_MAX),
+            urgent_campaigns: turns(2 * CAMPAIGNS_MAX),
+            renewals: turns(RENEWALS_MAX),
             sent_snapshots: turns(SENT_SNAPSHOTS_MAX),
         };
         let default = Budgets {
@@ -102,6 +104,8 @@ impl HostBudgets {
             reading_feeds: turns(memory.reading_feeds()),
             result_pieces: turns(memory.result_pieces()),
             campaigns: turns(1),
+            urgent_campaigns: turns(1),
+            renewals: turns(1),
             // One database sends at most one snapshot to each member.
             sent_snapshots: turns(Semaphore::MAX_PERMITS),
         };
@@ -114,6 +118,8 @@ impl HostBudgets {
 
 /// An election costs eight syncs, which must leave the disk to the groups whose clients wait.
 const CAMPAIGNS_MAX: usize = 16;
+/// A renewal waits only for the runtime, so this admits writes as fast as the runtime handles them.
+const RENEWALS_MAX: usize = 4;
 const COMMON_BACKUPS: usize = 6;
 const RESERVED_BACKUPS: usize = 1;
 /// The limit of snapshots that the named databases send at once. A node that returns may need

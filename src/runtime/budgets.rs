@@ -30,6 +30,10 @@ pub struct Budgets {
     pub result_pieces: Arc<Semaphore>,
     /// The elections for which no client waits.
     pub campaigns: Arc<Semaphore>,
+    /// The elections for which a client waits.
+    pub urgent_campaigns: Arc<Semaphore>,
+    /// The quiet groups that prepare to propose.
+    pub renewals: Arc<Semaphore>,
     /// The snapshots that are being sent.
     pub sent_snapshots: Arc<Semaphore>,
 }

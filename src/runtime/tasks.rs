@@ -53,6 +53,15 @@ impl Tasks {
         }
     }
 
+    /// The same set, through which new tasks start on `runtime`.
+    #[must_use]
+    pub fn on(&self, runtime: &Handle) -> Self {
+        Self {
+            runtime: runtime.clone(),
+            ..self.clone()
+        }
+    }
+
     /// The runtime on which the tasks run.
     pub fn runtime(&self) -> &Handle {
         &self.runtime

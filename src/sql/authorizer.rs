@@ -28,6 +28,7 @@ use super::run_time::RunTime;
 use super::schema_timer::SchemaTimer;
 use super::shadow_protection::Protection;
 use super::statistics::meter::ColumnNames;
+use super::time_slices::{self, SLICE};
 
 /// The privileges with which the connection currently runs statements.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -71,6 +72,8 @@ pub(crate) enum SavepointAction {
 #[derive(Clone, Copy, Debug, Default)]
 struct Clock {
     started: Option<Instant>,
+    /// The start of the last slice that the statement has booked.
+    slice: Option<Instant>,
     deadline: Option<Instant>,
 }
 
@@ -217,6 +220,7 @@ impl Guard {
         let now = Instant::now();
         *self.clock.lock() = Clock {
             started: Some(now),
+            slice: None,
             deadline: timeout.and_then(|timeout| now.checked_add(timeout)),
         };
         self.expired.store(false, Ordering::Relaxed);
@@ -301,6 +305,29 @@ impl Guard {
 
     /// The progress handler. Returns whether to interrupt the running statement.
     pub(crate) fn interrupts(&self) -> bool {
+        let turn = self.next_turn();
+        while !self.must_stop() {
+            match turn.map(|at| at.saturating_duration_since(Instant::now())) {
+                None | Some(Duration::ZERO) => return false,
+                Some(left) => std::thread::sleep(left.min(SLICE * 20)),
+            }
+        }
+        true
+    }
+
+    /// When the statement may continue, if it has used up its slice. Readers are limited by their
+    /// pool instead.
+    fn next_turn(&self) -> Option<Instant> {
+        if self.mode() == Mode::Server || self.deprioritize_after.lock().is_some() {
+            return None;
+        }
+        let mut clock = self.clock.lock();
+        let now = Instant::now();
+        let is_over = now >= clock.slice.or(clock.started)? + SLICE;
+        is_over.then(|| *clock.slice.insert(time_slices::book(now)))
+    }
+
+    fn must_stop(&self) -> bool {
         let mode = self.mode();
         if mode == Mode::Server {
             let is_over = |timer: &mut SchemaTimer| {

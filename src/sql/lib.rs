@@ -86,6 +86,7 @@ mod statistics;
 mod syntax;
 mod tables;
 mod temporary;
+mod time_slices;
 mod tokens;
 mod validate;
 mod values;

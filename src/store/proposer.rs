@@ -86,7 +86,7 @@ impl Proposer {
             proposer.conclude(sequence, &ticket, outcome);
         });
         let proposal = leadership.propose(leader, chunk, outcome);
-        // This returns immediately unless thousands of messages are queued for Raft.
+        // This waits only for the runtime, if the group was quiet or the queue of Raft is full.
         let proposed = self.tasks.runtime().block_on(proposal);
         if let Err(fatal) = proposed {
             self.reject(sequence, &format!("Raft has stopped: {fatal}"));

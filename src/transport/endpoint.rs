@@ -137,13 +137,17 @@ impl Endpoint {
     }
 
     /// Passes the requests for this handle's database to `handler`, until [`Self::close`]. The
-    /// default database's call starts accepting connections. Call only once.
+    /// default database's call starts accepting connections. Call only once, on the runtime that is
+    /// to run the handler.
     pub fn serve(&self, handler: Arc<dyn Handler>) {
         let inner = &self.inner;
         if self.is_default() {
             inner.runtime.spawn(server::accept(inner.clone(), handler));
         } else {
-            let replica = (self.raft_id, handler);
+            let replica = (
+                self.raft_id,
+                server::on_current_runtime(handler, &inner.runtime),
+            );
             inner.replicas.write().insert(self.database, replica);
         }
     }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -38,6 +39,54 @@ pub trait Handler: Send + Sync + 'static {
         frames: FrameReader,
         replies: FrameWriter,
     ) -> BoxFuture<'static, ()>;
+}
+
+/// Keeps the work of `handler` on the caller's runtime, if the endpoint runs on another.
+pub(super) fn on_current_runtime(handler: Arc<dyn Handler>, endpoint: &Handle) -> Arc<dyn Handler> {
+    match Handle::try_current() {
+        Ok(runtime) if runtime.id() != endpoint.id() => Arc::new(OnRuntime { handler, runtime }),
+        _ => handler,
+    }
+}
+
+struct OnRuntime {
+    handler: Arc<dyn Handler>,
+    runtime: Handle,
+}
+
+impl OnRuntime {
+    /// Dropping the future cancels the work. If its runtime stops, the reply is empty, which no
+    /// peer can decode.
+    fn run<T: Default + Send + 'static>(
+        &self,
+        work: BoxFuture<'static, T>,
+    ) -> BoxFuture<'static, T> {
+        let mut task = JoinSet::new();
+        task.spawn_on(work, &self.runtime);
+        Box::pin(async move {
+            task.join_next()
+                .await
+                .and_then(Result::ok)
+                .unwrap_or_default()
+        })
+    }
+}
+
+impl Handler for OnRuntime {
+    fn request(&self, peer: PeerReplica, kind: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
+        self.run(self.handler.request(peer, kind, body))
+    }
+
+    fn stream(
+        &self,
+        peer: PeerReplica,
+        kind: u8,
+        first: Bytes,
+        frames: FrameReader,
+        replies: FrameWriter,
+    ) -> BoxFuture<'static, ()> {
+        self.run(self.handler.stream(peer, kind, first, frames, replies))
+    }
 }
 
 /// Drops the handlers of an endpoint that no longer serves. They hold the endpoint in turn.

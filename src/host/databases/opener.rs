@@ -59,6 +59,8 @@ pub(crate) struct Opener {
     registry: Arc<Registry>,
     /// Opening and closing run as tasks, so that a cancelled caller leaves nothing half done.
     tasks: Tasks,
+    /// The same set on the bulk runtime. A replica stays on the runtime that opens it.
+    bulk_tasks: Tasks,
     directory: Directory,
     statistics: Arc<NodeStatistics>,
     inventory: Arc<Inventory>,
@@ -87,6 +89,7 @@ impl Opener {
         inventory: &Arc<Inventory>,
         statistics: &Arc<NodeStatistics>,
         tasks: &Tasks,
+        bulk: &tokio::runtime::Handle,
     ) -> Arc<Self> {
         let open_max = sizing::open_max(config);
         Arc::new(Self {
@@ -100,6 +103,7 @@ impl Opener {
             nodes: Arc::clone(nodes),
             registry: Arc::clone(registry),
             tasks: tasks.clone(),
+            bulk_tasks: tasks.on(bulk),
             directory: Directory::within(&config.database.data_dir),
             statistics: Arc::clone(statistics),
             inventory: Arc::clone(inventory),
@@ -178,6 +182,12 @@ impl Opener {
             DatabaseId::CATALOG => None,
             _ => Some(self.take_place().await?),
         };
+        let is_bulk = permit.is_some() && self.open_max - self.free_places() > BESIDE_ENDPOINT_MAX;
+        let tasks = if is_bulk {
+            &self.bulk_tasks
+        } else {
+            &self.tasks
+        };
         let this = Arc::clone(self);
         let opening = async move {
             let database = this.open_or_replace(key, if_broken).await?;
@@ -194,7 +204,7 @@ impl Opener {
             Ok(guard)
         };
         let span = tracing::error_span!("database", name = %self.catalog.describe(key.uuid));
-        self.tasks
+        tasks
             .run("open a replica", Box::pin(opening.instrument(span)))
             .await?
     }
@@ -441,5 +451,7 @@ fn campaign(nodes: &Nodes, replica: &OpenReplica) {
 
 pub(crate) const FAILURE_REMEDY: &str = "Check the node's disk and its log. If you move the \
     replica's directory away, the cluster replaces it.";
+/// This many replicas share the endpoint's runtime, which saves each message a change of threads.
+const BESIDE_ENDPOINT_MAX: usize = 4;
 const PLACE_TIMEOUT: Duration = Duration::from_secs(10);
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -58,6 +58,7 @@ impl Databases {
         resources: &Resources,
         registry: &Arc<Registry>,
         default: &Database,
+        bulk: tokio::runtime::Handle,
     ) -> Self {
         let directory = Directory::within(&config.database.data_dir);
         let scratch = directory.scratch();
@@ -80,6 +81,7 @@ impl Databases {
             &inventory,
             &statistics,
             &tasks,
+            &bulk,
         );
         let reporter = Reporter::new(
             default,
@@ -248,9 +250,12 @@ fn start_heartbeats(heartbeats: &HostHeartbeats, nodes: &Arc<Nodes>, default: &D
     let peer = move |name: &str| nodes.peer(name, host_heartbeats::SERVICE).ok();
     tasks.spawn(
         "collect heartbeats",
-        heartbeats
-            .clone()
-            .run(default.config().heartbeat(), tasks.clone(), peer),
+        heartbeats.clone().run(
+            default.config().heartbeat(),
+            default.config().election_timeout(),
+            tasks.clone(),
+            peer,
+        ),
     );
     tasks
 }
