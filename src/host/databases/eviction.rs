@@ -153,6 +153,7 @@ impl Evictor {
         let leaderless = replica.leaderless_for();
         leaderless > LEADER_TIMEOUT / 2
             && leaderless > self.nodes.list().allow_for_syncs(LEADER_TIMEOUT / 2)
+            && !replica.database().group().has_leader()
             && replica
                 .idle_for()
                 .is_some_and(|idle| idle > INSPECTION_INTERVAL)

@@ -36,6 +36,7 @@ struct ReplicaState {
     applied: (u64, Instant),
     /// When the replica opened, or last had a leader.
     led_at: Instant,
+    was_leader: bool,
     /// When the replica opened, or was last seen to be idle for long enough to be evicted.
     evictable_at: Instant,
     /// The earliest time for the next attempt to sleep, or `None` while an attempt is running.
@@ -60,6 +61,7 @@ impl OpenReplica {
             used_at: None,
             applied: (0, now),
             led_at: now,
+            was_leader: false,
             evictable_at: now,
             next_attempt: Some(now),
             jobs: None,
@@ -118,6 +120,16 @@ impl OpenReplica {
             *applied = (index, Instant::now());
         }
         idle.min(applied.1.elapsed())
+    }
+
+    pub(crate) fn sample_role(&self) {
+        let is_leader = self.database.is_leader();
+        self.state.lock().was_leader = is_leader;
+    }
+
+    /// The result of the last [`Self::sample_role`]. Asking thousands of replicas would be slow.
+    pub(crate) fn was_leader(&self) -> bool {
+        self.state.lock().was_leader
     }
 
     /// Records that the group has a leader now.

@@ -190,10 +190,7 @@ impl Reporter {
                 .map(|catalog| catalog.group().raft_id()),
             has_disk_problem: status.low_disk_space.is_some() || status.disk_hung.is_some(),
             open: open.len(),
-            leaders: open
-                .iter()
-                .filter(|replica| replica.database().is_leader())
-                .count(),
+            leaders: open.iter().filter(|replica| replica.was_leader()).count(),
             draining: draining.keys().cloned().collect(),
             ..inventory
         }

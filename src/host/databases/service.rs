@@ -216,7 +216,9 @@ impl Databases {
             nodes.update();
             let mut changes = catalog.subscribe();
             tasks.spawn("poll nodes", reporter.keep_polling());
-            tasks.spawn("supervise replicas", supervisor.run(evictor, statistics));
+            tasks
+                .on(&bulk)
+                .spawn("supervise replicas", supervisor.run(evictor, statistics));
             let following = follow(default, Arc::clone(&catalog), opener, catalog_founder);
             tasks.spawn("follow the catalog", following);
             let mirroring = mirror_members(catalog, nodes, registry, mover);

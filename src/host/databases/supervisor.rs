@@ -94,6 +94,7 @@ impl Supervisor {
                     let is_due = replica.key().id.0 % SWEEP_ROUNDS == round % SWEEP_ROUNDS;
                     if polling != Polling::Off || is_due {
                         self.enforce(replica);
+                        replica.sample_role();
                         self.inventory.sample(replica.key(), replica.database());
                         self.wake_missing_peers(replica, &nodes);
                     }
@@ -171,18 +172,21 @@ impl Supervisor {
     fn wake_missing_peers(&self, replica: &OpenReplica, nodes: &NodeList) {
         let key = replica.key();
         let group = replica.database().group();
+        let is_awaited = replica.has_guards() && !group.has_leader();
+        // A new leader commits nothing if its voters have closed during a slow election.
+        if !is_awaited && !group.is_elected() {
+            return;
+        }
         let silent = group
             .members()
             .into_iter()
             .filter(|member| !member.reachable);
         let mut names: Vec<String> = silent.map(|member| member.name).collect();
-        if replica.has_guards() && !group.has_leader() {
+        if is_awaited {
             let record = self.catalog.by_uuid(key.uuid);
             names.extend(record.iter().flat_map(|record| record.holders()).cloned());
             names.sort_unstable();
             names.dedup();
-        } else if !replica.database().is_leader() {
-            return;
         }
         names.retain(|name| nodes.is_reachable(name) && !nodes.has_lost(name, key.id));
         let purpose = if replica.has_clients() {
@@ -233,9 +237,9 @@ impl Supervisor {
     /// Transfers the leadership of one database to a node that leads clearly fewer databases, as a
     /// node does after its restart.
     fn spread_leaders(&self, open: &[Arc<OpenReplica>], nodes: &NodeList) {
-        let led = open.iter().filter(|replica| {
-            replica.key().uuid != DatabaseId::CATALOG && replica.database().is_leader()
-        });
+        let led = open
+            .iter()
+            .filter(|replica| replica.key().uuid != DatabaseId::CATALOG && replica.was_leader());
         let count = led.clone().count();
         let leads_fewer = |name: &str| {
             let report = nodes.0.get(name).map(|node| &node.report);
@@ -245,6 +249,9 @@ impl Supervisor {
                     && report.leaders.saturating_mul(3) / 2 + LEADERS_MARGIN < count
             })
         };
+        if !nodes.0.keys().any(|name| leads_fewer(name)) {
+            return;
+        }
         for replica in
             led.filter(|replica| !replica.is_moving() && self.catalog.is_published(replica.key()))
         {
@@ -280,8 +287,8 @@ impl Supervisor {
 const ACTIVE_FOR: Duration = Duration::from_secs(6);
 /// Every replica's health is recorded once in this many rounds, well within the 10 s of the status.
 const SWEEP_ROUNDS: u128 = 4;
-/// Heartbeats wait for no more inspections than these.
-const INSPECTIONS_PER_YIELD: usize = 32;
+/// Writes wait for no more inspections than these.
+const INSPECTIONS_PER_YIELD: usize = 128;
 /// The checks that concern a whole node. The default database reports them, so named ones do not.
 const NODE_CHECKS: [Check; 9] = [
     Check::ArchiveConfig,

@@ -105,6 +105,13 @@ impl<'a> Group<'a> {
         replica.is_some_and(|replica| replica.group.elections.has_leader())
     }
 
+    /// Whether this replica has won an election, even if it has committed nothing since.
+    #[must_use]
+    pub fn is_elected(self) -> bool {
+        let replica = self.slot.cell.get();
+        replica.is_some_and(|replica| replica.group.consensus.is_acting_leader())
+    }
+
     /// Whether the member with this Raft id is known to have a slow disk.
     #[must_use]
     pub fn has_slow_disk(self, raft_id: u64) -> bool {
