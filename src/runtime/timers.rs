@@ -134,3 +134,23 @@ pub async fn wait_for_multiple(period: Duration) {
     let due = origin + Duration::from_millis(u64::try_from(due_ms).unwrap_or(u64::MAX));
     tokio::time::sleep_until(due.into()).await;
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn idle_replica_is_polled_only_once_it_is_used() {
+        let timer = Timer::Transactions;
+        let timers = Timers::default();
+        timers.set_polling(Polling::Off);
+        let mut waiting = std::pin::pin!(timers.wait(timer));
+        assert!(
+            tokio::time::timeout(timer.period() * 3, &mut waiting)
+                .await
+                .is_err()
+        );
+        timers.set_polling(Polling::Slow);
+        waiting.await;
+    }
+}

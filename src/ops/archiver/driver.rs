@@ -243,6 +243,7 @@ impl Driver {
             if is_due && !self.step().await {
                 self.wait_by_role(RETRY_DELAY, RETRY_DELAY).await;
             } else if is_leader {
+                self.rest().await;
                 sleep(UPLOAD_INTERVAL).await;
             } else {
                 self.wait_by_role(READY_POLL, FOLLOWER_POLL).await;
@@ -376,11 +377,24 @@ impl Driver {
     /// Sleeps for `pause` on an elected leader. Any other node sleeps until it is elected, for at
     /// most `follower_pause`.
     async fn wait_by_role(&self, pause: Duration, follower_pause: Duration) {
+        self.rest().await;
         let mut elected = self.context.database.wait_elected();
         if (&mut elected).now_or_never().is_some() {
             sleep(pause).await;
         } else {
             let _ = timeout(follower_pause, elected).await;
+        }
+    }
+
+    /// Slows down the timers of an idle replica. Snapshots and audits still become due with time.
+    async fn rest(&self) {
+        if self.is_on_demand() && !self.is_uploading.load(Ordering::Relaxed) {
+            let active = self
+                .context
+                .database
+                .archiving()
+                .wait_active(self.restorable_index());
+            let _ = timeout(IDLE_POLL, active).await;
         }
     }
 
@@ -460,6 +474,7 @@ const UPLOAD_INTERVAL: Duration = Duration::from_millis(850);
 const READY_POLL: Duration = Duration::from_millis(200);
 const PROBE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+const IDLE_POLL: Duration = Duration::from_secs(10);
 const FOLLOWER_POLL: Duration = Duration::from_secs(10);
 /// A follower that sleeps sooner learns the archived index from its leader.
 const FOLLOWER_DELAY: Duration = Duration::from_secs(120);

@@ -143,6 +143,19 @@ impl Archiving<'_> {
         })
     }
 
+    /// Waits for as long as the replica is idle, and has no commit after `archived_index`.
+    pub async fn wait_active(self, archived_index: u64) {
+        let replica = self.slot.replica();
+        let Ok(mut applied) = replica.map(|replica| replica.store.applied_state.watch()) else {
+            return;
+        };
+        tokio::select! {
+            biased;
+            () = self.slot.health.timers.wait_active() => {}
+            _ = applied.wait_for(|applied| applied.data.is_some_and(|commit| commit.index > archived_index)) => {}
+        }
+    }
+
     /// What this node knows about the archive, if it has one.
     #[must_use]
     pub fn status(self) -> Option<ArchiveStatus> {
