@@ -33,6 +33,9 @@ pub(crate) struct Databases {
     /// Ascending numbers of databases, separated by commas.
     #[arg(long, value_delimiter = ',', default_value = "1,10,100,190,400,1000")]
     steps: Vec<usize>,
+    /// Number of connections that write to the open databases. A thousand overload the cluster.
+    #[arg(long, default_value_t = 64, value_parser = value_parser!(u16).range(1..))]
+    connections: u16,
     /// Let the databases sleep.
     #[arg(long)]
     asleep: bool,
@@ -98,7 +101,7 @@ impl Databases {
                 .map(endpoint)
                 .collect::<Result<_, _>>()?;
             load.endpoints[0].databases = count;
-            (load.connections, load.time) = (CONNECTIONS, time);
+            (load.connections, load.time) = (self.connections.into(), time);
             load.process_ids = process_ids(&cluster);
             let measured = runtime.block_on(run(&load))?;
             let rate = measured.rate();
@@ -350,7 +353,6 @@ fn disk(cluster: &ProcessCluster, names: &[String]) {
 
 const NODES: usize = 5;
 const VICTIM: usize = 0;
-const CONNECTIONS: usize = 64;
 /// Long enough for the last checkpoint after a write.
 const QUIET_TIME: Duration = Duration::from_secs(20);
 const SAMPLES: usize = 21;
