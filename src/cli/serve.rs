@@ -83,6 +83,13 @@ fn divide_descriptors(host: &mut host::HostConfig, connections_max: &mut usize) 
     let fitting = (left / DESCRIPTORS_PER_DATABASE)
         .min(platform::threads_max() / THREADS_PER_DATABASE)
         .max(1);
+    if host.databases.open_max > Some(fitting) {
+        tracing::warn!(
+            open_max = fitting,
+            "the limit on open files or on threads is too low for -database-max-open"
+        );
+        host.databases.open_max = Some(fitting);
+    }
     if fitting < host.memory.open_databases() {
         host.databases.open_max.get_or_insert(fitting);
     }

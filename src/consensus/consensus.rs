@@ -4,7 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver as _;
+use openraft::errors::Fatal;
+use openraft::raft::ClientWriteResult;
 use openraft::{Instant as _, RaftMetrics};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
@@ -17,7 +20,9 @@ use crate::peers::quorum::{Quorum, Round};
 use crate::raft::{Raft, known_membership, renew_lease};
 use crate::rounds::Confirmations;
 use mutants::Bug;
-use raft_log::{LeaderId, Member, Role, StoredMembership, TypeConfig, log_id_of};
+use raft_log::{
+    LeaderId, Member, Payload, ProposalResponder, Role, StoredMembership, TypeConfig, log_id_of,
+};
 use runtime::authorizer::Authorizer;
 use runtime::counters::{Counters, NodeCounter};
 use runtime::environment::Environment;
@@ -138,6 +143,24 @@ impl Consensus {
 
     pub(crate) const fn quorum(&self) -> &Quorum {
         &self.quorum
+    }
+
+    /// Queues an entry that Raft appends only under `leader`. `responder` gets the outcome.
+    ///
+    /// # Errors
+    ///
+    /// Raft has stopped.
+    pub fn propose(
+        &self,
+        leader: LeaderId,
+        payload: Bytes,
+        responder: ProposalResponder<ClientWriteResult<TypeConfig>>,
+    ) -> BoxFuture<'_, Result<(), Fatal<TypeConfig>>> {
+        Box::pin(async move {
+            self.renew_lease().await;
+            let proposal = self.raft.write(Payload(payload));
+            proposal.with_leader(leader).responder(responder).await
+        })
     }
 
     /// Lets Raft know of the lease that the host's heartbeats have kept. This sends nothing.

@@ -37,7 +37,7 @@ use crate::slow_disk::SlowLeader;
 use crate::validation::MessageValidator;
 use crate::{handshakes, lost_quorum, monitor, rebuild_tasks, recent, slow_disk};
 use raft_log::log::Log;
-use raft_log::{LeaderId, Payload, ProposalResponder, TypeConfig};
+use raft_log::{LeaderId, ProposalResponder, TypeConfig};
 use runtime::environment::Environment;
 use runtime::error::Error;
 use runtime::health::Health;
@@ -278,11 +278,7 @@ impl Leadership for GroupLeadership {
         chunk: Bytes,
         responder: ProposalResponder<ClientWriteResult<TypeConfig>>,
     ) -> BoxFuture<'_, Result<(), Fatal<TypeConfig>>> {
-        let proposal = self.consensus.raft().write(Payload(chunk));
-        Box::pin(async move {
-            self.consensus.renew_lease().await;
-            proposal.with_leader(leader).responder(responder).await
-        })
+        self.consensus.propose(leader, chunk, responder)
     }
 
     fn wait_handled(&self) -> BoxFuture<'_, ()> {

@@ -1,9 +1,9 @@
 //! A named replica's part in the heartbeats of its host.
 //!
-//! A [`Claim`] is a heartbeat that bypasses Raft's core. It can only renew a lease that the core has
-//! granted to a real message, so it changes no vote and no log. Its results go where those of real
-//! heartbeats do: to [`LeaderContact`](crate::leader_contact::LeaderContact) on a follower, and to
-//! [`Quorum`] on the leader. Whatever a claim cannot settle is repaired by a real heartbeat.
+//! A [`Claim`] is a heartbeat that bypasses Raft's core. It can only renew a lease that the core
+//! has granted to a real message, so it changes no vote and no log. Its results go where those of
+//! real heartbeats do: to [`LeaderContact`](crate::leader_contact::LeaderContact) on a follower,
+//! and to [`Quorum`] on the leader. Whatever a claim cannot settle takes a real heartbeat.
 //!
 //! Elections, weak reads and `freshness` rely on claims. Commits and linearizable reads never do.
 

@@ -274,7 +274,11 @@ impl MembersProgress {
     /// Polls the members, unless the timer does so often enough.
     pub async fn refresh(&self) {
         if self.is_outdated() {
-            self.poll_all_progress(POLL_TIMEOUT / 2).await;
+            // A leader knows which members would only make it wait.
+            let is_leader = self.consensus.raft().is_leader();
+            let may_reply = |id, _| !is_leader || self.consensus.is_responsive(id);
+            self.poll_selected(&may_reply, POLL_TIMEOUT / 2).await;
+            *self.polled_at.lock() = Instant::now();
         }
     }
 

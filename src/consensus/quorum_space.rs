@@ -100,9 +100,12 @@ impl QuorumSpace {
             required,
             database_bytes: if grows { database_bytes } else { 0 },
         };
+        if self.progress.is_outdated() {
+            let asking = Arc::clone(&self.progress);
+            self.block_on(async move { asking.refresh().await });
+        }
         let mut voters = Voters::known(&self.consensus, &self.progress, demand);
-        if self.progress.is_outdated() || (!voters.has_quorum() && (voters.is_short() || !is_small))
-        {
+        if !voters.has_quorum() && (voters.is_short() || !is_small) {
             let asking = Arc::clone(&self.progress);
             self.block_on(async move {
                 asking.poll_all_progress(POLL_TIMEOUT).await;

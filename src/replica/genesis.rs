@@ -7,7 +7,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use crate::restore::Restore;
 use consensus::Consensus;
 use pages::{AutoVacuum, genesis_page};
-use raft_log::{LeaderId, Payload, ProposalResponder};
+use raft_log::{LeaderId, ProposalResponder};
 use runtime::config::{DatabaseConfig, MembershipPolicy};
 use runtime::environment::Environment;
 use store::applied_state::AppliedStateTracker;
@@ -92,8 +92,7 @@ impl Genesis {
         delta.set_metadata(&Settings::genesis(origin.cluster, awaits_restore).to_metadata(&[]));
         delta.push(PageNumber::FIRST, &image);
         let (responder, outcome) = ProposalResponder::channel();
-        let proposal = self.consensus.raft().write(Payload(delta.finish()));
-        let proposal = proposal.with_leader(leader).responder(responder);
+        let proposal = self.consensus.propose(leader, delta.finish(), responder);
         if proposal.await.is_ok() {
             // The outcome is irrelevant: the applied state shows whether the database exists.
             drop(outcome.await);

@@ -37,7 +37,7 @@ use consensus::Consensus;
 use consensus::rounds::{RoundRunner, Rounds};
 use mutants::Bug;
 use raft_log::log::Log;
-use raft_log::{Payload, ProposalResponder, log_id_of, position_of};
+use raft_log::{ProposalResponder, log_id_of, position_of};
 use runtime::auth::Credentials;
 use runtime::environment::Environment;
 use runtime::health::Health;
@@ -293,12 +293,7 @@ impl Reads {
             return Err(LeaderError::NotLeader);
         };
         let (responder, mut outcome) = ProposalResponder::channel();
-        let proposal = self
-            .consensus
-            .raft()
-            .write(Payload(Bytes::new()))
-            .with_leader(leader)
-            .responder(responder);
+        let proposal = self.consensus.propose(leader, Bytes::new(), responder);
         if proposal.await.is_err() {
             return Err(LeaderError::NotLeader);
         }

@@ -59,7 +59,8 @@ impl Timer {
     /// The period under [`Polling::Slow`]. Only work that needs another thread or node is put off.
     const fn slow_period(self) -> Duration {
         match self {
-            Self::DanglingKeys | Self::DiskSpace | Self::SchemaRead => Duration::from_secs(10),
+            Self::SchemaRead => Duration::from_secs(3),
+            Self::DanglingKeys | Self::DiskSpace => Duration::from_secs(10),
             Self::Progress => Duration::from_secs(30),
             _ => self.period(),
         }

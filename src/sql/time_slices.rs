@@ -1,8 +1,8 @@
 //! Lets long statements on writer threads take turns.
 //!
 //! Each open database has a writer thread. If hundreds computed at once, the thread that sends the
-//! heartbeats would get a hundredth of a CPU. A lower priority cannot be undone, so a long statement
-//! instead books slices of time, of which only as many overlap as there are CPUs.
+//! heartbeats would get a hundredth of a CPU. A lower priority cannot be undone, so a long
+//! statement instead books slices of time, of which only as many overlap as there are CPUs.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};

@@ -153,7 +153,11 @@ pub fn run(plan: &Plan) -> Report {
 
 fn prepare(plan: &Plan, random: &mut Random) -> (ProcessCluster, Network) {
     let mounts = usize::from(plan.schedule.has_mounts()) * mounts::COUNT;
-    let mut flags = [&FLAGS[..], &transactions::FLAGS, &tenants::FLAGS].concat();
+    let mut flags = [&FLAGS[..], &transactions::FLAGS].concat();
+    // Otherwise the databases stay open in their pauses, and rely on the heartbeats of their hosts.
+    if !plan.schedule.has_databases() || plan.seed.is_multiple_of(2) {
+        flags.extend(tenants::FLAGS);
+    }
     if plan.schedule.limits_memory() {
         flags.push("-memory-limit=256MiB");
     }

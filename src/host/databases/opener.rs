@@ -73,7 +73,8 @@ pub(crate) struct Opener {
     /// When a replica last got a place, or began to wait for one as the first.
     queue_moved_at: Mutex<Instant>,
     /// When a replica last closed without its leader, or else when the process started. That leader
-    /// may rely on its lease for an election timeout, so replicas that open sooner withhold votes.
+    /// may rely on its lease for two election timeouts if it runs release 0.3, so replicas that
+    /// open sooner withhold votes.
     closed_alone_at: Mutex<Instant>,
 }
 
@@ -191,7 +192,7 @@ impl Opener {
         let this = Arc::clone(self);
         let opening = async move {
             let database = this.open_or_replace(key, if_broken).await?;
-            if this.closed_alone_at.lock().elapsed() > database.config().election_timeout() {
+            if this.closed_alone_at.lock().elapsed() > database.config().election_timeout() * 2 {
                 database.group().end_lease();
             }
             let replica = Arc::new(OpenReplica::new(key, database, permit));

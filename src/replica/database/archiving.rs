@@ -149,10 +149,11 @@ impl Archiving<'_> {
         let Ok(mut applied) = replica.map(|replica| replica.store.applied_state.watch()) else {
             return;
         };
+        let is_new = |commit: Position| commit.index > archived_index;
         tokio::select! {
             biased;
             () = self.slot.health.timers.wait_active() => {}
-            _ = applied.wait_for(|applied| applied.data.is_some_and(|commit| commit.index > archived_index)) => {}
+            _ = applied.wait_for(|applied| applied.data.is_some_and(is_new)) => {}
         }
     }
 

@@ -79,6 +79,7 @@ fn cut_link_deposes_no_quiet_leader() {
         other,
         "none&freshness=3s&freshness_strict"
     ));
+    assert!(is_readable(&cluster, leader, "strong"));
     execute(cluster.address(leader), "a", RAISE);
 
     // A leader that can only send must release its followers.

@@ -194,8 +194,11 @@ fn credentials_choose_foreign_keys_and_the_timeout() {
     migrator["libsql_foreign_keys"] = json!(false);
     migrator["libsql_timeout"] = json!("4s");
     let file = UsersFile::new(&json!([{"username": "*", "perms": ["all"]}, migrator]));
-    // No database wakes within an election timeout of the start.
-    let cluster = start(2, &["-auth", file.text(), "-raft-election-timeout", "3s"]);
+    // No database wakes within two election timeouts of the start.
+    let cluster = start(
+        2,
+        &["-auth", file.text(), "-raft-election-timeout", "1900ms"],
+    );
     let host = cluster.address(0);
     databases::create(host, "a");
     let line = format!("token create a -libsql-foreign-keys=false -libsql-timeout 4s -host {host}");

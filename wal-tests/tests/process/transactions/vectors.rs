@@ -52,7 +52,10 @@ fn functions_return_what_libsql_does() {
             "count(*) FROM generate_series(1, 9223372036854775807, 1 << 62)",
             json!(2),
         ),
-        (r"hex(zeroblob(1e4)) || 'é@' REGEXP '\w{1,64}@'", json!(1)),
+        (
+            r"hex(zeroblob(1e4)) || char(233, 64) REGEXP '\w{1,64}@'",
+            json!(1),
+        ),
         (r"hex(zeroblob(1e4)) REGEXP '\w{1,64}@'", json!(0)),
         ("median(value) FROM generate_series(1, 4)", json!(2.5)),
         (
@@ -75,7 +78,7 @@ fn functions_return_what_libsql_does() {
         ("vector_distance_l2('[1]', '[1,2]')", "1 != 2"),
         ("'a' REGEXP '('", "unclosed group"),
         (
-            r"'é' || hex(zeroblob(1e6)) REGEXP '(0?){999}\b1'",
+            r"char(233) || hex(zeroblob(1e6)) REGEXP '(0?){999}\b1'",
             "too long",
         ),
         (r"'a' REGEXP '\w{999}'", "[[:word:]]"),
