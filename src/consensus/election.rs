@@ -177,11 +177,8 @@ impl Elections {
         }
         self.consensus.raft().trigger().elect(true).await?;
         // A group without a quorum must not keep its turn for long.
-        if turn.is_some()
-            && timeout(self.consensus.election_timeout() / 8, view.changed())
-                .await
-                .is_ok()
-        {
+        let patience = self.consensus.election_timeout() / if self.is_paced() { 2 } else { 4 };
+        if turn.is_some() && timeout(patience, view.changed()).await.is_ok() {
             drop(
                 timeout(
                     self.step_time(),

@@ -117,6 +117,10 @@ impl RaftHandler {
             raft.vote(request).await
         };
         let result = result.map_err(|_| Rejection::NotRunning)?;
+        // The candidate may have a client, and only this node the log that can win.
+        if !result.vote_granted && result.last_log_id > last {
+            self.elections.hurry();
+        }
         Ok(VoteResult {
             vote: result.vote.into(),
             granted: result.vote_granted,

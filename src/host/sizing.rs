@@ -86,7 +86,7 @@ impl HostBudgets {
             reading_feeds: turns(memory.reading_feeds()),
             result_pieces: turns(memory.result_pieces()),
             campaigns: turns(CAMPAIGNS_MAX),
-            urgent_campaigns: turns(2 * CAMPAIGNS_MAX),
+            urgent_campaigns: turns(8 * CAMPAIGNS_MAX),
             renewals: turns(RENEWALS_MAX),
             sent_snapshots: turns(SENT_SNAPSHOTS_MAX),
         };
@@ -117,7 +117,7 @@ impl HostBudgets {
 }
 
 /// An election costs eight syncs, which must leave the disk to the groups whose clients wait.
-const CAMPAIGNS_MAX: usize = 16;
+const CAMPAIGNS_MAX: usize = 8;
 /// A renewal waits only for the runtime, so this admits writes as fast as the runtime handles them.
 const RENEWALS_MAX: usize = 4;
 const COMMON_BACKUPS: usize = 6;
