@@ -107,9 +107,13 @@ impl Quorum {
         self.change(|state| state.needs_heartbeat = true);
     }
 
+    /// A confirmation needs further heartbeats, because Raft learns of a late reply with the next.
     pub(crate) fn take_heartbeat_request(&self) -> bool {
         let mut is_needed = false;
-        self.change(|state| is_needed = std::mem::take(&mut state.needs_heartbeat));
+        self.change(|state| {
+            is_needed = std::mem::take(&mut state.needs_heartbeat)
+                || state.rounds[Round::Confirmation as usize] > 0;
+        });
         is_needed
     }
 

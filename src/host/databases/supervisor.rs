@@ -98,7 +98,7 @@ impl Supervisor {
                         self.inventory.sample(replica.key(), replica.database());
                         self.wake_missing_peers(replica, &nodes);
                     }
-                    if polling == Polling::Full || is_due {
+                    if polling == Polling::Full || is_due || replica.has_guards() {
                         group.follow_addresses(&members);
                         self.record_health(replica);
                     }

@@ -19,6 +19,7 @@ pub(super) struct WriteWait {
     explained_at: Option<Instant>,
     /// Until when this node's writer was free, or had a reason to take its time.
     excused_until: Instant,
+    sampled_at: Instant,
     /// The requests and the log entries that the writer had completed at the last sample.
     completed: [u64; 2],
     /// The entries that were committed before the current large transaction.
@@ -30,6 +31,7 @@ impl WriteWait {
         Self {
             explained_at: None,
             excused_until: Instant::now(),
+            sampled_at: Instant::now(),
             completed: [0; 2],
             earlier_entries: 0,
         }
@@ -49,6 +51,11 @@ impl WriteWait {
         let has_progressed = std::mem::replace(&mut self.completed, completed) != completed;
         if has_progressed || monitor.is_writer_excused(&activity) {
             self.excused_until = Instant::now();
+        }
+        // An idle replica takes no samples, and its writer was free until the current work came.
+        if std::mem::replace(&mut self.sampled_at, Instant::now()).elapsed() > WAIT_MAX / 4 {
+            let since = activity.batch_since.or(activity.waiting_since);
+            self.excused_until = self.excused_until.max(since.unwrap_or(self.sampled_at));
         }
         let elapsed = self.excused_until.elapsed();
         match monitor.large_commit() {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::databases::{at, client, create, execute, query};
-use wal_tests::links::{Links, Rule};
+use wal_tests::links::{Links, Path, Rule};
 use wal_tests::partition::prepare_behind_proxies;
 use wal_tests::seed::seed;
 
@@ -100,4 +100,27 @@ fn cut_link_deposes_no_quiet_leader() {
         query(cluster.address(leader), "a", "SELECT n FROM t"),
         json!([[2]])
     );
+}
+
+#[test]
+fn idle_database_with_distant_followers_serves_without_an_alarm() {
+    let (cluster, links, leader) = start("8s");
+    // A round trip takes several heartbeat intervals.
+    links.set_path(Path {
+        delay: Duration::from_millis(200),
+        datagram_bytes_max: usize::MAX,
+    });
+    // The timers stop, and stay off for longer than a write may wait.
+    sleep(Duration::from_secs(16));
+    let address = cluster.address(leader);
+    links.set_around(leader, Rule::Hold);
+    std::thread::scope(|scope| {
+        scope.spawn(|| execute(address, "a", RAISE));
+        sleep(Duration::from_millis(2500));
+        links.set_all(Rule::Open);
+    });
+    // Raft's own lease expires.
+    sleep(Duration::from_secs(9));
+    assert_eq!(query(address, "a", "SELECT n FROM t"), json!([[1]]));
+    assert!(!cluster.log_text(leader).contains("write_wait"));
 }
