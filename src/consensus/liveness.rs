@@ -124,7 +124,7 @@ impl Liveness {
         let config = metrics.membership_config.membership();
         let quorum = self.consensus.quorum();
         self.elected.take_if(|(last, _)| *last != leader);
-        let (_, elected_at) = *self.elected.get_or_insert_with(|| (leader, now));
+        let (_, elected_at) = *self.elected.get_or_insert((leader, now));
         let followed_at = quorum.last_acknowledged(leader, config);
         // A leader without a quorum is silent in every second period of two leases. The followers
         // that still hear it could otherwise never vote for another.

@@ -137,7 +137,7 @@ mod tests {
     #[test]
     fn greedy_databases_stay_within_the_ledger_and_starve_no_other() {
         let mut config = HostConfig::new("data".into(), String::new(), String::new());
-        config.memory = MemoryLimit::new(1 << 30);
+        config.memory = memory::MemoryLimit::new(1 << 30);
         let HostBudgets { default, named } = HostBudgets::new(&config);
         let check = |pool: fn(&Budgets) -> &Pool, total: usize, guaranteed: usize| {
             let greedy = [(); 50].map(|()| pool(&named).share());

@@ -47,6 +47,12 @@ impl Directory {
         Ok(has_log && fs::exists(self.replica(id).join(replica::files::IDENTITY))?)
     }
 
+    /// Whether a replica that has had a database is known to lack one of its files.
+    pub(crate) fn has_lost_files(&self, id: GroupId) -> bool {
+        let database = fs::exists(self.replica(id).join(pages::StartLock::FILE_NAME));
+        matches!(database, Ok(false)) || matches!(self.has_replica(id), Ok(false))
+    }
+
     /// Whether the directories of a replica exist and are writable, as its opening needs.
     pub(crate) fn is_writable(&self, id: GroupId) -> bool {
         let dirs = [self.replica(id), self.replica(id).join("log")];

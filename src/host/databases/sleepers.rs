@@ -12,7 +12,7 @@ use super::directory::Directory;
 use super::inventory::Inventory;
 use super::messages::Purpose;
 use super::nodes::Nodes;
-use super::opener::Opener;
+use super::opener::{FAILURE_REMEDY, Opener};
 use super::waking;
 use super::waking::Waker;
 use crate::error::{DatabaseError, Result};
@@ -20,6 +20,7 @@ use crate::record::{DatabaseId, DatabaseRecord, GroupKey};
 use crate::registry::Registry;
 use replica::ScrubMode;
 use runtime::blocking::blocking;
+use runtime::checks::Problem;
 use runtime::health_report::BackupSetting;
 
 /// The background tasks for this node's sleeping replicas.
@@ -59,6 +60,7 @@ impl Sleepers {
     ) {
         let mut is_confirmed = false;
         loop {
+            self.close_deleted(directory.clone()).await;
             // A copy that still replays its log does not list every replica that this node needs.
             let has_caught_up =
                 is_confirmed || timeout(INTERVAL, self.catalog.refresh()).await == Ok(Ok(()));
@@ -124,6 +126,30 @@ impl Sleepers {
             })
             .await;
         }
+    }
+
+    /// Closes the open replicas whose files were deleted, so that they are found to be broken. They
+    /// would otherwise keep acknowledging writes that no restart finds.
+    async fn close_deleted(&self, directory: Directory) {
+        let mut open = self.registry.all();
+        let deleted = blocking(move || {
+            open.retain(|replica| {
+                replica.database().group().last_position().is_some()
+                    && directory.has_lost_files(replica.key().id)
+            });
+            open
+        });
+        let deleted = deleted.await;
+        let closes = deleted.iter().map(|replica| {
+            self.opener.close_alone_if(replica, || {
+                let cause = "The files of the open replica were deleted.".to_owned();
+                self.inventory
+                    .record_failure(replica.key(), Problem::warning(cause, FAILURE_REMEDY));
+                replica.mark_closed();
+                true
+            })
+        });
+        join_all(closes).await;
     }
 
     /// Deletes the removed replicas after their grace period. Runs until the host closes.

@@ -67,6 +67,40 @@ fn damaged_replicas_are_repaired_while_the_others_serve() {
 }
 
 #[test]
+fn open_replica_with_deleted_files_is_replaced() {
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &["-database-sleep-after=1h"]);
+    let names = ["directory", "log", "pages"];
+    let records = names.map(|name| add(&cluster, name));
+    wait_replicated(&mut cluster, &names);
+    let [all, log, pages] = records.each_ref().map(|it| replica_dir(&cluster, 1, it));
+    let paths = [all, log.join("log"), pages.join("db.sqlite")];
+    for (name, path) in names.iter().zip(&paths) {
+        wait_rows(&mut cluster, 1, name, &[name]);
+        fs::remove_file(path)
+            .or_else(|_| fs::remove_dir_all(path))
+            .unwrap();
+    }
+    cluster.wait("the report", |cluster| {
+        let health = client()
+            .json(cluster.address(0), "/status?key=health")?
+            .to_string();
+        health.contains("were deleted").then_some(()).ok_or(health)
+    });
+    cluster.wait("new files", |_| {
+        paths
+            .iter()
+            .all(|it| it.exists())
+            .then_some(())
+            .ok_or_else(String::new)
+    });
+    wait_settled(&mut cluster);
+    cluster.kill(0);
+    for name in names {
+        wait_rows(&mut cluster, 1, name, &[name]);
+    }
+}
+
+#[test]
 fn missing_replica_does_not_vote() {
     let (mut cluster, [record]) = asleep(["acme"]);
     cluster.kill(2);
