@@ -1,8 +1,8 @@
 //! One heartbeat per pair of hosts, which stands for those of all named groups.
 //!
-//! Each interval, a host collects a [`Claim`] from every replica that leads, and sends each peer
+//! Each interval, a host collects a `Claim` from every replica that leads, and sends each peer
 //! those that concern it. The peer shows each claim to its own replica, and answers. That takes a
-//! few reads of memory per group, and wakes none of its tasks; see [`crate::liveness`].
+//! few reads of memory per group, and wakes none of its tasks; see `crate::liveness`.
 //!
 //! The messages travel in order on one stream, so a [`Heartbeat`] has only the claims that have
 //! changed. A new stream starts with none. An [`Answer`] lists only the exceptions. A group sends
@@ -35,7 +35,7 @@ pub const SERVICE: GroupId = GroupId(u128::MAX - 2);
 #[derive(Deserialize, Serialize)]
 pub struct Heartbeat(Vec<(GroupId, Option<Claim>)>);
 
-/// The verdicts on the current claims, except for [`Verdict::Follows`].
+/// The verdicts on the current claims, except for `Verdict::Follows`.
 #[derive(Deserialize, Serialize)]
 pub struct Answer(BTreeMap<GroupId, Verdict>);
 
