@@ -215,8 +215,8 @@ mod tests {
         let log = DiskTarget::Log;
         let one = host.for_database();
         let other = host.for_database();
-        let verdicts = || [&one, &other].map(|calls| observe(calls, 5, || ()).1);
-        assert_eq!(one.call(log, verdicts), [Some(log), None]);
-        assert_eq!(disk_call(log, verdicts), [Some(log), Some(log)]);
+        let verdicts = || [&one, &other].map(|calls| calls.includes(&host.pending()[0]));
+        assert_eq!(one.call(log, verdicts), [true, false]);
+        assert_eq!(disk_call(log, verdicts), [true, true]);
     }
 }
