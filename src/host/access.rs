@@ -80,6 +80,7 @@ impl Access<'_> {
 
     async fn check_token(self, text: &str) -> Result<Arc<Token>, LoginError> {
         let catalog = self.databases.catalog();
+        self.databases.refresh_if_cut_off().await;
         match check(catalog, text) {
             Err(Rejection::UnlessStale(_)) => {
                 let refreshed = self.databases.refresh().await;

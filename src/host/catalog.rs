@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use tokio::sync::watch;
+use tokio::time::{Duration, Instant};
 
 use crate::record::{DatabaseId, DatabaseName, DatabaseRecord};
 
@@ -21,6 +22,8 @@ pub(crate) struct Records {
     load: BTreeMap<String, usize>,
     /// The seed of the key that signs tokens, or `None` until the catalog has been read.
     pub(crate) token_secret: Option<[u8; 32]>,
+    /// The copy has every change that was acknowledged before this time.
+    confirmed_at: Option<Instant>,
 }
 
 impl Catalog {
@@ -59,6 +62,24 @@ impl Catalog {
     /// Changes the copy, and notifies its subscribers. Only the `CatalogStore` calls this method.
     pub(crate) fn modify(&self, change: impl FnOnce(&mut Records)) {
         self.0.send_modify(change);
+    }
+
+    /// Records that the copy has every change from before `at`. No subscriber needs to know.
+    pub(crate) fn confirm(&self, at: Instant) {
+        self.0.send_if_modified(|records| {
+            records.confirmed_at = records.confirmed_at.max(Some(at));
+            false
+        });
+    }
+
+    pub(crate) fn confirmed_at(&self) -> Option<Instant> {
+        self.0.borrow().confirmed_at
+    }
+
+    /// Whether the copy is recent enough to say that a token has not been revoked.
+    pub(crate) fn is_trusted(&self) -> bool {
+        self.confirmed_at()
+            .is_some_and(|at| at.elapsed() < TRUSTED_FOR)
     }
 
     pub(crate) fn is_loaded(&self) -> bool {
@@ -129,6 +150,8 @@ impl Records {
     }
 }
 
+/// Tokens outlast an election or a short outage of the catalog, but a revocation takes no longer.
+const TRUSTED_FOR: Duration = Duration::from_secs(60);
 /// The name of the catalog in logs, reports and commands. It is not a valid name for a database.
 pub(crate) const CATALOG_NAME: &str = "_catalog";
 /// The name of the default database in reports and commands.

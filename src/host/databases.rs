@@ -145,6 +145,10 @@ impl Databases {
         self.catalog.refresh_if_any()
     }
 
+    pub(crate) async fn refresh_if_cut_off(&self) {
+        self.catalog.refresh_if_cut_off().await;
+    }
+
     /// The database with this name. Only an unknown name needs the catalog's leader.
     pub async fn find(&self, name: &str) -> Result<Arc<DatabaseRecord>> {
         self.catalog.find(name).await
@@ -159,14 +163,9 @@ impl Databases {
     }
 
     /// A member that runs release 0.3.
-    pub(crate) fn node_of_previous_release(&self) -> Option<String> {
-        let mut names = self
-            .nodes
-            .list()
-            .members()
-            .into_iter()
-            .map(|member| member.name);
-        names.find(|name| self.nodes.runs_previous_release(name))
+    #[must_use]
+    pub fn node_of_previous_release(&self) -> Option<String> {
+        self.nodes.of_previous_release()
     }
 
     /// Wakes the database if this node is to serve it, and otherwise names the nodes that are.

@@ -182,6 +182,9 @@ pub trait DatabaseScope: fmt::Debug + Send + Sync {
     /// The permissions that `token` grants on the database now.
     fn token_permissions(&self, token: &str) -> &'static [Permission];
 
+    /// Whether this node would know of a revocation. If not, no token grants anything.
+    fn can_check_tokens(&self) -> bool;
+
     /// The options that `token` was issued with.
     fn token_options(&self, token: &str) -> SessionOptions;
 }

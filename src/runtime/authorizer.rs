@@ -81,6 +81,16 @@ impl Authorizer {
         self.logins.is_some()
     }
 
+    /// Whether `caller` has a token that this node can neither accept nor reject at present.
+    #[must_use]
+    pub fn is_undecided(&self, caller: Option<&Credentials>) -> bool {
+        caller.and_then(Credentials::token).is_some()
+            && self
+                .scope
+                .as_ref()
+                .is_some_and(|scope| !scope.can_check_tokens())
+    }
+
     pub(crate) fn store(&self) -> Option<&dyn CredentialStore> {
         self.logins.as_deref().map(Logins::store)
     }

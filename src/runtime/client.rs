@@ -133,7 +133,10 @@ impl Client {
     /// Why the client's credentials were not accepted.
     #[must_use]
     pub fn login_error(&self) -> Option<LoginError> {
-        self.0.error
+        let is_undecided = self.0.authorizer.is_undecided(self.caller());
+        self.0
+            .error
+            .or(is_undecided.then_some(LoginError::CatalogUnavailable))
     }
 
     /// Whether the client has all of `permissions` now.

@@ -44,6 +44,10 @@ impl DatabaseScope for Scope {
         }
     }
 
+    fn can_check_tokens(&self) -> bool {
+        self.catalog.is_trusted()
+    }
+
     fn token_options(&self, token: &str) -> SessionOptions {
         check(&self.catalog, token).map_or(SessionOptions::default(), |token| token.options)
     }
@@ -64,7 +68,7 @@ pub(super) enum Rejection {
 
 /// Checks a token against this node's copy of the catalog.
 pub(super) fn check(catalog: &Catalog, text: &str) -> Result<Arc<Token>, Rejection> {
-    use LoginError::{ExpiredToken, InvalidToken, RevokedToken};
+    use LoginError::{CatalogUnavailable, ExpiredToken, InvalidToken, RevokedToken};
     use Rejection::{Final, UnlessStale};
     let secret = catalog.token_secret().ok_or(UnlessStale(InvalidToken))?;
     let token = Token::verify(text, &secret).ok_or(Final(InvalidToken))?;
@@ -74,6 +78,7 @@ pub(super) fn check(catalog: &Catalog, text: &str) -> Result<Arc<Token>, Rejecti
     match catalog.by_uuid(token.uuid) {
         // A token with a higher generation is valid: this node's copy of the catalog lags.
         Some(record) if token.generation < record.token_generation => Err(Final(RevokedToken)),
+        _ if !catalog.is_trusted() => Err(UnlessStale(CatalogUnavailable)),
         Some(record) if record.deleted_at.is_none() => Ok(token),
         _ => Err(UnlessStale(RevokedToken)),
     }

@@ -103,12 +103,24 @@ impl CatalogStore {
 
     /// Makes the copy reflect every change that was acknowledged before the call.
     pub(crate) async fn refresh(&self) -> Result<()> {
+        let started = Instant::now();
         let replica = self.replica().await?;
         replica
             .catch_up(TIMEOUT)
             .await
             .map_err(|error| unavailable(&error))?;
-        self.reload(&replica).await
+        self.reload(&replica).await?;
+        self.copy.confirm(started);
+        Ok(())
+    }
+
+    /// Has the leader confirm the copy regularly. Runs until the host closes.
+    pub(crate) async fn keep_confirmed(self: Arc<Self>) {
+        loop {
+            // The health checks report a catalog without a leader.
+            let is_confirmed = self.refresh().await.is_ok();
+            tokio::time::sleep(CONFIRM_INTERVAL / if is_confirmed { 1 } else { 10 }).await;
+        }
     }
 
     /// Like [`Self::refresh`], but also succeeds if the cluster has never had a catalog.
@@ -127,20 +139,18 @@ impl CatalogStore {
     }
 
     /// Refreshes a copy that has lost contact with the leader, as after a pause of this process.
-    /// Databases keep serving from an old copy, so this rarely delays a request for long.
-    async fn refresh_if_cut_off(&self) {
-        let has_failed = self
-            .failed_at
-            .lock()
-            .is_some_and(|at| at.elapsed() < TIMEOUT * 2);
-        if has_failed
-            || self
-                .attached()
-                .is_none_or(|catalog| catalog.group().has_leader())
-        {
+    /// Databases keep serving from an old copy, so each outage delays their requests only once.
+    pub(crate) async fn refresh_if_cut_off(&self) {
+        let Some(confirmed_at) = self.confirmed_at() else {
             return;
-        }
-        if !matches!(timeout(TIMEOUT / 10, self.refresh()).await, Ok(Ok(()))) {
+        };
+        if confirmed_at.elapsed() > CONFIRM_INTERVAL * 2
+            && *self.failed_at.lock() < Some(confirmed_at)
+            && !matches!(
+                Box::pin(timeout(TIMEOUT / 2, self.refresh())).await,
+                Ok(Ok(()))
+            )
+        {
             *self.failed_at.lock() = Some(Instant::now());
         }
     }
@@ -289,6 +299,7 @@ impl CatalogStore {
     }
 }
 
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an operation waits for the catalog, which is long enough for an election.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a request waits for its database to be created or restored.

@@ -219,6 +219,15 @@ impl Nodes {
             .is_ok_and(|peer| peer.version() < ProtocolVersion::V4)
     }
 
+    /// A member that runs release 0.3.
+    pub(crate) fn of_previous_release(&self) -> Option<String> {
+        let list = self.list();
+        list.0
+            .keys()
+            .find(|name| self.runs_previous_release(name))
+            .cloned()
+    }
+
     /// Sends a request to another node. Dropping the future cancels the request there.
     pub(crate) async fn call<C: Call>(
         &self,

@@ -221,6 +221,7 @@ impl Databases {
                 .spawn("supervise replicas", supervisor.run(evictor, statistics));
             let following = follow(default, Arc::clone(&catalog), opener, catalog_founder);
             tasks.spawn("follow the catalog", following);
+            tasks.spawn("confirm the catalog", Arc::clone(&catalog).keep_confirmed());
             let mirroring = mirror_members(catalog, nodes, registry, mover);
             tasks.spawn("mirror members", mirroring);
             // The remaining tasks would take a catalog that is not loaded yet for an empty one.

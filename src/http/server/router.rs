@@ -321,6 +321,7 @@ async fn serve_while_permitted(
             }
             response
         }
+        Err(_) if is_read_only && client.has_token() => denial(route, &client),
         Err(revoked) if is_read_only => {
             respond::text(StatusCode::UNAUTHORIZED, &revoked.to_string())
         }

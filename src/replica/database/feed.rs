@@ -20,6 +20,7 @@ use runtime::changes::{
 };
 use runtime::consumers::Registration;
 use runtime::health::Health;
+use runtime::logins::LoginError;
 use runtime::requests::RequestError;
 use transport::BoxFuture;
 
@@ -107,12 +108,18 @@ async fn confirm_feed(
 
 /// Checks the consumer's permission on this node.
 fn check_permission(replica: &Replica, consumer: &Consumer) -> Result<(), RequestError> {
-    let is_denied = matches!(consumer, Consumer::Client(caller)
-        if !replica.env.authorizer.permits(caller.as_ref(), &[Permission::Changes]));
-    if is_denied {
-        Err(RequestError::NotPermitted("changes".to_owned()))
-    } else {
+    let Consumer::Client(caller) = consumer else {
+        return Ok(());
+    };
+    let authorizer = &replica.env.authorizer;
+    if authorizer.permits(caller.as_ref(), &[Permission::Changes]) {
         Ok(())
+    } else if authorizer.is_undecided(caller.as_ref()) {
+        Err(RequestError::Busy(
+            LoginError::CatalogUnavailable.to_string(),
+        ))
+    } else {
+        Err(RequestError::NotPermitted("changes".to_owned()))
     }
 }
 

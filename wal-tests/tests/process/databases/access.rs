@@ -294,6 +294,29 @@ fn every_node_enforces_read_only_and_revocation() {
     assert_unchanged(&admin);
 }
 
+#[test]
+fn node_that_has_missed_a_revocation_accepts_no_token() {
+    let (mut cluster, admin) = tenants(3, &[]);
+    let (header, address) = (issue(&admin, ""), cluster.address(2).to_owned());
+    let read = |header: &str| run(&address, "/d/acme/db/query?level=none", header, SELECT).status;
+    assert_eq!(read(&header), 200);
+    cluster.kill(2);
+    cluster.wait("the revocation", |_| {
+        let response = api(&admin, "POST", "/acme/auth/rotate", &json!({}));
+        (response.status == 200).then_some(()).ok_or(response.body)
+    });
+    (0..2).for_each(|node| cluster.kill(node));
+    cluster.start_node(2);
+    cluster.wait("a read without a token", |cluster| {
+        cluster
+            .client()
+            .query(&format!("{address}/d/acme"), "none", "SELECT 1")
+    });
+    assert_eq!(read(&header), 503);
+    super::tenants::restart(&mut cluster, &[0, 1]);
+    wait_rejected(&mut cluster, &header, "revoked");
+}
+
 fn assert_cannot_write(address: &str, header: &str) {
     for path in ["execute", "execute?queue&wait", "request", "load"] {
         let response = run(address, &format!("/db/{path}"), header, INSERT);
