@@ -10,7 +10,7 @@
 //! | sequence number, which makes a baton differ from its predecessor | 8 bytes |
 //! | the encoded [`Session`] | byte string |
 //! | for each stored SQL text, its id and the text | 4 bytes, byte string |
-//! | HMAC-SHA256 of all of the above, under a key derived from the username | 32 bytes |
+//! | HMAC-SHA256 of all of the above, keyed by the username and any token | 32 bytes |
 
 use std::collections::BTreeMap;
 
@@ -58,6 +58,12 @@ impl BatonKey {
     /// Derives the key for a named database, whose secret may be a copy of another's.
     pub(super) fn for_database(&self, uuid: host::DatabaseId) -> Self {
         let derived = hmac::sign(&self.0, uuid.to_string().as_bytes());
+        Self(hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref()))
+    }
+
+    /// Derives the key for one token, because all tokens of a database have the same username.
+    pub(super) fn for_token(&self, token: &str) -> Self {
+        let derived = hmac::sign(&self.0, token.as_bytes());
         Self(hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref()))
     }
 

@@ -7,7 +7,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response, StatusCode};
 
 use replica::SessionResponse;
-use runtime::auth::{Permission, SessionLevel};
+use runtime::auth::{Credentials, Permission, SessionLevel};
 use runtime::client::Client;
 use runtime::requests::{Level, RequestError};
 use runtime::session::{Session, SessionRequest};
@@ -160,19 +160,11 @@ async fn prepare(
     let (parsed, lease) = offload(body_bytes, move || (Pipeline::parse(api, &body), lease)).await;
     let pipeline = parsed.map_err(|error| error.response())?;
     let closes_stream = pipeline.closes_stream();
-    let mut key = None;
+    let mut keys = Vec::new();
     // The key is fetched first, because a response without its baton would lose the stream.
     if pipeline.baton.is_some() || !closes_stream {
         match server.database.session_secret(timeout).await {
-            Ok(secret) => {
-                // All anonymous clients share the empty name.
-                let owner = client.user().unwrap_or_default();
-                let own = BatonKey::new(&secret, owner);
-                key = Some(match &server.record {
-                    Some(record) => own.for_database(record.uuid),
-                    None => own,
-                });
-            }
+            Ok(secret) => keys = baton_keys(server, client, &secret),
             Err(cause) => {
                 let response = unavailable(api, pipeline, context, &cause);
                 // The router counts the other statuses.
@@ -186,12 +178,15 @@ async fn prepare(
     // Every stored text is part of the body, either in a request or in the baton.
     let work_bytes = body_bytes.saturating_mul(1 + pipeline.stored_references());
     let planned = offload(work_bytes, move || {
-        let mut stream = match pipeline.baton.as_ref().zip(key.as_ref()) {
-            Some((baton, key)) => key.verify(baton)?,
+        let mut stream = match &pipeline.baton {
+            Some(baton) => keys
+                .iter()
+                .find_map(|key| key.verify(baton).ok())
+                .ok_or(ProtocolError::Baton)?,
             None => Stream::new(first_state),
         };
         let plan = Plan::new(pipeline, &mut stream, bytes_max)?;
-        Ok::<_, ProtocolError>((plan, stream, key, lease))
+        Ok::<_, ProtocolError>((plan, stream, keys.into_iter().next(), lease))
     });
     let (plan, stream, key, mut lease) = planned.await.map_err(|error| error.response())?;
     if plan.expanded_bytes > body::FREE_BYTES {
@@ -206,6 +201,24 @@ async fn prepare(
         key: key.filter(|_| !closes_stream),
         lease,
     })
+}
+
+/// The keys that the batons of `client` may have. The first signs the next one.
+fn baton_keys(server: &Server, client: &Client, secret: &[u8; 32]) -> Vec<BatonKey> {
+    // All anonymous clients share the empty name.
+    let mut of_user = BatonKey::new(secret, client.user().unwrap_or_default());
+    if let Some(record) = &server.record {
+        of_user = of_user.for_database(record.uuid);
+    }
+    let Some((_, token)) = client.caller().and_then(Credentials::token) else {
+        return vec![of_user];
+    };
+    let of_token = of_user.for_token(token);
+    // Release 0.3 knows only the user's key, and any node may get the next request.
+    match server.host.databases().node_of_previous_release() {
+        Some(_) => vec![of_user, of_token],
+        None => vec![of_token, of_user],
+    }
 }
 
 /// Runs the steps on the node, and records them in the counters and the slow request log.

@@ -271,7 +271,9 @@ fn every_node_enforces_read_only_and_revocation() {
         post(address, "/v2/pipeline", &[header], &body).status
     };
     let rival = bearer(&token(&admin, "rival"));
-    assert_ne!(commit(&rival), 200);
+    for other in [&rival, &reader, &issue(&admin, "expiration=1h")] {
+        assert_eq!(commit(other), 400);
+    }
     let listed = parse(&send(address, "GET /statements", &[&rival]));
     assert!(!listed.to_string().contains("acme"), "{listed}");
 

@@ -123,8 +123,7 @@ fn token_of_each_request_sets_the_level_on_any_node() {
     assert_eq!(holders(&record(admin, "a")).len(), 3);
     for node in &cluster.addresses() {
         for (token, expected) in [(weak.trim(), false), (&plain, true)] {
-            // The tokens of a database share their batons.
-            stream = stream.with_token(token);
+            stream = Stream::new().with_token(token);
             let written = number(&mut stream, admin, RAISE);
             let read = || assert_eq!(number(&mut stream, node, READ), written);
             assert_eq!(asks_quorum(&cluster.addresses(), read), expected);
