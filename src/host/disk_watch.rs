@@ -1,4 +1,5 @@
-//! The thread that has each database look for calls to the disk that do not return.
+//! The thread that has each database look for calls to the disk that do not return, and
+//! looks for statements that ignore their cancellation.
 //!
 //! The thread reads only memory and uses no async runtime, so a hung disk cannot delay it.
 
@@ -29,6 +30,7 @@ impl DiskWatch {
         let watch = move || {
             while stopped.recv_timeout(DISK_WATCH_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout)
             {
+                sql::watchdog::inspect();
                 let pending = health.pending_calls();
                 for slot in registry.slots() {
                     slot.observe_disk(&pending);

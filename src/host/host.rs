@@ -13,7 +13,7 @@ use crate::disk_watch::DiskWatch;
 use crate::listen::listen;
 use crate::registry::{Registry, open_or_rebuild};
 use crate::sizing::HostBudgets;
-use pages::SpillOptions;
+use pages::{SpillOptions, Tenant};
 use replica::host_heartbeats::HostHeartbeats;
 use replica::{ClaimedDirectory, Database, Resources};
 use runtime::authorizer::Authorizer;
@@ -155,6 +155,7 @@ impl Host {
         let registry = Arc::clone(&self.registry);
         let mut resources = self.resources.clone();
         resources.statistics = Arc::default();
+        resources.tenant = Tenant::default();
         let node = self.config.node.clone();
         let opening = self
             .runtime
@@ -354,6 +355,7 @@ async fn open_default(
         authorizer: Arc::new(users),
         readers: readers.map_err(Error::io("start the reader threads"))?,
         budgets: budgets.default,
+        tenant: Tenant::default(),
         counters: Arc::default(),
         statistics: Arc::default(),
         traced: Arc::default(),

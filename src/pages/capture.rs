@@ -309,6 +309,8 @@ impl Frames {
             return Err(self.reject(FullReason::Deferred));
         }
         self.track_write(bytes, offset)?;
+        // A commit needs at least as much again. An open transaction thus never fills the disk.
+        self.bytes.set_disk_reserve(end - self.begin);
         self.bytes
             .write_at(bytes, offset - self.begin)
             .map_err(|error| {

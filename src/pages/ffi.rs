@@ -302,6 +302,10 @@ pub fn use_global_allocator() -> bool {
     // SAFETY: this option takes a pointer to the methods, which SQLite copies.
     let code = unsafe { sqlite::sqlite3_config(sqlite::SQLITE_CONFIG_MALLOC, &raw const methods) };
     code == sqlite::SQLITE_OK
+        // SQLite's own accounting holds a global lock, under which no allocation could wait.
+        // SAFETY: this option takes an integer.
+        && unsafe { sqlite::sqlite3_config(sqlite::SQLITE_CONFIG_MEMSTATUS, 0 as c_int) }
+            == sqlite::SQLITE_OK
 }
 
 /// Precedes each of SQLite's allocations, which need 8-byte alignment.

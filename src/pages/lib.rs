@@ -56,6 +56,7 @@ mod submitted;
 mod submitted_header;
 mod sync_latency;
 mod temporary_file;
+mod tenant;
 mod unreadable_schema;
 mod vfs;
 mod wal_index;
@@ -72,7 +73,8 @@ pub use error::{Error, OverlayError};
 pub use ffi::use_global_allocator;
 pub use genesis::{AutoVacuum, create, genesis_page, is_remnant};
 pub use heap::{
-    HeapAccount, HeapLimitExemption, heap_bytes, heap_bytes_max, is_heap_pinned, limit_heap,
+    HeapAccount, HeapCharge, HeapLimitExemption, heap_bytes, heap_bytes_max, is_heap_pinned,
+    limit_heap,
 };
 pub use image::{DatabaseImage, open_image};
 pub use info::{PRAGMAS_SHOWN, library_version, pragmas};
@@ -93,5 +95,6 @@ pub use submitted::{SubmitError, SubmittedPages};
 pub use submitted_header::SubmittedHeaderError;
 pub use sync_latency::SyncLatency;
 pub use temporary_file::take_temporary_file_error;
+pub use tenant::{ConnectionRole, EnteredTenant, Shortage, TemporarySpace, Tenant};
 pub use unreadable_schema::with_any_schema;
 pub use vfs::{NAME as VFS, enable_verification, take_corruption, take_full_reason};

@@ -24,11 +24,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use mutants::Bug;
-use wal::format::{frame_bytes, frame_offset};
+use wal::format::{FRAME_HEADER_BYTES, frame_bytes, frame_offset};
 use wal::{PageCount, PageHash, PageNumber, PageSize, index};
 
 use super::callback_panic::is_callback_panic_pending;
-use super::capture::{Captured, CommitFrame, Frames, FullReason, LastImages};
+use super::capture::{Captured, CommitFrame, Frames, FullReason, LastImages, word};
 use super::corruption::{CorruptPage, PageLocation};
 use super::disk_calls::{DiskTarget, disk_call};
 use super::ffi::{self, Lock, ResultCode};
@@ -138,6 +138,17 @@ pub(super) struct WriterState {
 }
 
 impl WriterState {
+    /// Fails if `page_count` pages would grow the database beyond its size limit.
+    fn check_size(&self, page_count: PageCount) -> Result<(), FullReason> {
+        if page_count <= self.hashes.page_count() {
+            return Ok(());
+        }
+        let bytes_max = self.gate.size_limit();
+        let fits = page_count.file_bytes(self.hashes.page_size()) <= bytes_max;
+        fits.then_some(())
+            .ok_or(FullReason::SizeLimit { bytes_max })
+    }
+
     pub(super) fn new(frames: Frames, hashes: PageHashes, gate: Box<dyn Gate>) -> Self {
         Self {
             frames,
@@ -363,6 +374,11 @@ impl Shim {
                 .get()
                 .map_or(Ok(()), |wal| wal.write(bytes, offset))?;
         }
+        // The size limit also applies before the commit, which may never come.
+        if bytes.len() == FRAME_HEADER_BYTES {
+            let checked = writer.check_size(PageCount(word(bytes, 0)));
+            checked.map_err(|reason| writer.frames.reject(reason))?;
+        }
         writer.frames.write(bytes, offset)
     }
 
@@ -502,11 +518,7 @@ impl Shim {
         pages: usize,
     ) -> Result<(), FullReason> {
         let page_size = writer.hashes.page_size();
-        let bytes = u64::from(commit.page_count.0) * u64::from(page_size.bytes());
-        let bytes_max = writer.gate.size_limit();
-        if bytes > bytes_max && commit.page_count > writer.hashes.page_count() {
-            return Err(FullReason::SizeLimit { bytes_max });
-        }
+        writer.check_size(commit.page_count)?;
         let checked = writer.gate.check_space(pages, commit.page_count, page_size);
         checked.map_err(FullReason::Rejected)?;
         let wal_bytes = frame_offset(commit.frame, page_size) + frame_bytes(page_size);

@@ -9,8 +9,10 @@
 //! | memory | [`SpillOptions::memory_bytes_max`] |
 //! | disk | two thirds of the space above [`SpillOptions::disk_reserve_bytes`], up to a limit |
 //!
-//! The last quarter of either budget is kept for small files, so large ones fail first.
+//! The last quarter of either budget is kept for small files, so large ones fail first. If the disk
+//! budget is exhausted, another database that holds more of it loses its largest file.
 
+use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::ops::Range;
@@ -18,12 +20,14 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
 use std::{fmt, thread};
 
 use parking_lot::{Mutex, RwLock};
 
 use super::disk_calls::{DiskTarget, disk_call};
 use super::ffi;
+use super::tenant::{Shortage, TemporarySpace, Tenant};
 
 /// The process-wide settings of [`SpillFile`].
 #[derive(Clone, Debug)]
@@ -50,6 +54,7 @@ pub struct SpillUsage {
 static OPTIONS: Mutex<Option<SpillOptions>> = Mutex::new(None);
 static MEMORY_BYTES: AtomicU64 = AtomicU64::new(0);
 static DISK_BYTES: AtomicU64 = AtomicU64::new(0);
+static DISK_FILES: Mutex<Vec<Weak<DiskFile>>> = Mutex::new(Vec::new());
 
 impl SpillOptions {
     /// Makes these the settings of the process.
@@ -120,7 +125,84 @@ struct State {
     length: u64,
     memory: Share,
     /// Created for the first chunk that does not fit into memory.
-    disk: Option<(File, Share)>,
+    disk: Option<Arc<DiskFile>>,
+    tenant: Tenant,
+}
+
+/// The part of a [`SpillFile`] that is on disk.
+struct DiskFile {
+    file: File,
+    tenant: Tenant,
+    /// `None` once another database has taken the space.
+    space: Mutex<Option<(Share, TemporarySpace)>>,
+}
+
+impl DiskFile {
+    fn create(dir: &Path, tenant: &Tenant) -> io::Result<Arc<Self>> {
+        // The node deletes files with this prefix when it starts.
+        let name = format!("scratch-{:016x}", u64::from_le_bytes(ffi::randomness()));
+        let share = Share {
+            used: &DISK_BYTES,
+            bytes: 0,
+        };
+        let created = Arc::new(Self {
+            file: unlinked_file(&dir.join(name))?,
+            tenant: tenant.clone(),
+            space: Mutex::new(Some((share, TemporarySpace::new(tenant.clone())))),
+        });
+        let mut files = DISK_FILES.lock();
+        files.retain(|file| file.strong_count() > 0);
+        files.push(Arc::downgrade(&created));
+        Ok(created)
+    }
+
+    /// Uses the file. The check comes last, because the file may be emptied during the call.
+    fn access(&self, call: impl FnOnce(&File) -> io::Result<()>) -> io::Result<()> {
+        let result = on_disk(|| call(&self.file));
+        self.space.lock().as_ref().ok_or_else(taken).and(result)
+    }
+
+    /// Returns whether the budget has room for another chunk.
+    fn add_chunk(&self, budget: u64) -> io::Result<bool> {
+        let mut space = self.space.lock();
+        let (share, own) = space.as_mut().ok_or_else(taken)?;
+        own.grow_to(share.bytes + CHUNK_BYTES)?;
+        Ok(share.grow_within(CHUNK_BYTES, budget))
+    }
+
+    fn remove_chunk(&self) {
+        if let Some((share, own)) = &mut *self.space.lock() {
+            share.shrink(CHUNK_BYTES);
+            own.shrink_to(share.bytes);
+        }
+    }
+
+    /// Empties the largest file of the database that holds the most, unless that is `requester`.
+    fn evict_for(requester: &Tenant) -> Option<()> {
+        let files: Vec<_> = DISK_FILES.lock().iter().filter_map(Weak::upgrade).collect();
+        let bytes = |file: &Self| {
+            file.space
+                .lock()
+                .as_ref()
+                .map_or(0, |(share, _)| share.bytes)
+        };
+        let mut held = BTreeMap::from([(requester.key(), CHUNK_BYTES)]);
+        for file in &files {
+            *held.entry(file.tenant.key()).or_default() += bytes(file);
+        }
+        let victim = files
+            .iter()
+            .max_by_key(|file| (held[&file.tenant.key()], bytes(file)))?;
+        (held[&victim.tenant.key()] > held[&requester.key()]).then_some(())?;
+        let _space = victim.space.lock().take();
+        victim.tenant.gave_way(Shortage::SpillSpace);
+        on_disk(|| victim.file.set_len(0)).ok()
+    }
+}
+
+fn taken() -> io::Error {
+    let reason = "this database held the most when other databases needed the space";
+    io::Error::new(io::ErrorKind::StorageFull, reason)
 }
 
 /// The location of [`CHUNK_BYTES`] of the content.
@@ -133,6 +215,14 @@ enum Chunk {
 
 impl Default for SpillFile {
     fn default() -> Self {
+        Self::of(Tenant::current())
+    }
+}
+
+impl SpillFile {
+    /// An empty file that is charged to `tenant`, instead of the current one.
+    #[must_use]
+    pub fn of(tenant: Tenant) -> Self {
         Self(RwLock::new(State {
             chunks: Vec::new(),
             length: 0,
@@ -141,11 +231,10 @@ impl Default for SpillFile {
                 bytes: 0,
             },
             disk: None,
+            tenant,
         }))
     }
-}
 
-impl SpillFile {
     /// The size of the content in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
@@ -210,16 +299,16 @@ impl SpillFile {
             chunk[start..].fill(0);
         }
         let kept = number + usize::from(start > 0);
-        if let Some((file, _)) = &state.disk {
-            on_disk(|| file.set_len(kept as u64 * CHUNK_BYTES))?;
+        if let Some(disk) = &state.disk {
+            disk.access(|file| file.set_len(kept as u64 * CHUNK_BYTES))?;
             if let Some(Chunk::Disk) = state.chunks[..kept].get(number) {
-                on_disk(|| file.write_all_at(&vec![0; CHUNK_LENGTH - start], length))?;
+                disk.access(|file| file.write_all_at(&vec![0; CHUNK_LENGTH - start], length))?;
             }
         }
         for chunk in state.chunks.drain(kept..) {
             match (chunk, &mut state.disk) {
                 (Chunk::Memory(_), _) => state.memory.shrink(CHUNK_BYTES),
-                (Chunk::Disk, Some((_, share))) => share.shrink(CHUNK_BYTES),
+                (Chunk::Disk, Some(disk)) => disk.remove_chunk(),
                 _ => {}
             }
         }
@@ -240,8 +329,8 @@ impl State {
         }
         if let Chunk::Memory(chunk) = &mut self.chunks[number] {
             chunk[start..start + bytes.len()].copy_from_slice(bytes);
-        } else if let Some((file, _)) = &self.disk {
-            on_disk(|| file.write_all_at(bytes, offset))?;
+        } else if let Some(disk) = &self.disk {
+            disk.access(|file| file.write_all_at(bytes, offset))?;
         }
         self.length = self.length.max(offset + bytes.len() as u64);
         Ok(())
@@ -254,7 +343,9 @@ impl State {
             (Some(Chunk::Memory(chunk)), _) => {
                 bytes.copy_from_slice(&chunk[start..start + bytes.len()]);
             }
-            (Some(Chunk::Disk), Some((file, _))) => on_disk(|| file.read_exact_at(bytes, offset))?,
+            (Some(Chunk::Disk), Some(disk)) => {
+                disk.access(|file| file.read_exact_at(bytes, offset))?;
+            }
             _ => bytes.fill(0),
         }
         Ok(())
@@ -290,25 +381,22 @@ impl State {
             let reason = format!("its budget of {} MiB is used up; {remedy}", budget >> 20);
             io::Error::new(io::ErrorKind::StorageFull, reason)
         };
-        let (file, share) = match &mut self.disk {
-            Some(disk) => disk,
-            None if budget < CHUNK_BYTES => return Err(exhausted()),
-            None => {
-                // The node deletes files with this prefix when it starts.
-                let name = format!("scratch-{:016x}", u64::from_le_bytes(ffi::randomness()));
-                let used = &DISK_BYTES;
-                let bytes = 0;
-                let file = unlinked_file(&options.dir.join(name))?;
-                self.disk.insert((file, Share { used, bytes }))
-            }
-        };
-        if !share.grow_within(CHUNK_BYTES, budget) {
+        if budget < CHUNK_BYTES {
             return Err(exhausted());
+        }
+        let disk = match &mut self.disk {
+            Some(disk) => disk,
+            None => self
+                .disk
+                .insert(DiskFile::create(&options.dir, &self.tenant)?),
+        };
+        while !disk.add_chunk(budget)? {
+            DiskFile::evict_for(&self.tenant).ok_or_else(exhausted)?;
         }
         // The file covers whole chunks, so that no read ends early.
         let chunks = self.chunks.len().max(number + 1) as u64;
-        let extended = on_disk(|| file.set_len(chunks * CHUNK_BYTES));
-        extended.inspect_err(|_| share.shrink(CHUNK_BYTES))
+        let extended = disk.access(|file| file.set_len(chunks * CHUNK_BYTES));
+        extended.inspect_err(|_| disk.remove_chunk())
     }
 }
 

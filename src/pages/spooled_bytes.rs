@@ -40,6 +40,11 @@ impl SpooledBytes {
         self
     }
 
+    /// See [`Self::with_disk_reserve`].
+    pub(super) const fn set_disk_reserve(&mut self, bytes: u64) {
+        self.disk_reserve_bytes = bytes;
+    }
+
     /// The size in bytes.
     #[must_use]
     pub const fn len(&self) -> u64 {
@@ -145,7 +150,7 @@ impl SpooledBytes {
         let Some(file) = self.file.as_ref().filter(|_| !bytes.is_empty()) else {
             return Ok(());
         };
-        if self.disk_reserve_bytes > 0 {
+        if self.disk_reserve_bytes > 0 && offset + bytes.len() as u64 > self.spooled {
             let dir = self.path.with_file_name(".");
             let disk = on_disk(|| rustix::fs::statvfs(&dir))?;
             let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);

@@ -103,6 +103,32 @@ pub fn deprioritize_thread() {
     system::deprioritize_thread();
 }
 
+/// A thread of this process, which other threads can observe while it lives.
+#[derive(Clone, Copy, Debug)]
+pub struct Thread(i32);
+
+impl Thread {
+    /// The calling thread.
+    #[must_use]
+    pub fn current() -> Self {
+        thread_local! {
+            static ID: i32 = system::thread_id();
+        }
+        Self(ID.with(|id| *id))
+    }
+
+    /// The CPU time that the thread has used. Always `None` on macOS.
+    #[must_use]
+    pub fn cpu_time(self) -> Option<Duration> {
+        system::thread_cpu_time(self.0)
+    }
+
+    /// Like [`deprioritize_thread`], or further if `is_lowest`. Does nothing on macOS.
+    pub fn deprioritize(self, is_lowest: bool) {
+        system::deprioritize_other_thread(self.0, is_lowest);
+    }
+}
+
 /// The number of threads that the process can have.
 #[must_use]
 pub fn threads_max() -> usize {

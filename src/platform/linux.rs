@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 use rustix::io::Errno;
-use rustix::process::{Signal, set_parent_process_death_signal, setpriority_process};
+use rustix::process::{Pid, Signal, set_parent_process_death_signal, setpriority_process};
 use sd_notify::NotifyState;
 use socket2::SockFilter;
 
@@ -27,6 +27,7 @@ pub(crate) const GO_OS_NAME: &str = "linux";
 
 /// The nice value of a deprioritized thread: about a tenth of the normal CPU share.
 const LOW_PRIORITY: i32 = 10;
+const LOWEST_PRIORITY: i32 = 19;
 
 pub(crate) fn preallocate(file: &File, range: Range<u64>) -> io::Result<()> {
     let length = range.end - range.start;
@@ -47,6 +48,34 @@ pub(crate) fn die_with_parent() -> io::Result<()> {
 pub(crate) fn deprioritize_thread() {
     // Contrary to POSIX, Linux keeps a nice value for each thread.
     let _ = setpriority_process(None, LOW_PRIORITY);
+}
+
+pub(crate) fn thread_id() -> i32 {
+    rustix::thread::gettid().as_raw_nonzero().get()
+}
+
+pub(crate) fn thread_cpu_time(id: i32) -> Option<Duration> {
+    let stat = fs::read_to_string(format!("/proc/self/task/{id}/stat")).ok()?;
+    // The time in user mode is the twelfth field after the name, which may contain anything.
+    let ticks: u64 = stat
+        .rsplit_once(')')?
+        .1
+        .split_whitespace()
+        .nth(11)?
+        .parse()
+        .ok()?;
+    Some(Duration::from_millis(
+        ticks * 1000 / rustix::param::clock_ticks_per_second(),
+    ))
+}
+
+pub(crate) fn deprioritize_other_thread(id: i32, is_lowest: bool) {
+    let priority = if is_lowest {
+        LOWEST_PRIORITY
+    } else {
+        LOW_PRIORITY
+    };
+    let _ = setpriority_process(Pid::from_raw(id), priority);
 }
 
 /// Linux has no ceiling below the hard limit.

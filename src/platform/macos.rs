@@ -91,6 +91,17 @@ pub(crate) fn deprioritize_thread() {
     unsafe { libc::pthread_set_qos_class_self_np(libc::qos_class_t::QOS_CLASS_UTILITY, 0) };
 }
 
+pub(crate) const fn thread_id() -> i32 {
+    0
+}
+
+pub(crate) const fn thread_cpu_time(_: i32) -> Option<std::time::Duration> {
+    None
+}
+
+/// Only a thread itself can lower its class of service.
+pub(crate) const fn deprioritize_other_thread(_: i32, _: bool) {}
+
 /// The lowest value of `kern.num_taskthreads` on any Mac.
 pub(crate) const fn threads_max() -> Option<u64> {
     Some(2048)

@@ -90,6 +90,20 @@ impl Database {
     /// this node leads. The limit is neither replicated nor stored.
     pub fn set_size_limit(&self, bytes: Option<u64>) {
         *self.slot.disk_space.size_limit.lock() = bytes;
+        // A database above its limit needs the space to delete rows.
+        let size = self
+            .slot
+            .cell
+            .get()
+            .map_or(0, |replica| replica.store.watches.database_bytes());
+        self.tenant()
+            .set_size_limit(bytes.map(|bytes| bytes.max(size)));
+    }
+
+    /// What the database holds of the process.
+    #[must_use]
+    pub fn tenant(&self) -> &pages::Tenant {
+        &self.slot.health.tenant
     }
 
     /// The operations of operators.
@@ -213,7 +227,7 @@ impl Database {
     /// `Busy` if disk space is insufficient, `Failed` if the file cannot be created, and `NotReady`
     /// or `OutOfService` if the node is not serving.
     pub async fn upload(&self) -> Result<Upload, RequestError> {
-        Upload::begin(self.slot.replica().map(|_| self.config())?).await
+        Upload::begin(self.slot.replica().map(|_| self.config())?, self.tenant()).await
     }
 
     /// The disk space, in bytes, that all uploads together may use now. This is slightly less than

@@ -14,6 +14,7 @@ mod failure_rate;
 mod local;
 mod memory;
 mod mounts;
+mod neighbours;
 mod observed;
 mod schema_read;
 mod write_wait;

@@ -28,7 +28,7 @@ use crate::settings_leader::SettingsLeader;
 use consensus::Consensus;
 use consensus::peers::wire;
 use raft_log::LeaderId;
-use runtime::blocking::blocking;
+use runtime::blocking::{blocking, isolated};
 use runtime::call::open;
 use runtime::client;
 use runtime::config::DatabaseConfig;
@@ -53,6 +53,7 @@ pub(crate) struct Loads {
     options: Arc<DatabaseConfig>,
     disk_space: Arc<DiskSpace>,
     endpoint: Endpoint,
+    tenant: pages::Tenant,
     watches: Watches,
     settings: Arc<SettingsStore>,
     reply_cache: Arc<ReplyCache>,
@@ -80,6 +81,7 @@ impl Loads {
             options: Arc::clone(&env.options),
             disk_space: Arc::clone(&store.disk_space),
             endpoint: env.endpoint.clone(),
+            tenant: env.health.tenant.clone(),
             watches: store.watches.clone(),
             settings: Arc::clone(&store.settings),
             reply_cache: Arc::clone(&store.reply_cache),
@@ -147,18 +149,27 @@ impl Loads {
             // A load that replaces the database must not wait for a schema that never ends.
             is_empty: options.replace != Some(true) && self.is_empty(deadline).await,
             page_bytes: self.watches.db_stats.borrow().page_size,
-            bytes_max: self.options.transaction_bytes_max,
+            bytes_max: self
+                .options
+                .transaction_bytes_max
+                .min(self.tenant.temporary_bytes_max()),
             reserve_bytes: reserve(&self.options),
             extensions: self.options.extensions.clone(),
             time_max: timeout,
-            cancel_token,
+            cancel_token: cancel_token.clone(),
         };
-        let prepared = blocking(move || preparation.run(permit));
+        let prepared = isolated(
+            self.tenant.clone(),
+            cancel_token,
+            "checking an upload",
+            move || preparation.run(permit),
+        );
         let prepared = tokio::time::timeout_at(deadline.into(), prepared).await;
         let late = |_| format!("the request did not finish within {timeout:?}");
         let (mut load, notices) = prepared
             .map_err(late)
-            .map_err(RequestError::NotCommitted)??;
+            .map_err(RequestError::NotCommitted)?
+            .flatten()?;
         load.archived = archived;
         let is_database = matches!(load.kind, LoadKind::Database { .. });
         let written = self
@@ -244,7 +255,7 @@ impl Loads {
         mut frames: FrameReader,
         bytes: u64,
     ) -> Result<Result<Upload, RequestError>, PeerError> {
-        let mut upload = match Upload::begin(&self.options).await {
+        let mut upload = match Upload::begin(&self.options, &self.tenant).await {
             Ok(upload) => upload,
             Err(error) => return Ok(Err(error)),
         };

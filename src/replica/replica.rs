@@ -68,6 +68,7 @@ impl Replica {
             env.options.data_dir.clone(),
         );
         tasks.spawn("repair pages", repair);
+        tasks.spawn("release memory", store.release_memory(&env.health.tenant));
         tasks.spawn("scrub", Arc::clone(&self.scrubber).run(was_closed));
         let genesis = Genesis::new(env, store, &self.group.consensus);
         let creation = genesis.create_database(Arc::clone(&self.restore), store.origin);

@@ -60,6 +60,8 @@ pub struct Resources {
     pub readers: ReaderThreads,
     /// The statement statistics of this database, which the host keeps while it sleeps.
     pub statistics: Arc<sql::Statistics>,
+    /// Is charged for what the database holds of the process.
+    pub tenant: pages::Tenant,
     /// What the database may use.
     pub budgets: Arc<Budgets>,
     /// The counters, which add up the events of all databases.
@@ -119,7 +121,7 @@ impl Slot {
         let endpoint = resources.endpoint.for_replica(id, identity.raft_id);
         let member = identity.member(&node, &options);
         let search = ClusterSearch::of(&options);
-        let health = Arc::new(Health::of_slot(&resources.health));
+        let health = Arc::new(Health::of_slot(&resources.health, resources.tenant.clone()));
         let dir = &options.data_dir;
         let disk_space = Arc::new(DiskSpace::new(&options, &resources.budgets.disk));
         let snapshots = SnapshotReceiver::new(

@@ -5,7 +5,10 @@ use std::panic::resume_unwind;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 
+use crate::requests::RequestError;
 use crate::tasks::TaskGuard;
+use pages::Tenant;
+use sql::CancelToken;
 
 /// Runs disk I/O or a long computation on the blocking thread pool and returns its result. A panic
 /// in `work` propagates to the caller.
@@ -27,6 +30,21 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
             Err(_) => pending().await,
         },
     }
+}
+
+/// Like [`blocking`], for work whose cost a client controls; see [`sql::watchdog::isolate`].
+///
+/// # Errors
+///
+/// `Busy` if the work was not started.
+pub async fn isolated<T: Send + 'static>(
+    tenant: Tenant,
+    cancel_token: CancelToken,
+    what: &'static str,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, RequestError> {
+    let done = blocking(move || sql::watchdog::isolate(&tenant, &cancel_token, what, work)).await;
+    done.map_err(|error| RequestError::Busy(error.to_string()))
 }
 
 /// Runs slow work from code that cannot await, such as a destructor. If the calling thread is

@@ -61,8 +61,12 @@ checks! {
     DiskHung = "disk_hung",
     /// Syncs have been slow for several seconds.
     DiskSlow = "disk_slow",
-    /// Memory is almost exhausted, or idle connections hold what statements need.
+    /// Memory is almost exhausted, or what statements need cannot be released.
     Memory = "memory",
+    /// A shared resource has run short, and the databases with the most of it had to give way.
+    Contention = "contention",
+    /// A statement keeps running although it was cancelled.
+    Runaway = "runaway",
     /// Checkpoints are blocked.
     Checkpoint = "checkpoint",
     /// The node rejects backups, or has given one up.

@@ -69,6 +69,12 @@ impl Client {
         CURRENT.try_with(Self::clone).ok()
     }
 
+    /// The client for which [`cancel_token`] has created this token.
+    #[must_use]
+    pub fn of(cancel_token: &CancelToken) -> Option<Self> {
+        cancel_token.client()?.downcast().ok().map(Self)
+    }
+
     /// The same client, with its permissions on the database of `authorizer`.
     #[must_use]
     pub fn with_authorizer(&self, authorizer: Arc<Authorizer>) -> Self {
@@ -250,8 +256,8 @@ pub struct Revoked;
 
 /// Creates the token for statements of the current client, with that client's time limit.
 pub fn cancel_token() -> CancelToken {
-    let time_limit = CURRENT.try_with(Client::time_limit);
-    time_limit.map(CancelToken::for_client).unwrap_or_default()
+    let create = |client: &Client| CancelToken::for_client(client.0.clone(), client.time_limit());
+    CURRENT.try_with(create).unwrap_or_default()
 }
 
 const PERMISSION_CHECK_INTERVAL: Duration = Duration::from_millis(500);

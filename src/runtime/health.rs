@@ -15,6 +15,7 @@ use crate::incidents::Incidents;
 use crate::outcomes::Outcomes;
 use crate::reported::Reported;
 use crate::timers::Timers;
+use pages::Tenant;
 
 /// The service state of a slot or of one opening of its replica. Everything except the failure
 /// belongs to the slot.
@@ -38,14 +39,17 @@ pub struct Health {
     pub incidents: Arc<Incidents>,
     /// Paces the checks and the other periodic work.
     pub timers: Timers,
+    /// What the database holds of the process.
+    pub tenant: Tenant,
     /// Has the name of a named database.
     span: Option<Span>,
 }
 
 impl Health {
     /// The state of a new slot.
-    pub fn of_slot(host: &Arc<HostHealth>) -> Self {
+    pub fn of_slot(host: &Arc<HostHealth>, tenant: Tenant) -> Self {
         Self {
+            tenant,
             host: Arc::clone(host),
             disk: Arc::new(DiskHealth::new(host.disk_calls.for_database())),
             span: Some(Span::current()),
@@ -66,6 +70,7 @@ impl Health {
             outcomes: Arc::clone(&slot.outcomes),
             incidents: Arc::clone(&slot.incidents),
             timers: slot.timers.clone(),
+            tenant: slot.tenant.clone(),
             span: slot.span.clone(),
         }
     }

@@ -6,14 +6,13 @@
 //! statements after a schema change, so the mode must be correct when a statement *runs*, not only
 //! when it is prepared. This also applies to the server's own control statements.
 
-use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ffi::c_int;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
-use pages::HeapAccount;
+use pages::{HeapAccount, Tenant};
 use parking_lot::{Mutex, MutexGuard};
 use rusqlite::ffi;
 
@@ -29,6 +28,7 @@ use super::schema_timer::SchemaTimer;
 use super::shadow_protection::Protection;
 use super::statistics::meter::ColumnNames;
 use super::time_slices::{self, SLICE};
+use super::watchdog::{self, DEPRIORITIZE_AFTER, ThreadRole, Watch};
 
 /// The privileges with which the connection currently runs statements.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -86,23 +86,14 @@ pub(crate) struct FlagPragmas {
     pub(crate) changed: Flags,
 }
 
-thread_local! {
-    static IS_DEPRIORITIZED: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Returns whether a slow query has lowered the priority of the current thread. Such a thread
-/// should not take new work.
-pub(crate) fn is_thread_deprioritized() -> bool {
-    IS_DEPRIORITIZED.get()
-}
-
 /// Authorizes the actions of one connection, and interrupts statements that time out or are
 /// cancelled.
 #[derive(Debug)]
 pub(crate) struct Guard {
     mode: AtomicU8,
     /// Is charged for the allocations between [`Self::start`] and [`Self::stop`].
-    pub(crate) heap: HeapAccount,
+    pub(crate) heap: Arc<HeapAccount>,
+    pub(crate) tenant: Tenant,
     denial: Mutex<Option<Denial>>,
     pub(crate) columns: Mutex<ColumnNames>,
     pub(crate) protection: Mutex<Protection>,
@@ -129,8 +120,9 @@ pub(crate) struct Guard {
     /// The token of the running request, or `None` if it cannot be cancelled.
     cancel_token: Mutex<Option<CancelToken>>,
     pub(crate) run_time: Mutex<RunTime>,
-    /// The running time after which a statement lowers the priority of its thread.
-    deprioritize_after: Mutex<Option<Duration>>,
+    /// The thread of the next request, or `None` on the fast path.
+    role: Mutex<Option<ThreadRole>>,
+    watch: Mutex<Option<Watch>>,
     /// The time at which statements are preempted: interrupted, to be rerun later.
     preempt_at: Mutex<Option<Instant>>,
     was_preempted: AtomicBool,
@@ -143,7 +135,8 @@ impl Guard {
     pub(crate) fn new(shutdown: Arc<AtomicBool>) -> Arc<Self> {
         Arc::new(Self {
             mode: AtomicU8::new(Mode::Server as u8),
-            heap: HeapAccount::open(),
+            heap: Arc::new(HeapAccount::open()),
+            tenant: Tenant::current(),
             denial: Mutex::new(None),
             protection: Mutex::default(),
             savepoint: Mutex::new(None),
@@ -163,7 +156,8 @@ impl Guard {
             shutdown,
             cancel_token: Mutex::new(None),
             run_time: Mutex::default(),
-            deprioritize_after: Mutex::new(None),
+            role: Mutex::new(Some(ThreadRole::Writer)),
+            watch: Mutex::new(None),
             columns: Mutex::default(),
             preempt_at: Mutex::new(None),
             was_preempted: AtomicBool::new(false),
@@ -206,6 +200,16 @@ impl Guard {
             self.run_time.lock().stop();
         }
         *self.cancel_token.lock() = cancel_token.cloned();
+        let watched = self.role().zip(cancel_token);
+        *self.watch.lock() =
+            watched.map(|(role, token)| Watch::begin(role, &self.tenant, &self.heap, token));
+    }
+
+    pub(crate) fn serves_client(&self) -> bool {
+        self.cancel_token
+            .lock()
+            .as_ref()
+            .is_some_and(CancelToken::is_of_client)
     }
 
     /// Returns whether the running request was cancelled, or has exceeded its time limit.
@@ -216,12 +220,16 @@ impl Guard {
     }
 
     /// Starts the timeout for one text, and clears any earlier denial.
-    pub(crate) fn start(&self, timeout: Option<Duration>) {
+    pub(crate) fn start(&self, sql: &str, timeout: Option<Duration>) {
         let now = Instant::now();
+        let deadline = timeout.and_then(|timeout| now.checked_add(timeout));
+        if let Some(watch) = &*self.watch.lock() {
+            watch.begin_statement(sql, deadline);
+        }
         *self.clock.lock() = Clock {
             started: Some(now),
             slice: None,
-            deadline: timeout.and_then(|timeout| now.checked_add(timeout)),
+            deadline,
         };
         self.expired.store(false, Ordering::Relaxed);
         self.heap.begin_statement();
@@ -231,6 +239,16 @@ impl Guard {
 
     /// Stops the timeout, so that the server's own statements are not interrupted.
     pub(crate) fn stop(&self) {
+        if self.heap.is_evicted() {
+            // A runaway ends without the progress handler, through a failed allocation.
+            let deadline = self.clock.lock().deadline;
+            self.expired.fetch_or(
+                deadline.is_some_and(|at| Instant::now() >= at),
+                Ordering::Relaxed,
+            );
+            self.was_preempted
+                .fetch_or(self.role().is_none(), Ordering::Relaxed);
+        }
         *self.clock.lock() = Clock::default();
         self.heap.end_statement();
     }
@@ -318,7 +336,7 @@ impl Guard {
     /// When the statement may continue, if it has used up its slice. Readers are limited by their
     /// pool instead.
     fn next_turn(&self) -> Option<Instant> {
-        if self.mode() == Mode::Server || self.deprioritize_after.lock().is_some() {
+        if self.mode() == Mode::Server || self.role() != Some(ThreadRole::Writer) {
             return None;
         }
         let mut clock = self.clock.lock();
@@ -328,6 +346,9 @@ impl Guard {
     }
 
     fn must_stop(&self) -> bool {
+        if watchdog::interrupts() {
+            return true;
+        }
         let mode = self.mode();
         if mode == Mode::Server {
             let is_over = |timer: &mut SchemaTimer| {
@@ -370,22 +391,21 @@ impl Guard {
         self.was_preempted.load(Ordering::Relaxed)
     }
 
-    /// Makes a statement that runs for longer than `time` lower the priority of its thread, unless
-    /// a preemption time is set.
-    pub(crate) fn deprioritize_after(&self, time: Duration) {
-        *self.deprioritize_after.lock() = Some(time);
+    /// Sets the thread of the next requests. `None` stands for an async worker, on which a
+    /// statement is preempted instead of handling a large value.
+    pub(crate) fn set_role(&self, role: Option<ThreadRole>) {
+        *self.role.lock() = role;
+        self.heap.set_inline(role.is_none());
+    }
+
+    pub(crate) fn role(&self) -> Option<ThreadRole> {
+        *self.role.lock()
     }
 
     fn deprioritize_if_slow(&self, started: Option<Instant>, now: Instant) {
-        if is_thread_deprioritized() {
-            return;
-        }
-        let (Some(after), Some(started)) = (*self.deprioritize_after.lock(), started) else {
-            return;
-        };
-        if now.duration_since(started) >= after {
-            IS_DEPRIORITIZED.set(true);
-            platform::deprioritize_thread();
+        let is_slow = started.is_some_and(|started| now - started >= DEPRIORITIZE_AFTER);
+        if is_slow && self.role() == Some(ThreadRole::Reader) {
+            watchdog::deprioritize_thread();
         }
     }
 

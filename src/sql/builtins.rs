@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use pages::HeapCharge;
 use parking_lot::Mutex;
 use regex_automata::hybrid::dfa::DFA;
 use regex_automata::nfa::thompson::{self, NFA, WhichCaptures, pikevm::PikeVM};
@@ -18,6 +19,8 @@ const PATTERN_BYTES_MAX: usize = 4096;
 const AUTOMATON_BYTES_MAX: usize = 6 << 20;
 /// The automata that the process keeps, beyond the newest.
 const CACHE_BYTES_MAX: usize = 2 * AUTOMATON_BYTES_MAX;
+/// The memory of a class such as `\w` while it is compiled.
+const CLASS_BYTES: usize = 8 << 10;
 const CACHE_ENTRIES_MAX: usize = 64;
 /// The limit for an automaton's states times the bytes that it reads without being interruptible.
 const MATCH_STEPS_MAX: usize = 1 << 26;
@@ -108,12 +111,20 @@ fn compile_cached(pattern: &[u8]) -> Result<Arc<PikeVM>, Failure> {
             "a REGEXP pattern can have at most {PATTERN_BYTES_MAX} bytes"
         )));
     }
-    let config = thompson::Config::new()
-        .which_captures(WhichCaptures::Implicit)
-        .nfa_size_limit(Some(AUTOMATON_BYTES_MAX));
-    let built = PikeVM::builder()
-        .thompson(config)
-        .build(&String::from_utf8_lossy(pattern));
+    let pattern_text = String::from_utf8_lossy(pattern);
+    let build = |bytes_max: usize| {
+        let bytes = 2 * bytes_max + pattern_text.matches('\\').count() * CLASS_BYTES;
+        let charge = HeapCharge::new(bytes as u64);
+        let _charge = charge.ok_or_else(|| Failure::new(ffi::SQLITE_NOMEM, "out of memory"))?;
+        let config = thompson::Config::new()
+            .which_captures(WhichCaptures::Implicit)
+            .nfa_size_limit(Some(bytes_max));
+        Ok::<_, Failure>(PikeVM::builder().thompson(config).build(&pattern_text))
+    };
+    let built = match build(AUTOMATON_BYTES_MAX / 16)? {
+        Err(error) if error.size_limit().is_some() => build(AUTOMATON_BYTES_MAX)?,
+        built => built,
+    };
     let automaton = Arc::new(built.map_err(|error| {
         if error.size_limit().is_some() {
             let advice = "use smaller counts, or [[:word:]], because \\w matches all of Unicode";

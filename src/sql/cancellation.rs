@@ -4,6 +4,7 @@
 //! batch. Cancelling it before that point guarantees that none of it is committed. After that
 //! point, the outcome is unknown to the caller that cancels it.
 
+use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::Duration;
@@ -20,7 +21,7 @@ struct CancelState {
     /// Used only for status reporting.
     has_started: AtomicBool,
     time_limit: Option<Duration>,
-    is_of_client: bool,
+    client: Option<Arc<dyn Any + Send + Sync>>,
 }
 
 /// A guard that cancels a request when dropped.
@@ -42,10 +43,10 @@ impl CancelToken {
     /// Creates a token for a client's requests, which count in the statement statistics. Each is
     /// interrupted, and fails as a whole, once its statements have run for `time_limit`.
     #[must_use]
-    pub fn for_client(time_limit: Option<Duration>) -> Self {
+    pub fn for_client(client: Arc<dyn Any + Send + Sync>, time_limit: Option<Duration>) -> Self {
         let shared = Arc::new(CancelState {
             time_limit,
-            is_of_client: true,
+            client: Some(client),
             ..CancelState::default()
         });
         Self { shared }
@@ -60,7 +61,13 @@ impl CancelToken {
     }
 
     pub(crate) fn is_of_client(&self) -> bool {
-        self.shared.is_of_client
+        self.shared.client.is_some()
+    }
+
+    /// The argument of [`Self::for_client`], which only the caller understands.
+    #[must_use]
+    pub fn client(&self) -> Option<Arc<dyn Any + Send + Sync>> {
+        self.shared.client.clone()
     }
 
     /// How long the statements of one request may run.

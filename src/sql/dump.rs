@@ -17,7 +17,7 @@ use super::private::{self, Origin};
 use super::raw::Prepared;
 use super::tokens::{Token, Tokens};
 use literal::{Quoted, literal};
-use pages::{DatabaseImage, Error, HeapAccount};
+use pages::{DatabaseImage, Error};
 
 pub(super) use export::{Sink, export};
 pub(super) use object::Object;
@@ -46,8 +46,7 @@ impl From<Failure> for DumpError {
 }
 
 /// Dumps `tables`, or the whole database if `tables` is empty, as SQL. The database must be in
-/// rollback journal mode and not in use. Blocks while `out` blocks. SQLite holds one row at a time,
-/// and the dump fails like any other statement if that is the most in a full heap.
+/// rollback journal mode and not in use. Blocks while `out` blocks. SQLite holds one row at a time.
 ///
 /// With an `image`, that is dumped, and `path` must be unused.
 ///
@@ -62,11 +61,7 @@ pub fn dump(
     out: &mut dyn Write,
 ) -> Result<(), DumpError> {
     let connection = open_either(path, image, extensions)?;
-    let account = HeapAccount::open();
-    account.begin_statement();
-    let written = write_dump(&connection, tables, out);
-    account.end_statement();
-    written
+    write_dump(&connection, tables, out)
 }
 
 fn write_dump(

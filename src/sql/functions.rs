@@ -207,6 +207,7 @@ pub(crate) fn install(
     limits: &Limits,
     guard: &Arc<Guard>,
 ) -> Result<(), Failure> {
+    raw::install_snippet(connection)?;
     replace(connection, &SLOW_FUNCTIONS, limits.value_bytes_max, guard)
 }
 

@@ -51,6 +51,7 @@ mod fast_path;
 mod functions;
 mod integrity;
 mod limits;
+mod linear;
 mod load;
 mod normalize;
 mod orphans;
@@ -79,6 +80,7 @@ mod settings;
 mod shadow_dependents;
 mod shadow_protection;
 mod shadow_tables;
+mod snippet;
 mod splitter;
 mod statement;
 mod statement_cache;
@@ -92,6 +94,7 @@ mod validate;
 mod values;
 mod vector;
 mod violations;
+pub mod watchdog;
 mod writer;
 
 pub use cancellation::{CancelOnDrop, CancelToken};
@@ -112,7 +115,6 @@ pub use private::{JournalMode, compact};
 pub use program::{Access, Paging, Plan, Program, RqliteProgram, Segment};
 pub use readers::{
     HeldReader, QueueFull, ReadResult, ReaderThreads, Readers, ReadersLoad, ReadersOptions,
-    STACK_BYTES,
 };
 pub use rebuild::build;
 pub use schema_log::{SchemaChange, SchemaChanges};
@@ -134,4 +136,5 @@ pub use validate::{HeaderError, MAGIC, ValidatedFile, ValidationError, validate}
 pub use values::{Outcome, Parameter, Reply, RequestKind, Rows, Statement, StatementResult, Value};
 pub use vector::{Vector, VectorError};
 pub use violations::ForeignKeyError;
+pub use watchdog::STACK_BYTES;
 pub use writer::{BatchResult, Import, Member, SetupError, SqlCommit, Writer, WriterOptions};

@@ -4,16 +4,18 @@
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, OpenFlags};
 
-use super::builtins;
+use super::authorizer::Guard;
 use super::extensions::Extensions;
 use super::limits::Limits;
 use super::patterns::VALUE_BYTES_MAX;
+use super::{builtins, functions, watchdog};
 use pages::Error;
 
 /// The approximate number of VDBE instructions between calls of the progress handler.
@@ -93,18 +95,33 @@ pub(super) fn configure(
         connection.set_db_config(option, is_on)?;
     }
     let deadline = Instant::now() + timeout;
-    let has_timed_out = move || Instant::now() >= deadline;
-    builtins::install(&connection, has_timed_out).map_err(rusqlite::Error::from)?;
+    restrict(&mut connection, move || Instant::now() >= deadline)?;
     let limited = Limits::default().set(&connection);
     let ready = limited.and_then(|()| extensions.load(&connection));
     ready.map_err(|failure| Error::ConnectionSetup(failure.message))?;
     // Allow values of any size, because no other request waits for this connection.
     connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)?;
-    connection.progress_handler(PROGRESS_INSTRUCTIONS, Some(has_timed_out))?;
+
     connection.execute_batch("PRAGMA cell_size_check = ON; PRAGMA mmap_size = 0;")?;
     connection.execute_batch("PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = MEMORY;")?;
     connection.execute_batch("PRAGMA synchronous = OFF;")?;
     Ok(connection)
+}
+
+/// Gives a private connection the functions of the live ones, and interrupts its statements once
+/// `is_over`, or once [`watchdog::isolate`] must stop.
+pub(super) fn restrict(
+    connection: &mut Connection,
+    is_over: impl Fn() -> bool + Clone + Send + 'static,
+) -> rusqlite::Result<()> {
+    let is_over = move || is_over() || watchdog::interrupts();
+    let limits = Limits {
+        value_bytes_max: VALUE_BYTES_MAX,
+        ..Limits::default()
+    };
+    functions::install(connection, &limits, &Guard::new(Arc::default()))?;
+    builtins::install(connection, is_over.clone())?;
+    connection.progress_handler(PROGRESS_INSTRUCTIONS, Some(is_over))
 }
 
 /// Writes a compacted copy of a database in rollback journal mode, with pages of `page_bytes`.

@@ -9,6 +9,7 @@
 
 mod callbacks;
 mod capture;
+mod full_text;
 mod table_function;
 
 use super::failure::Failure;
@@ -25,6 +26,7 @@ use super::packed_rows::ValueRef;
 use super::values::Value;
 pub(crate) use callbacks::install;
 pub(crate) use capture::{start_capture, stop_capture};
+pub(crate) use full_text::install_snippet;
 pub(crate) use table_function::{TableFunction, TableRows};
 
 /// Returns the error of the last call on `database`.

@@ -6,24 +6,30 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 
-use super::authorizer::Guard;
+use super::authorizer::{Guard, Mode};
 use super::cancellation::CancelToken;
 use super::client_transaction::Savepoints;
+use super::linear::is_linear;
+use super::packed_rows::ValueRef;
 use super::program::{Program, RqliteProgram};
-use super::raw;
+use super::raw::{self, Prepared};
 use super::read_only;
 use super::readers::ReadersOptions;
+use super::schema::prepare;
 use super::session::progress::{SessionState, Stop};
 use super::session::run::{ConnectionKind, Run};
 use super::statement::{Executor, inspection};
 use super::values::{Reply, RequestKind};
+use super::watchdog::ThreadRole;
 use super::writer::{SetupError, reject_request, run_texts, set_up};
-use pages::{CorruptPage, PageCheck};
+use pages::{CorruptPage, HeapAccount, PageCheck};
 
 /// A connection and its executor. The executor is declared first so that its prepared statements
 /// are dropped before the connection.
 pub(crate) struct Reader {
     executor: Executor,
+    /// Reads the schema cookie, and keeps its snapshot until it is reset.
+    schema_version: Prepared,
     connection: Connection,
     /// The result of [`Self::heap_bytes`] when the schema was last measured.
     measured_at_bytes: Option<u64>,
@@ -54,7 +60,8 @@ impl Reader {
             connection.progress_handler(1000, Some(move || handler.interrupts()))?;
             Ok::<(), SetupError>(guard.reading_schema(|| Ok(connection.execute_batch(&pragmas)?))?)
         })?;
-        guard.deprioritize_after(DEPRIORITIZE_AFTER);
+        guard.set_role(Some(ThreadRole::Reader));
+        let schema_version = prepare(&connection, "PRAGMA main.schema_version")?;
         let mut executor =
             Executor::new(&connection, guard, &options.foreign_keys, options.limits)?;
         executor.meter.statistics = Arc::clone(&options.statistics);
@@ -62,6 +69,7 @@ impl Reader {
             executor,
             connection,
             measured_at_bytes: None,
+            schema_version,
         })
     }
 
@@ -101,6 +109,7 @@ impl Reader {
             return Ok(Some(Reply::failed(failure)));
         }
         let must_rerun = match reply.progress() {
+            _ if was_preempted && self.executor.guard.role().is_none() => true,
             Some(progress) => {
                 progress.stop == Stop::Interrupted
                     && progress.results.is_empty()
@@ -109,6 +118,54 @@ impl Reader {
             None => was_preempted && matches!(program, Program::Rqlite(_)),
         };
         Ok((!must_rerun).then_some(reply))
+    }
+
+    /// Like [`Self::read`] on an async worker, for a program that [`Self::check_linear`] has
+    /// accepted under the schema `version`. Returns `None` if the pool must run the program.
+    pub(crate) fn read_inline(
+        &mut self,
+        program: &Program,
+        cancel_token: &CancelToken,
+        version: i64,
+        time_slice: Duration,
+    ) -> Option<Reply> {
+        self.executor.guard.set_role(None);
+        let is_checked = self.pin_schema() == Some(version);
+        let reply = is_checked.then(|| self.read(program, cancel_token, Some(time_slice)));
+        self.schema_version.reset();
+        self.executor.guard.set_role(Some(ThreadRole::Reader));
+        reply?.ok()?
+    }
+
+    /// Returns the version of the schema, if the program [is linear](is_linear) under that schema.
+    pub(crate) fn check_linear(
+        &mut self,
+        program: &Program,
+        cancel_token: &CancelToken,
+    ) -> Option<i64> {
+        let version = self.pin_schema();
+        let guard = &self.executor.guard;
+        guard.set_cancel_token(Some(cancel_token));
+        let is_accepted = self.executor.control.refresh_schema().is_ok()
+            && program.statements().all(|statement| {
+                guard.start(&statement.sql, None);
+                let checked = is_linear(guard, &self.connection, &statement.sql);
+                guard.stop();
+                checked.unwrap_or(false)
+            });
+        guard.set_cancel_token(None);
+        guard.set_mode(Mode::Server);
+        self.schema_version.reset();
+        version.filter(|_| is_accepted)
+    }
+
+    fn pin_schema(&mut self) -> Option<i64> {
+        self.executor.guard.set_mode(Mode::Server);
+        self.schema_version.step().ok()?;
+        match self.schema_version.value_ref(0) {
+            ValueRef::Integer(version) => Some(version),
+            _ => None,
+        }
     }
 
     /// Adds the last program to the statement statistics, unless it will run again.
@@ -136,6 +193,10 @@ impl Reader {
     /// The part of SQLite's heap that this connection holds.
     pub(crate) fn heap_bytes(&self) -> u64 {
         self.executor.guard.heap.bytes()
+    }
+
+    pub(crate) fn heap(&self) -> &HeapAccount {
+        &self.executor.guard.heap
     }
 
     /// Returns the size of the parsed schema, unless the connection's memory has hardly changed
@@ -231,8 +292,6 @@ impl Reader {
     }
 }
 
-/// A query that runs for this long lowers the priority of its thread.
-const DEPRIORITIZE_AFTER: Duration = Duration::from_secs(1);
 /// A schema that changes by less does not matter, and measuring costs less than reading this much.
 const MEASURE_AFTER_BYTES: u64 = 256 << 10;
 /// SQLite's default.

@@ -26,10 +26,10 @@ use super::reader::Reader;
 use super::statistics::Statistics;
 use super::writer::SetupError;
 pub(crate) use connections::Connections;
-use pages::PageCheck;
+use pages::{PageCheck, Tenant};
 use queue::{Job, LaneId, Work};
 pub use read::{HeldReader, ReadResult};
-pub use threads::{ReaderThreads, STACK_BYTES};
+pub use threads::ReaderThreads;
 
 /// The configuration of one database's readers.
 #[derive(Clone, Debug)]
@@ -68,6 +68,7 @@ struct Source {
     /// Verifies every page that is read against its hash.
     page_check: Option<Arc<PageCheck>>,
     lane: LaneId,
+    tenant: Tenant,
     /// Interrupts running statements. Closing the lane sets it.
     shutdown: Arc<AtomicBool>,
     fast_path: FastPath,
@@ -95,7 +96,8 @@ impl Readers {
         Self::open_verified(options, None)
     }
 
-    /// Opens the readers. With `page_check`, every page that is read is verified against its hash.
+    /// Opens the readers of the current [`Tenant`]. With `page_check`, every page that is read is
+    /// verified against its hash.
     ///
     /// # Errors
     ///
@@ -108,6 +110,7 @@ impl Readers {
         let lane = options.threads.add_lane(&shutdown);
         let source = Arc::new(Source {
             lane: lane.ok_or_else(|| io::Error::other("the reader threads are closed"))?,
+            tenant: Tenant::current(),
             connections: Connections::new(&options.limits),
             options,
             page_check,
@@ -141,6 +144,11 @@ impl Readers {
     #[must_use]
     pub fn schema_bytes(&self) -> u64 {
         self.source.connections.schema_bytes()
+    }
+
+    /// Closes the idle connections that must relieve SQLite's heap. Blocks.
+    pub fn release_memory(&self) {
+        self.source.connections.release_memory();
     }
 
     /// Interrupts this database's running queries and waits for them, drops its queued ones, and

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, ffi};
 
-use super::builtins;
 use super::cancellation::CancelToken;
 use super::dump::{self, DumpError};
 use super::extensions::Extensions;
 use super::failure::Failure;
 use super::pragmas::{self, Treatment};
+use super::private;
 use super::run_time::time_limit_exceeded;
 use super::schema::{each_row, strings};
 use super::script::Script;
@@ -22,7 +22,7 @@ use super::tokens::{self, Keyword};
 use super::validate::ValidationError;
 use super::vector::index::VectorIndex;
 use super::violations::Violations;
-use pages::{Error, HeapAccount};
+use pages::Error;
 
 /// Builds a database of at most `bytes_max` in a new file by running a script, like `sqlite3 into <
 /// script`. This is used for dumps that replace the database, and for dumps that write the schema
@@ -48,14 +48,13 @@ pub fn build(
     let cancel_token = cancel_token.clone();
     let is_over = move || cancel_token.is_cancelled() || started.elapsed() >= timeout;
     let connection = begin(into, (page_bytes, bytes_max), extensions, is_over.clone())?;
-    let heap = HeapAccount::open();
+
     let summary = script.run(&connection, foreign_keys, |statement| {
         // A short statement never reaches the progress handler.
         if is_over() {
             return Err(Failure::new(ffi::SQLITE_INTERRUPT, "interrupted"));
         }
-        let run = || run_statement(&connection, &statement.sql);
-        heap.charge(run).map_err(|failure: Failure| {
+        run_statement(&connection, &statement.sql).map_err(|failure: Failure| {
             let sql: String = statement
                 .sql
                 .trim()
@@ -177,7 +176,7 @@ fn begin(
 ) -> Result<Connection, ValidationError> {
     let begin = || {
         let mut connection = Connection::open(into)?;
-        builtins::install(&connection, is_over.clone()).map_err(rusqlite::Error::from)?;
+        private::restrict(&mut connection, is_over)?;
         let loaded = extensions.load(&connection);
         loaded.map_err(|failure| Error::ConnectionSetup(failure.message))?;
         connection.pragma_update(None, "page_size", page_bytes)?;
@@ -187,7 +186,7 @@ fn begin(
         connection.query_row(&set, (), |_| Ok(()))?;
         connection.execute_batch("PRAGMA journal_mode=MEMORY; PRAGMA synchronous=OFF;")?;
         connection.execute_batch("PRAGMA foreign_keys=OFF")?;
-        connection.progress_handler(PROGRESS_INSTRUCTIONS, Some(is_over))?;
+
         connection.authorizer(Some(authorize))?;
         Ok(connection)
     };
@@ -223,4 +222,3 @@ fn is_allowed(pragma: &str) -> bool {
 const EXCERPT_CHARACTERS: usize = 80;
 /// The maximum growth of a database converted to UTF-8, allowing for half-full pages.
 const GROWTH_FACTOR_MAX: u64 = 4;
-const PROGRESS_INSTRUCTIONS: std::ffi::c_int = 10_000;

@@ -6,6 +6,9 @@ use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Take};
 use std::path::Path;
 
 use super::tokens::{SemicolonScanner, Token, Tokens, is_blank};
+use pages::{HeapCharge, Tenant};
+
+const PIECE_BYTES: u64 = 256 << 10;
 
 /// The length of the longest statement. SQLite needs several times this much memory to run it.
 fn statement_bytes_max() -> u64 {
@@ -14,17 +17,25 @@ fn statement_bytes_max() -> u64 {
 }
 
 /// A reader of the statements in a file.
-pub(super) struct Splitter(Take<BufReader<File>>);
+pub(super) struct Splitter {
+    file: Take<BufReader<File>>,
+    /// The memory of the latest statement. Each named database can run a load at the same time.
+    charges: Vec<HeapCharge>,
+}
 
 impl Splitter {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
-        Ok(Self(BufReader::new(File::open(path)?).take(0)))
+        Ok(Self {
+            file: BufReader::new(File::open(path)?).take(0),
+            charges: Vec::new(),
+        })
     }
 
     /// Reads the next statement with the comments before it. Fails with `InvalidData` if the file
     /// is not text or the statement is too long.
     pub(super) fn next_statement(&mut self) -> io::Result<Option<String>> {
-        self.0.set_limit(statement_bytes_max());
+        self.charges.clear();
+        self.file.set_limit(statement_bytes_max());
         let mut sql = self.segment()?;
         let mut is_in_trigger = creates_trigger(&sql);
         while is_in_trigger {
@@ -35,17 +46,38 @@ impl Splitter {
         Ok(Some(sql).filter(|sql| !sql.is_empty()))
     }
 
+    fn charge(&mut self) -> io::Result<()> {
+        let pieces = (statement_bytes_max() - self.file.limit()) / PIECE_BYTES;
+        if pieces > self.charges.len() as u64 && Tenant::current().name().is_some() {
+            let message = "out of memory: a statement is too long; load a SQLite file instead";
+            let charge = HeapCharge::new(PIECE_BYTES);
+            self.charges
+                .push(charge.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, message))?);
+        }
+        Ok(())
+    }
+
     /// Reads through the next semicolon outside quotes and comments, or to the end of the file.
     fn segment(&mut self) -> io::Result<String> {
         let mut text = Vec::new();
         let mut scanner = SemicolonScanner::default();
         loop {
             let start = text.len();
-            if self.0.read_until(b';', &mut text)? == 0 || scanner.scan(&text[start..]).is_some() {
+            while (&mut self.file)
+                .take(PIECE_BYTES)
+                .read_until(b';', &mut text)?
+                > 0
+            {
+                self.charge()?;
+                if text.ends_with(b";") {
+                    break;
+                }
+            }
+            if text.len() == start || scanner.scan(&text[start..]).is_some() {
                 break;
             }
         }
-        if self.0.limit() == 0 {
+        if self.file.limit() == 0 {
             let mib = statement_bytes_max() >> 20;
             let message =
                 format!("a statement is longer than {mib} MiB; load a SQLite file instead");

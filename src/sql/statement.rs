@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use pages::PageCheck;
+use pages::{HeapLimitExemption, PageCheck};
 use rusqlite::{Connection, ffi};
 
 use self::protection::ProtectionUpdater;
@@ -31,6 +31,7 @@ use super::denial::Denial;
 use super::failure::{Failure, MANY_STATEMENTS, NO_STATEMENT, RESULT_TOO_LARGE, explain_full};
 use super::functions;
 use super::limits::Limits;
+use super::linear;
 use super::parameters;
 use super::patterns;
 use super::raw::{self, Prepared};
@@ -154,6 +155,17 @@ impl Executor {
         })
     }
 
+    /// Frees the parsed schema and all caches. No transaction may be open.
+    pub(crate) fn shrink(&mut self, connection: &Connection) -> Result<(), Failure> {
+        let _exempt = HeapLimitExemption::new();
+        self.cache.clear();
+        self.guard.set_mode(Mode::Server);
+        raw::release_page_cache(connection);
+        let reset = connection.execute_batch("PRAGMA writable_schema=RESET");
+        self.guard.heap.mark_released();
+        Ok(reset?)
+    }
+
     /// Returns the storage for the results of a new request.
     pub(crate) fn result_space(&self) -> ResultSpace {
         ResultSpace::new(&self.limits)
@@ -221,7 +233,7 @@ impl Executor {
         space: &mut ResultSpace,
     ) -> (Outcome, Option<Failure>) {
         let start = Instant::now();
-        self.guard.start(scope.timeout);
+        self.guard.start(&statement.sql, scope.timeout);
         let is_open = self.has_open_transaction();
         if !is_open {
             self.in_batch = !connection.is_autocommit();
@@ -229,7 +241,8 @@ impl Executor {
         self.statements_kept = (!is_open).then_some(0);
         self.transaction.begin_text();
         self.meter.running = Running::default();
-        let result = self.run_text(connection, statement, scope, space);
+        let result = linear::admit(&self.guard, &mut self.control, connection, &statement.sql)
+            .and_then(|()| self.run_text(connection, statement, scope, space));
         self.transaction.end_text(self.statements_kept.is_some());
         if self.is_aborted(connection) {
             self.transaction.forget();
@@ -278,11 +291,13 @@ impl Executor {
             }
         } else if failure.code == ffi::SQLITE_FULL {
             failure = explain_full(connection, failure);
-        } else if failure.code & 0xff == ffi::SQLITE_NOMEM
-            || (failure.code == ffi::SQLITE_INTERRUPT && self.guard.heap.is_evicted())
+        } else if !self.guard.has_timed_out()
+            && (failure.code & 0xff == ffi::SQLITE_NOMEM
+                || (failure.code == ffi::SQLITE_INTERRUPT && self.guard.heap.is_evicted()))
         {
             failure = out_of_memory(self.was_read || kind == RequestKind::Query);
         } else if self.guard.has_timed_out() {
+            failure.code = ffi::SQLITE_INTERRUPT;
             let is_query =
                 kind == RequestKind::Query || (kind == RequestKind::Unified && self.was_read);
             failure.message = if is_query {

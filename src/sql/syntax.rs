@@ -20,7 +20,6 @@ pub struct SyntaxError(Failure);
 /// Checks SQL syntax on a private connection to an empty in-memory database.
 pub struct SyntaxChecker {
     connection: Connection,
-    guard: Arc<Guard>,
 }
 
 impl SyntaxChecker {
@@ -36,7 +35,7 @@ impl SyntaxChecker {
         // Some pragmas take effect on the whole process at compile time. The guard denies them.
         raw::install(&connection, &guard)?;
         guard.set_mode(Mode::Read);
-        Ok(Self { connection, guard })
+        Ok(Self { connection })
     }
 
     /// Checks the statements of `sql` in order. The check stops successfully at the first statement
@@ -46,18 +45,11 @@ impl SyntaxChecker {
     ///
     /// Returns the first syntax error.
     pub fn check(&self, sql: &str) -> Result<(), SyntaxError> {
-        self.guard.start(None);
-        let checked = self.compile_each(sql);
-        self.guard.stop();
-        checked
-    }
-
-    fn compile_each(&self, sql: &str) -> Result<(), SyntaxError> {
         let Ok(terminated) = CString::new(sql) else {
             return Ok(());
         };
         let mut offset = 0;
-        while offset < sql.len() {
+        while offset < sql.len() && !crate::watchdog::interrupts() {
             match Prepared::new(&self.connection, &terminated, offset) {
                 Ok((_, end)) => offset = end.max(offset + 1),
                 Err(failure) if is_syntax(&failure.message) => return Err(SyntaxError(failure)),

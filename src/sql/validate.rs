@@ -32,7 +32,7 @@ use super::schema::strings;
 use super::schema_size::{self, SchemaTooLarge};
 use super::shadow_dependents;
 use super::violations::ForeignKeyError;
-use pages::{Error, HeapAccount};
+use pages::Error;
 
 /// The first 16 bytes of every SQLite database.
 pub const MAGIC: &[u8; 16] = b"SQLite format 3\0";
@@ -153,18 +153,6 @@ pub struct ValidatedFile {
 ///
 /// See [`ValidationError`].
 pub fn validate(
-    path: &Path,
-    converted: &Path,
-    page_bytes: u32,
-    extensions: &Extensions,
-    timeout: Duration,
-) -> Result<ValidatedFile, ValidationError> {
-    // Whatever the file contains, it cannot take the memory of other statements.
-    HeapAccount::open()
-        .charge(|| check_and_convert(path, converted, page_bytes, extensions, timeout))
-}
-
-fn check_and_convert(
     path: &Path,
     converted: &Path,
     page_bytes: u32,

@@ -232,8 +232,8 @@ impl Writer {
         options.extensions.load(connection)?;
         guard.heap.set_writer();
         // Only sorts that exceed the page cache have worker threads. The collation of an extension
-        // might not be thread-safe.
-        if options.extensions.names().is_empty() {
+        // might not be thread-safe. Their memory and files would count for no database.
+        if options.extensions.names().is_empty() && !options.limits.is_heap_shared {
             connection.pragma_update(None, "threads", SORTER_THREADS)?;
         }
         let (mut executor, pragmas) = pages::with_any_schema(connection, || {
@@ -246,6 +246,10 @@ impl Writer {
             let executor = Executor::new(connection, guard, &options.foreign_keys, options.limits);
             executor.map(|executor| (executor, pages::pragmas(connection)))
         })?;
+        if options.limits.is_heap_shared {
+            // The schema was parsed before the account existed, and a follower never needs it.
+            executor.shrink(connection)?;
+        }
         executor.tracker = Tracker::new(&options.capture);
         executor.meter.statistics = Arc::clone(&options.statistics);
         executor.meter.is_writer = true;
@@ -269,6 +273,22 @@ impl Writer {
     /// Verifies the pages that are read beside the write connection, which has its own check.
     pub fn set_page_check(&mut self, page_check: &Arc<PageCheck>) {
         self.executor.page_check = Some(Arc::clone(page_check));
+    }
+
+    /// Records whether the connection waits for work, without a transaction. It then gives up its
+    /// caches if SQLite's heap needs them.
+    pub fn set_idle(&mut self, connection: &Connection, is_idle: bool) {
+        if self.executor.guard.heap.should_shrink() && connection.is_autocommit() {
+            // After a failure, the next shortage asks again.
+            let _ = self.executor.shrink(connection);
+        }
+        self.executor.guard.heap.set_idle(is_idle);
+    }
+
+    /// Whether the open transaction must be rolled back to relieve SQLite's heap.
+    #[must_use]
+    pub fn must_release_memory(&self) -> bool {
+        self.executor.guard.heap.must_release()
     }
 
     /// Whether the last transaction was rolled back because a disk is full.

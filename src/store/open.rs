@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use tokio::sync::Notify;
+
 use crate::applied_state::AppliedStateTracker;
 use crate::disk_space::DiskSpace;
 use crate::gate::{GateState, Origin};
@@ -18,9 +20,9 @@ use crate::stages::Stages;
 use crate::traced::TracedBatches;
 use crate::transactions::Transactions;
 use crate::watches::{DurableCheckpoint, WatchSenders, Watches};
-use crate::writer_thread::WriterHandle;
 use crate::writer_thread::setup::WriterSetup;
-use pages::{DatabaseOptions, StartLock, heap_bytes_max};
+use crate::writer_thread::{Job, WriterHandle};
+use pages::{ConnectionRole, DatabaseOptions, StartLock, Tenant, heap_bytes_max};
 use raft_log::log::Log;
 use runtime::blocking::blocking;
 use runtime::config::DatabaseConfig;
@@ -76,6 +78,30 @@ pub struct Store {
 }
 
 impl Store {
+    /// The task that has idle connections release their memory whenever SQLite's heap needs it.
+    pub fn release_memory(&self, tenant: &Tenant) -> impl Future<Output = ()> + use<> {
+        let asked = Arc::new(Notify::new());
+        let asking = Arc::clone(&asked);
+        let writer = Arc::downgrade(&self.writer_thread);
+        tenant.on_shortage(move |role| match role {
+            ConnectionRole::Writer => drop(
+                writer
+                    .upgrade()
+                    .inspect(|writer| writer.submit(Job::ReleaseMemory)),
+            ),
+            ConnectionRole::Reader => asking.notify_one(),
+        });
+        let watches = self.watches.clone();
+        async move {
+            loop {
+                asked.notified().await;
+                if let Ok(readers) = watches.readers().cloned() {
+                    blocking(move || readers.release_memory()).await;
+                }
+            }
+        }
+    }
+
     /// Starts the writer thread, which opens the database if there is one.
     ///
     /// # Errors

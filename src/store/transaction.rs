@@ -341,4 +341,6 @@ pub(crate) fn timed_out(reason: &str) -> StepError {
     StepError::new(ErrorCode::TransactionTimeout, message)
 }
 
+/// The reason of a transaction that is [`lost`] to relieve SQLite's heap.
+pub(crate) const HELD_MEMORY: &str = "its database held too much memory (-memory-limit)";
 const SQL_CHARS_MAX: usize = 200;

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::fairness::largest_holder;
-use crate::transaction::{Ending, Location, Transaction, lost, revoked, timed_out};
+use crate::transaction::{Ending, HELD_MEMORY, Location, Transaction, lost, revoked, timed_out};
 use runtime::client::ClientKey;
 use runtime::counters::{Counters, NodeCounter};
 use runtime::pool::Share;
@@ -201,6 +201,18 @@ impl Transactions {
     /// Rolls back the largest idle readers while together they hold too much of SQLite's heap. A
     /// cursor with a sort holds a few MiB. Running statements are limited by the heap itself.
     pub fn limit_memory(&self) {
+        let must_release = |location: &mut Location| match location {
+            Location::Reader(reader) => reader
+                .held
+                .as_ref()
+                .is_some_and(HeldReader::must_release_memory),
+            _ => false,
+        };
+        for reader in self.all() {
+            if reader.with_location(must_release) {
+                reader.abort(lost(HELD_MEMORY));
+            }
+        }
         let bytes = |location: &mut Location| match location {
             Location::Reader(reader) => reader.held.as_ref().map(HeldReader::heap_bytes),
             _ => None,

@@ -12,7 +12,8 @@ use flate2::read::MultiGzDecoder;
 
 use crate::disk_space::reserve;
 use crate::scratch::{Scratch, check_space_with_reserve};
-use runtime::blocking::{blocking, blocking_in_place};
+use pages::{TemporarySpace, Tenant};
+use runtime::blocking::{blocking, blocking_in_place, isolated};
 use runtime::config::DatabaseConfig;
 use runtime::requests::RequestError;
 use sql::{CancelToken, MAGIC};
@@ -39,6 +40,7 @@ pub struct Upload {
     /// CRC-32 of the bytes written so far.
     checksum: crc32fast::Hasher,
     limits: Limits,
+    space: TemporarySpace,
     /// Bytes not yet written, so that small pieces do not cost a system call each.
     buffer: Vec<u8>,
 }
@@ -54,18 +56,23 @@ struct Limits {
 
 impl Upload {
     /// Creates the file in the data directory. Fails with `Busy` if disk space is insufficient.
-    pub async fn begin(options: &DatabaseConfig) -> Result<Self, RequestError> {
+    pub async fn begin(options: &DatabaseConfig, tenant: &Tenant) -> Result<Self, RequestError> {
         let dir = options.data_dir.clone();
         let limits = Limits {
             bytes_max: options.transaction_bytes_max,
             spare_bytes: reserve(options),
         };
-        blocking(move || Self::create(dir, limits)).await
+        let tenant = tenant.clone();
+        blocking(move || Self::create(dir, limits, tenant)).await
     }
 
     /// Takes over a file on the same file system, without copying it.
-    pub async fn adopt(options: &DatabaseConfig, path: PathBuf) -> Result<Self, RequestError> {
-        let mut upload = Self::begin(options).await?;
+    pub async fn adopt(
+        options: &DatabaseConfig,
+        tenant: &Tenant,
+        path: PathBuf,
+    ) -> Result<Self, RequestError> {
+        let mut upload = Self::begin(options, tenant).await?;
         let adopted = blocking(move || {
             std::fs::rename(path, upload.path())?;
             upload.file = File::open(upload.path())?;
@@ -75,7 +82,7 @@ impl Upload {
         adopted.await.map_err(|error| failed(&error))
     }
 
-    fn create(dir: PathBuf, limits: Limits) -> Result<Self, RequestError> {
+    fn create(dir: PathBuf, limits: Limits, tenant: Tenant) -> Result<Self, RequestError> {
         check_space_with_reserve(&dir, 0, limits.spare_bytes)?;
         let scratch = Scratch::name(&dir).map_err(|error| failed(&error))?;
         let file = scratch.create().map_err(|error| failed(&error))?;
@@ -87,6 +94,7 @@ impl Upload {
             checksum: crc32fast::Hasher::new(),
             limits,
             buffer: Vec::new(),
+            space: TemporarySpace::new(tenant),
         })
     }
 
@@ -118,6 +126,9 @@ impl Upload {
     }
 
     fn append(&mut self, bytes: &[u8]) -> Result<(), RequestError> {
+        let grown = self.space.grow_to(self.bytes + bytes.len() as u64);
+        grown
+            .map_err(|error| RequestError::TooLarge(format!("cannot store the upload: {error}")))?;
         let spare_bytes = self.limits.spare_bytes;
         check_space_with_reserve(&self.dir, bytes.len() as u64, spare_bytes)?;
         self.file.write_all(bytes).map_err(|error| failed(&error))?;
@@ -148,7 +159,11 @@ impl Upload {
         }
         let cancel_token = CancelToken::default();
         let _cancel_on_drop = cancel_token.drop_guard();
-        blocking(move || upload.uncompressed(&cancel_token)).await
+        let tenant = upload.tenant().clone();
+        isolated(tenant, cancel_token, "decompressing an upload", move || {
+            upload.uncompressed()
+        })
+        .await?
     }
 
     /// The time that a load of this size may need. SQL with short rows loads at only 512 KiB/s.
@@ -157,12 +172,12 @@ impl Upload {
         Duration::from_secs(1 + self.bytes / (512 << 10))
     }
 
-    fn uncompressed(self, cancel_token: &CancelToken) -> Result<Self, RequestError> {
-        let mut plain = Self::create(self.dir.clone(), self.limits)?;
+    fn uncompressed(self) -> Result<Self, RequestError> {
+        let mut plain = Self::create(self.dir.clone(), self.limits, self.tenant().clone())?;
         let source = File::open(self.path()).map_err(|error| failed(&error))?;
         let mut gzip = MultiGzDecoder::new(io::BufReader::new(source));
         let mut chunk = vec![0; BUFFER_BYTES];
-        while !cancel_token.is_cancelled() {
+        while !sql::watchdog::interrupts() {
             let count = gzip.read(&mut chunk).map_err(|error| {
                 RequestError::InvalidInput(format!("invalid gzip data: {error}"))
             })?;
@@ -198,6 +213,11 @@ impl Upload {
         let count = blocking_in_place(|| self.file.read_at(&mut head, 0))?;
         head.truncate(count);
         Ok(head)
+    }
+
+    /// The database that the upload is for.
+    pub const fn tenant(&self) -> &Tenant {
+        self.space.tenant()
     }
 
     /// The size of the stored data in bytes.
@@ -237,8 +257,9 @@ pub fn failed(error: &dyn std::fmt::Display) -> RequestError {
 }
 
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
-/// The size of one file write, and of one frame when the upload is forwarded.
-const BUFFER_BYTES: usize = 1 << 20;
+/// The size of one file write, and of one frame when the upload is forwarded. Every connection can
+/// hold this much.
+const BUFFER_BYTES: usize = 64 << 10;
 
 #[cfg(test)]
 mod tests {
@@ -252,7 +273,7 @@ mod tests {
                 bytes_max: 100,
                 spare_bytes,
             };
-            Upload::create(dir.path().to_owned(), limits)
+            Upload::create(dir.path().to_owned(), limits, Tenant::default())
         };
         let mut upload = start_upload(0).unwrap();
         assert_eq!(upload.append(b"SELECT 1"), Ok(()));

@@ -95,6 +95,8 @@ pub enum Job {
         /// Receives the outcome.
         done: oneshot::Sender<SubmitResult>,
     },
+    /// Wake up, because the write connection must relieve SQLite's heap.
+    ReleaseMemory,
     /// Serve the queued snapshot requests.
     PinSnapshot,
     /// Inject an accepted delta. For the last chunk of a transaction, `earlier` has the other
@@ -154,6 +156,7 @@ impl WriterHandle {
             .spawn(move || {
                 setup.health.disk.calls.attach_thread();
                 let _span = setup.health.enter_span();
+                let _tenant = setup.health.tenant.enter();
                 match Storage::new(&setup, lock, hashes, &corrupted) {
                     // If the caller is no longer waiting for the result, the thread is not needed.
                     Ok(storage) if opened.send(Ok(())).is_ok() => {
@@ -272,6 +275,11 @@ impl<'a> WriterThread<'a> {
                 }
                 Err(RecvTimeoutError::Disconnected) => return None,
             }
+            if sql::watchdog::is_thread_deprioritized() {
+                self.health
+                    .reopen("a runaway statement has left the writer at a low priority");
+                return None;
+            }
             self.serve_snapshot_requests();
             self.storage.publish_stats();
         }
@@ -294,7 +302,10 @@ impl<'a> WriterThread<'a> {
             } else {
                 self.checkpointer.step_timeout()
             };
-            return postponed.map_or_else(|| queue.recv_timeout(timeout), Ok);
+            self.storage.set_idle(true);
+            let job = postponed.map_or_else(|| queue.recv_timeout(timeout), Ok);
+            self.storage.set_idle(false);
+            return job;
         }
         let is_waiting = |job: &Job| match job {
             Job::Writes(queue) => queue.waiting() > 0,
@@ -306,9 +317,11 @@ impl<'a> WriterThread<'a> {
         let blocked = has_waiters.then(|| since.elapsed());
         self.write_lock.supervise(&mut self.storage, blocked);
         match job? {
-            job @ (Job::Steps(_) | Job::Resume(_) | Job::PinSnapshot | Job::Close { .. }) => {
-                Ok(job)
-            }
+            job @ (Job::Steps(_)
+            | Job::Resume(_)
+            | Job::PinSnapshot
+            | Job::ReleaseMemory
+            | Job::Close { .. }) => Ok(job),
             job @ (Job::Inject { .. } | Job::Install { .. }) => {
                 self.write_lock
                     .abort(&mut self.storage, lost(LEADER_CHANGED));
@@ -333,6 +346,7 @@ impl<'a> WriterThread<'a> {
                 self.checkpoint_when_due();
             }
             Job::Resume(queue) => queue.resume(),
+            Job::ReleaseMemory => {}
             Job::Load { ref load, .. }
                 if self.checkpointer.is_wal_flooded() && load.files.0.bytes() > LARGE_BYTES =>
             {

@@ -24,6 +24,7 @@ use crate::record::{DatabaseId, GroupKey};
 use crate::registry::Registry;
 use crate::sizing;
 use mutants::Bug;
+use pages::Tenant;
 use replica::{ClaimedDirectory, Database, Resources, describe_corruption, scrub_files};
 use runtime::authorizer::Authorizer;
 use runtime::blocking::blocking;
@@ -310,6 +311,10 @@ impl Opener {
             on_open: |_| {},
             authorizer,
             statistics: self.statistics.of(key.uuid),
+            tenant: match key.uuid {
+                DatabaseId::CATALOG => Tenant::with_reserve(),
+                uuid => Tenant::named(self.catalog.describe(uuid)),
+            },
             ..self.resources.clone()
         };
         self.registry
@@ -407,6 +412,16 @@ impl Opener {
 
     /// Closes the replica, and moves it to the trash or, if it `is_purged`, deletes it.
     pub(crate) async fn remove(self: &Arc<Self>, key: GroupKey, is_purged: bool) -> Result<()> {
+        if let Some(replica) = self.registry.get(key)
+            && sql::watchdog::runaways()
+                .iter()
+                .any(|runaway| runaway.tenant == *replica.database().tenant())
+        {
+            // Closing would wait for the statement, and so would the removal of other replicas.
+            return Err(DatabaseError::unavailable(
+                "a cancelled statement still runs",
+            ));
+        }
         let lock = self.close(self.lock(key).await, true).await?;
         let directory = self.directory.clone();
         let removed = blocking(move || {

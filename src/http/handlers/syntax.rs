@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use http::{Method, Request, Response, StatusCode};
 
-use runtime::blocking::blocking;
+use runtime::blocking::isolated;
+use runtime::client::cancel_token;
 use sql::SyntaxChecker;
 
 use crate::encoding::{json, request};
@@ -28,9 +29,19 @@ pub(crate) async fn handle(
     };
     let is_pretty = parameters.flag("pretty");
     let rendering = move || SyntaxChecker::new().map(|syntax| render(&texts, &syntax, is_pretty));
-    match blocking(rendering).await {
-        Ok(body) => respond::json(StatusCode::OK, body),
-        Err(error) => respond::text(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
+    let cancel_token = cancel_token();
+    let _cancel_on_drop = cancel_token.drop_guard();
+    match isolated(
+        server.database.tenant().clone(),
+        cancel_token,
+        "checking syntax",
+        rendering,
+    )
+    .await
+    {
+        Ok(Ok(body)) => respond::json(StatusCode::OK, body),
+        Ok(Err(error)) => respond::text(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
+        Err(error) => respond::plain_error(&error),
     }
 }
 

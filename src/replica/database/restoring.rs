@@ -63,7 +63,7 @@ impl Restoring<'_> {
 
     /// Turns a file on the file system of the data directory into an upload, which deletes it.
     pub async fn adopt(self, file: PathBuf) -> Result<Upload, RequestError> {
-        Upload::adopt(&self.slot.options, file).await
+        Upload::adopt(&self.slot.options, &self.slot.health.tenant, file).await
     }
 
     /// Whether the database is still in its initial state. The page count alone is not enough: a

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
 
-use pages::SpillFile;
+use pages::{SpillFile, Tenant};
 use runtime::blocking::blocking;
 use runtime::call::{Blob, CallError, call};
 use runtime::request;
@@ -61,11 +61,13 @@ pub(crate) struct LargeResults {
     pieces: Arc<Semaphore>,
     tasks: Tasks,
     inserted: Notify,
+    tenant: Tenant,
 }
 
 impl LargeResults {
-    pub(crate) fn new(tasks: &Tasks, pieces: Arc<Semaphore>) -> Self {
+    pub(crate) fn new(tasks: &Tasks, pieces: Arc<Semaphore>, tenant: Tenant) -> Self {
         Self {
+            tenant,
             kept: Mutex::default(),
             inserted: Notify::new(),
             pieces,
@@ -121,7 +123,7 @@ impl LargeResults {
         layout: &RowsLayout,
     ) -> Result<Arc<SpillFile>, FetchError> {
         let _release = ReleaseOnDrop(peer, ticket, &self.tasks);
-        let file = Arc::<SpillFile>::default();
+        let file = Arc::new(SpillFile::of(self.tenant.clone()));
         let bytes = layout.bytes();
         if !file.reserve_memory(layout.overhead_bytes()) {
             return Err(FetchError::Memory);

@@ -53,7 +53,7 @@ impl Router {
         let pieces = Arc::clone(&env.budgets.result_pieces);
         Arc::new(Self {
             keys,
-            large_results: LargeResults::new(&env.tasks, pieces),
+            large_results: LargeResults::new(&env.tasks, pieces, env.health.tenant.clone()),
             forwarder: WriteForwarder::new(&env.tasks),
             transaction_forwarder: WriteForwarder::new(&env.tasks),
             consensus: Arc::clone(consensus),

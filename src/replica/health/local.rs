@@ -7,7 +7,7 @@ use super::failure_rate::FailureRate;
 use super::memory::MemoryMonitor;
 use super::mounts;
 use super::write_wait::WriteWait;
-use super::{HealthMonitor, dangling_keys, schema_read};
+use super::{HealthMonitor, dangling_keys, neighbours, schema_read};
 use crate::feed::retention::RetainedLog;
 use consensus::slow_disk;
 use runtime::checks::{Check, Problem};
@@ -52,6 +52,12 @@ impl HealthMonitor {
                 .max_by_key(|problem| problem.severity);
             health.reported.set(Check::RequestFailures, worst);
             health.reported.set(Check::Backup, self.backups.sample());
+            if self.options.health_scope == HealthScope::Node {
+                health
+                    .reported
+                    .set(Check::Contention, neighbours::contention());
+                health.reported.set(Check::Runaway, neighbours::runaway());
+            }
             let lag = RetainedLog::of(&self.maintenance.changes).lag_problem();
             health.reported.set(Check::ChangeLag, lag);
             for (check, problem) in self.check_mounts() {

@@ -1,5 +1,5 @@
-//! The check `memory`: the process or the schema is close to its limit, or idle connections leave
-//! statements too little.
+//! The check `memory`: the process or the schema is close to its limit, or memory that cannot be
+//! released leaves statements too little.
 //!
 //! A statement that exceeds a budget fails alone, and is no problem of the node.
 
@@ -35,8 +35,8 @@ impl MemoryMonitor {
         };
         if self.pinned_samples >= PINNED_SAMPLES_MIN {
             return Some(Problem::critical(
-                "Idle connections hold most of SQLite's memory, so all but small statements fail.",
-                "End open transactions, drop wide views, or restart with a higher -memory-limit.",
+                "Most of SQLite's memory cannot be released, so all but small statements fail.",
+                "See the checks contention and runaway, or restart with a higher -memory-limit.",
             ));
         }
         let schema_bytes_max = sql::schema_bytes_max();

@@ -5,10 +5,13 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::replica::Replica;
+use pages::Tenant;
 use runtime::active_requests::{ActiveRequestReport, RequestInfo};
-use runtime::auth::{Credentials, Permission};
+use runtime::auth::{Credentials, Permission, UserDatabases};
 use runtime::call::call;
+use runtime::client::Client;
 use runtime::request;
+use sql::watchdog::{Runaway, runaways};
 use store::transaction::cancelled;
 
 request!(ActiveRequests, Control, ActiveRequestsQuery => Vec<ActiveRequestReport>);
@@ -75,5 +78,40 @@ pub(crate) async fn report_active_requests(
         }
         reports.push(report);
     }
+    if cancel.is_none() {
+        reports.extend(report_runaways(&replica.env.health.tenant, name, &client));
+    }
     reports
+}
+
+/// Lists the statements that outlive their requests. The default database also lists those of the
+/// named ones, which may have been deleted.
+fn report_runaways(tenant: &Tenant, node: &str, viewer: &Client) -> Vec<ActiveRequestReport> {
+    let report = |(number, runaway): (usize, Runaway)| {
+        let owner = Client::of(&runaway.cancel_token);
+        let caller = owner.as_ref().and_then(Client::caller);
+        let database = runaway.tenant.name().unwrap_or(UserDatabases::DEFAULT_NAME);
+        let is_listed = runaway.tenant == *tenant || tenant.name().is_none();
+        let is_own = caller.is_some() && caller == viewer.caller();
+        let is_shown = is_own || viewer.permits_on(database, &[Permission::Statements]);
+        let address = owner.as_ref().and_then(Client::address);
+        (is_listed && is_shown).then(|| ActiveRequestReport {
+            id: format!("runaway-{node}-{number}"),
+            node: node.to_owned(),
+            age_ms: u64::try_from(runaway.age.as_millis()).unwrap_or(u64::MAX),
+            client: address
+                .map(|address| address.to_string())
+                .unwrap_or_default(),
+            user: caller.map(|caller| caller.username.clone()),
+            request: None,
+            statements: 1,
+            sql: runaway.sql.clone(),
+            state: format!("runaway: cancelled, but still running in database {database}"),
+        })
+    };
+    runaways()
+        .into_iter()
+        .enumerate()
+        .filter_map(report)
+        .collect()
 }

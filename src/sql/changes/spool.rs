@@ -6,7 +6,7 @@ use std::path::Path;
 use rusqlite::ffi;
 
 use crate::failure::{Failure, NO_SPACE};
-use pages::SpooledBytes;
+use pages::{SpooledBytes, Tenant};
 
 /// The limits on the captured changes of one transaction.
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +68,7 @@ impl RowSpool {
 
     /// Enforces the limits after a record was appended.
     pub(super) fn enforce(&mut self, bytes_max: u64) -> Result<(), Failure> {
+        let bytes_max = bytes_max.min(Tenant::current().temporary_bytes_max());
         if self.len() > bytes_max {
             let message = format!(
                 "the transaction is too large for change data capture: its row changes exceed \

@@ -1,7 +1,7 @@
 //! The idle connections of the reader pool, and the number that fit into memory.
 //!
-//! Each connection holds a parsed copy of the schema. Only a running statement can be failed to
-//! relieve SQLite's heap, so connections must leave most of it free.
+//! Each connection holds a parsed copy of the schema. Parsing it again is slow, so the connections
+//! leave most of SQLite's heap free, and are rarely closed to relieve it.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,13 +35,19 @@ impl Connections {
 
     /// Takes an idle connection.
     pub(crate) fn take(&self) -> Option<Reader> {
-        self.idle.lock().pop_back()
+        loop {
+            let reader = self.idle.lock().pop_back()?;
+            if !reader.heap().must_release() {
+                reader.heap().set_idle(false);
+                return Some(reader);
+            }
+        }
     }
 
     /// Keeps a connection for another request, unless it would show that request a stale snapshot
     /// or slow it down. Closes the least recently used ones if there are too many.
     pub(crate) fn put_back(&self, mut reader: Reader) {
-        if !reader.is_autocommit() || reader.has_replaced_like() {
+        if !reader.is_autocommit() || reader.has_replaced_like() || reader.heap().should_shrink() {
             return;
         }
         self.measure(&mut reader);
@@ -53,6 +59,7 @@ impl Connections {
         };
         let is_scarce = pages::heap_bytes() > bytes_max;
         let mut idle = self.idle.lock();
+        reader.heap().set_idle(true);
         idle.push_back(reader);
         while idle.len() > IDLE_MAX || (is_scarce && is_too_large(&idle)) {
             surplus.extend(idle.pop_front());
@@ -77,6 +84,17 @@ impl Connections {
     pub(crate) fn capacity(&self) -> usize {
         let copies = bytes_max() / self.schema_bytes().max(1);
         usize::try_from(copies).map_or(usize::MAX, |copies| copies.max(CAPACITY_MIN))
+    }
+
+    /// Closes the idle connections whose memory another one needs.
+    pub(super) fn release_memory(&self) {
+        let mut idle = self.idle.lock();
+        let (closed, kept) = idle
+            .drain(..)
+            .partition(|reader| reader.heap().must_release());
+        *idle = kept;
+        drop(idle);
+        drop::<VecDeque<_>>(closed);
     }
 
     /// Closes the idle connections.

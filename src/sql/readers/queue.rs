@@ -6,8 +6,9 @@
 //! therefore never wait for long ones to finish.
 //!
 //! A query that hangs on its disk cannot be preempted, so one database can hold even the reserved
-//! threads. Each database may therefore exceed the maximum by one time slice. A few may also exceed
-//! it by one long query, so that the endless queries of one database starve no other.
+//! threads. Each database may therefore exceed the maximum by one time slice, and by one long
+//! query, so that the endless queries of others cannot starve it. A runaway (`watchdog.rs`) counts
+//! only for its own database.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -17,6 +18,8 @@ use std::time::{Duration, Instant};
 use super::{HeldReader, ReadResult, ReadersLoad, Source};
 use crate::cancellation::CancelToken;
 use crate::program::Program;
+use crate::watchdog::{ThreadRole, count_runaways};
+use pages::Tenant;
 
 #[derive(Default)]
 pub(super) struct ReadQueue {
@@ -36,6 +39,8 @@ pub(super) struct ReadQueue {
     pub(super) taken: u64,
     /// When the supervisor last added a thread.
     pub(super) grown_at: Option<Instant>,
+    /// The threads that have exited with a lowered priority, and are not replaced yet.
+    pub(super) retired: usize,
 }
 
 /// Identifies the lane of one open database. It is never reused.
@@ -180,8 +185,7 @@ impl ReadQueue {
     /// Whether a stalled queue gets another thread. If a thread is idle, only long queries are
     /// waiting, and a new thread would not run them.
     pub(super) fn may_grow(&self) -> bool {
-        let extra = usize::from(self.has_turn()) * EXTRA_THREADS_MAX;
-        self.idle == 0 && self.threads < self.threads_max.saturating_add(extra)
+        self.idle == 0 && (self.threads < self.threads_max || self.has_turn())
     }
 
     pub(super) fn load(&self, id: LaneId) -> ReadersLoad {
@@ -202,15 +206,29 @@ impl ReadQueue {
     /// How long the next job of `lane` may run, if it may start now.
     fn limit_for(&self, lane: &Lane) -> Option<TimeLimit> {
         let next = lane.jobs.front().or(lane.long.front())?;
-        let own_max = self.threads_max.min(next.source.connections.capacity());
-        let own = lane.running.limit_within(own_max)?;
-        let has_spare =
-            self.running.unlimited < self.threads_max.saturating_add(EXTRA_THREADS_MAX / 2);
-        if has_spare && lane.running.unlimited == 0 && !lane.long.is_empty() {
+        let tenant = &next.source.tenant;
+        // All of a database's queries can become runaways at once.
+        let threads_max = if tenant.name().is_some() {
+            self.threads_max.div_ceil(2)
+        } else {
+            self.threads_max
+        };
+        let own_max = threads_max.min(next.source.connections.capacity());
+        if lane.running.all >= own_max.saturating_add(BESIDE_RUNAWAYS_MAX) {
+            return None;
+        }
+        let running = lane.running.without_runaways(Some(tenant));
+        let own = running.limit_within(own_max)?;
+        if running.unlimited == 0 && !lane.long.is_empty() {
             return Some(TimeLimit::Unlimited);
         }
-        let extra = (lane.running.all == lane.running.unlimited).then_some(TimeLimit::TimeSlice);
-        match self.running.limit_within(self.threads_max).or(extra)? {
+        let extra = (running.all == running.unlimited).then_some(TimeLimit::TimeSlice);
+        match self
+            .running
+            .without_runaways(None)
+            .limit_within(self.threads_max)
+            .or(extra)?
+        {
             TimeLimit::Unlimited if own == TimeLimit::Unlimited => Some(own),
             _ => (!lane.jobs.is_empty()).then_some(TimeLimit::TimeSlice),
         }
@@ -238,6 +256,14 @@ impl Lane {
 }
 
 impl Running {
+    fn without_runaways(self, tenant: Option<&Tenant>) -> Self {
+        let runaways = count_runaways(ThreadRole::Reader, tenant);
+        Self {
+            all: self.all.saturating_sub(runaways),
+            unlimited: self.unlimited.saturating_sub(runaways),
+        }
+    }
+
     /// How long another job may run, if at most `jobs_max` may run at a time.
     fn limit_within(self, jobs_max: usize) -> Option<TimeLimit> {
         let reserved = jobs_max.div_ceil(RESERVED_THREAD_RATIO).min(jobs_max - 1);
@@ -269,7 +295,7 @@ impl TimeLimit {
 /// One in this many threads, rounded up, is reserved for time-sliced queries, unless the pool has a
 /// single thread.
 const RESERVED_THREAD_RATIO: usize = 8;
-/// The threads beyond the maximum. If more databases than this hang, their disk is probably shared.
-const EXTRA_THREADS_MAX: usize = 16;
+/// The queries that a database can still run when runaways have taken all of its threads.
+const BESIDE_RUNAWAYS_MAX: usize = 2;
 /// Long enough for almost all queries, and short enough that preemption wastes little work.
 const TIME_SLICE: Duration = Duration::from_millis(100);

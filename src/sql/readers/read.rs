@@ -29,6 +29,12 @@ impl HeldReader {
         self.0.savepoints()
     }
 
+    /// Whether the connection must be dropped to relieve SQLite's heap.
+    #[must_use]
+    pub fn must_release_memory(&self) -> bool {
+        self.0.heap().must_release()
+    }
+
     /// The part of SQLite's heap that the connection holds.
     #[must_use]
     pub fn heap_bytes(&self) -> u64 {
@@ -90,11 +96,9 @@ impl Readers {
     #[must_use]
     pub fn try_fast_path(&self, program: &Program, cancel_token: &CancelToken) -> Option<Reply> {
         let source = &self.source;
-        let read = |reader: &mut Reader, time_slice| {
-            let reply = reader
-                .read(program, cancel_token, Some(time_slice))
-                .ok()
-                .flatten();
+        let read = |reader: &mut Reader, version, time_slice| {
+            let _tenant = source.tenant.enter();
+            let reply = reader.read_inline(program, cancel_token, version, time_slice);
             let reply = reply.filter(|reply| is_complete(program, reply) && reader.is_autocommit());
             reader.end_program(reply.is_none());
             reply
@@ -141,6 +145,7 @@ impl Readers {
 /// if it was preempted.
 pub(super) fn run(mut job: Job, limit: TimeLimit) -> Option<Job> {
     let source = &*job.source;
+    let _tenant = source.tenant.enter();
     if let Some(page_check) = &source.page_check {
         page_check.attach_thread();
     }
@@ -181,7 +186,9 @@ pub(super) fn run(mut job: Job, limit: TimeLimit) -> Option<Job> {
     {
         source
             .fast_path
-            .record(program.statements(), started.elapsed());
+            .record(program.statements(), started.elapsed(), || {
+                reader.check_linear(program, cancel_token)
+            });
     }
     let has_failed = read.is_err() || reply.is_some_and(|reply| reply.error.is_some());
     let mut held = None;

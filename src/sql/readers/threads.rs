@@ -17,7 +17,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::queue::{Job, LaneId, ReadQueue, TimeLimit};
 use super::{QueueFull, ReadersLoad};
-use crate::authorizer::is_thread_deprioritized;
+use crate::watchdog::{STACK_BYTES, is_thread_deprioritized};
 
 /// A handle to the reader threads. Clones share them, and so do any number of databases.
 ///
@@ -42,8 +42,8 @@ struct Pool {
 
 impl ReaderThreads {
     /// Starts the threads. Most of `threads_max` exist only while slow queries occupy the others.
-    /// A database that finds all of them busy with other databases gets two more, up to 16 in
-    /// total. Each thread that runs queries calls `on_thread_start` first.
+    /// A database that finds all of them busy with other databases gets two more.
+    /// Each thread that runs queries calls `on_thread_start` first.
     ///
     /// # Errors
     ///
@@ -181,7 +181,7 @@ impl Pool {
         let mut taken_before = None;
         loop {
             let mut queue = self.queue.lock();
-            while !queue.is_closed && queue.waiting == 0 {
+            while !queue.is_closed && queue.waiting == 0 && queue.retired == 0 {
                 taken_before = None;
                 self.crowded.wait(&mut queue);
             }
@@ -197,8 +197,9 @@ impl Pool {
             if must_grow {
                 queue.grown_at = Some(Instant::now());
             }
+            let count = std::mem::take(&mut queue.retired).max(must_grow.into());
             drop(queue);
-            if must_grow && let Err(error) = self.start_thread() {
+            if let Err(error) = (0..count).try_for_each(|_| self.start_thread()) {
                 tracing::warn!(%error, "cannot start an additional reader thread");
             }
             thread::sleep(STALL_INTERVAL);
@@ -214,13 +215,11 @@ impl Pool {
         {
             self.run(job, limit);
         }
-        self.queue.lock().threads -= 1;
-        if is_thread_deprioritized()
-            && let Err(error) = self.start_thread()
-        {
-            // The supervisor retries when the queue stalls.
-            tracing::warn!(%error, "cannot start a replacement reader thread");
-        }
+        let mut queue = self.queue.lock();
+        queue.threads -= 1;
+        // A thread that this one started would inherit its priority.
+        queue.retired += usize::from(is_thread_deprioritized());
+        self.crowded.notify_one();
     }
 
     /// Runs a job, and requeues it if it is preempted.
@@ -279,5 +278,3 @@ const THREADS_MIN: usize = 4;
 const STALL_INTERVAL: Duration = Duration::from_millis(20);
 /// A surplus thread exits after being idle for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The stack size for threads that run SQL. SQLite compiles nested statements recursively.
-pub const STACK_BYTES: usize = 8 << 20;

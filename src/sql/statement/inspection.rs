@@ -24,7 +24,7 @@ pub(crate) fn is_read_only(
     let Ok(terminated) = CString::new(sql) else {
         return true;
     };
-    executor.guard.start(None);
+    executor.guard.start(sql, None);
     let mut offset = 0;
     let mut is_read_only = true;
     while offset < sql.len() && is_read_only {
@@ -51,7 +51,7 @@ pub(crate) fn describe(
     connection: &Connection,
     sql: &str,
 ) -> Result<Description, Failure> {
-    executor.guard.start(None);
+    executor.guard.start(sql, None);
     let described = compile_description(executor, connection, sql);
     executor.guard.stop();
     executor.guard.set_mode(Mode::Server);

@@ -22,7 +22,7 @@ pub(crate) fn resume(
     let mut prepared = executor.suspended.take().ok_or_else(closed)?;
     let started = Instant::now();
     executor.guard.run_time.lock().continue_previous();
-    executor.guard.start(None);
+    executor.guard.start(&prepared.sql(), None);
     executor.guard.set_running(Mode::Read);
     executor.counters.publish(connection);
     let result = result_rows::run(&mut prepared, RowFormat::Paged { page_bytes }, space);

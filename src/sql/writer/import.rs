@@ -68,7 +68,10 @@ pub(super) fn apply_checked(
             Import::Script(script) => {
                 apply_script(executor, connection, script, foreign_keys, &mut result)
             }
-            Import::Tables(tables) => apply_tables(executor, connection, tables, foreign_keys),
+            Import::Tables(tables) => executor
+                .guard
+                .heap
+                .charge(|| apply_tables(executor, connection, tables, foreign_keys)),
         };
         let written = executor.guard.take_written_tables();
         let mut summary = summary?;

@@ -24,7 +24,7 @@ use crate::repair::Repairs;
 use crate::reply_cache::{REPLY_BYTES_MAX, ReplyCache, batch_metadata};
 use crate::settings::SettingsStore;
 use crate::transaction::{
-    Ending, ReadTransaction, Transaction, TransactionJob, cancelled, lost, timed_out,
+    Ending, HELD_MEMORY, ReadTransaction, Transaction, TransactionJob, cancelled, lost, timed_out,
 };
 use crate::waiters::Waiters;
 use crate::watches::WatchSenders;
@@ -91,6 +91,11 @@ impl<'a> WriteLock<'a> {
             self.release(storage);
         } else if !holder.queue.leadership.is_leader(holder.leader) {
             self.abort(storage, lost(LEADER_CHANGED));
+        } else if storage
+            .get()
+            .is_some_and(|open| open.writer.must_release_memory())
+        {
+            self.abort(storage, lost(HELD_MEMORY));
         } else if let Err(limit) = holder.timer.time_left() {
             let reason = format!("it {limit}");
             let owner = &holder.transaction.owner;

@@ -109,6 +109,13 @@ impl<'a> Storage<'a> {
         }
     }
 
+    /// See [`Writer::set_idle`].
+    pub(super) fn set_idle(&mut self, is_idle: bool) {
+        if let Some(open) = self.get_mut() {
+            open.writer.set_idle(open.database.connection(), is_idle);
+        }
+    }
+
     pub(super) fn publish_stats(&self) {
         if let DatabaseState::Open(open) = &self.state {
             let pages = open.database.page_count();

@@ -1,0 +1,40 @@
+//! The checks `contention` and `runaway`, which name the databases that burden a node.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use pages::Shortage;
+use runtime::checks::Problem;
+
+pub(super) fn contention() -> Option<Problem> {
+    let shortages = Shortage::recent(SHOWN_FOR).into_iter();
+    let shortages = shortages.map(|(shortage, names)| format!("{shortage} ({})", names.join(", ")));
+    let list = shortages.reduce(|list, next| format!("{list}; {next}"))?;
+    Some(Problem::warning(
+        format!("The databases that held the most had to give up {list}."),
+        "Look at the clients of those databases, or raise -memory-limit. This warning ends after \
+         25 seconds.",
+    ))
+}
+
+pub(super) fn runaway() -> Option<Problem> {
+    let runaways = sql::watchdog::runaways();
+    let names = runaways
+        .iter()
+        .map(|runaway| runaway.tenant.name().unwrap_or("default"));
+    let names = names.collect::<BTreeSet<_>>().into_iter().take(NAMES_MAX);
+    let list = names
+        .map(str::to_owned)
+        .reduce(|list, next| format!("{list}, {next}"))?;
+    Some(Problem::warning(
+        format!(
+            "Cancelled statements keep running ({} in all), in the databases: {list}.",
+            runaways.len()
+        ),
+        "See /statements. SQLite cannot interrupt them, so wait for them or restart the node. \
+         Revoke the access of their clients if they recur.",
+    ))
+}
+
+const SHOWN_FOR: Duration = Duration::from_secs(25);
+const NAMES_MAX: usize = 10;
