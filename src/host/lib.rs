@@ -63,7 +63,7 @@ pub use databases::admin::{DatabasesAdmin, Seed};
 #[doc(hidden)]
 pub use databases::decoders::DECODERS;
 pub use databases::messages::RecoverFrom;
-pub use databases::open_replica::DatabaseGuard;
+pub use databases::open_replica::{DatabaseGuard, Occupant};
 pub use databases::scrub::{ReplicaReport, ScrubReport, ScrubTarget};
 pub use databases::statistics::{StatisticsAction, StatisticsOrder, StatisticsScope};
 pub use databases::summary::{DatabasesSummary, NodeSummary};

@@ -317,7 +317,9 @@ impl TransactionService {
             }
             Some(Ending::Committed) => true,
             _ if handle.reader.is_some() => {
-                return Ok(SessionReply::Failed(lost("its node has restarted")));
+                return Ok(SessionReply::Failed(lost(
+                    "its node has restarted, or closed the database",
+                )));
             }
             // Once a new entry is applied, an earlier proposal has been applied or never will be.
             Some(Ending::Unknown) | None => {

@@ -2,14 +2,17 @@
 //!
 //! A database may use what is reserved for it, and half of what the other databases leave of the
 //! common amount. Databases that want more converge on equal parts, and one such part stays free
-//! for a newcomer. Nothing is ever taken away, so the rule also suits work that cannot be evicted.
+//! for a newcomer. A [`Permit`] is never taken away, so the rule suits work that cannot be evicted.
+//! Enough databases together can still exhaust a pool. A [`Claim`] then goes from the database that
+//! holds the most, and among equals from the longest idle, to one that holds little.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 
 /// A resource that databases have in common, and the terms on which they get a [`Share`] of it.
 #[derive(Clone, Debug, Default)]
@@ -25,6 +28,10 @@ struct Common {
     /// What all shares use beyond their reservations.
     used: Mutex<usize>,
     released: Notify,
+    /// The claims, oldest first.
+    claims: Mutex<Vec<Weak<ClaimState>>>,
+    /// Orders the databases that wait for their first claim.
+    queue: tokio::sync::Mutex<()>,
 }
 
 impl Pool {
@@ -153,6 +160,64 @@ impl Share {
         })
     }
 
+    /// Claims one unit: within the limit, or else from another database.
+    #[must_use]
+    pub fn try_claim(&self) -> Option<Claim> {
+        let mut claims = self.0.pool.common.claims.lock();
+        let permit = self.try_take(1).or_else(|| self.take_over(&claims))?;
+        let state = Arc::new(ClaimState {
+            permit: Mutex::new(Some(permit)),
+            since: Instant::now(),
+            idle_since: Mutex::default(),
+            revocation: Semaphore::new(0),
+        });
+        if claims.len() == claims.capacity() {
+            claims.retain(|claim| claim.strong_count() > 0);
+        }
+        claims.push(Arc::downgrade(&state));
+        Some(Claim(state))
+    }
+
+    /// Like [`Self::try_claim`], but waits as long as this database has none.
+    pub async fn claim(&self) -> Option<Claim> {
+        if self.used() > 0 || self.0.pool.reserved > 0 {
+            return self.try_claim();
+        }
+        let _turn = self.0.pool.common.queue.lock().await;
+        loop {
+            match self.try_claim() {
+                None if self.used() == 0 => tokio::time::sleep(CLAIM_PATIENCE / 50).await,
+                claim => return claim,
+            }
+        }
+    }
+
+    fn take_over(&self, claims: &[Weak<ClaimState>]) -> Option<Permit> {
+        let wanted = self.used() + 1;
+        let ranked = claims.iter().filter_map(|claim| {
+            let claim = claim.upgrade()?;
+            let account = Arc::clone(&claim.permit.lock().as_ref()?.account);
+            let held = account
+                .used
+                .load(Ordering::Relaxed)
+                .saturating_sub(account.pool.reserved);
+            let idle = claim.idle_since.lock().map(|since| since.elapsed());
+            // Between databases that hold little, short work ends by itself.
+            let holds_more =
+                held >= 2 * wanted && (held > 3 || claim.since.elapsed() > CLAIM_PATIENCE);
+            let wastes = wanted == 1 && held > 0 && idle > Some(CLAIM_PATIENCE);
+            (holds_more || wastes).then_some(((held, idle), claim))
+        });
+        let (_, victim) = ranked.max_by_key(|(rank, _)| *rank)?;
+        self.0.update(|used, _| *used += 1);
+        *victim.permit.lock() = None;
+        victim.revocation.close();
+        Some(Permit {
+            account: Arc::clone(&self.0),
+            amount: 1,
+        })
+    }
+
     /// Waits until [`Self::try_take`] succeeds. Concurrent calls complete in any order.
     pub async fn take(&self, amount: usize) -> Permit {
         loop {
@@ -197,6 +262,35 @@ impl Drop for Permit {
     }
 }
 
+/// One unit of a [`Share`] that another database can take. The last clone releases it.
+#[derive(Clone, Debug)]
+pub struct Claim(Arc<ClaimState>);
+
+#[derive(Debug)]
+struct ClaimState {
+    permit: Mutex<Option<Permit>>,
+    since: Instant,
+    idle_since: Mutex<Option<Instant>>,
+    /// Has no permits. Closing it wakes all waiters.
+    revocation: Semaphore,
+}
+
+impl Claim {
+    /// Records progress that is worth `time`. From the first call on, all other time is idle.
+    pub fn record_progress(&self, time: Duration) {
+        let now = Instant::now();
+        let mut since = self.0.idle_since.lock();
+        *since = Some(since.map_or(now, |since| now.min(since + time)));
+    }
+
+    /// Completes when another database has taken the unit. The work must then end.
+    pub async fn revoked(&self) {
+        drop(self.0.revocation.acquire().await);
+    }
+}
+
+const CLAIM_PATIENCE: Duration = Duration::from_secs(2);
+
 /// The shares of a pool by database, for an owner that has no other state for each database.
 pub struct Shares<K> {
     pool: Pool,
@@ -213,14 +307,14 @@ impl<K: Ord> Shares<K> {
         }
     }
 
-    /// Takes one unit, unless the database has reached its limit.
-    pub fn take(&self, database: K) -> Option<Permit> {
+    /// See [`Share::try_claim`].
+    pub fn take(&self, database: K) -> Option<Claim> {
         let mut shares = self.shares.lock();
         if !shares.contains_key(&database) {
             shares.retain(|_, share| share.used() > 0);
         }
         let share = shares.entry(database).or_insert_with(|| self.pool.share());
-        share.try_take(1)
+        share.try_claim()
     }
 }
 
@@ -247,17 +341,29 @@ mod tests {
 
     #[test]
     fn exhausted_pool_leaves_reservation_and_guarantee() {
-        let shares = Shares::new(8);
-        let reserving = shares.pool.reserving(3).share();
-        let take_all = |database| from_fn(|| shares.take(database)).collect::<Vec<_>>();
-        let held = [1, 2, 3, 4, 5].map(take_all);
+        let pool = Pool::new(8);
+        let reserving = pool.reserving(3).share();
+        let take_all = || {
+            let share = pool.share();
+            from_fn(|| share.try_take(1)).collect::<Vec<_>>()
+        };
+        let held = [(); 5].map(|()| take_all());
         assert_eq!(held.each_ref().map(Vec::len), [4, 2, 1, 1, 0]);
         assert_eq!(reserving.limit(), 3);
-        assert_eq!(shares.pool.clone().guaranteeing(2).share().limit(), 2);
+        assert_eq!(pool.clone().guaranteeing(2).share().limit(), 2);
         drop(held);
         assert_eq!(reserving.limit(), 7);
         reserving.set(3);
-        assert_eq!(take_all(5).len(), 4);
+        assert_eq!(take_all().len(), 4);
+    }
+
+    #[test]
+    fn newcomer_takes_the_newest_claim_of_the_largest_holder() {
+        let shares = Shares::new(8);
+        let held = [1, 1, 1, 1, 2, 2, 3, 4, 5].map(|database| shares.take(database).unwrap());
+        let revoked = (0..9).filter(|index| held[*index].0.revocation.is_closed());
+        assert_eq!(revoked.collect::<Vec<_>>(), [3]);
+        assert!(shares.take(1).is_none() && shares.take(5).is_none());
     }
 
     #[test]

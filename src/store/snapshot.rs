@@ -374,7 +374,7 @@ impl SnapshotReader {
 }
 
 /// Large enough for efficient disk reads, and small enough for one transport frame.
-const RUN_BYTES: usize = 1 << 20;
+const RUN_BYTES: usize = 64 << 10;
 
 /// How long a request waits for a page repair. A peer normally supplies the page in milliseconds.
 pub(crate) const REPAIR_WAIT_TIMEOUT: Duration = Duration::from_secs(2);

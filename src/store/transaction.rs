@@ -142,7 +142,7 @@ impl Transaction {
     }
 
     /// How long the transaction has run no segment, or `None` if one is running.
-    pub(crate) fn idle(&self) -> Option<Duration> {
+    pub fn idle(&self) -> Option<Duration> {
         let state = self.state.lock();
         state.running.is_none().then(|| state.idle_since.elapsed())
     }

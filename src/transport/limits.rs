@@ -71,8 +71,9 @@ pub(super) const fn streams(databases: u16) -> u32 {
 pub(super) const REQUEST_BYTES_BUFFERED_MAX: usize = 256 << 20;
 
 /// Requests up to this size in bytes are exempt from that limit, so that heartbeats and votes get
-/// through under overload.
-pub(super) const REQUEST_BYTES_UNCOUNTED: u32 = 64 << 10;
+/// through under overload, and the large requests of one database block no other's ordinary ones.
+/// The budgets of their senders bound them.
+pub(super) const REQUEST_BYTES_UNCOUNTED: u32 = 256 << 10;
 
 /// Maximum accepted connections. Covers five nodes, joining nodes, and replaced connections that
 /// have not timed out yet.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::messages::Evict;
+use super::messages::{Displace, Evict};
 use tokio::time::{sleep, timeout};
 
 use super::nodes::Nodes;
@@ -74,9 +74,7 @@ impl Evictor {
             .count();
         let wanted = (self.opener.open_max() / 8).min(2 * CLOSES_MAX) + self.opener.waiting();
         let mut shortage = wanted.saturating_sub(self.opener.free_places() + running);
-        let idle_min = if self.opener.is_starved() {
-            STARVED_IDLE_MIN
-        } else if self.opener.waiting() > 0 {
+        let idle_min = if self.opener.waiting() > 0 {
             IDLE_MIN
         } else {
             INSPECTION_INTERVAL
@@ -88,6 +86,15 @@ impl Evictor {
             replica.mark_evictable();
         }
         open.retain(|replica| replica.may_try_to_sleep());
+        if self.opener.starved_for() > DISPLACE_AFTER {
+            return self.displace(
+                open,
+                self.opener
+                    .waiting()
+                    .min(CLOSES_MAX)
+                    .saturating_sub(running),
+            );
+        }
         if shortage > 0 {
             // A replica that no client has used goes first.
             open.sort_by_cached_key(|replica| {
@@ -110,19 +117,44 @@ impl Evictor {
             (is_evicted || is_due || self.is_orphan(&replica)).then_some((replica, reason))
         });
         for (replica, reason) in attempts.take(CLOSES_MAX.saturating_sub(running)) {
-            replica.mark_trying_to_sleep();
-            let this = Arc::clone(self);
-            self.tasks.spawn("sleep", async move {
-                let started = Instant::now();
-                this.try_to_close(&replica, reason).await;
-                // An attempt holds up the database's clients, so a slow one is repeated rarely.
-                // A wait for the archive holds up none, and must not delay an eviction.
-                let awaits_archive = replica.database().is_leader() && !replica.is_drained();
-                let pause = INTERVAL * 2 + started.elapsed() * if awaits_archive { 0 } else { 4 };
-                replica.postpone_sleep(Instant::now() + pause);
-                this.opener.signal_demand();
-            });
+            self.start_closing(replica, reason);
         }
+    }
+
+    /// Starts attempts to free `count` places, from idle replicas and then from the quietest.
+    fn displace(self: &Arc<Self>, mut open: Vec<Arc<OpenReplica>>, count: usize) {
+        let is_desperate = self.opener.starved_for() > DISPLACE_ACTIVE_AFTER;
+        let quiet_min = if is_desperate {
+            Duration::ZERO
+        } else {
+            QUIET_MIN
+        };
+        open.retain(|replica| replica.is_displaceable(quiet_min));
+        // An attempt fails if the clients on another node are active, so the next tries others.
+        open.sort_by_cached_key(|replica| {
+            (
+                replica.attempted_within(DISPLACE_ACTIVE_AFTER),
+                Reverse((replica.idle_for(), replica.quiet_for())),
+            )
+        });
+        for replica in open.into_iter().take(count) {
+            self.start_closing(replica, Reason::Displaced(quiet_min));
+        }
+    }
+
+    fn start_closing(self: &Arc<Self>, replica: Arc<OpenReplica>, reason: Reason) {
+        replica.mark_trying_to_sleep();
+        let this = Arc::clone(self);
+        self.tasks.spawn("sleep", async move {
+            let started = Instant::now();
+            this.try_to_close(&replica, reason).await;
+            // An attempt holds up the database's clients, so a slow one is repeated rarely.
+            // A wait for the archive holds up none, and must not delay an eviction.
+            let awaits_archive = replica.database().is_leader() && !replica.is_drained();
+            let pause = INTERVAL * 2 + started.elapsed() * if awaits_archive { 0 } else { 4 };
+            replica.postpone_sleep(Instant::now() + pause);
+            this.opener.signal_demand();
+        });
     }
 
     async fn try_to_close(&self, replica: &Arc<OpenReplica>, reason: Reason) {
@@ -133,11 +165,28 @@ impl Evictor {
                     .await;
             }
             (Ok(None), _) => drop(self.sleep.lead(replica, reason).await),
-            (Ok(Some(leader)), Reason::Evicted(idle_min)) => {
-                let request = Evict(replica.key(), idle_min);
+            (Ok(Some(leader)), Reason::Displaced(quiet_min))
+                if !self.nodes.runs_previous_release(&leader.name) =>
+            {
+                let request = Displace(replica.key(), quiet_min);
                 drop(
                     self.nodes
                         .call(&leader.name, &request, LEADER_TIMEOUT)
+                        .await,
+                );
+            }
+            (Ok(Some(leader)), Reason::Evicted(_) | Reason::Displaced(_)) => {
+                let idle_min = match reason {
+                    Reason::Evicted(idle_min) => idle_min,
+                    _ => STARVED_IDLE_MIN,
+                };
+                drop(
+                    self.nodes
+                        .call(
+                            &leader.name,
+                            &Evict(replica.key(), idle_min),
+                            LEADER_TIMEOUT,
+                        )
                         .await,
                 );
                 // If the replica is still open, its clients are on other nodes.
@@ -160,6 +209,11 @@ impl Evictor {
     }
 }
 
+/// If no place becomes free for this long, replicas are displaced whose clients are quiet.
+const DISPLACE_AFTER: Duration = Duration::from_secs(1);
+const QUIET_MIN: Duration = Duration::from_secs(2);
+/// After this long, replicas in constant use take turns too.
+const DISPLACE_ACTIVE_AFTER: Duration = Duration::from_secs(3);
 const DEMAND_DELAY: Duration = Duration::from_millis(10);
 /// How often replicas are looked at while that is urgent.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(100);

@@ -69,6 +69,7 @@ calls! {
     }
     Wake, Control, Wake => ();
     Evict, Control, Evict => ();
+    Displace, Control, Displace => ();
     Prepare, Control, Prepare => u64;
     Found, Control, Founding => u64;
     FoundCatalog, Control, FoundCatalog => ();
@@ -111,6 +112,10 @@ pub(crate) struct Wake(pub(crate) GroupKey, pub(crate) Purpose);
 /// Asks a leader to put its group to sleep, if the group has had no client for the given time.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Evict(pub(crate) GroupKey, pub(crate) Duration);
+
+/// Like [`Evict`], also if the clients have only been quiet. Release 0.3 lacks this request.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Displace(pub(crate) GroupKey, pub(crate) Duration);
 
 /// Has a node open its replica, or create one under a new Raft ID. The response is the Raft ID.
 #[derive(Clone, Deserialize, Serialize)]

@@ -1,17 +1,19 @@
 //! An open replica of a named database, and the guards that keep it awake.
 
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::messages::Purpose;
 use crate::operations::Jobs;
 use crate::record::GroupKey;
+use pages::Shortage;
 use replica::Database;
+use sql::watchdog::busy_for;
 
 /// A replica from its opening until it sleeps, fails for good or is removed.
 pub(crate) struct OpenReplica {
@@ -25,11 +27,23 @@ pub(crate) struct OpenReplica {
     state: Mutex<ReplicaState>,
 }
 
+/// A client's request, which can be ended if another database needs the replica's place.
+pub trait Occupant: Send + Sync {
+    /// For how long the request has made no progress, or `None` if it must never be ended.
+    fn quiet_for(&self) -> Option<Duration>;
+
+    /// Ends the request, which then drops its guard.
+    fn disconnect(&self);
+}
+
 /// What changes while a replica is open.
 struct ReplicaState {
     /// The number of guards, and of those among them that belong to clients.
     guards: usize,
     clients: usize,
+    occupants: Vec<Weak<dyn Occupant>>,
+    /// When a request last ended on this node.
+    served_at: Instant,
     /// When a client last used the database on any node, as far as this one knows.
     used_at: Option<Instant>,
     /// The applied index, and when the replica opened or that index was last seen to change.
@@ -58,6 +72,8 @@ impl OpenReplica {
         let state = ReplicaState {
             guards: 0,
             clients: 0,
+            occupants: Vec::new(),
+            served_at: now,
             used_at: None,
             applied: (0, now),
             led_at: now,
@@ -105,10 +121,64 @@ impl OpenReplica {
 
     /// The time since a client last used the database, or `None` while the replica is in use.
     pub(crate) fn idle_for(&self) -> Option<Duration> {
-        let has_transactions = self.database.group().has_transactions();
+        // Closing would have to wait for a statement that has outlived its request.
+        let is_busy = self.database.group().has_transactions() || self.busy_for().is_some();
         let state = self.state.lock();
         let idle = state.used_at.map_or(Duration::MAX, |at| at.elapsed());
-        (state.guards == 0 && !has_transactions).then_some(idle)
+        (state.guards == 0 && !is_busy).then_some(idle)
+    }
+
+    fn busy_for(&self) -> Option<Duration> {
+        busy_for(self.database.tenant())
+    }
+
+    /// For how long the requests and transactions that keep the replica awake have been idle.
+    /// `None` if one of them must not be ended: a long statement, or the node's own work.
+    pub(crate) fn quiet_for(&self) -> Option<Duration> {
+        let quiet = match self.busy_for() {
+            Some(age) if age > DRAIN_TIME => return None,
+            Some(_) => Duration::ZERO,
+            None => self.database.group().quiet_for()?,
+        };
+        let state = self.state.lock();
+        if state.guards > state.clients {
+            return None;
+        }
+        let mut occupants = state.occupants.iter().filter_map(Weak::upgrade);
+        occupants.try_fold(quiet.min(state.served_at.elapsed()), |quiet, occupant| {
+            Some(quiet.min(occupant.quiet_for()?))
+        })
+    }
+
+    /// Whether [`Self::displace`] can succeed.
+    pub(crate) fn is_displaceable(&self, quiet_min: Duration) -> bool {
+        self.idle_for().is_some() || self.quiet_for() >= Some(quiet_min)
+    }
+
+    /// Ends the requests and transactions of a replica that has been quiet for `quiet_min`, and
+    /// returns once it is idle. The caller must hold the group's lock, so that no others begin.
+    pub(crate) async fn displace(&self, quiet_min: Duration) -> Option<()> {
+        let drained = || {
+            timeout(DRAIN_TIME, async {
+                while self.idle_for().is_none() {
+                    sleep(DRAIN_TIME / 100).await;
+                }
+            })
+        };
+        self.is_displaceable(quiet_min).then_some(())?;
+        if self.idle_for().is_some() || (quiet_min.is_zero() && drained().await.is_ok()) {
+            return Some(());
+        }
+        let has_had_its_turn = !quiet_min.is_zero() || self.pinned_for() > TURN_MIN;
+        (has_had_its_turn && self.busy_for().is_none()).then_some(())?;
+        self.database.tenant().gave_way(Shortage::Places);
+        self.database.group().abort_idle_transactions();
+        let occupants = self.state.lock().occupants.clone();
+        occupants
+            .iter()
+            .filter_map(Weak::upgrade)
+            .for_each(|occupant| occupant.disconnect());
+        drained().await.ok()
     }
 
     /// The time since the replica opened, was used here, or applied the write of any node's client.
@@ -156,6 +226,14 @@ impl OpenReplica {
             .lock()
             .next_attempt
             .is_some_and(|at| at <= Instant::now())
+    }
+
+    /// When the pause after the last attempt to sleep ended, if that was within `period`.
+    pub(crate) fn attempted_within(&self, period: Duration) -> Option<Instant> {
+        self.state
+            .lock()
+            .next_attempt
+            .filter(|at| at.elapsed() < period)
     }
 
     pub(crate) fn is_trying_to_sleep(&self) -> bool {
@@ -243,6 +321,7 @@ pub struct DatabaseGuard {
     replica: Arc<OpenReplica>,
     purpose: Purpose,
     queued_write: Option<watch::Receiver<()>>,
+    occupant: Option<Arc<dyn Occupant>>,
 }
 
 impl DatabaseGuard {
@@ -256,7 +335,16 @@ impl DatabaseGuard {
             replica: Arc::clone(replica),
             purpose,
             queued_write: None,
+            occupant: None,
         }
+    }
+
+    /// Names the request for which this guard exists.
+    pub fn attach(&mut self, occupant: Box<dyn Occupant>) {
+        let occupant = self.occupant.insert(occupant.into());
+        let occupants = &mut self.replica.state.lock().occupants;
+        occupants.retain(|occupant| occupant.strong_count() > 0);
+        occupants.push(Arc::downgrade(occupant));
     }
 
     pub(crate) fn replica(&self) -> &OpenReplica {
@@ -296,7 +384,13 @@ impl Drop for DatabaseGuard {
         state.guards -= 1;
         if self.purpose == Purpose::Client {
             state.clients -= 1;
-            state.used_at = Some(Instant::now());
+            state.served_at = Instant::now();
+            state.used_at = Some(state.served_at);
         }
     }
 }
+
+/// How long a displacement waits for requests to end. The clients of the database wait as long.
+const DRAIN_TIME: Duration = Duration::from_millis(600);
+/// For how long a replica in constant use keeps its place, however many others wait.
+const TURN_MIN: Duration = Duration::from_secs(5);

@@ -141,9 +141,9 @@ impl Opener {
         Arc::strong_count(&self.demand) - 1
     }
 
-    /// Whether replicas are waiting, and none has got a place for a while.
-    pub(crate) fn is_starved(&self) -> bool {
-        self.waiting() > 0 && self.queue_moved_at.lock().elapsed() > PLACE_TIMEOUT / 10
+    /// For how long replicas have been waiting without any getting a place.
+    pub(crate) fn starved_for(&self) -> Duration {
+        self.queue_moved_at.lock().elapsed() * u32::from(self.waiting() > 0)
     }
 
     pub(crate) async fn lock(&self, key: GroupKey) -> GroupLock {

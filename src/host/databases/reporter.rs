@@ -111,7 +111,8 @@ impl Reporter {
         let mut replicas = self.inventory.evidence();
         for replica in &open {
             if let Some(evidence) = replicas.get_mut(&replica.key().id) {
-                evidence.is_pinned = replica.pinned_for() >= RECENT;
+                evidence.is_pinned =
+                    replica.pinned_for() >= RECENT && replica.quiet_for().is_none();
             }
         }
         let mut default = self.default_history.lock();

@@ -21,7 +21,7 @@ use super::founding::Founder;
 use super::inventory::Inventory;
 use super::local_scrub::LocalScrub;
 use super::messages::{
-    Archive, Call, Discard, Evict, Examine, Flush, GetReport, HOSTS, HasReplica, Inspect,
+    Archive, Call, Discard, Displace, Evict, Examine, Flush, GetReport, HOSTS, HasReplica, Inspect,
     ListRecords, Move, Prepare, ProbeArchive, RecoverCatalog, Refresh, Request, Statistics, Wake,
     decode, encode,
 };
@@ -33,7 +33,7 @@ use super::reporter::Reporter;
 use super::reviews::Reviewer;
 use super::scrub::ClusterScrub;
 use super::seeds::Seeds;
-use super::sleep::Sleep;
+use super::sleep::{Reason, Sleep};
 use super::sleepers::Sleepers;
 use super::statistics::NodeStatistics;
 use super::supervisor::Supervisor;
@@ -328,7 +328,10 @@ impl Handlers {
                 self.waker.wake_for_peer(key, purpose)
             }),
             Request::Evict(call) => respond(call, |Evict(key, idle_min)| {
-                self.sleep.evict(key, idle_min).map(Ok)
+                self.sleep.evict(key, Reason::Evicted(idle_min)).map(Ok)
+            }),
+            Request::Displace(call) => respond(call, |Displace(key, quiet_min)| {
+                self.sleep.evict(key, Reason::Displaced(quiet_min)).map(Ok)
             }),
             Request::Prepare(call) => respond(call, |Prepare(key)| self.mover.prepare(key)),
             Request::Found(call) => respond(call, |plan| self.founder.found(plan)),

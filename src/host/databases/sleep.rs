@@ -9,6 +9,9 @@
 //! 4. The followers close. If the stream ends before the decision, they unlock instead.
 //!
 //! A request that has waited for one of the locks then wakes the group again.
+//!
+//! If a node finds no idle group to evict, it *displaces* one: each member also ends the idle
+//! transactions and the stalled requests that keep its replica awake.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -38,6 +41,9 @@ pub(crate) struct Proposal {
     /// For how long the database must have had no client.
     idle_min: Duration,
     applied_index: u64,
+    /// See [`Reason::Displaced`]. Release 0.3 ignores this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    quiet_min: Option<Duration>,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -66,6 +72,8 @@ pub(crate) enum Reason {
     Idle,
     /// A node needs the replica's place, and the group has had no client for the given time.
     Evicted(Duration),
+    /// A node has found no other place, and the clients have been quiet for the given time.
+    Displaced(Duration),
 }
 
 /// Runs the leader's and the follower's side of the protocol.
@@ -113,15 +121,26 @@ impl Sleep {
             Reason::Idle if is_served => (self.sleep_after, true),
             Reason::Idle => (Duration::ZERO, self.catalog.is_published(key)),
             Reason::Evicted(idle_min) => (idle_min, false),
+            Reason::Displaced(_) => (Duration::ZERO, false),
+        };
+        let quiet_min = match reason {
+            Reason::Displaced(quiet_min) => Some(quiet_min),
+            _ => None,
         };
         let is_idle =
             || (database.is_leader() && replica.idle_for() >= Some(idle_min)).then_some(());
-        is_idle()?;
+        let is_candidate = || match quiet_min {
+            Some(quiet_min) => {
+                (database.is_leader() && replica.is_displaceable(quiet_min)).then_some(())
+            }
+            None => is_idle(),
+        };
+        is_candidate()?;
         self.opener.configure(replica);
         let may_defer = idle_min > STARVED_IDLE_MIN;
         self.archive(replica, is_patient, may_defer).await?;
         let lock = self.opener.lock(key).await;
-        is_idle()?;
+        is_candidate()?;
         let data = || {
             database
                 .archiving()
@@ -135,14 +154,20 @@ impl Sleep {
             key,
             idle_min,
             applied_index,
+            quiet_min,
         };
         let followers = self.ask_followers(replica, proposal, is_patient).await?;
-        (data() == last_commit)
+        if let Some(quiet_min) = quiet_min {
+            replica.displace(quiet_min).await?;
+        }
+        (data() == last_commit || quiet_min.is_some())
             .then_some(())
             .and_then(|()| is_idle())?;
-        let have_all = followers
-            .iter()
-            .all(|follower| matches!(follower, Some((Answer::Ready, ..))));
+        // While it is displaced, a group in constant use can still commit.
+        let have_all = data() == last_commit
+            && followers
+                .iter()
+                .all(|follower| matches!(follower, Some((Answer::Ready, ..))));
         let decision = Decision {
             is_settled: (have_all || mutants::is(Bug::LaggingReplicaForgotten))
                 && replica.is_drained()
@@ -244,6 +269,9 @@ impl Sleep {
         let lock = self.opener.lock(proposal.key).await;
         let replica = self.registry.get(proposal.key)?;
         let database = replica.database();
+        if let Some(quiet_min) = proposal.quiet_min {
+            replica.displace(quiet_min).await;
+        }
         let has_clients = replica.has_clients() || database.group().has_transactions();
         let answer = match replica.idle_for() {
             None if has_clients => Answer::Used(Duration::ZERO),
@@ -272,15 +300,15 @@ impl Sleep {
         self.opener.close(lock?, is_settled).await.ok().map(drop)
     }
 
-    /// Tries to put a group to sleep because a follower needs its place. Serves `Evict`.
-    pub(crate) async fn evict(&self, key: GroupKey, idle_min: Duration) {
+    /// Tries to close a group whose place a follower needs. Serves `Evict` and `Displace`.
+    pub(crate) async fn evict(&self, key: GroupKey, reason: Reason) {
         if let Some(replica) = self.registry.get(key) {
-            self.lead(&replica, Reason::Evicted(idle_min)).await;
+            self.lead(&replica, reason).await;
         }
     }
 }
 
-/// The idle time in the evictions of a node that has found no other place. No upload defers them.
+/// The idle time with which release 0.3 evicts if it finds no other place. No upload defers that.
 pub(crate) const STARVED_IDLE_MIN: Duration = Duration::from_millis(40);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a follower awaits the decision. Its clients wait as long if the leader stops meanwhile.

@@ -25,21 +25,29 @@ use http::header::{ACCESS_CONTROL_EXPOSE_HEADERS, CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderName, HeaderValue, Response, StatusCode, Uri, Version};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use tokio::time::{Duration, timeout};
+use tokio::task::JoinSet;
+use tokio::time::{Duration, Instant, timeout};
 
+use pages::{Shortage, Tenant};
 use replica::{Backup, BackupFormat, BackupRequest};
 use runtime::auth::Credentials;
-use runtime::blocking::blocking;
+use runtime::blocking::isolated;
+use runtime::client::cancel_token;
+use runtime::pool::Claim;
 use runtime::requests::RequestError;
 
 use crate::handlers::statements::RAFT_INDEX;
-use crate::server::body::{Body, streamed};
+use crate::server::body::{Body, holding, streamed};
 use crate::server::parameters::Parameters;
 use crate::server::state::Server;
 use crate::server::{redirect, respond};
 
 /// The size of one body chunk.
 const CHUNK_BYTES: usize = 64 * 1024;
+/// A download below 1 MiB/s can lose its slot to a database that has none.
+const CHUNK_TIME_MAX: Duration = Duration::from_millis(64);
+const DISPLACED: &str = "another database needed this backup's slot; retry later";
+
 /// The number of chunks buffered for the client.
 const CHUNKS_MAX: usize = 4;
 
@@ -107,11 +115,16 @@ async fn send(
     let (length, backup) = if version >= Version::HTTP_11 {
         (backup.bytes(), backup)
     } else {
-        let measured = blocking(move || match backup.measure() {
-            Ok(bytes) => Ok((Some(bytes), backup)),
-            Err(error) => Err(RequestError::Failed(format!("backup failed: {error}"))),
-        });
-        match measured.await {
+        let claim = backup.claim().clone();
+        let measured = run_backup(
+            server.database.tenant().clone(),
+            claim,
+            move || match backup.measure() {
+                Ok(bytes) => Ok((Some(bytes), backup)),
+                Err(error) => Err(RequestError::Failed(format!("backup failed: {error}"))),
+            },
+        );
+        match measured.await.flatten() {
             Ok(measured) => measured,
             Err(error) => return respond::plain_error(&error),
         }
@@ -128,7 +141,11 @@ async fn send(
 /// Creates the response that streams a backup and reports its position.
 fn stream_response(server: &Server, backup: Backup) -> Response<Body> {
     let position = backup.position();
-    let mut response = Response::new(body(backup, server.options.write_timeout));
+    let mut response = Response::new(body(
+        backup,
+        server.database.tenant().clone(),
+        server.options.write_timeout,
+    ));
     let headers = response.headers_mut();
     headers.insert(RAFT_INDEX, HeaderValue::from(position.index()));
     let position = HeaderValue::try_from(position.to_string());
@@ -158,29 +175,54 @@ fn form(parameters: &Parameters) -> Option<BackupFormat> {
 
 /// Streams the backup as fast as the client reads it. If the client reads nothing for
 /// `write_timeout`, the backup is aborted and its thread released.
-fn body(backup: Backup, write_timeout: Duration) -> Body {
+fn body(backup: Backup, tenant: Tenant, write_timeout: Duration) -> Body {
     let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
-    let runtime = Handle::current();
-    tokio::task::spawn_blocking(move || {
-        let mut out = ChunkWriter {
-            buffer: Vec::with_capacity(CHUNK_BYTES),
-            chunks,
-            write_timeout,
-            runtime,
-        };
-        let written = backup.write_to(&mut out).and_then(|()| out.flush());
-        // A stalled client must not keep its place among the running backups.
-        drop(backup);
-        if let Err(error) = written {
+    let claim = backup.claim().clone();
+    claim.record_progress(Duration::ZERO);
+    let mut out = ChunkWriter {
+        buffer: Vec::with_capacity(CHUNK_BYTES),
+        chunks: chunks.clone(),
+        claim: claim.clone(),
+        write_timeout,
+        runtime: Handle::current(),
+        sent_at: Instant::now(),
+    };
+    let write = move || backup.write_to(&mut out).and_then(|()| out.flush());
+    let mut task = JoinSet::new();
+    let writing = run_backup(tenant, claim, write);
+    task.spawn(async move {
+        let written = writing.await;
+        if let Err(error) = written.map_err(io::Error::other).flatten() {
             tracing::warn!(%error, "backup download aborted");
             // Fail the body, so that a client that is still connected detects the truncation.
-            drop(out.chunks.blocking_send(Err(error)));
+            drop(chunks.send(Err(error)).await);
         }
     });
-    streamed(stream::unfold(receiver, |mut receiver| async move {
+    let content = streamed(stream::unfold(receiver, |mut receiver| async move {
         let chunk: io::Result<Bytes> = receiver.recv().await?;
         Some((chunk, receiver))
-    }))
+    }));
+    holding(content, task)
+}
+
+/// Runs `work` until it completes, its slot is taken, or this future is dropped.
+fn run_backup<T: Send + 'static>(
+    tenant: Tenant,
+    claim: Claim,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> impl Future<Output = Result<T, RequestError>> {
+    let cancel_token = cancel_token();
+    async move {
+        let _cancel_on_drop = cancel_token.drop_guard();
+        tokio::select! {
+            biased;
+            () = claim.revoked() => {
+                tenant.gave_way(Shortage::Backups);
+                Err(RequestError::Busy(DISPLACED.to_owned()))
+            }
+            done = isolated(tenant.clone(), cancel_token, "writing a backup", work) => done,
+        }
+    }
 }
 
 /// Splits written bytes into body chunks.
@@ -189,6 +231,8 @@ struct ChunkWriter {
     chunks: mpsc::Sender<io::Result<Bytes>>,
     write_timeout: Duration,
     runtime: Handle,
+    sent_at: Instant,
+    claim: Claim,
 }
 
 impl Write for ChunkWriter {
@@ -207,8 +251,26 @@ impl Write for ChunkWriter {
             return Ok(());
         }
         let full = std::mem::replace(&mut self.buffer, Vec::with_capacity(CHUNK_BYTES));
-        let sending = timeout(self.write_timeout, self.chunks.send(Ok(Bytes::from(full))));
-        match self.runtime.block_on(sending) {
+        let sending = self.chunks.send(Ok(Bytes::from(full)));
+        // A dump holds its current row while it waits.
+        let evicted = async {
+            while !sql::watchdog::interrupts() {
+                tokio::time::sleep(CHUNK_TIME_MAX).await;
+            }
+        };
+        // The time that the server took for the chunk is not the client's fault.
+        self.claim.record_progress(self.sent_at.elapsed());
+        let sent = self.runtime.block_on(async {
+            tokio::select! {
+                biased;
+                () = self.claim.revoked() => Err(io::Error::other(DISPLACED)),
+                () = evicted => Err(io::ErrorKind::OutOfMemory.into()),
+                sent = timeout(self.write_timeout, sending) => Ok(sent),
+            }
+        });
+        self.claim.record_progress(CHUNK_TIME_MAX);
+        self.sent_at = Instant::now();
+        match sent? {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(io::Error::other("the client disconnected")),
             Err(_) => {

@@ -13,6 +13,9 @@ use runtime::pool::Pool;
 
 use crate::handlers::queue::{QueueOptions, QueuedWrites};
 
+/// A database can queue this much, whatever the others have queued.
+const GUARANTEED_BYTES: usize = 32 << 10;
+
 pub(crate) struct Queues {
     host: Host,
     options: QueueOptions,
@@ -30,7 +33,7 @@ impl Queues {
         Self {
             host,
             options,
-            bytes: Pool::new(bytes_max / 2),
+            bytes: Pool::new(bytes_max / 2).guaranteeing(GUARANTEED_BYTES),
             reserved_bytes: bytes_max / 2,
             is_closed: Arc::default(),
             queues: Mutex::default(),

@@ -17,7 +17,8 @@
 //! the one that has been evictable the longest.
 //!
 //! A lease that is in use cannot be evicted, so a budget of memory also has a reserve. Only a small
-//! lease, or a client that holds little, may take it.
+//! lease, or a client that holds little, may take it. A named database keeps an equal share of such
+//! a budget. If requests in use exhaust it, the database that holds the most has one cancelled.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -28,7 +29,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 
 /// The client to which a lease is charged.
@@ -74,6 +75,8 @@ pub(crate) struct LeaseHolder {
     /// Whether the connection is idle, or only receives bodies and sends responses.
     awaits_client: AtomicBool,
     is_displaced: AtomicBool,
+    /// The database whose requests on this connection must end, even if they are not evictable.
+    cancelled: watch::Sender<Option<ClientId>>,
 }
 
 impl LeaseHolder {
@@ -85,6 +88,7 @@ impl LeaseHolder {
             is_cut_off: AtomicBool::new(false),
             awaits_client: AtomicBool::new(false),
             is_displaced: AtomicBool::new(false),
+            cancelled: watch::Sender::default(),
         })
     }
 
@@ -109,6 +113,16 @@ impl LeaseHolder {
         drop(self.eviction.acquire().await);
     }
 
+    /// Completes when the requests of `client` have lost their memory to another client.
+    pub(crate) async fn cancelled(&self, client: &ClientId) {
+        let mut cancelled = self.cancelled.subscribe();
+        drop(
+            cancelled
+                .wait_for(|cancelled| cancelled.as_ref() == Some(client))
+                .await,
+        );
+    }
+
     /// Whether the holder has been evicted.
     pub(crate) fn is_evicted(&self) -> bool {
         self.eviction.is_closed()
@@ -123,6 +137,28 @@ impl LeaseHolder {
         let since = *self.evictable_since.lock();
         let idle = now.saturating_duration_since(since?);
         (idle >= idle_min).then_some(idle)
+    }
+}
+
+/// A request that keeps a named database awake.
+pub(crate) struct GuardedRequest {
+    pub(crate) holder: Arc<LeaseHolder>,
+    pub(crate) is_essential: bool,
+}
+
+impl host::Occupant for GuardedRequest {
+    fn quiet_for(&self) -> Option<Duration> {
+        let quiet = self.holder.evictable_for(Duration::ZERO, Instant::now());
+        // A request that waits for the server is not idle.
+        let quiet = quiet.filter(|_| self.holder.awaits_client.load(Ordering::Relaxed));
+        (!self.is_essential).then(|| quiet.unwrap_or_default())
+    }
+
+    fn disconnect(&self) {
+        self.holder.is_displaced.store(true, Ordering::Relaxed);
+        // A connection that was evicted earlier is no longer waiting for the signal.
+        self.holder.is_cut_off.store(true, Ordering::Relaxed);
+        self.holder.eviction.close();
     }
 }
 
@@ -161,6 +197,7 @@ struct ClientUsage {
 }
 
 struct Allocation {
+    since: Instant,
     held: usize,
     holder: Arc<LeaseHolder>,
 }
@@ -304,13 +341,44 @@ impl Lease {
 
     /// Like [`Self::acquire`], but retries briefly, because exhaustion is often temporary.
     pub(crate) async fn acquire_with_retry(&mut self, amount: usize) -> Result<(), Exhausted> {
-        for _ in 0..ATTEMPTS {
+        for attempt in 0..ATTEMPTS {
             if self.acquire(amount).is_ok() {
                 return Ok(());
             }
-            sleep(ATTEMPT_INTERVAL).await;
+            if attempt < ATTEMPTS / 4 || self.cancel_largest(amount).is_none() {
+                sleep(ATTEMPT_INTERVAL).await;
+            }
         }
         self.acquire(amount)
+    }
+
+    /// Cancels the largest long-running request of the named database that holds the most, if that
+    /// is more than an equal share, and more than this lease's client would hold.
+    fn cancel_largest(&self, amount: usize) -> Option<()> {
+        let mut state = self.pool.state.lock();
+        let share = state
+            .equal_share(&self.pool)
+            .filter(|_| !self.holder.is_evicted())?;
+        let requested = state
+            .clients
+            .get(&self.client)
+            .map_or(0, |usage| usage.held)
+            + amount;
+        let greedy = state.clients.iter().filter(|(client, usage)| {
+            matches!(client, ClientId::Database(_)) && usage.held > share.max(requested)
+        });
+        let ranked = greedy.flat_map(|(client, usage)| {
+            let old = usage
+                .allocations
+                .iter()
+                .filter(|(_, lease)| lease.since.elapsed() > CANCEL_AFTER);
+            old.map(move |(id, lease)| (usage.held, lease.held, *id, client.clone()))
+        });
+        let (.., id, client) = ranked.max()?;
+        let holder = state.remove(&client, id)?.holder;
+        holder.cancelled.send_replace(Some(client));
+        holder.eviction.close();
+        Some(())
     }
 
     /// Whether the lease holds at least `amount`.
@@ -364,6 +432,11 @@ impl Drop for Lease {
 }
 
 impl BudgetState {
+    /// The part of the memory that a named database can keep, with room for one more client.
+    fn equal_share(&self, pool: &Pool) -> Option<usize> {
+        (pool.resource != Resource::Other).then(|| pool.total / 4 * 3 / (self.clients.len() + 1))
+    }
+
     /// Chooses the lease to evict, by the table in the module documentation.
     fn eviction_victim(
         &self,
@@ -382,6 +455,10 @@ impl BudgetState {
         for (client, usage) in &self.clients {
             let (idle_min, held_min) = if *client == requester.client {
                 (delay.same_client, requester.held + amount)
+            } else if matches!(client, ClientId::Database(_))
+                && Some(usage.held) <= self.equal_share(&requester.pool)
+            {
+                (delay.stalled, 0)
             } else if usage.held > requested {
                 (delay.other_client, 0)
             } else if usage.held == requested {
@@ -415,6 +492,7 @@ impl BudgetState {
             .allocations
             .entry(lease.id)
             .or_insert_with(|| Allocation {
+                since: Instant::now(),
                 held: 0,
                 holder: Arc::clone(&lease.holder),
             });
@@ -433,6 +511,8 @@ impl BudgetState {
     }
 }
 
+/// A shorter request is better awaited, because a cancelled write has an unknown outcome.
+const CANCEL_AFTER: Duration = Duration::from_secs(1);
 /// The retries last slightly longer than the same-client eviction delay of request bodies.
 const ATTEMPTS: u32 = 60;
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(25);
@@ -461,6 +541,18 @@ mod tests {
 
     fn empty_lease(budget: &Budget, name: &str) -> Lease {
         budget.lease(ClientId::User(name.to_owned()), &LeaseHolder::new())
+    }
+
+    #[test]
+    fn request_is_quiet_only_while_it_waits_for_its_client() {
+        let lease = lease_of(&Budget::new(1, DELAY), "any", 1, Some(SECOND));
+        let request = GuardedRequest {
+            holder: Arc::clone(&lease.holder),
+            is_essential: false,
+        };
+        assert_eq!(host::Occupant::quiet_for(&request), Some(Duration::ZERO));
+        lease.holder.set_awaits_client(true);
+        assert!(host::Occupant::quiet_for(&request) >= Some(SECOND));
     }
 
     #[test]

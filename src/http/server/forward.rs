@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use http::header::{CONNECTION, EXPECT, TE, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderMap, Request, Response, Uri, Version};
 use http_body::Body as _;
@@ -17,6 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use host::{DatabaseError, DatabaseGuard, DatabaseId, DatabaseRecord, Location};
+use runtime::pool::Claim;
 use runtime::requests::RequestError;
 
 use crate::handlers::idempotency_key;
@@ -97,12 +99,8 @@ pub(crate) async fn wake_or_forward(
             (request, None)
         };
         attempts += 1;
-        match (exchange(tunnel, route, sent).await, copy) {
-            (Ok(response), _) => {
-                return Dispatched::Responded(
-                    response.map(|content| body::holding(content, share)),
-                );
-            }
+        match (exchange(tunnel, share.clone(), route, sent).await, copy) {
+            (Ok(response), _) => return Dispatched::Responded(response),
             (Err(_), Some(copy)) if attempts < READ_ATTEMPTS => request = copy,
             (Err(error), _) => {
                 tracing::debug!(%error, "a forwarded HTTP request got no response");
@@ -190,6 +188,7 @@ async fn duplicate(
 /// Sends a request through a tunnel, which the body of the response then owns.
 async fn exchange(
     tunnel: Tunnel,
+    claim: Option<Claim>,
     route: &Route,
     mut request: Request<Body>,
 ) -> hyper::Result<Response<Body>> {
@@ -212,6 +211,7 @@ async fn exchange(
     tasks.spawn(async move {
         tokio::select! {
             () = relaying => {}
+            Some(()) = OptionFuture::from(claim.as_ref().map(Claim::revoked)) => {}
             () = context.shutdown_started(), if is_endless => {}
             () = context.evicted(), if is_endless => {}
         }

@@ -21,7 +21,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 use http_body::Body as _;
 
 use host::{DatabaseError, DatabaseId, DatabaseName, DatabaseRecord, DatabaseState, Identity};
-use runtime::auth::UserDatabases;
+use pages::Shortage;
+use runtime::auth::{Permission, UserDatabases};
 use runtime::client::Client;
 use runtime::logins::LoginError;
 use runtime::requests::RequestError;
@@ -37,6 +38,7 @@ use crate::handlers::{
 use crate::server::activity::RequestContext;
 use crate::server::audit::AuditedRequest;
 use crate::server::body::Body;
+use crate::server::budget::{ClientId, GuardedRequest};
 use crate::server::forward::Dispatched;
 use crate::server::parameters::{self, ParameterError, Parameters};
 use crate::server::respond::{self, JSON};
@@ -236,24 +238,58 @@ async fn dispatch_named(
         return deny(routed, request).await;
     }
     context.charge_connection_to_database(record.uuid);
-    let Some(_share) = server.requests.take(record.uuid) else {
+    let Some(claim) = server.requests.take(record.uuid) else {
         body::ignore(request).await;
         server.history.record_error();
         let busy = "too many requests for the database are active; send the request again later";
         return failure::response(route, StatusCode::SERVICE_UNAVAILABLE, busy);
     };
+    let is_read_only = is_read_only(&request);
+    let charged = ClientId::Database(record.uuid);
+    let shortage = tokio::select! {
+        biased;
+        response = serve_named(server, record, routed, &context, request) => return response,
+        () = claim.revoked() => Shortage::Requests,
+        () = context.holder().cancelled(&charged) => Shortage::Bodies,
+    };
+    shortage.record(name);
+    let reason =
+        format!("the request was cancelled, because its database held the most {shortage}");
+    if is_read_only {
+        failure::response(route, StatusCode::SERVICE_UNAVAILABLE, &reason)
+    } else {
+        failure::of_interruption(Some(route), reason)
+    }
+}
+
+/// Brings an admitted request to a replica of its database, and serves it there.
+async fn serve_named(
+    server: &Arc<Server>,
+    record: Arc<DatabaseRecord>,
+    routed: Routed,
+    context: &RequestContext,
+    request: Request<Body>,
+) -> Response<Body> {
+    let route = routed.route;
     // The hosts keep the statistics, so the database can stay asleep.
     if route.endpoint == Endpoint::Statistics {
-        return serve_while_permitted(server, routed, &context, request).await;
+        return serve_while_permitted(server, routed, context, request).await;
     }
     let dispatched =
         forward::wake_or_forward(server, record.uuid, route, &routed.parameters, request);
-    let (guard, request) = match dispatched.await {
+    let (mut guard, request) = match dispatched.await {
         Dispatched::Here(guard, request) => (guard, request),
         Dispatched::Responded(response) => return response,
     };
+    // A mount that may write runs an application, which must keep its database.
+    let is_essential =
+        route.endpoint == Endpoint::Mount && routed.client.permits(&[Permission::Mount]);
+    guard.attach(Box::new(GuardedRequest {
+        holder: Arc::clone(context.holder()),
+        is_essential,
+    }));
     let server = Arc::new(server.for_database(record, guard));
-    let response = serve_while_permitted(&server, routed, &context, request).await;
+    let response = serve_while_permitted(&server, routed, context, request).await;
     response.map(|body| body::holding(body, server))
 }
 

@@ -25,9 +25,10 @@ use crate::health::backups::Backups;
 use crate::reads::ReadIndexKey;
 use crate::slot::Slot;
 use runtime::auth::Credentials;
-use runtime::blocking::blocking;
+use runtime::blocking::isolated;
 use runtime::changes::FeedPosition;
-use runtime::pool::Permit;
+use runtime::client::cancel_token;
+use runtime::pool::Claim;
 use runtime::requests::RequestError;
 use source::Source;
 use store::snapshot::SnapshotReader;
@@ -67,7 +68,7 @@ pub struct Backup {
     is_compressed: bool,
     position: FeedPosition,
     backups: Arc<Backups>,
-    _permit: Permit,
+    claim: Claim,
 }
 
 impl Backup {
@@ -76,6 +77,12 @@ impl Backup {
     #[must_use]
     pub const fn position(&self) -> FeedPosition {
         self.position
+    }
+
+    /// The slot of this backup, which another database can take if the client is slow.
+    #[must_use]
+    pub const fn claim(&self) -> &Claim {
+        &self.claim
     }
 
     /// The size of the output, if it is known in advance.
@@ -152,9 +159,9 @@ impl Write for ByteCounter {
 pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup, RequestError> {
     let replica = slot.replica()?;
     replica.restore.check_restored()?;
-    let permit = slot.backups.begin().ok_or_else(|| {
-        RequestError::Busy("too many backups are already in progress; retry later".to_owned())
-    })?;
+    let busy =
+        || RequestError::Busy("too many backups are already in progress; retry later".to_owned());
+    let claim = slot.backups.begin(request.timeout).await.ok_or_else(busy)?;
     let deadline = Instant::now() + request.timeout;
     if request.is_local {
         replica.reads.check_locally_readable(deadline).await?;
@@ -187,17 +194,28 @@ pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup
         is_compressed,
         ..
     } = request;
-    blocking(move || {
-        Ok(Backup {
-            source: Source::new(pinned, &format, &options)?,
-            format,
-            is_compressed,
-            position,
-            backups,
-            _permit: permit,
-        })
-    })
-    .await
+    let cancel_token = cancel_token();
+    let _cancel_on_drop = cancel_token.drop_guard();
+    let slot_claim = claim.clone();
+    let preparing = isolated(
+        slot.health.tenant.clone(),
+        cancel_token,
+        "preparing a backup",
+        move || {
+            Ok(Backup {
+                source: Source::new(pinned, &format, &options)?,
+                format,
+                is_compressed,
+                position,
+                backups,
+                claim,
+            })
+        },
+    );
+    tokio::select! {
+        prepared = preparing => prepared?,
+        () = slot_claim.revoked() => Err(busy()),
+    }
 }
 
 pub(super) async fn pin_snapshot(slot: &Slot) -> Result<SnapshotReader, RequestError> {

@@ -14,6 +14,7 @@ use runtime::status::MemberStatus;
 use runtime::tasks::Tasks;
 use runtime::timers::Timers;
 use store::settings::Change;
+use store::transaction::lost;
 use transport::BoxFuture;
 use wal::{CatalogLocation, Position};
 
@@ -133,6 +134,44 @@ impl<'a> Group<'a> {
     pub fn has_transactions(self) -> bool {
         let replica = self.slot.cell.get();
         replica.is_some_and(|replica| !replica.store.transactions.all().is_empty())
+    }
+
+    /// For how long all transactions have been idle. Zero while a statement waits for its turn.
+    /// `None` during a load.
+    #[must_use]
+    pub fn quiet_for(self) -> Option<Duration> {
+        let replica = self
+            .slot
+            .cell
+            .get()
+            .filter(|replica| !replica.loads.is_running())?;
+        let has_queries = replica
+            .store
+            .watches
+            .readers()
+            .is_ok_and(|readers| readers.load().waiting > 0);
+        if has_queries || replica.writes.activity().waiting_since.is_some() {
+            return Some(Duration::ZERO);
+        }
+        let transactions = replica.store.transactions.all().into_iter();
+        transactions
+            .map(|transaction| transaction.idle().unwrap_or_default())
+            .min()
+            .or(Some(Duration::MAX))
+    }
+
+    /// Rolls back the transactions that run no statement, so that the replica can sleep.
+    pub fn abort_idle_transactions(self) {
+        let all = self
+            .slot
+            .cell
+            .get()
+            .map(|replica| replica.store.transactions.all());
+        for transaction in all.iter().flatten().filter(|open| open.idle().is_some()) {
+            transaction.abort(lost(
+                "other databases needed its place (-database-max-open)",
+            ));
+        }
     }
 
     /// Whether writes or a checkpoint are waiting, possibly for clients of other nodes.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use runtime::checks::Problem;
-use runtime::pool::{Permit, Share};
+use runtime::pool::{Claim, Share};
 
 /// The backups of one database on this node.
 pub(crate) struct Backups {
@@ -25,9 +25,11 @@ impl Backups {
         }
     }
 
-    /// Returns the permit for a backup, unless too many are in progress.
-    pub(crate) fn begin(&self) -> Option<Permit> {
-        self.permits.try_take(1)
+    /// Returns the slot for a backup. A database without one waits for up to `timeout`.
+    pub(crate) async fn begin(&self, timeout: Duration) -> Option<Claim> {
+        tokio::time::timeout(timeout, self.permits.claim())
+            .await
+            .ok()?
     }
 
     pub(crate) fn record_success(&self) {
