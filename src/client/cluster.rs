@@ -178,6 +178,12 @@ impl Cluster {
         parse_json(self.send(&request, request::read_text)?).map(|response| response.content)
     }
 
+    /// Like [`Self::exchange`], for a POST request that must reach at most one node.
+    pub(crate) fn post_once(&self, path: &str, body: &Value) -> Result<Value, ClientError> {
+        let request = Request::new(Method::POST, path, Content::Json(body.to_string().into()))?;
+        parse_json(self.send(&request.once(), request::read_text)?).map(|response| response.content)
+    }
+
     /// Sends a request without a body to at most one node, and parses the response.
     pub(crate) fn send_once(&self, method: Method, path: &str) -> Result<Value, ClientError> {
         let request = Request::new(method, path, Content::Empty)?.once();

@@ -3,11 +3,13 @@
 mod create;
 mod recover;
 
+use archive::timestamp;
 use bytesize::ByteSize;
 use serde_json::{Value, json};
 use ureq::http::{Method, StatusCode};
 
 use crate::address;
+use crate::archive_flags::past_time;
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
 use crate::error::{ClientError, UsageError};
@@ -70,6 +72,31 @@ enum Action {
         /// A size such as 500MB or 2GiB, or 0 for no limit.
         size: ByteSize,
     },
+    /// Protect a database from deletion, or block its writes.
+    #[command(group = clap::ArgGroup::new("setting").required(true).multiple(true))]
+    Configure {
+        /// Name of the database.
+        name: String,
+        /// Reject `delete`, also with -purge.
+        #[arg(long, group = "setting", num_args = 0..=1, require_equals = true,
+            default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+        delete_protection: Option<bool>,
+        /// Reject the writes and loads of all clients.
+        #[arg(long, group = "setting", num_args = 0..=1, require_equals = true,
+            default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+        block_writes: Option<bool>,
+    },
+    /// Return a database to an archived state. Its name and its tokens stay.
+    Restore {
+        /// Name of the database.
+        name: String,
+        /// The time to return to, which is UTC unless it has an offset.
+        #[arg(long, value_name = "TIME", required_unless_present = "position")]
+        at: Option<String>,
+        /// Undo the restore that has printed this position.
+        #[arg(long, conflicts_with = "at")]
+        position: Option<String>,
+    },
     /// Give new replicas to a database that has lost its quorum for good.
     Recover(recover::RecoverFlags),
 }
@@ -96,6 +123,33 @@ pub fn run(flags: &DatabaseFlags) -> Result<(), ClientError> {
             let reply = cluster.exchange(Method::PATCH, &path(name, "/configuration")?, &limit)?;
             let summary = format!("Size limit of {name}: {}", size_limit(&reply));
             (summary, reply)
+        }
+        Action::Configure {
+            name,
+            delete_protection,
+            block_writes,
+        } => {
+            let change =
+                json!({ "delete_protection": delete_protection, "block_writes": block_writes });
+            let reply = cluster.exchange(Method::PATCH, &path(name, "/configuration")?, &change)?;
+            (format!("Settings of {name}: {}", switches(&reply)), reply)
+        }
+        Action::Restore { name, at, position } => {
+            let at = at
+                .as_deref()
+                .map(past_time)
+                .transpose()?
+                .map(timestamp::text);
+            let point = json!({ "timestamp": at, "position": position });
+            let reply = cluster.post_once(&path(name, "/restore")?, &point)?;
+            let undo = format!(
+                "wallaby database restore {name} -position {}",
+                text(&reply["undo"]["position"])
+            );
+            (
+                format!("Restored database {name}. To undo that, run:\n{undo}"),
+                reply,
+            )
         }
         Action::Recover(recovery) => recover::run(&cluster, &flags.cluster, recovery)?,
     };
@@ -160,6 +214,7 @@ fn show(cluster: &Cluster, name: &str) -> Result<(String, Value), ClientError> {
         ("Group", text(&database["group_id"])),
         ("Size", size),
         ("Size limit", size_limit(&database)),
+        ("Settings", switches(&database)),
         ("Created", text(&database["created_at"])),
         ("Fork of", text(&database["parent"]["name"])),
     ];
@@ -200,6 +255,13 @@ fn delete(
     cluster.send_once(Method::DELETE, &path(name, &format!("?purge={purge}"))?)?;
     let json = json!({ "deleted": name, "purged": purge });
     Ok((format!("Database {name} is {done}."), json))
+}
+
+fn switches(database: &Value) -> String {
+    let describe = |key| format!("{key} {}", if database[key] == true { "on" } else { "off" });
+    ["delete_protection", "block_writes"]
+        .map(describe)
+        .join(", ")
 }
 
 fn nodes(database: &Value) -> String {

@@ -19,7 +19,7 @@
 //! | `placement`, `catalog_group`, `reconciler` | the decisions of the catalog's leader |
 //! | `top`, `summary` | the statement statistics and the replicas of all nodes |
 //! | `standing`, `promises`, `assessor` | the health of the cluster |
-//! | `admin` | the requests of operators |
+//! | `restorer`, `admin` | the requests of operators |
 //! | `service` | creates all of the above, and passes the requests of peers to them |
 //! | `decoders` | entry points for a fuzz target |
 
@@ -46,6 +46,7 @@ mod placement;
 mod promises;
 mod reconciler;
 mod reporter;
+mod restorer;
 mod reviews;
 pub(crate) mod scrub;
 mod seeds;
@@ -71,11 +72,12 @@ use crate::registry::Registry;
 use admin::DatabasesAdmin;
 use assessor::Assessor;
 use catalog_store::CatalogStore;
-use messages::Purpose;
+use messages::{Purpose, RestorePoint};
 use nodes::Nodes;
 use open_replica::DatabaseGuard;
 use opener::Opener;
 use replica::Database;
+use restorer::Restorer;
 use reviews::Reviewer;
 use runtime::health_report::ClusterHealth;
 use runtime::tasks::Tasks;
@@ -101,6 +103,7 @@ pub struct Databases {
     scrub: ClusterScrub,
     reviewer: Arc<Reviewer>,
     admin: DatabasesAdmin,
+    restorer: Arc<Restorer>,
     tasks: Tasks,
     /// These outlast the other tasks, because the groups need them while they hand over.
     heartbeat_tasks: Tasks,
@@ -289,6 +292,16 @@ impl Databases {
         timeout: Duration,
     ) -> BoxFuture<'_, ClusterStatistics> {
         Box::pin(self.gatherer.gather(scope, action, timeout))
+    }
+
+    /// Replaces the data of a database, which may be `default`, with an archived state. Returns the
+    /// [`RestorePoint::Position`] that undoes this.
+    pub fn restore<'a>(
+        &'a self,
+        name: &'a str,
+        point: RestorePoint,
+    ) -> BoxFuture<'a, Result<(GroupId, u64)>> {
+        Box::pin(self.restorer.restore(name, point))
     }
 
     /// Verifies all replicas of one database, and waits for their repair.

@@ -59,10 +59,10 @@ mod sizing;
 pub use access::{Access, Identity, TokenAccess, is_token};
 pub use catalog::Catalog;
 pub use config::{DatabasesConfig, HostConfig};
-pub use databases::admin::{DatabasesAdmin, Seed};
+pub use databases::admin::{Configuration, DatabasesAdmin, Seed};
 #[doc(hidden)]
 pub use databases::decoders::DECODERS;
-pub use databases::messages::RecoverFrom;
+pub use databases::messages::{RecoverFrom, RestorePoint};
 pub use databases::open_replica::{DatabaseGuard, Occupant};
 pub use databases::scrub::{ReplicaReport, ScrubReport, ScrubTarget};
 pub use databases::statistics::{StatisticsAction, StatisticsOrder, StatisticsScope};

@@ -28,6 +28,9 @@ pub trait Operations: Debug + Send + Sync {
         request: Download,
     ) -> BoxFuture<'_, Result<Option<Downloaded>, DatabaseError>>;
 
+    /// Waits until the archive has all commits of the default database, which has no [`Jobs`].
+    fn drain_default(&self) -> BoxFuture<'_, Result<(), DatabaseError>>;
+
     /// Describes the timelines of a database, or with `None` those of the default one. Returns
     /// `None` if this node has no archive.
     fn timelines(
@@ -184,6 +187,8 @@ pub struct Download {
     pub source: Option<DatabaseId>,
     /// The point in time, or with `None` the newest state.
     pub at: Option<SystemTime>,
+    /// The log index, which takes precedence over the time.
+    pub index: Option<u64>,
     /// The group that will continue the archive. A fork has none.
     pub successor: Option<GroupId>,
     /// The file to create.

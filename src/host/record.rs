@@ -11,6 +11,7 @@
 
 use std::borrow::Borrow;
 use std::fmt;
+use std::ops::Not;
 use std::str::FromStr;
 use std::time::SystemTime;
 
@@ -166,6 +167,12 @@ pub struct DatabaseRecord {
     pub name: DatabaseName,
     /// The size beyond which the database does not grow.
     pub size_limit_bytes: Option<u64>,
+    /// Whether the database can be neither deleted nor purged.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub delete_protection: bool,
+    /// Whether clients can only read.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub block_writes: bool,
     /// Tokens of an earlier generation are invalid.
     pub token_generation: u64,
     /// When the database was created.
@@ -239,6 +246,8 @@ impl DatabaseRecord {
             uuid,
             name,
             size_limit_bytes: None,
+            delete_protection: false,
+            block_writes: false,
             token_generation: 0,
             created_at: SystemTime::now(),
             deleted_at: None,

@@ -144,6 +144,10 @@ impl Operations for DatabaseOperations {
         })
     }
 
+    fn drain_default(&self) -> BoxFuture<'_, Result<(), DatabaseError>> {
+        Box::pin(self.await_default(timestamp::now()))
+    }
+
     fn timelines(
         &self,
         source: Option<DatabaseId>,

@@ -88,11 +88,13 @@ pub enum Permission {
     Mount,
     /// `databases`: create, list and delete databases, and issue their tokens.
     Databases,
+    /// `purge`: destroy the files and the archive of a database.
+    Purge,
 }
 
 impl Permission {
     /// All permissions, by name.
-    pub const ALL: [(Self, &'static str); 17] = [
+    pub const ALL: [(Self, &'static str); 18] = [
         (Self::Backup, "backup"),
         (Self::Changes, "changes"),
         (Self::ChangesAdmin, "changes-admin"),
@@ -103,6 +105,7 @@ impl Permission {
         (Self::LeaderOps, "leader-ops"),
         (Self::Load, "load"),
         (Self::Mount, "mount"),
+        (Self::Purge, "purge"),
         (Self::Query, "query"),
         (Self::Ready, "ready"),
         (Self::Remove, "remove"),

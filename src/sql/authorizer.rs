@@ -205,6 +205,11 @@ impl Guard {
             watched.map(|(role, token)| Watch::begin(role, &self.tenant, &self.heap, token));
     }
 
+    /// The server's own maintenance continues while the writes of clients are blocked.
+    pub(crate) fn blocks_writes(&self) -> bool {
+        self.tenant.blocks_writes() && self.serves_client()
+    }
+
     pub(crate) fn serves_client(&self) -> bool {
         self.cancel_token
             .lock()
@@ -530,6 +535,9 @@ impl Guard {
             }
             ffi::SQLITE_PRAGMA => match treatment(mode, action) {
                 Treatment::Reject(denial) => Err(denial),
+                Treatment::Change if mode == Mode::Write && self.blocks_writes() => {
+                    Err(Denial::WritesBlocked)
+                }
                 _ => Ok(()),
             },
             ffi::SQLITE_READ | ffi::SQLITE_SELECT | ffi::SQLITE_RECURSIVE => Ok(()),

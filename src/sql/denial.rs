@@ -1,5 +1,9 @@
 //! The reasons for which the authorizer denies a statement.
 
+/// The error for a write to a database with `block_writes`.
+pub const WRITES_BLOCKED: &str =
+    "writes to this database are blocked; its operator can turn off block_writes";
+
 /// Why a statement was denied. The message replaces SQLite's generic authorization error.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub(crate) enum Denial {
@@ -29,6 +33,8 @@ pub(crate) enum Denial {
     SpanningTransaction,
     #[error("not authorized: VACUUM INTO would write a file on the server")]
     VacuumInto,
+    #[error("{WRITES_BLOCKED}")]
+    WritesBlocked,
     /// A write in a query request. Uses rqlite's message.
     #[error("attempt to change database via query operation")]
     WriteInQuery,

@@ -104,6 +104,7 @@ pub use changes::record::{
 pub use changes::recorder::Capture;
 pub use changes::spool::{CaptureLimits, RowSpool};
 pub use client_transaction::Savepoints;
+pub use denial::WRITES_BLOCKED;
 pub use detached_rows::{DetachedRows, RowsLayout};
 pub use dump::{DumpError, dump, missing_table};
 pub use extensions::{ExtensionError, Extensions};

@@ -286,7 +286,7 @@ impl Executor {
     ) -> Failure {
         if let Some(denial) = self.guard.take_denial() {
             failure.message = denial.to_string();
-            if denial == Denial::WriteInQuery {
+            if matches!(denial, Denial::WriteInQuery | Denial::WritesBlocked) {
                 failure.code = ffi::SQLITE_READONLY;
             }
         } else if failure.code == ffi::SQLITE_FULL {
@@ -526,6 +526,9 @@ impl Executor {
         if scope.kind == RequestKind::Query && !is_read {
             return Err(write_in_query());
         }
+        if !is_read && self.guard.blocks_writes() {
+            return Err(writes_blocked());
+        }
         self.admit(prepared)?;
         self.guard.has_written.fetch_or(!is_read, Ordering::Relaxed);
         let rows = self.row_format(prepared, single, scope, is_read);
@@ -735,6 +738,10 @@ fn out_of_memory(is_read: bool) -> Failure {
 
 fn rolled_back() -> Failure {
     Failure::new(ffi::SQLITE_ABORT, "the transaction was rolled back")
+}
+
+pub(crate) fn writes_blocked() -> Failure {
+    Failure::new(ffi::SQLITE_READONLY, Denial::WritesBlocked.to_string())
 }
 
 fn write_in_query() -> Failure {

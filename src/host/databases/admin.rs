@@ -1,7 +1,7 @@
 //! The operations of operators on named databases.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
@@ -14,6 +14,7 @@ use super::comparison::Comparer;
 use super::messages::{FoundCatalog, RecoverCatalog, RecoverFrom, Refresh};
 use super::nodes::Nodes;
 use super::reporter::Reporter;
+use super::restorer::check_time;
 use super::supervisor::Supervisor;
 use super::survivors::Survivors;
 use crate::catalog::CATALOG_NAME;
@@ -39,6 +40,17 @@ pub enum Seed {
         /// A time in the source's recovery window. `None` copies the current state.
         at: Option<SystemTime>,
     },
+}
+
+/// A change of a database's settings. `None` leaves a setting as it is.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct Configuration {
+    /// The size limit in bytes, or 0 for none. A database above its limit can still shrink.
+    pub size_limit_bytes: Option<u64>,
+    /// See [`DatabaseRecord::delete_protection`].
+    pub delete_protection: Option<bool>,
+    /// See [`DatabaseRecord::block_writes`].
+    pub block_writes: Option<bool>,
 }
 
 /// Creates, changes, deletes and recovers named databases. No method checks a permission.
@@ -87,6 +99,7 @@ impl DatabasesAdmin {
     }
 
     /// Creates a database, and waits until it serves. The first one also creates the catalog.
+    /// A size limit of 0 means none. Without one, a fork has that of its source.
     pub fn create(
         &self,
         name: DatabaseName,
@@ -95,11 +108,14 @@ impl DatabasesAdmin {
     ) -> BoxFuture<'_, Result<Arc<DatabaseRecord>>> {
         Box::pin(async move {
             let mut record = DatabaseRecord::new(DatabaseId::generate(&name), name, Source::Empty);
-            record.size_limit_bytes = size_limit_bytes;
+            record.size_limit_bytes = size_limit_bytes.filter(|bytes| *bytes > 0);
             record.awaits_upload = seed == Seed::Upload;
             let mut timeout = CREATE_TIMEOUT;
             if let Seed::Fork { source, at } = seed {
                 let parent = self.parent(&source, at).await?;
+                if let (None, Some(parent)) = (size_limit_bytes, &parent) {
+                    record.size_limit_bytes = parent.size_limit_bytes;
+                }
                 record.parent = parent.as_ref().map(|parent| parent.name.clone());
                 record.source = Some(Source::Fork {
                     parent: parent.map(|parent| parent.uuid),
@@ -153,16 +169,8 @@ impl DatabasesAdmin {
         name: &str,
         at: Option<SystemTime>,
     ) -> Result<Option<Arc<DatabaseRecord>>> {
-        if at.is_some_and(|at| at < UNIX_EPOCH) {
-            return Err(DatabaseError::Invalid(
-                "the time of the fork is before 1970".to_owned(),
-            ));
-        } else if at.is_some_and(|at| at > SystemTime::now() + CLOCK_SKEW_MAX) {
-            // The newest state would contain the very mistake that the client wants to undo.
-            return Err(DatabaseError::Invalid(
-                "the time of the fork is in the future; check its time zone, or omit it".to_owned(),
-            ));
-        } else if name == "default" {
+        at.map(check_time).transpose()?;
+        if name == "default" {
             return Ok(None);
         }
         let parent = self
@@ -232,13 +240,40 @@ impl DatabasesAdmin {
             found => found?,
         };
         let delete = |record: &mut DatabaseRecord| {
+            if record.delete_protection {
+                return;
+            }
             if purge || record.state() == DatabaseState::Creating {
                 record.purge();
             }
             record.deleted_at = Some(SystemTime::now());
             record.revoke_tokens();
         };
-        self.change(record.uuid, &delete).await.map(drop)
+        if record.delete_protection || self.change(record.uuid, &delete).await?.delete_protection {
+            return Err(DatabaseError::Invalid(format!(
+                "database {name:?} has delete_protection; turn it off with `wallaby database \
+                 configure {name} -delete-protection=false`"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Purges a database if it still awaits its upload, and so has no data. Returns whether it did.
+    pub async fn abandon_upload(&self, name: &str) -> Result<bool> {
+        let is_empty = |record: &DatabaseRecord| {
+            record.state() == DatabaseState::AwaitingUpload && !record.delete_protection
+        };
+        self.catalog.refresh_if_any().await?;
+        let Some(record) = self.catalog.get(name).filter(|record| is_empty(record)) else {
+            return Ok(false);
+        };
+        let purge = |record: &mut DatabaseRecord| {
+            if is_empty(record) {
+                record.purge();
+                record.revoke_tokens();
+            }
+        };
+        Ok(self.change(record.uuid, &purge).await?.is_purged)
     }
 
     /// Brings back the most recently deleted database of this name.
@@ -258,16 +293,27 @@ impl DatabasesAdmin {
             .ok_or(DatabaseError::NotFound(name.to_owned()))
     }
 
-    /// Sets or removes the size limit. A database above its limit can still shrink.
-    pub async fn set_size_limit(
+    /// Changes the settings of a database.
+    pub async fn configure(
         &self,
         name: &str,
-        bytes: Option<u64>,
+        change: Configuration,
     ) -> Result<Arc<DatabaseRecord>> {
-        self.change(self.catalog.current(name).await?.uuid, &|record| {
-            record.size_limit_bytes = bytes;
-        })
-        .await
+        if [change.delete_protection, change.block_writes].contains(&Some(true))
+            && let Some(node) = self.nodes.of_previous_release()
+        {
+            return Err(DatabaseError::Invalid(format!(
+                "node {node} runs version 0.3, which would ignore this setting; upgrade it first"
+            )));
+        }
+        let apply = |record: &mut DatabaseRecord| {
+            let limit = change.size_limit_bytes.or(record.size_limit_bytes);
+            record.size_limit_bytes = limit.filter(|bytes| *bytes > 0);
+            record.delete_protection = change.delete_protection.unwrap_or(record.delete_protection);
+            record.block_writes = change.block_writes.unwrap_or(record.block_writes);
+        };
+        self.change(self.catalog.current(name).await?.uuid, &apply)
+            .await
     }
 
     /// Makes all tokens of a database invalid.
@@ -578,7 +624,5 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a client waits for a fork or a recovery. A slower one continues without the client.
 const COPY_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How far a client's clock may be ahead of this node's.
-const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 const DRAIN_INTERVAL: Duration = Duration::from_millis(250);
 const DRAIN_LAPSE: Duration = Duration::from_secs(60);

@@ -92,9 +92,13 @@ impl Founder {
             .await
             .map_err(|_| DatabaseError::unavailable("the new replicas did not reply"))?;
         if let Some((file, settings)) = data {
-            let record = self.catalog.by_uuid(key.uuid);
-            let fork = record.filter(|_| matches!(plan.source, Source::Fork { .. }));
-            guard.set_size_limit(fork.and_then(|record| record.size_limit_bytes));
+            let limit_of = |uuid| self.catalog.by_uuid(uuid)?.size_limit_bytes;
+            // A source above its own limit must remain forkable.
+            if let Source::Fork { parent, .. } = plan.source
+                && parent.and_then(limit_of) != limit_of(key.uuid)
+            {
+                guard.set_size_limit(limit_of(key.uuid));
+            }
             let upload = guard.restoring().adopt(file).await?;
             guard
                 .restoring()

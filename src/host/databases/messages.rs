@@ -4,7 +4,7 @@
 //! `Result` with a [`DatabaseError`], are the JSON that their types derive.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -84,6 +84,7 @@ calls! {
     Archive, Control, Archive => bool;
     Scrub, Control, Scrub => Scrubbed;
     Review, Control, Review => bool;
+    Restore, Control, Restore => RestoreOutcome;
     // A large listing must not delay heartbeats.
     Statistics, Data, Statistics => Listing;
     Evidence, Data, GetEvidence => Evidence;
@@ -194,6 +195,29 @@ pub(crate) struct Archive(pub(crate) GroupKey);
 pub(crate) struct Review {
     pub(crate) uuid: DatabaseId,
     pub(crate) verifies: bool,
+}
+
+/// Has a leader restore a named database, or with `None` the default one. Release 0.3 lacks this.
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub(crate) struct Restore(pub(crate) Option<DatabaseId>, pub(crate) RestorePoint);
+
+/// An archived state of a database.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub enum RestorePoint {
+    /// The state after the last commit up to this time.
+    Time(SystemTime),
+    /// The state after this index in the log of this group.
+    Position(GroupId, u64),
+}
+
+/// The response to [`Restore`]. An error of the call itself leaves the outcome unknown.
+#[derive(Deserialize, Serialize)]
+pub(crate) enum RestoreOutcome {
+    /// The position of the state that was replaced.
+    Replaced(GroupId, u64),
+    /// The name of the leader.
+    LedBy(String),
+    Failed(DatabaseError),
 }
 
 /// Lists or resets a node's statement statistics. The response to a reset is empty.

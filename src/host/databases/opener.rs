@@ -211,7 +211,7 @@ impl Opener {
             .await?
     }
 
-    /// Applies the size limit, and starts the background jobs, once the group is published. The
+    /// Applies the settings, and starts the background jobs, once the group is published. The
     /// limit must not apply earlier, or a database that exceeds its limit could not be restored.
     pub(crate) fn configure(&self, replica: &OpenReplica) {
         let key = replica.key();
@@ -220,6 +220,9 @@ impl Opener {
             return;
         }
         let record = self.catalog.by_uuid(key.uuid);
+        database
+            .tenant()
+            .set_blocks_writes(record.as_ref().is_some_and(|record| record.block_writes));
         database.set_size_limit(record.and_then(|record| record.size_limit_bytes));
         if let Some(operations) = &self.config.databases.operations {
             replica.start_jobs(|| operations.start(key.uuid, &self.catalog, database));

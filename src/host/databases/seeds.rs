@@ -79,6 +79,7 @@ impl Seeds {
                 self.download(Download {
                     source: Some(key.uuid),
                     at: None,
+                    index: None,
                     successor: Some(key.id),
                     path,
                 })
@@ -96,6 +97,7 @@ impl Seeds {
                 self.fork(Download {
                     source: parent,
                     at,
+                    index: None,
                     successor: None,
                     path,
                 })

@@ -30,6 +30,7 @@ use super::nodes::Nodes;
 use super::opener::Opener;
 use super::reconciler::Reconciler;
 use super::reporter::Reporter;
+use super::restorer::Restorer;
 use super::reviews::Reviewer;
 use super::scrub::ClusterScrub;
 use super::seeds::Seeds;
@@ -144,6 +145,15 @@ impl Databases {
             &founder,
             &config.databases,
         );
+        let restorer = Restorer::new(
+            default,
+            &catalog,
+            &nodes,
+            &waker,
+            &tasks,
+            operations.clone(),
+            directory.scratch(),
+        );
         let gatherer = Gatherer::new(&catalog, &nodes, &statistics);
         let assessor = Assessor::new(
             default,
@@ -172,6 +182,7 @@ impl Databases {
             reporter: Arc::clone(&reporter),
             waker: Arc::clone(&waker),
             sleep,
+            restorer: Arc::clone(&restorer),
             reviewer: Arc::clone(&reviewer),
             mover: Arc::clone(&mover),
             founder,
@@ -198,6 +209,7 @@ impl Databases {
             scrub: ClusterScrub::new(&catalog, &nodes, &local_scrub),
             reviewer: Arc::clone(&reviewer),
             admin,
+            restorer,
             heartbeat_tasks: start_heartbeats(&resources.heartbeats, &nodes, default),
             tasks: tasks.clone(),
         };
@@ -307,6 +319,7 @@ struct Handlers {
     reporter: Arc<Reporter>,
     waker: Arc<Waker>,
     sleep: Arc<Sleep>,
+    restorer: Arc<Restorer>,
     reviewer: Arc<Reviewer>,
     mover: Arc<Mover>,
     founder: Arc<Founder>,
@@ -351,6 +364,7 @@ impl Handlers {
             Request::Move(call) => respond(call, |Move(uuid)| self.mover.complete(uuid)),
             Request::Flush(call) => respond(call, |Flush(key)| self.mover.flush(key)),
             Request::ProbeArchive => respond(ProbeArchive, |_| self.reviewer.probe_here()),
+            Request::Restore(call) => respond(call, |call| self.restorer.serve(call)),
             Request::Review(call) => respond(call, |review| self.reviewer.serve(review)),
             Request::Inspect(call) => respond(call, |Inspect(key)| {
                 self.survivors.examine(Examine {

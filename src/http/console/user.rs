@@ -18,11 +18,12 @@ use crate::server::{respond, selection};
 pub(crate) const PATH: &str = "/console/user";
 
 /// The permissions that the console uses without naming a database.
-const CLUSTER_WIDE: [Permission; 6] = [
+const CLUSTER_WIDE: [Permission; 7] = [
     Permission::Databases,
     Permission::Join,
     Permission::JoinReadOnly,
     Permission::LeaderOps,
+    Permission::Purge,
     Permission::Remove,
     Permission::Status,
 ];

@@ -1,9 +1,9 @@
 //! The requests of the platform API.
 //!
 //! Unknown fields are rejected. A client that asks Turso for encryption, a shared schema or blocked
-//! writes must not conclude that it got them.
+//! reads must not conclude that it got them.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytesize::ByteSize;
 use serde::de::{DeserializeOwned, Error as _, IgnoredAny};
@@ -11,8 +11,9 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
 use archive::timestamp;
-use host::{DatabaseError, RecoverFrom, Seed, TokenAccess};
+use host::{DatabaseError, RecoverFrom, RestorePoint, Seed, TokenAccess};
 use runtime::auth::{SessionLevel, SessionOptions};
+use transport::GroupId;
 
 use crate::encoding::duration;
 
@@ -46,9 +47,19 @@ enum SeedField {
 /// The request to change the configuration of a database.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Configuration {
-    #[serde(deserialize_with = "size_limit")]
-    pub(crate) size_limit: Option<u64>,
+struct Configuration {
+    #[serde(default, deserialize_with = "changed_size_limit")]
+    size_limit: Option<u64>,
+    delete_protection: Option<bool>,
+    block_writes: Option<bool>,
+}
+
+/// The request to restore a database in place.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Restore {
+    timestamp: Option<String>,
+    position: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -62,10 +73,6 @@ pub(crate) struct Recovery {
 impl Creation {
     /// What the database starts with.
     pub(crate) fn seed(&self) -> Result<Seed, DatabaseError> {
-        let time = |text: &str| {
-            let time = timestamp::parse(text).map(timestamp::system_time);
-            time.ok_or_else(|| invalid("timestamp", text, "a time like 2026-01-31T12:00:00Z"))
-        };
         Ok(match &self.seed {
             None => Seed::Empty,
             Some(SeedField::DatabaseUpload {}) => Seed::Upload,
@@ -74,6 +81,51 @@ impl Creation {
                 at: timestamp.as_deref().map(time).transpose()?,
             },
         })
+    }
+}
+
+fn time(text: &str) -> Result<SystemTime, DatabaseError> {
+    let time = timestamp::parse(text).map(timestamp::system_time);
+    time.ok_or_else(|| invalid("timestamp", text, "a time like 2026-01-31T12:00:00Z"))
+}
+
+pub(crate) fn configuration(body: &[u8]) -> Result<host::Configuration, DatabaseError> {
+    let Configuration {
+        size_limit,
+        delete_protection,
+        block_writes,
+    } = parse(body)?;
+    let change = host::Configuration {
+        size_limit_bytes: size_limit,
+        delete_protection,
+        block_writes,
+    };
+    let message = "give at least one of size_limit, delete_protection and block_writes";
+    (change != host::Configuration::default())
+        .then_some(change)
+        .ok_or_else(|| DatabaseError::Invalid(message.to_owned()))
+}
+
+/// A position is the group's ID in hexadecimal, a dash, and the index in the group's log.
+pub(crate) fn restore_point(body: &[u8]) -> Result<RestorePoint, DatabaseError> {
+    let parse_position = |text: &str| {
+        let (group, index) = text.split_once('-')?;
+        Some(RestorePoint::Position(
+            GroupId(u128::from_str_radix(group, 16).ok()?),
+            index.parse().ok()?,
+        ))
+    };
+    let Restore {
+        timestamp,
+        position,
+    } = parse(body)?;
+    match (timestamp, position) {
+        (Some(text), None) => time(&text).map(RestorePoint::Time),
+        (None, Some(text)) => parse_position(&text)
+            .ok_or_else(|| invalid("position", &text, "one that a restore has returned")),
+        _ => Err(DatabaseError::Invalid(
+            "give either timestamp or position".to_owned(),
+        )),
     }
 }
 
@@ -152,13 +204,18 @@ pub(crate) fn switch(name: &str, value: Option<&str>) -> Result<bool, DatabaseEr
 
 fn size_limit<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
     let bytes = match Value::deserialize(deserializer)? {
-        Value::Null => Some(0),
+        Value::Null => return Ok(None),
         Value::String(text) => text.parse::<ByteSize>().ok().map(|size| size.0),
         other => other.as_u64(),
     };
     let bytes = bytes.filter(|bytes| i64::try_from(*bytes).is_ok());
     let expected = "size_limit must be a number of bytes, a size like \"256mb\", or null";
-    Ok(Some(bytes.ok_or_else(|| D::Error::custom(expected))?).filter(|bytes| *bytes > 0))
+    Ok(Some(bytes.ok_or_else(|| D::Error::custom(expected))?))
+}
+
+/// In a change, null removes the limit.
+fn changed_size_limit<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    Ok(size_limit(deserializer)?.or(Some(0)))
 }
 
 fn invalid(name: &str, value: &str, expected: &str) -> DatabaseError {

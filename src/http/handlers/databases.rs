@@ -1,5 +1,5 @@
 //! The platform API under `/v1/organizations/ANY/databases`, which manages named databases and
-//! their tokens. It follows Turso's, and adds `undelete`, `recover` and `timelines`.
+//! their tokens. It follows Turso's, and adds `undelete`, `restore`, `recover` and `timelines`.
 
 use std::time::SystemTime;
 
@@ -8,17 +8,20 @@ use http::{Request, Response, StatusCode};
 use serde_json::{Value, json};
 
 use host::{DatabaseError, DatabaseRecord};
+use runtime::auth::Permission;
+use runtime::client::Client;
 
+use crate::auth::error::AuthError;
 use crate::auth::origin::request_authority;
 use crate::encoding::date::timestamp;
 use crate::encoding::json;
-use crate::encoding::platform::{self, Configuration, Creation, Recovery};
+use crate::encoding::platform::{self, Creation, Recovery};
 use crate::server::body::{self, Body};
 use crate::server::forward::Dispatched;
 use crate::server::parameters::Parameters;
 use crate::server::routes::Route;
 use crate::server::state::Server;
-use crate::server::{audit, failure, forward, respond};
+use crate::server::{audit, failure, forward, respond, selection};
 use crate::telemetry::health;
 
 const BODY_BYTES_MAX: usize = 16 << 10;
@@ -38,12 +41,14 @@ enum Operation {
     RevokeTokens,
     Undelete,
     Recover,
+    Restore,
 }
 
 /// One request to the API.
 struct Call<'a> {
     server: &'a Server,
     route: &'a Route,
+    client: &'a Client,
     parameters: &'a Parameters,
     operation: Operation,
     /// The database that the path names.
@@ -56,6 +61,7 @@ pub(crate) async fn handle(
     server: &Server,
     (route, path): (&Route, &str),
     parameters: &Parameters,
+    client: &Client,
     request: Request<Body>,
 ) -> Response<Body> {
     let Some((operation, name)) = Operation::of(request.method().as_str(), path) else {
@@ -76,6 +82,7 @@ pub(crate) async fn handle(
     let call = Call {
         server,
         route,
+        client,
         parameters,
         operation,
         name,
@@ -111,6 +118,7 @@ impl Operation {
             ("POST", [_, "auth", "tokens"]) => Self::IssueToken,
             ("POST", [_, "auth", "rotate"]) => Self::RevokeTokens,
             ("POST", [_, "undelete"]) => Self::Undelete,
+            ("POST", [_, "restore"]) => Self::Restore,
             ("POST", [_, "recover"]) => Self::Recover,
             _ => return None,
         };
@@ -156,14 +164,19 @@ impl Call<'_> {
             Operation::Timelines => self.timelines().await?,
             Operation::Delete => {
                 let purge = platform::switch("purge", parameter("purge"))?;
-                admin.delete(name, purge).await?;
+                match self.denial(Permission::Purge).filter(|_| purge) {
+                    None => admin.delete(name, purge).await?,
+                    Some(_) if admin.abandon_upload(name).await? => {}
+                    Some(denial) => return Ok(denial),
+                }
                 json!({ "database": name })
             }
             Operation::GetConfiguration => configuration(&*databases.find(name).await?),
-            Operation::Configure => {
-                let Configuration { size_limit } = platform::parse(body)?;
-                configuration(&*admin.set_size_limit(name, size_limit).await?)
-            }
+            Operation::Configure => configuration(
+                &*admin
+                    .configure(name, platform::configuration(body)?)
+                    .await?,
+            ),
             Operation::IssueToken => {
                 let access = platform::token_access(parameter("authorization"), body)?;
                 let lifetime = platform::token_lifetime(parameter("expiration"))?;
@@ -175,11 +188,37 @@ impl Call<'_> {
             Operation::Undelete => {
                 json!({ "database": self.describe(&*admin.undelete(name).await?) })
             }
+            Operation::Restore => return self.restore(body).await,
             Operation::Recover => {
                 let Recovery { from, if_needed } = platform::parse(body)?;
                 json!({ "message": admin.recover(name, from, if_needed).await? })
             }
         }))
+    }
+
+    /// The response for a client that lacks a further permission.
+    fn denial(&self, permission: Permission) -> Option<Response<Body>> {
+        let message = || AuthError::explain(self.client, &[permission]).to_string();
+        let is_denied = !self.client.permits(&[permission]);
+        is_denied.then(|| failure::response(self.route, StatusCode::UNAUTHORIZED, &message()))
+    }
+
+    async fn restore(&self, body: &[u8]) -> Result<Response<Body>, DatabaseError> {
+        // No token can write to the default database, so `databases` alone must not either.
+        if self.name == selection::DEFAULT
+            && let Some(denial) = self.denial(Permission::Load)
+        {
+            return Ok(denial);
+        }
+        let point = platform::restore_point(body)?;
+        let (group, index) = self
+            .server
+            .host
+            .databases()
+            .restore(self.name, point)
+            .await?;
+        let undo = json!({ "position": format!("{:032x}-{index}", group.0) });
+        Ok(self.respond(json!({ "database": self.name, "undo": undo })))
     }
 
     async fn list(&self) -> Result<Response<Body>, DatabaseError> {
@@ -285,7 +324,8 @@ impl Call<'_> {
             "version": env!("CARGO_PKG_VERSION"),
             "allow_attach": false,
             "block_reads": false,
-            "block_writes": false,
+            "block_writes": record.block_writes,
+            "delete_protection": record.delete_protection,
             "is_schema": false,
         })
     }
@@ -300,5 +340,9 @@ impl Call<'_> {
 }
 
 fn configuration(record: &DatabaseRecord) -> Value {
-    json!({ "size_limit": record.size_limit_bytes })
+    json!({
+        "size_limit": record.size_limit_bytes,
+        "delete_protection": record.delete_protection,
+        "block_writes": record.block_writes,
+    })
 }

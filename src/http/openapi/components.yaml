@@ -89,7 +89,7 @@ components:
     deleted: {name: deleted, in: query, schema: {enum: ['true', 'false', '']},
       description: List the deleted databases instead.}
     purge: {name: purge, in: query, schema: {enum: ['true', 'false', '']},
-      description: Remove the files and the archive at once.}
+      description: Remove the files and the archive at once. Needs the permission `purge`.}
     authorization: {name: authorization, in: query,
       schema: {enum: [full-access, read-only], default: full-access}}
     expiration: {name: expiration, in: query,
@@ -126,8 +126,21 @@ components:
         application/json:
           schema:
             type: object
-            required: [size_limit]
-            properties: {size_limit: {$ref: '#/components/schemas/SizeLimit'}}
+            minProperties: 1
+            properties:
+              size_limit: {$ref: '#/components/schemas/SizeLimit'}
+              delete_protection: {type: boolean}
+              block_writes: {type: boolean}
+    Restore:
+      required: true
+      content:
+        application/json:
+          schema:
+            type: object
+            oneOf: [required: [timestamp], required: [position]]
+            properties:
+              timestamp: {type: string, format: date-time}
+              position: {type: string, description: From the response to an earlier restore}
     Recovery:
       required: true
       content:
@@ -496,13 +509,16 @@ components:
             required: [database]
             properties: {database: {type: string}}
     Configuration:
-      description: The size limit in bytes.
+      description: The settings, with the size limit in bytes.
       content:
         application/json:
           schema:
             type: object
             required: [size_limit]
-            properties: {size_limit: {type: [integer, 'null']}}
+            properties:
+              size_limit: {type: [integer, 'null']}
+              delete_protection: {type: boolean}
+              block_writes: {type: boolean}
     Token:
       description: The token.
       content:

@@ -487,7 +487,7 @@ paths:
       - $ref: '#/components/parameters/database'
     get:
       operationId: getDatabaseConfiguration
-      summary: Show the size limit
+      summary: Show the settings
       security: [bearer: [databases], basic: [databases], {}]
       responses:
         '200': {$ref: '#/components/responses/Configuration'}
@@ -495,7 +495,7 @@ paths:
         '503': {$ref: '#/components/responses/Unfinished'}
     patch:
       operationId: configureDatabase
-      summary: Set or remove the size limit
+      summary: Change some of the settings
       security: [bearer: [databases], basic: [databases], {}]
       requestBody: {$ref: '#/components/requestBodies/Configuration'}
       responses:
@@ -578,6 +578,19 @@ paths:
       security: [bearer: [databases], basic: [databases], {}]
       responses:
         '200': {$ref: '#/components/responses/Database'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '503': {$ref: '#/components/responses/Unfinished'}
+  /v1/organizations/{organization}/databases/{database}/restore:
+    parameters:
+      - $ref: '#/components/parameters/organization'
+      - $ref: '#/components/parameters/database'
+    post:
+      operationId: restoreDatabase
+      summary: Restore a database in place; `undo` is the request that reverts this
+      security: [bearer: [databases], basic: [databases], {}]
+      requestBody: {$ref: '#/components/requestBodies/Restore'}
+      responses:
+        '200': {$ref: '#/components/responses/Object'}
         '4XX': {$ref: '#/components/responses/Rejected'}
         '503': {$ref: '#/components/responses/Unfinished'}
   /v1/organizations/{organization}/databases/{database}/recover:

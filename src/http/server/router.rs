@@ -548,7 +548,14 @@ async fn dispatch_other(
         }
         Endpoint::Console => web::console(&routed.path, request.method()),
         Endpoint::Databases => {
-            databases::handle(server, (routed.route, &routed.path), parameters, request).await
+            databases::handle(
+                server,
+                (routed.route, &routed.path),
+                parameters,
+                &routed.client,
+                request,
+            )
+            .await
         }
         Endpoint::Dump => backup::dump(server, parameters, request.version(), caller).await,
         Endpoint::Events => events::handle(server, &routed.client).await,

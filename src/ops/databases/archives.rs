@@ -244,6 +244,7 @@ fn restore(catalog: Option<&Catalog>, request: &Download) -> Result<Option<Downl
     };
     let time = request.at.map(timestamp::of);
     let target = time.map_or(Target::Newest, Target::Time);
+    let target = request.index.map_or(target, Target::Index);
     let restored = archive::restore(catalog, Some(id), target, &request.path, &mut |_| {})?;
     let url = catalog.choose(Some(id))?.store.url();
     let warnings = restored.warnings;

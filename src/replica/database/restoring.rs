@@ -55,6 +55,26 @@ impl Restoring<'_> {
         Ok(served)
     }
 
+    /// Replaces the database with `file` if this node is the leader, as a client's load would.
+    pub async fn replace(
+        self,
+        file: PathBuf,
+        timeout: Duration,
+    ) -> Result<SqlResponse, RequestError> {
+        let upload = Arc::new(self.adopt(file).await?);
+        let options = LoadOptions {
+            replace: Some(true),
+            ..LoadOptions::default()
+        };
+        let timeout = timeout + upload.load_time_max();
+        let replica = self.slot.replica()?;
+        let loaded = replica
+            .loads
+            .load_as_leader(&upload, &options, None, timeout)
+            .await;
+        loaded.map_err(LeaderError::into_request_error)
+    }
+
     /// Adds a restore of this database to the recent events.
     pub fn record_event(self, text: &str) {
         let authorizer = &self.slot.resources.authorizer;

@@ -50,10 +50,10 @@ fn notify(link: &Link<'_>, event: LockEvent) -> Result<(), Disconnect> {
 
 /// Shows a rejection in the status, and returns its text.
 fn record(link: &Link<'_>, rejection: &Rejection) -> String {
-    // A database at its size limit is healthy.
+    // A database at its size limit, or with blocked writes, is healthy.
     let is_at_limit = matches!(
         rejection,
-        Rejection::Pages(SubmitError::Full(FullReason::SizeLimit { .. }))
+        Rejection::Blocked | Rejection::Pages(SubmitError::Full(FullReason::SizeLimit { .. }))
     );
     let shown = (!is_at_limit).then(|| (rejection.to_string(), Instant::now()));
     link.registration.update(|mount| mount.rejection = shown);

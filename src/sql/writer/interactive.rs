@@ -16,6 +16,7 @@ use crate::session::control::BeginMode;
 use crate::session::progress::{Progress, SessionState, Stop};
 use crate::session::run::{ConnectionKind, Run};
 use crate::session::step::StepError;
+use crate::statement::writes_blocked;
 
 impl Writer {
     /// Begins SQLite's transaction. The next step must be the session's BEGIN or SAVEPOINT, unless
@@ -69,6 +70,13 @@ impl Writer {
         self.executor.set_cancel_token(None);
         self.executor.meter.begin_idle();
         let progress = self.executor.time_limit_failure().map_or(result, Err)?;
+        let guard = &self.executor.guard;
+        if progress.stop == Stop::Commit
+            && guard.tenant.blocks_writes()
+            && guard.has_written.load(Ordering::Relaxed)
+        {
+            return Err(writes_blocked().into());
+        }
         if progress.stop == Stop::Commit
             && let Some(loss) = temporary_loss(&self.executor.guard, connection, &[])?
         {

@@ -178,6 +178,13 @@ impl<'a> BatchRunner<'a> {
                 replies: vec![reply],
                 outcome: Outcome::NothingWritten,
             },
+            // An operator's restore has no client.
+            _ if load.files.0.tenant().blocks_writes() && ticket.waiters.0[0].client.is_some() => {
+                Executed::rejected(
+                    1,
+                    RequestError::InvalidInput(sql::WRITES_BLOCKED.to_owned()),
+                )
+            }
             _ => self.with_repairs(storage, 1, |open, _| self.try_load(open, load, ticket)),
         }
     }

@@ -16,7 +16,7 @@ use crate::write::mount_lock::MountLock;
 use crate::writer_thread::setup::WriterSetup;
 use mount_protocol::{MountId, Submission};
 use mutants::Bug;
-use pages::{SubmitError, SubmittedPages};
+use pages::{SubmitError, SubmittedPages, Tenant};
 use runtime::idempotency_key::IdempotencyKey;
 use sql::Reply;
 use wal::{DatabaseHash, MountLease, PageCount};
@@ -45,6 +45,9 @@ pub enum Rejection {
          the -auth file of every node"
     )]
     NotPermitted,
+    /// An operator has blocked the writes.
+    #[error("{}", sql::WRITES_BLOCKED)]
+    Blocked,
     /// The commit would be missing from the change feed.
     #[error(
         "change data capture is enabled, and the rows that a mount changes cannot be captured; \
@@ -111,6 +114,9 @@ impl<'a> SubmitRunner<'a> {
         }
         if settings.capture_index.is_some() {
             return Err(Rejection::Capture);
+        }
+        if Tenant::current().blocks_writes() {
+            return Err(Rejection::Blocked);
         }
         let checks_base = !mutants::is(Bug::MountBaseIgnored);
         if checks_base && latest.map(|commit| commit.index) != Some(submission.base_index) {

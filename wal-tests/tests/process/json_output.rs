@@ -12,7 +12,7 @@ use wal_tests::process::{binary, run};
 use wal_tests::scratch;
 
 /// A command line that succeeds, and a JSON pointer into its last result. They run in this order.
-const EXAMPLES: [(&str, &str); 44] = [
+const EXAMPLES: [(&str, &str); 46] = [
     ("version", "/formats/protocol"),
     ("serve -version", "/sqlite"),
     ("help cluster", "/title"),
@@ -46,7 +46,6 @@ const EXAMPLES: [(&str, &str); 44] = [
     ),
     ("restore ARCHIVE r.db", "/restored/index"),
     ("restore -yes ARCHIVE", "/restored/index"),
-    ("archive rename -cluster-name shop ARCHIVE", "/cluster_name"),
     ("members", "/1/id"),
     ("members add", "/join/0"),
     ("members promote node2", "/promoted"),
@@ -56,6 +55,9 @@ const EXAMPLES: [(&str, &str); 44] = [
     ("database list", "/0/Name"),
     ("database show acme", "/DbId"),
     ("database limit acme 1MB", "/size_limit"),
+    ("database configure acme -block-writes", "/block_writes"),
+    ("database restore acme -at NOW", "/undo/position"),
+    ("archive rename -cluster-name shop ARCHIVE", "/cluster_name"),
     ("scrub", "/intact"),
     ("top", "/missing_nodes"),
     ("token create acme", "/jwt"),
@@ -151,7 +153,8 @@ fn results_are_json() {
         if line.starts_with("mount") && !Mount::is_available() {
             continue;
         }
-        let line = line.replace("ARCHIVE", &archive);
+        let now = archive::timestamp::text(archive::timestamp::now());
+        let line = line.replace("ARCHIVE", &archive).replace("NOW", &now);
         let mut child = Command::new(binary())
             .args(line.split(' '))
             .arg("--json")

@@ -1,7 +1,8 @@
-// The Recovery page: the archived timelines on a time axis, and a restore into a new database.
+// The Recovery page: the archived timelines on a time axis, and a restore as a copy or in place.
 // Times are in UTC, as `wallaby restore --at` takes them.
 
 import { DATABASE, post, send } from "./api.js";
+import { confirmAction } from "./confirm.js";
 import { element, fill, find, link } from "./elements.js";
 
 const API = "v1/organizations/default/databases";
@@ -24,6 +25,10 @@ export function prepare() {
   find("recovery-time").addEventListener("input", judge);
   find("recovery-slider").addEventListener("input", ({ target }) => choose(target.valueAsNumber));
   find("recovery-form").addEventListener("submit", restore);
+  find("recovery-replace").addEventListener("click", () => {
+    const time = find("recovery-time").valueAsNumber;
+    replace({ timestamp: new Date(time).toISOString() }, `as of ${utc(time)} UTC`);
+  });
 }
 
 // Listing the archive takes many requests to the store, so the page does not refresh by itself.
@@ -130,6 +135,7 @@ function judge() {
   const [text, isPossible] = verdict(time);
   fill(find("recovery-verdict"), element("span", text, isPossible ? "soft" : "error"));
   find("recovery-submit").disabled = isRestoring || !isPossible;
+  find("recovery-replace").disabled = isRestoring || !isPossible;
 }
 
 function verdict(time) {
@@ -152,7 +158,6 @@ async function restore(event) {
   event.preventDefault();
   const [name, time] = [find("recovery-name").value.trim(), find("recovery-time").valueAsNumber];
   const seed = { type: "database", name: SOURCE, timestamp: new Date(time).toISOString() };
-  const say = (text, classes) => fill(find("recovery-message"), element("span", text, classes));
   say(`Restoring into ${name} ...`, "soft");
   isRestoring = true;
   judge();
@@ -168,6 +173,31 @@ async function restore(event) {
   }
   isRestoring = false;
   judge();
+}
+
+// Restores in place. `point` is the request, which `when` describes.
+async function replace(point, when) {
+  const text = `Its data will be replaced with the state ${when}. Its name and its tokens stay, ` +
+    "and the restore can be undone.";
+  if (!await confirmAction(`Restore ${SOURCE} in place?`, text, "Restore")) return;
+  say(`Restoring ${SOURCE} ...`, "soft");
+  isRestoring = true;
+  judge();
+  try {
+    const { undo } = JSON.parse(await post(`${API}/${SOURCE}/restore`, JSON.stringify(point)));
+    const button = element("button", "Undo");
+    Object.assign(button, { type: "button", onclick: () => replace(undo, "before that restore") });
+    say([`${SOURCE} now has the state ${when}. The position `, element("code", undo.position),
+      " undoes this. ", button], "good");
+  } catch (error) {
+    say(error.message, "error");
+  }
+  isRestoring = false;
+  judge();
+}
+
+function say(text, classes) {
+  fill(find("recovery-message"), element("span", text, classes));
 }
 
 function percent(ms) {

@@ -120,7 +120,7 @@ fn platform_api_rejects_what_it_cannot_honour() {
         ("POST", "", json!({"name": "c", "seed": {"type": "dump", "url": "x"}}), 400),
         ("GET", "/c", Value::Null, 404),
         ("GET", "?schema=a", Value::Null, 400),
-        ("PATCH", "/a/configuration", json!({"block_writes": true}), 400),
+        ("PATCH", "/a/configuration", json!({"block_reads": true}), 400),
         ("PATCH", "/a/configuration", json!({}), 400),
         ("POST", "/a/auth/tokens", attach, 400),
         ("POST", "/a/auth/tokens?expires=1d", json!({}), 400),
