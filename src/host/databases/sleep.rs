@@ -28,7 +28,7 @@ use super::inventory::Inventory;
 use super::messages::{HOSTS, decode, encode};
 use super::nodes::Nodes;
 use super::open_replica::OpenReplica;
-use super::opener::Opener;
+use super::opener::{GroupLock, Opener};
 use crate::record::GroupKey;
 use crate::registry::Registry;
 use mutants::Bug;
@@ -176,6 +176,19 @@ impl Sleep {
             archived: (database.monitor().status().archive)
                 .map(|archive| (archive.url, archive.index)),
         };
+        self.close_group(replica, lock, &decision, followers).await;
+        Some(())
+    }
+
+    /// Closes the leader's replica, and tells the followers to close theirs.
+    async fn close_group(
+        &self,
+        leader: &OpenReplica,
+        lock: GroupLock,
+        decision: &Decision,
+        followers: Vec<Option<(Answer, FrameWriter, FrameReader)>>,
+    ) {
+        let database = leader.database();
         database.admin().compact().await;
         // On a slow disk the close outlasts the lease, and the followers would elect another
         // leader.
@@ -184,7 +197,7 @@ impl Sleep {
         let mut replies = Vec::new();
         for (_, mut writer, reader) in followers.into_iter().flatten() {
             // A follower that misses the decision closes once it has had no leader for a while.
-            drop(writer.send(&encode(&decision), &[]).await);
+            drop(writer.send(&encode(decision), &[]).await);
             writer.finish();
             replies.push(reader);
         }
@@ -194,7 +207,6 @@ impl Sleep {
             // Dropping the stream earlier would cancel the follower's side.
             drop(timeout(DECISION_TIMEOUT, reader.next()).await);
         }
-        Some(())
     }
 
     /// Whether the members are the nodes that the catalog lists, and all vote. The status assumes
@@ -248,7 +260,9 @@ impl Sleep {
                     leader.set_used_at(Instant::now().checked_sub(ago));
                     Err(())
                 }
-                Some((Answer::Busy, ..)) => Err(()),
+                Some((Answer::Busy, ..)) if nodes.is_healthy(&member.name) => Err(()),
+                // Work that waits for a hung disk may never end.
+                Some((Answer::Busy, ..)) => Ok(None),
                 Some((Answer::Behind, ..)) if is_patient && nodes.is_healthy(&member.name) => {
                     Err(())
                 }
