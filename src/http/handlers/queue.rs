@@ -32,6 +32,7 @@ use runtime::active_requests::RequestInfo;
 use runtime::auth::Permission;
 use runtime::client::Client;
 use runtime::idempotency_key::IdempotencyKey;
+use runtime::logins::LoginError;
 use runtime::pool::{Permit, Share};
 use runtime::requests::{RequestError, WriteSummary};
 use sql::{Program, RequestKind, RqliteProgram};
@@ -480,6 +481,9 @@ impl Worker {
     ) -> Result<Vec<Result<WriteSummary, RequestError>>, RequestError> {
         let permissions = &[Permission::Execute];
         if !client.permits(permissions) {
+            if let Some(error @ LoginError::CatalogUnavailable) = client.login_error() {
+                return Err(RequestError::Overloaded(error.to_string()));
+            }
             return Err(RequestError::NotPermitted("Execute".to_owned()));
         }
         let caller = client.caller().cloned();

@@ -60,13 +60,7 @@ pub(crate) async fn handle(
     if !parameters.flag("noleader") && !server.database.monitor().has_leader_soon().await {
         return respond::error(&RequestError::LeaderNotFound, &envelope);
     }
-    if let Err(error) = server.database.restoring().check_restored() {
-        return respond::error(&error, &envelope);
-    }
-    if let Some(key) = key
-        && let Err(error) = server.database.check_key(&request, key)
-        && !matches!(error, RequestError::ReplyNotCached(_))
-    {
+    if let Err(error) = check(&server.database, &request, key) {
         return respond::error(&error, &envelope);
     }
     let (done, outcome) = if parameters.flag("wait") {
@@ -122,4 +116,20 @@ pub(crate) async fn handle(
         body = json::indent(&body);
     }
     respond::json(StatusCode::OK, body)
+}
+
+/// Rejects a write that is already known to fail, because its client may never learn the outcome.
+fn check(
+    database: &replica::Database,
+    request: &RqliteProgram,
+    key: Option<IdempotencyKey>,
+) -> Result<(), RequestError> {
+    database.restoring().check_restored()?;
+    if database.tenant().blocks_writes() && !request.statements.is_empty() {
+        return Err(RequestError::InvalidInput(sql::WRITES_BLOCKED.to_owned()));
+    }
+    match key.map(|key| database.check_key(request, key)) {
+        None | Some(Ok(()) | Err(RequestError::ReplyNotCached(_))) => Ok(()),
+        Some(Err(error)) => Err(error),
+    }
 }

@@ -149,7 +149,7 @@ impl Replica {
         match client.serve(permissions, leading).await {
             Ok(reply) => Ok(reply?.detach(&self.router.large_results, ticket)),
             Err(_) if is_idempotent && self.env.authorizer.is_undecided(client.caller()) => {
-                Err(RequestError::Busy(LoginError::CatalogUnavailable.to_string()).into())
+                Err(RequestError::Overloaded(LoginError::CatalogUnavailable.to_string()).into())
             }
             Err(_) if is_idempotent => Err(RequestError::NotPermitted(what.to_owned()).into()),
             Err(revoked) => Err(RequestError::Unknown(revoked.to_string()).into()),
@@ -169,7 +169,9 @@ impl Replica {
         let error = match client.login_error() {
             Some(error @ LoginError::Overloaded) => RequestError::Overloaded(error.to_string()),
             _ if client.permits(permissions) => return Ok(client),
-            Some(error @ LoginError::CatalogUnavailable) => RequestError::Busy(error.to_string()),
+            Some(error @ LoginError::CatalogUnavailable) => {
+                RequestError::Overloaded(error.to_string())
+            }
             _ => RequestError::NotPermitted(what.to_owned()),
         };
         Err(error.into())
