@@ -162,3 +162,29 @@ pub fn wait_asleep(cluster: &mut ProcessCluster, record: &Value) {
         open.map_or(Ok(()), |node| Err(format!("open on node {}", node + 1)))
     });
 }
+
+/// Statements that make a small database fill its write connection with parsed views.
+#[must_use]
+pub fn wide_views(columns: usize, views: usize) -> Vec<String> {
+    let columns: Vec<_> = (0..columns).map(|number| format!("c{number}")).collect();
+    let mut statements = vec![format!(
+        "CREATE TABLE IF NOT EXISTS wide({})",
+        columns.join(",")
+    )];
+    statements.extend(
+        (0..views).map(|it| format!("CREATE VIEW IF NOT EXISTS v{it} AS SELECT * FROM wide")),
+    );
+    statements.extend((0..views).map(|it| format!("INSERT INTO wide(c0) SELECT c0 FROM v{it}")));
+    statements
+}
+
+/// A query that SQLite cannot interrupt, because it has no loop. Each of its at most 900 `calls`
+/// takes about a tenth of a second.
+#[must_use]
+pub fn runaway_query(calls: usize) -> String {
+    format!(
+        "WITH runaway(v, p) AS MATERIALIZED \
+         (SELECT printf('%.*c', 30000, 'a'), printf('%%%.*cb', 1000, 'a')) SELECT {} FROM runaway",
+        vec!["(v LIKE p)"; calls].join(" + ")
+    )
+}

@@ -268,8 +268,15 @@ const GROUPS: &[Group] = &[
         name: "hostile-load",
         parts: 1,
         minutes: 12,
-        tests: &["nightly hostile_load::"],
+        tests: &["nightly hostile_load::hostile_user"],
         sizes: "WAL_HOSTILE_SECONDS=600 WAL_HOSTILE_ROWS=300000",
+    },
+    Group {
+        name: "hostile-tenants",
+        parts: 1,
+        minutes: 12,
+        tests: &["nightly hostile_load::tenants::"],
+        sizes: "WAL_HOSTILE_SECONDS=600",
     },
     Group {
         name: "transactions",

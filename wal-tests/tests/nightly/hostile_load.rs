@@ -1,10 +1,13 @@
 //! A hostile user cannot take a node over its memory limit, nor make another user's requests fail.
+//! The same holds for [`tenants`].
 //!
 //! | Variable | Meaning | Default |
 //! |---|---|---|
 //! | `WAL_HOSTILE_SECONDS` | the duration of the load | 20 |
 //! | `WAL_HOSTILE_ROWS` | the number of rows of 1 KB | 40,000 |
 //! | `WAL_HOSTILE_CGROUPS` | if set, each node runs in a cgroup and finds its limit there | |
+
+mod tenants;
 
 use std::collections::VecDeque;
 use std::io::{Read as _, Write as _};
@@ -106,18 +109,23 @@ fn hostile_request(random: &mut Random) -> (String, String) {
     (line, body.to_string())
 }
 
-/// Sends hostile requests to all nodes until `end`, and returns their number.
-fn attack(addresses: &[String], mut random: Random, end: Instant) -> u64 {
+/// Sends hostile requests to all nodes until `end`, and returns their number. `generate` returns
+/// the `Authorization` header and the request.
+fn attack(
+    addresses: &[String],
+    mut random: Random,
+    end: Instant,
+    generate: impl Fn(&mut Random) -> (String, (String, String)),
+) -> u64 {
     let (mut unread, mut requests) = (VecDeque::new(), 0);
-    let send = |address: &str, password: &str, (line, body): &(String, String), share: usize| {
+    let send = |address: &str, login: &str, (line, body): &(String, String), share: usize| {
         let mut stream = TcpStream::connect(address).unwrap();
         let timeout = Some(Duration::from_secs(2));
         stream.set_read_timeout(timeout).unwrap();
         stream.set_write_timeout(timeout).unwrap();
         let head = format!(
-            "{line} HTTP/1.1\r\nHost: {address}\r\nAuthorization: {}\r\nConnection: close\r\n\
+            "{line} HTTP/1.1\r\nHost: {address}\r\nAuthorization: {login}\r\nConnection: close\r\n\
              Content-Type: application/json\r\nContent-Length: {}\r\n\r\n",
-            authorization("hostile", password),
             body.len()
         );
         // The node may reject the request before it has arrived.
@@ -127,26 +135,31 @@ fn attack(addresses: &[String], mut random: Random, end: Instant) -> u64 {
     };
     while Instant::now() < end {
         let address = &addresses[random.below(addresses.len())];
-        let request = hostile_request(&mut random);
+        let (login, request) = generate(&mut random);
         requests += 1;
         match random.below(10) {
             0 => {
-                let login = ("GET /db/query?q=SELECT+1".to_owned(), String::new());
+                let query = ("GET /db/query?q=SELECT+1".to_owned(), String::new());
                 for guess in 0..30 {
-                    let _closed_early = send(address, &guess.to_string(), &login, 10);
+                    let _closed_early = send(
+                        address,
+                        &authorization("hostile", &guess.to_string()),
+                        &query,
+                        10,
+                    );
                     sleep(Duration::from_millis(4));
                 }
             }
-            1 => unread.push_back(send(address, PASSWORD, &request, 9)),
+            1 => unread.push_back(send(address, &login, &request, 9)),
             2 | 3 => {
-                let _closed_early = send(address, PASSWORD, &request, 10);
+                let _closed_early = send(address, &login, &request, 10);
                 sleep(Duration::from_millis(random.number_below(300)));
             }
             4 => {
-                let mut response = send(address, PASSWORD, &request, 10).take(50 << 20);
+                let mut response = send(address, &login, &request, 10).take(50 << 20);
                 let _ = std::io::copy(&mut response, &mut std::io::sink());
             }
-            _ => unread.push_back(send(address, PASSWORD, &request, 10)),
+            _ => unread.push_back(send(address, &login, &request, 10)),
         }
         if unread.len() > UNREAD_MAX {
             unread.pop_front();
@@ -159,10 +172,20 @@ fn attack(addresses: &[String], mut random: Random, end: Instant) -> u64 {
 /// Runs statements as the ordinary user, and returns the result of the last one.
 #[track_caller]
 fn ordinary(address: &str, path: &str, statements: &Value) -> Value {
+    ordinary_as(
+        &authorization("ordinary", PASSWORD),
+        address,
+        path,
+        statements,
+    )
+}
+
+#[track_caller]
+fn ordinary_as(login: &str, address: &str, path: &str, statements: &Value) -> Value {
     let config = ureq::Agent::config_builder().http_status_as_error(false);
     let agent = ureq::Agent::from(config.timeout_global(Some(TIMEOUT)).build());
     let request = agent.post(format!("http://{address}{path}&timeout=100s"));
-    let request = request.header("Authorization", authorization("ordinary", PASSWORD));
+    let request = request.header("Authorization", login);
     let mut response = request.send_json(statements).unwrap();
     let body = response.body_mut().read_to_string().unwrap();
     assert!(
@@ -211,7 +234,14 @@ fn start(users: &std::path::Path, cgroups: &[ControlGroup]) -> ProcessCluster {
     let auth = format!("-auth={}", users.display());
     // The attackers starve the nodes of CPU time, which must not cause an election.
     let mut flags = vec![auth.as_str(), "-raft-election-timeout=10s"];
+
     flags.extend(cgroups.is_empty().then_some("-memory-limit=256MiB"));
+    // The wait for a place has a fixed timeout, which a run beside other tests could exceed.
+    flags.extend(
+        std::env::var_os("WAL_HOSTILE_SECONDS")
+            .is_none()
+            .then_some("-database-max-open=40"),
+    );
     let mut cluster = ProcessCluster::prepare(NODES, &Formation::Join, &flags);
     for node in 0..NODES {
         if let Some(cgroup) = cgroups.get(node) {
@@ -221,6 +251,13 @@ fn start(users: &std::path::Path, cgroups: &[ControlGroup]) -> ProcessCluster {
         cluster.wait_ready(node);
     }
     cluster
+}
+
+fn control_groups() -> Vec<ControlGroup> {
+    let confined = std::env::var_os("WAL_HOSTILE_CGROUPS").map_or(0, |_| NODES);
+    (0..confined)
+        .map(|_| ControlGroup::create(LIMIT_BYTES).unwrap())
+        .collect()
 }
 
 fn fill(address: &str, rows: u64) {
@@ -247,9 +284,7 @@ fn fill(address: &str, rows: u64) {
 #[test]
 fn hostile_user_stays_within_the_memory_limit() {
     let (mut random, dir) = (Random::new(seed()), scratch::on_disk());
-    let confined = std::env::var_os("WAL_HOSTILE_CGROUPS").map_or(0, |_| NODES);
-    let cgroups = (0..confined).map(|_| ControlGroup::create(LIMIT_BYTES).unwrap());
-    let cgroups: Vec<_> = cgroups.collect();
+    let cgroups = control_groups();
     let mut cluster = start(&dir.path().join("users.json"), &cgroups);
     let addresses = cluster.addresses();
     fill(&addresses[0], size("WAL_HOSTILE_ROWS", 40_000));
@@ -258,7 +293,11 @@ fn hostile_user_stays_within_the_memory_limit() {
     let requests: u64 = thread::scope(|scope| {
         let attackers = [(); ATTACKERS].map(|()| {
             let (addresses, random) = (&addresses, random.fork());
-            scope.spawn(move || attack(addresses, random, end))
+            scope.spawn(move || {
+                attack(addresses, random, end, |random| {
+                    (authorization("hostile", PASSWORD), hostile_request(random))
+                })
+            })
         });
         while Instant::now() < end {
             ordinary_round(&addresses[rounds % NODES], rounds);
@@ -267,17 +306,22 @@ fn hostile_user_stays_within_the_memory_limit() {
         }
         attackers.map(|it| it.join().unwrap()).iter().sum()
     });
+    println!("{requests} hostile requests, {rounds} ordinary rounds");
+    wal_tests::count("Hostile load: requests", requests);
+    assert_within_limit(&mut cluster, &cgroups);
+}
+
+fn assert_within_limit(cluster: &mut ProcessCluster, cgroups: &[ControlGroup]) {
     let peaks = (0..NODES).map(|node| Usage::of(cluster.process_id(node)).peak_bytes >> 20);
     let peaks: Vec<u64> = peaks.collect();
-    println!("{requests} hostile requests, {rounds} ordinary rounds, peak RSS {peaks:?} MiB");
-    wal_tests::count("Hostile load: requests", requests);
+    println!("peak RSS {peaks:?} MiB");
     assert!(
         peaks.iter().all(|mib| *mib < LIMIT_BYTES >> 20),
         "{peaks:?} MiB"
     );
     assert!(cgroups.iter().all(|cgroup| cgroup.kills() == 0));
     cluster.wait("the spill files to be released", |cluster| {
-        addresses.iter().try_for_each(|address| {
+        cluster.addresses().iter().try_for_each(|address| {
             let usage = cluster.client().json(address, "/status?key=memory")?;
             let is_empty = usage["spill_disk_bytes"] == 0 && usage["spill_memory_bytes"] == 0;
             is_empty.then_some(()).ok_or(usage.to_string())
