@@ -5,6 +5,7 @@ mod commands;
 mod forwarding;
 mod heartbeats;
 mod lifecycle;
+mod neighbours;
 mod placement;
 mod promises;
 mod repair;

@@ -46,8 +46,8 @@ fn fast_path_is_used_until_query_is_slow() {
 /// The connection handle that SQLite passes to an auto-extension.
 type RawConnection = *mut rusqlite::ffi::sqlite3;
 
-/// Registers `stand_still(seconds)`, which blocks within one VM instruction, like a page read from
-/// a stalled disk.
+/// Registers `sqlite_version(seconds)`, which blocks within one VM instruction, like a page read
+/// from a stalled disk.
 #[expect(unsafe_code, reason = "SQLite's C API")]
 unsafe extern "C" fn add_stall_function(
     connection: RawConnection,
@@ -56,7 +56,8 @@ unsafe extern "C" fn add_stall_function(
 ) -> std::ffi::c_int {
     let add = |connection: Connection| {
         let flags = rusqlite::functions::FunctionFlags::SQLITE_UTF8;
-        connection.create_scalar_function("stand_still", 1, flags, |context| {
+        // The name is one that the fast path accepts.
+        connection.create_scalar_function("sqlite_version", 1, flags, |context| {
             std::thread::sleep(Duration::from_secs(context.get::<u32>(0)?.into()));
             Ok(0)
         })
@@ -72,7 +73,7 @@ fn fast_path_keeps_caller_thread_priority() {
     unsafe { rusqlite::auto_extension::register_auto_extension(add_stall_function) }.unwrap();
     let fixture = fixture(1, 10);
     let stalling = |seconds| {
-        let sql = "WITH RECURSIVE n(i) AS (SELECT stand_still(?) UNION ALL \
+        let sql = "WITH RECURSIVE n(i) AS (SELECT sqlite_version(?) UNION ALL \
             SELECT i + 1 FROM n WHERE i < 120) SELECT max(i) FROM n";
         query_with_integer(sql, seconds)
     };
@@ -80,7 +81,7 @@ fn fast_path_keeps_caller_thread_priority() {
         let readers = &fixture.readers;
         readers.try_fast_path(&stalling(seconds), &CancelToken::default())
     };
-    assert!((0..1000).any(|_| {
+    assert!((0..100_000).any(|_| {
         fixture.run(stalling(0));
         fast_path(0).is_some()
     }));
@@ -98,6 +99,27 @@ fn fast_path_keeps_caller_thread_priority() {
 }
 
 #[test]
+fn fast_path_excludes_what_cannot_be_interrupted() {
+    let fixture = fixture(1, 10);
+    for (sql, is_eligible) in [
+        ("SELECT abs(?)", true),
+        ("SELECT 'a' LIKE ?", false),
+        ("SELECT * FROM json_each(?)", false),
+        ("SELECT ? + (SELECT count(*) FROM sqlite_schema)", false),
+    ] {
+        let request = || query_with_integer(sql, 1);
+        let is_used = (0..if is_eligible { 100_000 } else { 200 }).any(|_| {
+            fixture.run(request());
+            fixture
+                .readers
+                .try_fast_path(&request(), &CancelToken::default())
+                .is_some()
+        });
+        assert_eq!(is_used, is_eligible, "{sql}");
+    }
+}
+
+#[test]
 fn fast_path_is_disabled_after_close() {
     let fixture = fixture(1, 10);
     let uses_fast_path = || {
@@ -107,7 +129,7 @@ fn fast_path_is_disabled_after_close() {
             .try_fast_path(&counting(1), &cancel_token)
             .is_some()
     };
-    assert!((0..1000).any(|_| {
+    assert!((0..100_000).any(|_| {
         fixture.run(counting(1));
         uses_fast_path()
     }));

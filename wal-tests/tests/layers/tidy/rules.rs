@@ -31,7 +31,7 @@ const REPLICA_LAYERS: [&str; 19] = [
 /// The largest allowed number of modules in a dependency cycle.
 const CYCLE_MODULES_MAX: usize = 4;
 
-const FILES_WITH_UNSAFE: [&str; 11] = [
+const FILES_WITH_UNSAFE: [&str; 12] = [
     "src/pages/ffi.rs",
     "src/pages/temporary_file.rs",
     "src/pages/vfs.rs",
@@ -42,6 +42,7 @@ const FILES_WITH_UNSAFE: [&str; 11] = [
     "src/sql/raw.rs",
     "src/sql/raw/callbacks.rs",
     "src/sql/raw/capture.rs",
+    "src/sql/raw/full_text.rs",
     "src/sql/raw/table_function.rs",
 ];
 

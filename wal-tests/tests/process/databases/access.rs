@@ -42,6 +42,7 @@ fn users() -> UsersFile {
     UsersFile::new(&json!([
         harness_user(),
         user("admin", &["all"]),
+        user("signup", &["databases"]),
         user("old", &["query", "execute"]),
         with("one", &["all"], &["acme"]),
         with("two", &["all"], &["acme", "default"]),
@@ -395,4 +396,73 @@ fn sql_cannot_leave_its_database() {
     assert!(!files.to_string().contains('/'), "{files}");
     assert!(!file.exists());
     assert_unchanged(&admin);
+}
+
+#[test]
+fn purge_needs_its_permission_and_no_protection() {
+    let users = users();
+    let (cluster, admin) = tenants(1, &["-auth", users.text()]);
+    let signup = format!("signup:signup-secret@{}", cluster.address(0));
+    let delete = |user, path| api(user, "DELETE", path, &Value::Null).status;
+    let protect = |is_on: bool| {
+        let change = json!({ "delete_protection": is_on });
+        api(&admin, "PATCH", "/acme/configuration", &change).expect_json()
+    };
+    assert_eq!(delete(&signup, "/acme?purge=true"), 401);
+    let restore = api(&signup, "POST", "/default/restore", &json!({}));
+    assert_eq!(restore.status, 401);
+    let placeholder = json!({ "name": "empty", "seed": { "type": "database_upload" } });
+    let _ = api(&signup, "POST", "", &placeholder).expect_json();
+    assert_eq!(delete(&signup, "/empty?purge=true"), 200);
+    assert_eq!(protect(true)["delete_protection"], true);
+    for path in ["/acme", "/acme?purge=true"] {
+        assert_eq!(delete(&admin, path), 400);
+    }
+    assert_unchanged(&admin);
+    protect(false);
+    assert_eq!(delete(&signup, "/acme"), 200);
+    assert_eq!(delete(&signup, "/acme?purge=true"), 401);
+    assert_eq!(delete(&admin, "/acme?purge=true"), 200);
+}
+
+#[test]
+fn blocked_database_serves_only_reads() {
+    let (cluster, admin) = tenants(3, &[]);
+    let (address, header) = (cluster.address(1), issue(&admin, ""));
+    let block = |is_on: bool| {
+        let change = json!({ "block_writes": is_on });
+        api(&admin, "PATCH", "/acme/configuration", &change).expect_json()
+    };
+    let stream = |baton, statements| {
+        post(
+            address,
+            "/v2/pipeline",
+            &[&header],
+            &pipeline(baton, statements),
+        )
+    };
+    let begun = parse(&stream(&Value::Null, &["BEGIN", INSERT]));
+    assert_eq!(block(true)["block_writes"], true);
+    let mut responses = vec![
+        stream(&begun["baton"], &["COMMIT", "ROLLBACK"]),
+        stream(&Value::Null, &[INSERT]),
+    ];
+    for path in ["/db/execute", "/db/execute?queue", "/db/request"] {
+        responses.extend(
+            [INSERT, "DROP TABLE t", "VACUUM", "PRAGMA user_version=1"]
+                .map(|sql| run(address, path, &header, sql)),
+        );
+    }
+    responses.push(post(address, "/db/load", &[&header], INSERT));
+    for (number, response) in responses.iter().enumerate() {
+        assert!(
+            response.text().contains("block_writes"),
+            "{number}: {}",
+            response.text()
+        );
+    }
+    assert_eq!(reached(address, "", &header), "acme");
+    assert_unchanged(&admin);
+    block(false);
+    execute(&admin, "acme", INSERT);
 }

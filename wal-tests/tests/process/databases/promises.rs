@@ -1,11 +1,13 @@
 //! The promises as `wallaby status` prints them. The drill tests whether they hold.
 
 use std::fs;
+use std::io::Write as _;
+use std::net::TcpStream;
 
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{at, is_open, replica_dir, wait_asleep};
-use wal_tests::hrana::Stream;
+use wal_tests::databases::{is_open, replica_dir, wait_asleep};
 use wal_tests::process;
+use wal_tests::raw_socket::post_bytes;
 
 use super::tenants::{
     add, assert_rows, insert, restart, start, wait_rows, wait_stored, wait_voters,
@@ -72,13 +74,19 @@ fn missing_redundancy_passes_if_it_is_intended() {
 fn database_that_cannot_get_a_place_is_unavailable() {
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &["-database-max-open=1"]);
     let _ = ["starved", "held"].map(|name| add(&cluster, name));
-    let (mut stream, held) = (Stream::new(), at(cluster.address(0), "held"));
-    for sql in ["BEGIN TRANSACTION READONLY", "SELECT * FROM t"] {
-        stream.execute(&held, sql).unwrap();
-    }
+    // A running statement keeps its place.
+    let endless = r#"["WITH c(n) AS (SELECT 1 UNION ALL SELECT n FROM c) SELECT max(n) FROM c"]"#;
+    let mut socket = TcpStream::connect(cluster.address(0)).unwrap();
+    socket
+        .write_all(&post_bytes(
+            cluster.address(0),
+            "/d/held/db/query?timeout=10m",
+            endless,
+        ))
+        .unwrap();
     cluster.wait_problem(0, "available", &["starved", "-database-max-open"]);
     assert_status(&cluster, &[], 1, &["Available: no"]);
-    stream.execute(&held, "COMMIT").unwrap();
+    drop(socket);
     assert_status(&cluster, &[WAIT], 0, &[]);
     assert_rows(&cluster, 0, "starved", &["starved"]);
 }

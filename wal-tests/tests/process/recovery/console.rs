@@ -76,6 +76,24 @@ fn page_restores_a_time_outside_the_gaps() {
             &restores,
             "default-restored: restored from the archive as of",
         );
+        let address = cluster.address(0).to_owned();
+        execute(&address, "default", "INSERT INTO t VALUES(99)");
+        for (button, text, count) in [
+            ("#recovery-replace", "has the state as of", 0),
+            (
+                "#recovery-message button",
+                "has the state before that restore",
+                1,
+            ),
+        ] {
+            for button in [button, "#confirm-yes"] {
+                page.evaluate(&format!("document.querySelector('{button}').click()"))
+                    .unwrap();
+            }
+            page.wait_text(&mut cluster, text);
+            let found = query(&address, "default", "SELECT count(*) FROM t WHERE v = 99");
+            assert_eq!(found, json!([[count]]));
+        }
         archive.toggle_outage();
         page.evaluate("document.getElementById('recovery-reload').click()")
             .unwrap();

@@ -734,3 +734,42 @@ fn node_without_the_key_archives_no_new_database() {
         &[1],
     );
 }
+
+#[test]
+fn restore_in_place_keeps_tokens_and_can_be_undone() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(3, &SLEEPY);
+    let record = create_archived(&archive, &mut cluster, "acme", 1);
+    let token = databases::token(cluster.address(0), "acme");
+    let tenant = format!("token:{token}@{}", at(cluster.address(1), "acme"));
+    // The load then takes several log entries.
+    databases::execute(
+        cluster.address(0),
+        "acme",
+        "CREATE TABLE large AS SELECT randomblob(2000000)",
+    );
+    let before = now();
+    let mut rows = vec![1];
+    for (row, address) in (2..).zip(cluster.addresses()) {
+        let restore = |point: [&str; 2]| {
+            printed(&run(&[
+                &["database", "restore", "acme", "-host", &address],
+                &point[..],
+            ]
+            .concat()))
+        };
+        // This commit is not archived yet.
+        insert(&mut cluster, "acme", row);
+        rows.push(row);
+        let output = restore(["-at", &before]).unwrap();
+        expect_rows_at(&mut cluster, &tenant, &[1]);
+        if row == 2 {
+            wait_asleep(&mut cluster, &record);
+            restore(["-at", "2001-01-01T00:00:00Z"]).unwrap_err();
+            restore(["-position", &format!("{:032x}-3", 1)]).unwrap_err();
+        }
+        restore(["-position", output.split_whitespace().last().unwrap()]).unwrap();
+        expect_rows_at(&mut cluster, &tenant, &rows);
+    }
+    archive.wait_rows(&mut cluster, &["-database", "acme"], &rows);
+}
