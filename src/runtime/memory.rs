@@ -3,6 +3,16 @@
 //! Each size here is for the whole process. Where databases compete for one, `pool.rs` gives each
 //! its part. A new consumer needs an entry in [`MemoryLimit::ledger`], and a row in
 //! `manual/limits.md`.
+//!
+//! | Databases share | Who decides that one gives way |
+//! |---|---|
+//! | SQLite's heap | `pages/heap/pressure.rs` |
+//! | spill files; disk space before a commit | `pages/spill.rs`; `pages/tenant.rs` |
+//! | reader threads and CPUs | `sql/readers/queue.rs`, `sql/watchdog.rs` |
+//! | places for open databases, with their threads and descriptors | `host/databases/eviction.rs` |
+//! | active requests, forwarded connections, backups | a `Claim` of `pool.rs` |
+//! | connections, request bodies, responses and feeds | `http/server`, by user |
+//! | queued writes, and the other fields of `Budgets` | a `Share` of `pool.rs`, or turns |
 
 use pages::SpillUsage;
 use raft_log::log::INDEX_ENTRY_BYTES;
