@@ -200,8 +200,10 @@ impl Evictor {
     fn is_orphan(&self, replica: &OpenReplica) -> bool {
         // Closing a replica during a slow election would make the group start over.
         let leaderless = replica.leaderless_for();
-        leaderless > LEADER_TIMEOUT / 2
-            && leaderless > self.nodes.list().allow_for_syncs(LEADER_TIMEOUT / 2)
+        // An election may begin only after an inherited lease of two election timeouts.
+        let patience = (replica.database().config().election_timeout() * 5).max(LEADER_TIMEOUT / 2);
+        leaderless > patience
+            && leaderless > self.nodes.list().allow_for_syncs(patience)
             && !replica.database().group().has_leader()
             && replica
                 .idle_for()

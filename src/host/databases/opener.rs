@@ -73,10 +73,10 @@ pub(crate) struct Opener {
     demand: Arc<Notify>,
     /// When a replica last got a place, or began to wait for one as the first.
     queue_moved_at: Mutex<Instant>,
-    /// When a replica last closed without its leader, or else when the process started. That leader
-    /// may rely on its lease for two election timeouts if it runs release 0.3, so replicas that
-    /// open sooner withhold votes.
-    closed_alone_at: Mutex<Instant>,
+    /// When replicas have lately closed without their leader, which may still rely on their lease.
+    closed_alone_at: Mutex<BTreeMap<GroupId, Instant>>,
+    /// The previous process may have left any replica in that way.
+    started_at: Instant,
 }
 
 impl Opener {
@@ -114,7 +114,8 @@ impl Opener {
             places: Arc::new(Semaphore::new(open_max)),
             demand: Arc::default(),
             queue_moved_at: Mutex::new(Instant::now()),
-            closed_alone_at: Mutex::new(Instant::now()),
+            closed_alone_at: Mutex::default(),
+            started_at: Instant::now(),
         })
     }
 
@@ -193,7 +194,7 @@ impl Opener {
         let this = Arc::clone(self);
         let opening = async move {
             let database = this.open_or_replace(key, if_broken).await?;
-            if this.closed_alone_at.lock().elapsed() > database.config().election_timeout() * 2 {
+            if !this.may_have_granted_lease(key, database.config().election_timeout()) {
                 database.group().end_lease();
             }
             let replica = Arc::new(OpenReplica::new(key, database, permit));
@@ -351,13 +352,23 @@ impl Opener {
         config
     }
 
+    /// Whether a replica that opens now must withhold its vote. A leader of release 0.3 relies on a
+    /// lease for two election timeouts.
+    fn may_have_granted_lease(&self, key: GroupKey, election_timeout: Duration) -> bool {
+        let is_recent = |at: &Instant| at.elapsed() <= election_timeout * 2;
+        let mut closed = self.closed_alone_at.lock();
+        closed.retain(|_, at| is_recent(at));
+        is_recent(&self.started_at) || closed.contains_key(&key.id)
+    }
+
     /// Closes the replica while its leader may still be running.
     pub(crate) async fn close_alone(self: &Arc<Self>, lock: GroupLock) -> Result<GroupLock> {
         // The time must be recorded even if the caller stops waiting, because the close continues.
         let this = Arc::clone(self);
         let closing = async move {
+            let id = lock.key.id;
             let closed = this.close(lock, false).await;
-            *this.closed_alone_at.lock() = Instant::now();
+            this.closed_alone_at.lock().insert(id, Instant::now());
             closed
         };
         self.tasks
@@ -454,7 +465,7 @@ impl Opener {
     }
 }
 
-/// Schedules the replica's candidacy. The voters stand one heartbeat apart, in an order on which
+/// Schedules the replica's candidacy. The voters stand one after another, in an order on which
 /// all nodes agree, so that the vote is not split.
 fn campaign(nodes: &Nodes, replica: &OpenReplica) {
     let group = replica.database().group();
@@ -464,7 +475,9 @@ fn campaign(nodes: &Nodes, replica: &OpenReplica) {
         .list()
         .sort_by_preference(replica.key().uuid, &mut voters);
     if let Some((turn, _)) = (0..).zip(voters).find(|(_, name)| name == nodes.own()) {
-        group.campaign(replica.database().config().heartbeat() * turn);
+        // A long election timeout stands for slow nodes, and is also the cost of a split vote.
+        let config = replica.database().config();
+        group.campaign(config.heartbeat().max(config.election_timeout() / 8) * turn);
     }
 }
 

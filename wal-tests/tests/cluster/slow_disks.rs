@@ -359,6 +359,22 @@ fn cluster_forms_and_creates_a_database_on_slow_disks() {
 }
 
 #[test]
+fn database_wakes_with_a_long_election_timeout() {
+    simulated(|| {
+        let cluster = InProcessCluster::start(3, 0, |options| {
+            options.database.election = Some(Duration::from_secs(10));
+            options.databases.sleep_after = Duration::from_secs(1);
+        });
+        cluster.wait_leader();
+        let uuid = create(&cluster);
+        let before = write(&cluster, uuid, TABLE).unwrap();
+        // So soon after the start, each replica still honors the lease of an earlier process.
+        sleep(Duration::from_secs(3));
+        assert!(cluster.wait("a write", |it| write(it, uuid, INSERT)).term > before.term);
+    });
+}
+
+#[test]
 fn unacknowledged_entries_do_not_hold_up_a_sleep() {
     simulated(|| {
         let (cluster, _) = start(3);
