@@ -169,8 +169,26 @@ impl OpenReplica {
         if self.idle_for().is_some() || (quiet_min.is_zero() && drained().await.is_ok()) {
             return Some(());
         }
-        let has_had_its_turn = !quiet_min.is_zero() || self.pinned_for() > TURN_MIN;
+        // The next statement of a transaction may be waiting for the lock, also on another node.
+        let has_transactions = self.database.group().has_transactions();
+        let is_under_way = self.quiet_for()
+            < Some(if has_transactions {
+                TURN_MIN
+            } else {
+                DRAIN_TIME
+            });
+        // Short work would end by itself, so only an unbroken series of it is cut off.
+        let has_had_its_turn = if is_under_way {
+            self.pinned_for() > TURN_MIN * 4
+        } else {
+            !quiet_min.is_zero() || self.pinned_for() > TURN_MIN
+        };
         (has_had_its_turn && self.busy_for().is_none()).then_some(())?;
+        tracing::info!(
+            database = self.database.tenant().name(),
+            busy_for = ?self.pinned_for(),
+            "disconnecting clients, because another database needs the place"
+        );
         self.database.tenant().gave_way(Shortage::Places);
         self.database.group().abort_idle_transactions();
         let occupants = self.state.lock().occupants.clone();

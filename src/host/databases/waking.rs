@@ -92,6 +92,8 @@ impl Waker {
             let pause = (waited / 16).clamp(PAUSE_MIN, PAUSE_MIN * 50);
             sleep(pause).await;
             waited += pause;
+            // The wait for a leader is no part of the database's turn.
+            guard.replica().mark_evictable();
         }
         Ok(guard)
     }
