@@ -3,7 +3,7 @@
 //! The name, the tokens and the archive therefore continue, and the state before that commit can be
 //! restored in the same way.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -131,7 +131,8 @@ impl Restorer {
             .operations
             .as_deref()
             .ok_or_else(|| invalid(NO_ARCHIVE))?;
-        let group = GroupId(database.archiving().applied_state()?.cluster.0);
+        let applied = database.archiving().applied_state()?;
+        let group = GroupId(applied.cluster.0);
         let (at, index, description) = match point {
             RestorePoint::Time(at) => (Some(at), None, DateTime::<Utc>::from(at).to_string()),
             RestorePoint::Position(of, index) if of == group => {
@@ -147,42 +148,65 @@ impl Restorer {
             }
         };
         archive().await?;
-
         let scratch = Scratch::new(self.scratch.join(uuid::Uuid::new_v4().to_string()));
-        let dir = scratch.path().to_owned();
-        blocking(|| std::fs::create_dir_all(dir))
-            .await
-            .map_err(DatabaseError::unavailable)?;
         let path = scratch.path().join("restored.sqlite");
-        let download = Download {
-            source,
-            at,
-            index,
-            successor: None,
-            path: path.clone(),
+        let download = |at, index| {
+            download_anew(
+                operations,
+                scratch.path(),
+                Download {
+                    source,
+                    at,
+                    index,
+                    successor: None,
+                    path: path.clone(),
+                },
+            )
         };
-        operations
-            .download(download)
-            .await?
-            .ok_or_else(|| invalid("the archive has no state of the database"))?;
-        // The commits that arrived during the download are about to be replaced too.
-        archive().await?;
-        let loaded = database
-            .restoring()
-            .replace(path, LOAD_TIMEOUT)
+        // An archive that is damaged after the chosen time could not undo the restore.
+        download(None, applied.data.map(|commit| commit.index))
             .await
             .map_err(|error| match error {
-                RequestError::Unknown(_) | RequestError::TimedOut(_) => unknown(&error),
-                error => error.into(),
+                DatabaseError::Invalid(cause) => invalid(&format!("{NO_UNDO}: {cause}")),
+                error => error,
             })?;
-        let before = loaded.raft_index.map(|index| index - 1);
-        let before = before.ok_or_else(|| unknown(&"the load has no index"))?;
+        download(at, index).await?;
+        // The commits that arrived during the download are about to be replaced too.
+        archive().await?;
+        let before = replace(database, path).await?;
         database.restoring().record_event(&format!(
             "restored in place as of {description}; the position {:032x}-{before} undoes that",
             group.0
         ));
         Ok(RestoreOutcome::Replaced(group, before))
     }
+}
+
+/// Empties `dir`, and downloads a state into it.
+async fn download_anew(operations: &dyn Operations, dir: &Path, download: Download) -> Result<()> {
+    let dir = dir.to_owned();
+    let emptied = blocking(move || {
+        drop(std::fs::remove_dir_all(&dir));
+        std::fs::create_dir_all(dir)
+    });
+    emptied.await.map_err(DatabaseError::unavailable)?;
+    let missing = || DatabaseError::Invalid("the archive has no state of the database".to_owned());
+    operations
+        .download(download)
+        .await?
+        .map(drop)
+        .ok_or_else(missing)
+}
+
+/// Loads a file, and returns the log index before that commit.
+async fn replace(database: &Database, path: PathBuf) -> Result<u64> {
+    let loaded = database.restoring().replace(path, LOAD_TIMEOUT).await;
+    let loaded = loaded.map_err(|error| match error {
+        RequestError::Unknown(_) | RequestError::TimedOut(_) => unknown(&error),
+        error => error.into(),
+    })?;
+    let before = loaded.raft_index.map(|index| index - 1);
+    before.ok_or_else(|| unknown(&"the load has no index"))
 }
 
 /// Rejects a time that no fork and no restore can mean.
@@ -207,6 +231,8 @@ fn unknown(cause: &dyn std::fmt::Display) -> DatabaseError {
 const NO_ARCHIVE: &str = "a restore needs an archive; start the nodes with -archive";
 const NOT_ARCHIVED: &str =
     "nothing was restored, because the last commits are not archived yet; see `wallaby status`";
+const NO_UNDO: &str = "nothing was restored, because the archive could not undo that; run \
+    `wallaby archive snapshot` first, or fork the database at that time";
 const OTHER_GROUP: &str =
     "the position is of another database, or from before a recovery; restore to a time instead";
 /// How far a client's clock may be ahead of this node's.

@@ -773,3 +773,26 @@ fn restore_in_place_keeps_tokens_and_can_be_undone() {
     }
     archive.wait_rows(&mut cluster, &["-database", "acme"], &rows);
 }
+
+#[test]
+fn restore_in_place_is_refused_if_it_cannot_be_undone() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(1, &[]);
+    let record = create_archived(&archive, &mut cluster, "acme", 1);
+    let point = json!({ "timestamp": now() });
+    for rows in [&[1, 2][..], &[1, 2, 3]] {
+        insert(&mut cluster, "acme", rows[rows.len() - 1]);
+        archive.wait_rows(&mut cluster, &["-database", "acme"], rows);
+    }
+    let objects = archive.objects(&format!("{}/wallaby", folder(&record)));
+    let newest = objects
+        .iter()
+        .max_by_key(|it| it.metadata().unwrap().modified().unwrap())
+        .unwrap();
+    let mut bytes = fs::read(newest).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    fs::write(newest, bytes).unwrap();
+    let response = api(cluster.address(0), "POST", "/acme/restore", &point);
+    assert_contains(&response.body, "could not undo");
+    expect_rows(&mut cluster, "acme", &[1, 2, 3]);
+}
