@@ -142,6 +142,11 @@ impl Loads {
         let deadline = Instant::now() + timeout;
         let cancel_token = client::cancel_token();
         let _cancel_on_drop = cancel_token.drop_guard();
+        // The constraints and indexes of a file run the client's SQL.
+        let allowance = upload.load_time_max() * SLOW_CHECK_FACTOR;
+        let time_max = cancel_token
+            .time_limit()
+            .map_or(timeout, |limit| timeout.min(limit + allowance));
         let preparation = Preparation {
             upload: Arc::clone(upload),
             options: options.clone(),
@@ -155,7 +160,7 @@ impl Loads {
                 .min(self.tenant.temporary_bytes_max()),
             reserve_bytes: reserve(&self.options),
             extensions: self.options.extensions.clone(),
-            time_max: timeout,
+            time_max,
             cancel_token: cancel_token.clone(),
         };
         let prepared = isolated(
@@ -164,8 +169,9 @@ impl Loads {
             "checking an upload",
             move || preparation.run(permit),
         );
-        let prepared = tokio::time::timeout_at(deadline.into(), prepared).await;
-        let late = |_| format!("the request did not finish within {timeout:?}");
+        let prepared =
+            tokio::time::timeout_at(deadline.min(Instant::now() + time_max).into(), prepared).await;
+        let late = |_| format!("the request did not finish within {time_max:?}");
         let (mut load, notices) = prepared
             .map_err(late)
             .map_err(RequestError::NotCommitted)?
@@ -309,3 +315,6 @@ async fn send(mut writer: FrameWriter, upload: &Arc<Upload>) -> Result<(), PeerE
 /// A transfer that makes no progress for this long is aborted.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Uploads are checked at a low priority, so a busy node takes longer.
+const SLOW_CHECK_FACTOR: u32 = 5;

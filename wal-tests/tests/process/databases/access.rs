@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{API, api, create, delete, execute, query, token};
+use wal_tests::databases::{API, api, client, create, delete, execute, query, token};
 use wallaby_http::server::routes::ROUTES;
 
 use crate::security::raw::{RawResponse, basic, connect, post, send};
@@ -465,4 +465,31 @@ fn blocked_database_serves_only_reads() {
     assert_unchanged(&admin);
     block(false);
     execute(&admin, "acme", INSERT);
+}
+
+#[test]
+fn time_limit_bounds_the_constraints_of_an_upload() {
+    let mut everyone = harness_user();
+    everyone["time_limit"] = json!("2s");
+    let users = UsersFile::new(&json!([everyone, user("admin", &["all"])]));
+    let (cluster, admin) = tenants(1, &["-auth", users.text()]);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let fill = "PRAGMA ignore_check_constraints=ON; \
+                CREATE TABLE k(x CHECK(length(randomblob(x)))); \
+                WITH s(n) AS (SELECT 1 UNION ALL SELECT n FROM s LIMIT 30000) \
+                INSERT INTO k SELECT 9000000 FROM s";
+    rusqlite::Connection::open(file.path())
+        .unwrap()
+        .execute_batch(fill)
+        .unwrap();
+    let tenant = format!("token:{}@{}", token(&admin, "acme"), cluster.address(0));
+    let bytes = std::fs::read(file.path()).unwrap();
+    let response = client().post(
+        &tenant,
+        "/db/load?timeout=1h",
+        "application/octet-stream",
+        &bytes,
+    );
+    assert!(response.unwrap().status >= 400);
+    assert_unchanged(&admin);
 }
