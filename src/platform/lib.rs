@@ -15,6 +15,7 @@ mod macos;
 mod process_group;
 pub mod processes;
 mod range_lock;
+pub mod system_heap;
 #[cfg(test)]
 mod tests;
 

@@ -31,7 +31,8 @@ const REPLICA_LAYERS: [&str; 19] = [
 /// The largest allowed number of modules in a dependency cycle.
 const CYCLE_MODULES_MAX: usize = 4;
 
-const FILES_WITH_UNSAFE: [&str; 12] = [
+const FILES_WITH_UNSAFE: [&str; 14] = [
+    "src/cli/allocator.rs",
     "src/pages/ffi.rs",
     "src/pages/temporary_file.rs",
     "src/pages/vfs.rs",
@@ -39,6 +40,7 @@ const FILES_WITH_UNSAFE: [&str; 12] = [
     "src/platform/macos.rs",
     "src/platform/process_group.rs",
     "src/platform/range_lock.rs",
+    "src/platform/system_heap.rs",
     "src/sql/raw.rs",
     "src/sql/raw/callbacks.rs",
     "src/sql/raw/capture.rs",
