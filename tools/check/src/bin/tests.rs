@@ -223,10 +223,11 @@ const CLOCKLESS: [&str; 6] = [
 ];
 /// The tests in the `cluster` program that use real time.
 const SMOKE: &str = "cluster smoke::";
-/// Tests that run for a fixed duration and would cover almost nothing at low priority.
-const TIMED: [&str; 2] = [
+/// Tests with a fixed duration or a deadline, which would cover almost nothing at low priority.
+const TIMED: [&str; 3] = [
     "cluster simulation::clusters",
     "cluster simulation::databases",
+    "cluster simulation::regression_seeds",
 ];
 /// Title prefixes of tests that compile everywhere but need Linux to run, most of them because they
 /// read `/proc`. Tests that compile only on Linux are excluded with `cfg` instead.
