@@ -613,6 +613,12 @@ async fn open(options: HostConfig, flipped: Option<Disk>) -> Result<Host, runtim
     match (Host::open(options.clone()).await, flipped) {
         // A rebuild moves the log's directory aside, but the simulated disk is not in it.
         (Err(Log(raft_log::log::LogError::IdentityMismatch { .. })), Some(disk)) => disk.clear(),
+        // The same, if the flip has hit the header that holds the identity.
+        (Err(Log(raft_log::log::LogError::Corrupt { .. })), Some(disk))
+            if options.database.data_dir.join("rebuild").exists() =>
+        {
+            disk.clear();
+        }
         // A node that does not know its cluster asks the operator for an empty directory.
         (Err(Corrupt { file, .. }), Some(disk)) if file.ends_with("identity") => {
             disk.clear();
