@@ -120,7 +120,7 @@ async fn renew(link: &Link<'_>, sent: Duration) -> Result<Option<LeaderMessage>,
     let mounts = link.mounts;
     let not_leased = |reason| Ok(Some(LeaderMessage::NotLeased(reason)));
     link.registration.update(|mount| mount.wants_lease = true);
-    if !link.may_write() {
+    if !link.check_may_write()? {
         return not_leased(Rejection::NotPermitted.to_string());
     }
     let is_holder = mounts.settings.get().mount_lease.holder == Some(link.id.0);

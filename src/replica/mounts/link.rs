@@ -38,6 +38,14 @@ impl Link<'_> {
     pub(super) fn may_write(&self) -> bool {
         self.client.permits(&[Permission::Mount])
     }
+
+    /// Like [`Self::may_write`], but ends a connection whose login has lapsed. A refusal would kill
+    /// the command of a mount that only has to reconnect with its new password.
+    pub(super) fn check_may_write(&self) -> Result<bool, Disconnect> {
+        let may_write = self.may_write();
+        let is_logged_in = may_write || self.client.permits(&[Permission::Backup]);
+        is_logged_in.then_some(may_write).ok_or(Disconnect::Closed)
+    }
 }
 
 /// Why the leader ends a mount's connection. The mount connects again.

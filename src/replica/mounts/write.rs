@@ -31,7 +31,7 @@ pub(super) async fn serve(
     loop {
         // Any other message was sent before the mount learned that it had lost the lock.
         if let MountMessage::Lock { reclaims } = messages.recv().await.ok_or(Disconnect::Closed)? {
-            if !link.may_write() {
+            if !link.check_may_write()? {
                 let reason = record(link, &Rejection::NotPermitted);
                 notify(link, LockEvent::Denied(reason))?;
                 continue;
@@ -161,7 +161,7 @@ async fn commit(
     submission: Submission,
     upload: PageUpload,
 ) -> Result<(), Disconnect> {
-    let permitted = link.may_write().then_some(upload.pages);
+    let permitted = link.check_may_write()?.then_some(upload.pages);
     let submit = Box::new(Submit {
         mount: link.id,
         submission,
