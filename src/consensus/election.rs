@@ -177,8 +177,8 @@ impl Elections {
         }
         self.consensus.raft().trigger().elect(true).await?;
         // A group without a quorum must not keep its turn for long.
-        let patience = self.consensus.election_timeout() / if self.is_paced() { 2 } else { 4 };
-        if turn.is_some() && timeout(patience, view.changed()).await.is_ok() {
+        let turn_max = self.consensus.election_timeout() / if self.is_paced() { 2 } else { 4 };
+        if turn.is_some() && timeout(turn_max, view.changed()).await.is_ok() {
             drop(
                 timeout(
                     self.step_time(),

@@ -186,7 +186,7 @@ impl Share {
         let _turn = self.0.pool.common.queue.lock().await;
         loop {
             match self.try_claim() {
-                None if self.used() == 0 => tokio::time::sleep(CLAIM_PATIENCE / 50).await,
+                None if self.used() == 0 => tokio::time::sleep(CLAIM_GRACE / 50).await,
                 claim => return claim,
             }
         }
@@ -204,8 +204,8 @@ impl Share {
             let idle = claim.idle_since.lock().map(|since| since.elapsed());
             // Between databases that hold little, short work ends by itself.
             let holds_more =
-                held >= 2 * wanted && (held > 3 || claim.since.elapsed() > CLAIM_PATIENCE);
-            let wastes = wanted == 1 && held > 0 && idle > Some(CLAIM_PATIENCE);
+                held >= 2 * wanted && (held > 3 || claim.since.elapsed() > CLAIM_GRACE);
+            let wastes = wanted == 1 && held > 0 && idle > Some(CLAIM_GRACE);
             (holds_more || wastes).then_some(((held, idle), claim))
         });
         let (_, victim) = ranked.max_by_key(|(rank, _)| *rank)?;
@@ -289,7 +289,7 @@ impl Claim {
     }
 }
 
-const CLAIM_PATIENCE: Duration = Duration::from_secs(2);
+const CLAIM_GRACE: Duration = Duration::from_secs(2);
 
 /// The shares of a pool by database, for an owner that has no other state for each database.
 pub struct Shares<K> {

@@ -201,9 +201,9 @@ impl Evictor {
         // Closing a replica during a slow election would make the group start over.
         let leaderless = replica.leaderless_for();
         // An election may begin only after an inherited lease of two election timeouts.
-        let patience = (replica.database().config().election_timeout() * 5).max(LEADER_TIMEOUT / 2);
-        leaderless > patience
-            && leaderless > self.nodes.list().allow_for_syncs(patience)
+        let wait_max = (replica.database().config().election_timeout() * 5).max(LEADER_TIMEOUT / 2);
+        leaderless > wait_max
+            && leaderless > self.nodes.list().allow_for_syncs(wait_max)
             && !replica.database().group().has_leader()
             && replica
                 .idle_for()
