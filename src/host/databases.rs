@@ -43,6 +43,7 @@ mod nodes;
 pub(crate) mod open_replica;
 mod opener;
 mod placement;
+mod places;
 mod promises;
 mod reconciler;
 mod reporter;

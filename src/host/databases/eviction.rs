@@ -4,14 +4,13 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::messages::{Displace, Evict};
-use tokio::time::{sleep, timeout};
-
 use super::nodes::Nodes;
 use super::open_replica::OpenReplica;
 use super::opener::Opener;
+use super::places::Places;
 use super::sleep::{Reason, STARVED_IDLE_MIN, Sleep};
 use super::waking::LEADER_TIMEOUT;
 use crate::registry::Registry;
@@ -21,6 +20,7 @@ use runtime::tasks::Tasks;
 pub(crate) struct Evictor {
     nodes: Arc<Nodes>,
     opener: Arc<Opener>,
+    places: Arc<Places>,
     sleep: Arc<Sleep>,
     tasks: Tasks,
     sleep_after: Duration,
@@ -37,6 +37,7 @@ impl Evictor {
         Arc::new(Self {
             nodes: Arc::clone(nodes),
             opener: Arc::clone(opener),
+            places: Arc::clone(opener.places()),
             sleep: Arc::clone(sleep),
             tasks: tasks.clone(),
             sleep_after,
@@ -49,12 +50,12 @@ impl Evictor {
             let open = registry.all();
             // A replica that was opened only for maintenance is to close again promptly.
             let is_new = |replica: &Arc<OpenReplica>| replica.open_for() < INSPECTION_INTERVAL;
-            let is_urgent = self.opener.waiting() > 0 || open.iter().any(is_new);
+            let is_urgent = self.places.waiting() > 0 || open.iter().any(is_new);
             self.close_idle(open);
             let pause = INSPECTION_INTERVAL.min(self.sleep_after / 4).max(INTERVAL);
             if timeout(
                 if is_urgent { INTERVAL } else { pause },
-                self.opener.wait_demand(),
+                self.places.wait_demand(),
             )
             .await
             .is_ok()
@@ -72,9 +73,9 @@ impl Evictor {
             .iter()
             .filter(|replica| replica.is_trying_to_sleep())
             .count();
-        let wanted = (self.opener.open_max() / 8).min(2 * CLOSES_MAX) + self.opener.waiting();
-        let mut shortage = wanted.saturating_sub(self.opener.free_places() + running);
-        let idle_min = if self.opener.waiting() > 0 {
+        let wanted = (self.places.total() / 8).min(2 * CLOSES_MAX) + self.places.needed();
+        let mut shortage = wanted.saturating_sub(self.places.free() + running);
+        let idle_min = if self.places.waiting() > 0 {
             IDLE_MIN
         } else {
             INSPECTION_INTERVAL
@@ -86,10 +87,10 @@ impl Evictor {
             replica.mark_evictable();
         }
         open.retain(|replica| replica.may_try_to_sleep());
-        if self.opener.starved_for() > DISPLACE_AFTER {
+        if self.places.starved_for() > DISPLACE_AFTER {
             return self.displace(
                 open,
-                self.opener
+                self.places
                     .waiting()
                     .min(CLOSES_MAX)
                     .saturating_sub(running),
@@ -123,7 +124,7 @@ impl Evictor {
 
     /// Starts attempts to free `count` places, from idle replicas and then from the quietest.
     fn displace(self: &Arc<Self>, mut open: Vec<Arc<OpenReplica>>, count: usize) {
-        let is_desperate = self.opener.starved_for() > DISPLACE_ACTIVE_AFTER;
+        let is_desperate = self.places.starved_for() > DISPLACE_ACTIVE_AFTER;
         let quiet_min = if is_desperate {
             Duration::ZERO
         } else {
@@ -153,7 +154,7 @@ impl Evictor {
             let awaits_archive = replica.database().is_leader() && !replica.is_drained();
             let pause = INTERVAL * 2 + started.elapsed() * if awaits_archive { 0 } else { 4 };
             replica.postpone_sleep(Instant::now() + pause);
-            this.opener.signal_demand();
+            this.places.signal_demand();
         });
     }
 
@@ -201,7 +202,12 @@ impl Evictor {
         // Closing a replica during a slow election would make the group start over.
         let leaderless = replica.leaderless_for();
         // An election may begin only after an inherited lease of two election timeouts.
-        let wait_max = (replica.database().config().election_timeout() * 5).max(LEADER_TIMEOUT / 2);
+        let election_max = replica.database().config().election_timeout() * 5;
+        let wait_max = if self.places.starved_for() > DISPLACE_ACTIVE_AFTER {
+            LEADER_TIMEOUT / 2
+        } else {
+            election_max.max(LEADER_TIMEOUT / 2)
+        };
         leaderless > wait_max
             && leaderless > self.nodes.list().allow_for_syncs(wait_max)
             && !replica.database().group().has_leader()

@@ -68,6 +68,7 @@ calls! {
         ProbeArchive, ProbeArchive => ();
     }
     Wake, Control, Wake => ();
+    Await, Control, Await => ();
     Evict, Control, Evict => ();
     Displace, Control, Displace => ();
     Prepare, Control, Prepare => u64;
@@ -109,6 +110,10 @@ pub(crate) struct ProbeArchive;
 /// Has a node open its existing replica of a group.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Wake(pub(crate) GroupKey, pub(crate) Purpose);
+
+/// Says that the sender's replica is open, and has no leader. Release 0.3 lacks this request.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Await(pub(crate) GroupKey);
 
 /// Asks a leader to put its group to sleep, if the group has had no client for the given time.
 #[derive(Clone, Deserialize, Serialize)]

@@ -5,10 +5,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::messages::Purpose;
+use super::places::Place;
 use crate::operations::Jobs;
 use crate::record::GroupKey;
 use pages::Shortage;
@@ -58,16 +59,12 @@ struct ReplicaState {
     /// The background jobs, which start once the catalog has published the group.
     jobs: Option<Arc<dyn Jobs>>,
     /// The replica's place under `-database-max-open`. The catalog needs none.
-    permit: Option<OwnedSemaphorePermit>,
+    place: Option<Place>,
     is_closed: bool,
 }
 
 impl OpenReplica {
-    pub(crate) fn new(
-        key: GroupKey,
-        database: Database,
-        permit: Option<OwnedSemaphorePermit>,
-    ) -> Self {
+    pub(crate) fn new(key: GroupKey, database: Database, place: Option<Place>) -> Self {
         let now = Instant::now();
         let state = ReplicaState {
             guards: 0,
@@ -81,7 +78,7 @@ impl OpenReplica {
             evictable_at: now,
             next_attempt: Some(now),
             jobs: None,
-            permit,
+            place,
             is_closed: false,
         };
         Self {
@@ -292,7 +289,7 @@ impl OpenReplica {
 
     /// Lets another replica open, although guards may still refer to this closed one.
     pub(crate) fn release_place(&self) {
-        self.state.lock().permit = None;
+        self.state.lock().place = None;
     }
 
     /// Starts the background jobs, unless they are running or the replica is closing.

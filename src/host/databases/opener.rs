@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, timeout};
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::Instant;
 use tracing::Instrument as _;
 
 use super::catalog_store::CatalogStore;
@@ -16,6 +16,7 @@ use super::inventory::Inventory;
 use super::messages::Purpose;
 use super::nodes::Nodes;
 use super::open_replica::{DatabaseGuard, OpenReplica};
+use super::places::Places;
 use super::statistics::NodeStatistics;
 use crate::access::scope;
 use crate::config::HostConfig;
@@ -49,8 +50,7 @@ pub(crate) enum IfBroken {
     Replace,
 }
 
-/// Opens and closes every replica except that of the default database. Each replica of a named
-/// database takes one of `-database-max-open` *places* while it is open.
+/// Opens and closes every replica except that of the default database.
 pub(crate) struct Opener {
     config: Arc<HostConfig>,
     node: NodeConfig,
@@ -66,13 +66,7 @@ pub(crate) struct Opener {
     statistics: Arc<NodeStatistics>,
     inventory: Arc<Inventory>,
     locks: Mutex<BTreeMap<GroupKey, Weak<tokio::sync::Mutex<()>>>>,
-    open_max: usize,
-    places: Arc<Semaphore>,
-    /// Wakes the supervisor when a replica needs a place. Each waiting replica holds a clone, so
-    /// the reference count gives their number.
-    demand: Arc<Notify>,
-    /// When a replica last got a place, or began to wait for one as the first.
-    queue_moved_at: Mutex<Instant>,
+    places: Arc<Places>,
     /// When replicas have lately closed without their leader, which may still rely on their lease.
     closed_alone_at: Mutex<BTreeMap<GroupId, Instant>>,
     /// The previous process may have left any replica in that way.
@@ -93,7 +87,6 @@ impl Opener {
         tasks: &Tasks,
         bulk: &tokio::runtime::Handle,
     ) -> Arc<Self> {
-        let open_max = sizing::open_max(config);
         Arc::new(Self {
             config: Arc::clone(config),
             node: NodeConfig {
@@ -110,47 +103,20 @@ impl Opener {
             statistics: Arc::clone(statistics),
             inventory: Arc::clone(inventory),
             locks: Mutex::default(),
-            open_max,
-            places: Arc::new(Semaphore::new(open_max)),
-            demand: Arc::default(),
-            queue_moved_at: Mutex::new(Instant::now()),
+            places: Places::new(sizing::open_max(config)),
             closed_alone_at: Mutex::default(),
             started_at: Instant::now(),
         })
     }
 
-    pub(crate) const fn open_max(&self) -> usize {
-        self.open_max
-    }
-
-    /// Waits until a replica asks for a place, or [`Self::signal_demand`] is called.
-    pub(crate) async fn wait_demand(&self) {
-        self.demand.notified().await;
-    }
-
-    pub(crate) fn signal_demand(&self) {
-        self.demand.notify_one();
-    }
-
-    /// The number of replicas that can still be opened.
-    pub(crate) fn free_places(&self) -> usize {
-        self.places.available_permits()
-    }
-
-    /// The number of replicas that wait for a place.
-    pub(crate) fn waiting(&self) -> usize {
-        Arc::strong_count(&self.demand) - 1
-    }
-
-    /// For how long replicas have been waiting without any getting a place.
-    pub(crate) fn starved_for(&self) -> Duration {
-        self.queue_moved_at.lock().elapsed() * u32::from(self.waiting() > 0)
+    pub(crate) const fn places(&self) -> &Arc<Places> {
+        &self.places
     }
 
     pub(crate) async fn lock(&self, key: GroupKey) -> GroupLock {
         let lock = {
             let mut locks = self.locks.lock();
-            if locks.len() > 4 * self.open_max {
+            if locks.len() > 4 * self.places.total() {
                 locks.retain(|_, lock| lock.strong_count() > 0);
             }
             let listed = locks.entry(key).or_default();
@@ -181,11 +147,12 @@ impl Opener {
                 "the replica on this node awaits its repair",
             ));
         }
-        let permit = match key.uuid {
+        let place = match key.uuid {
             DatabaseId::CATALOG => None,
-            _ => Some(self.take_place().await?),
+            _ => Some(self.places.take(key.id).await?),
         };
-        let is_bulk = permit.is_some() && self.open_max - self.free_places() > BESIDE_ENDPOINT_MAX;
+        let is_bulk =
+            place.is_some() && self.places.total() - self.places.free() > BESIDE_ENDPOINT_MAX;
         let tasks = if is_bulk {
             &self.bulk_tasks
         } else {
@@ -197,7 +164,7 @@ impl Opener {
             if !this.may_have_granted_lease(key, database.config().election_timeout()) {
                 database.group().end_lease();
             }
-            let replica = Arc::new(OpenReplica::new(key, database, permit));
+            let replica = Arc::new(OpenReplica::new(key, database, place));
             let guard = DatabaseGuard::new(&replica, purpose);
             this.registry.admit(&replica);
             this.configure(&replica);
@@ -228,22 +195,6 @@ impl Opener {
         if let Some(operations) = &self.config.databases.operations {
             replica.start_jobs(|| operations.start(key.uuid, &self.catalog, database));
         }
-    }
-
-    async fn take_place(&self) -> Result<OwnedSemaphorePermit> {
-        if self.waiting() == 0 {
-            *self.queue_moved_at.lock() = Instant::now();
-        }
-        let waiting = Arc::clone(&self.demand);
-        waiting.notify_one();
-        let place = timeout(PLACE_TIMEOUT, Arc::clone(&self.places).acquire_owned()).await;
-        *self.queue_moved_at.lock() = Instant::now();
-        place.ok().and_then(Result::ok).ok_or_else(|| {
-            DatabaseError::Unavailable(format!(
-                "{} databases are in use on this node (-database-max-open); retry later",
-                self.open_max
-            ))
-        })
     }
 
     async fn open_or_replace(&self, key: GroupKey, if_broken: IfBroken) -> Result<Database> {
@@ -485,5 +436,4 @@ pub(crate) const FAILURE_REMEDY: &str = "Check the node's disk and its log. If y
     replica's directory away, the cluster replaces it.";
 /// This many replicas share the endpoint's runtime, which saves each message a change of threads.
 const BESIDE_ENDPOINT_MAX: usize = 4;
-const PLACE_TIMEOUT: Duration = Duration::from_secs(10);
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -21,13 +21,14 @@ use super::founding::Founder;
 use super::inventory::Inventory;
 use super::local_scrub::LocalScrub;
 use super::messages::{
-    Archive, Call, Discard, Displace, Evict, Examine, Flush, GetReport, HOSTS, HasReplica, Inspect,
-    ListRecords, Move, Prepare, ProbeArchive, RecoverCatalog, Refresh, Request, Statistics, Wake,
-    decode, encode,
+    Archive, Await, Call, Discard, Displace, Evict, Examine, Flush, GetReport, HOSTS, HasReplica,
+    Inspect, ListRecords, Move, Prepare, ProbeArchive, RecoverCatalog, Refresh, Request,
+    Statistics, Wake, decode, encode,
 };
 use super::moves::Mover;
 use super::nodes::Nodes;
 use super::opener::Opener;
+use super::places::Places;
 use super::reconciler::Reconciler;
 use super::reporter::Reporter;
 use super::restorer::Restorer;
@@ -90,7 +91,7 @@ impl Databases {
             &nodes,
             registry,
             &inventory,
-            opener.open_max(),
+            opener.places().total(),
             config,
         );
         let waker = Waker::new(&catalog, &nodes, registry, &inventory, &opener, &tasks);
@@ -131,7 +132,7 @@ impl Databases {
             registry,
             &waker,
             operations.clone().filter(|_| default.config().is_archived),
-            opener.open_max(),
+            opener.places().total(),
         );
         let catalog_founder = CatalogFounder::new(
             default, &catalog, &nodes, &reporter, &survivors, &comparer, &founder, &tasks,
@@ -181,6 +182,7 @@ impl Databases {
             registry: Arc::clone(registry),
             reporter: Arc::clone(&reporter),
             waker: Arc::clone(&waker),
+            places: Arc::clone(opener.places()),
             sleep,
             restorer: Arc::clone(&restorer),
             reviewer: Arc::clone(&reviewer),
@@ -318,6 +320,7 @@ struct Handlers {
     registry: Arc<Registry>,
     reporter: Arc<Reporter>,
     waker: Arc<Waker>,
+    places: Arc<Places>,
     sleep: Arc<Sleep>,
     restorer: Arc<Restorer>,
     reviewer: Arc<Reviewer>,
@@ -339,6 +342,10 @@ impl Handlers {
             Request::Refresh => respond(Refresh, |_| self.supervisor.refresh()),
             Request::Wake(call) => respond(call, |Wake(key, purpose)| {
                 self.waker.wake_for_peer(key, purpose)
+            }),
+            Request::Await(call) => respond(call, |Await(key)| {
+                self.places.mark_awaited(key.id);
+                ready(Ok(()))
             }),
             Request::Evict(call) => respond(call, |Evict(key, idle_min)| {
                 self.sleep.evict(key, Reason::Evicted(idle_min)).map(Ok)

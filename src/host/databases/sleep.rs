@@ -105,7 +105,7 @@ impl Sleep {
             inventory: Arc::clone(inventory),
             opener: Arc::clone(opener),
             sleep_after,
-            reprieves: Arc::new(Semaphore::new((opener.open_max() + 4) / 8)),
+            reprieves: Arc::new(Semaphore::new((opener.places().total() + 4) / 8)),
         })
     }
 

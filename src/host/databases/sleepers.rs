@@ -232,7 +232,11 @@ impl Sleepers {
             let idle = self.registry.all().into_iter().filter(|replica| {
                 replica.idle_for() == Some(Duration::MAX) && replica.open_for() < SETTLE_TIME_MAX
             });
-            let places = self.opener.free_places().max(self.opener.open_max() / 4);
+            let places = self
+                .opener
+                .places()
+                .free()
+                .max(self.opener.places().total() / 4);
             let places = places.clamp(1, WAKES_MAX).saturating_sub(idle.count());
             self.inventory
                 .retain_problems(|key| self.catalog.is_published(key));

@@ -194,6 +194,9 @@ impl Supervisor {
         } else {
             Purpose::Maintenance
         };
+        if is_awaited {
+            self.waker.await_peers(key, names.clone());
+        }
         self.waker.wake_peers(key, names, purpose);
     }
 

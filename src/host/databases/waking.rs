@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::catalog_store::CatalogStore;
 use super::inventory::Inventory;
-use super::messages::{Purpose, Wake};
+use super::messages::{Await, Call, Purpose, Wake};
 use super::nodes::Nodes;
 use super::open_replica::DatabaseGuard;
 use super::opener::{GroupLock, IfBroken, Opener};
@@ -30,8 +30,8 @@ pub(crate) struct Waker {
     inventory: Arc<Inventory>,
     opener: Arc<Opener>,
     tasks: Tasks,
-    /// One permit for each group that this node is waking. Without a limit, two nodes could fill
-    /// their places with groups that each wait for a place on the other node.
+    /// One permit for each group that this node is waking. Such a group holds a place, and serves
+    /// no client yet.
     wakes: Semaphore,
 }
 
@@ -51,7 +51,7 @@ impl Waker {
             inventory: Arc::clone(inventory),
             opener: Arc::clone(opener),
             tasks: tasks.clone(),
-            wakes: Semaphore::new((opener.open_max() / 4).clamp(1, WAKES_MAX)),
+            wakes: Semaphore::new((opener.places().total() / 4).clamp(1, WAKES_MAX)),
         })
     }
 
@@ -147,14 +147,27 @@ impl Waker {
     }
 
     /// Asks other nodes to open their replicas, without waiting for them.
-    pub(crate) fn wake_peers(&self, key: GroupKey, mut names: Vec<String>, purpose: Purpose) {
+    pub(crate) fn wake_peers(&self, key: GroupKey, names: Vec<String>, purpose: Purpose) {
+        self.tell(names, Wake(key, purpose));
+    }
+
+    /// Tells other nodes that this node's replica holds its place in vain until theirs open.
+    pub(crate) fn await_peers(&self, key: GroupKey, mut names: Vec<String>) {
+        names.retain(|name| !self.nodes.runs_previous_release(name));
+        self.tell(names, Await(key));
+    }
+
+    fn tell(
+        &self,
+        mut names: Vec<String>,
+        request: impl Call<Response = ()> + Send + Sync + 'static,
+    ) {
         names.retain(|name| name != self.nodes.own());
         if names.is_empty() {
             return;
         }
         let nodes = Arc::clone(&self.nodes);
         self.tasks.spawn("wake peers", async move {
-            let request = Wake(key, purpose);
             join_all(
                 names
                     .iter()

@@ -143,6 +143,30 @@ fn more_databases_than_may_be_open_all_serve() {
 }
 
 #[test]
+fn nodes_that_wake_different_databases_do_not_wait_for_each_other() {
+    let flags = ["-database-max-open=1", "-database-sleep-after=200ms"];
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &flags);
+    wait_voters(&mut cluster, 3);
+    let names = ["a", "b", "c"];
+    let records = names.map(|name| add(&cluster, name));
+    let rows = ["one", "two", "three"];
+    for row in rows {
+        for record in &records {
+            wait_asleep(&mut cluster, record);
+        }
+        std::thread::scope(|scope| {
+            for (node, name) in names.into_iter().enumerate() {
+                let cluster = &cluster;
+                scope.spawn(move || insert(cluster, node, name, row));
+            }
+        });
+    }
+    for name in names {
+        assert_rows(&cluster, 0, name, &[&[name], &rows[..]].concat());
+    }
+}
+
+#[test]
 fn transactions_and_feeds_keep_a_database_awake() {
     let mut cluster = start(3);
     let records = ["writing", "reading", "feed", "idle"].map(|name| add(&cluster, name));
