@@ -24,6 +24,8 @@ pub(crate) struct Node {
     /// polled.
     pub(crate) is_reachable: bool,
     pub(crate) has_slow_disk: bool,
+    /// Whether the last report came from release 0.3.
+    pub(crate) ran_previous_release: bool,
     pub(crate) report: Arc<Report>,
 }
 
@@ -163,6 +165,7 @@ impl Nodes {
                         has_slow_disk: self.default.group().has_slow_disk(member.raft_id),
                         member,
                         is_reachable,
+                        ran_previous_release: old.is_some_and(|node| node.ran_previous_release),
                         report,
                     },
                 )
@@ -176,8 +179,12 @@ impl Nodes {
     pub(crate) async fn poll(&self, own: Report) -> Arc<NodeList> {
         let list = self.update();
         let record = |name: &str, report: Option<Report>| {
+            let is_previous = *name != self.own && self.runs_previous_release(name);
             if let Some(node) = Arc::make_mut(&mut self.list.lock()).0.get_mut(name) {
                 node.is_reachable = report.is_some();
+                if node.is_reachable {
+                    node.ran_previous_release = is_previous;
+                }
                 node.report = report.map_or_else(|| Arc::clone(&node.report), Arc::new);
             }
         };
@@ -219,13 +226,16 @@ impl Nodes {
             .is_ok_and(|peer| peer.version() < ProtocolVersion::V4)
     }
 
-    /// A member that runs release 0.3.
+    /// A member that runs release 0.3, or did so before it became unreachable.
     pub(crate) fn of_previous_release(&self) -> Option<String> {
         let list = self.list();
-        list.0
-            .keys()
-            .find(|name| self.runs_previous_release(name))
-            .cloned()
+        let found = list.0.iter().find(|(name, node)| {
+            match self.peer(name, HOSTS).ok().and_then(|peer| peer.remote()) {
+                Some(remote) => remote.version < ProtocolVersion::V4,
+                None => node.ran_previous_release,
+            }
+        });
+        found.map(|(name, _)| name.clone())
     }
 
     /// Sends a request to another node. Dropping the future cancels the request there.

@@ -227,6 +227,27 @@ fn upgrade_and_downgrade_lose_no_write_by_hand() {
     assert!((0..3).all(|node| !cluster.log_text(node).contains("new Raft ID")));
 }
 
+#[test]
+#[ignore = "run before a release, with WAL_OLD_BINARY; see wal-tests/README.md"]
+fn upgrade_of_a_stopped_node_is_awaited_by_hand() {
+    let previous = std::env::var_os("WAL_OLD_BINARY").expect("set WAL_OLD_BINARY");
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
+    databases::create(cluster.address(0), "acme");
+    for (binary, status) in [(&*PathBuf::from(previous), 400), (process::binary(), 200)] {
+        cluster.kill(2);
+        cluster.use_binary(binary);
+        cluster.start_node(2);
+        cluster.wait_ready(2);
+        // The other nodes poll once a second.
+        std::thread::sleep(Duration::from_secs(3));
+        assert!(cluster.stop(2).success());
+        let setting = json!({ "block_writes": true });
+        let response = databases::api(cluster.address(0), "PATCH", "/acme/configuration", &setting);
+        assert_eq!(response.status, status, "{}", response.body);
+        cluster.start_node(2);
+    }
+}
+
 /// Restarts a node, which has to catch up from a snapshot, and makes it the leader.
 fn replace_and_lead(cluster: &mut ProcessCluster, node: usize) {
     assert!(cluster.stop(node).success());
