@@ -144,6 +144,8 @@ impl LeaseHolder {
 pub(crate) struct GuardedRequest {
     pub(crate) holder: Arc<LeaseHolder>,
     pub(crate) is_essential: bool,
+    /// Whether the connection can carry requests for other databases at the same time.
+    pub(crate) is_multiplexed: bool,
 }
 
 impl host::Occupant for GuardedRequest {
@@ -155,9 +157,18 @@ impl host::Occupant for GuardedRequest {
     }
 
     fn disconnect(&self) {
-        self.holder.is_displaced.store(true, Ordering::Relaxed);
-        // A connection that was evicted earlier is no longer waiting for the signal.
-        self.holder.is_cut_off.store(true, Ordering::Relaxed);
+        // Another database's write must get its response. The connection then only stops taking
+        // requests, and a later attempt cuts it off.
+        if !self.is_multiplexed
+            || self
+                .holder
+                .evictable_for(Duration::ZERO, Instant::now())
+                .is_some()
+        {
+            self.holder.is_displaced.store(true, Ordering::Relaxed);
+            // A connection that was evicted earlier is no longer waiting for the signal.
+            self.holder.is_cut_off.store(true, Ordering::Relaxed);
+        }
         self.holder.eviction.close();
     }
 }
@@ -541,6 +552,22 @@ mod tests {
 
     fn empty_lease(budget: &Budget, name: &str) -> Lease {
         budget.lease(ClientId::User(name.to_owned()), &LeaseHolder::new())
+    }
+
+    #[test]
+    fn displacement_awaits_other_writes_on_a_multiplexed_connection() {
+        use host::Occupant as _;
+        let request = GuardedRequest {
+            holder: LeaseHolder::new(),
+            is_essential: false,
+            is_multiplexed: true,
+        };
+        request.holder.set_evictable_since(None);
+        request.disconnect();
+        assert!(request.holder.is_evicted() && !request.holder.is_cut_off());
+        request.holder.set_evictable_since(Some(Instant::now()));
+        request.disconnect();
+        assert!(request.holder.is_cut_off());
     }
 
     #[test]

@@ -287,6 +287,7 @@ async fn serve_named(
     guard.attach(Box::new(GuardedRequest {
         holder: Arc::clone(context.holder()),
         is_essential,
+        is_multiplexed: request.version() == http::Version::HTTP_2,
     }));
     let server = Arc::new(server.for_database(record, guard));
     let response = serve_while_permitted(&server, routed, context, request).await;
