@@ -99,6 +99,7 @@ impl Quorum {
         drop(state);
         if is_supported && mutants::is(Bug::LocalAnswerConfirmsRead) {
             self.acknowledged(peer, leader, Instant::now());
+            return true;
         }
         is_supported && is_renewal
     }
