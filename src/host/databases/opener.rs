@@ -149,7 +149,12 @@ impl Opener {
         }
         let place = match key.uuid {
             DatabaseId::CATALOG => None,
-            _ => Some(self.places.take(key.id).await?),
+            // The other replicas of a group that is founded or moved hold their places meanwhile.
+            _ => Some(
+                self.places
+                    .take(key.id, if_broken == IfBroken::Replace)
+                    .await?,
+            ),
         };
         let is_bulk =
             place.is_some() && self.places.total() - self.places.free() > BESIDE_ENDPOINT_MAX;

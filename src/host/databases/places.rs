@@ -84,15 +84,15 @@ impl Places {
         let _ = self.awaited.send(group);
     }
 
-    /// Waits for a place for as long as the queue moves.
-    pub(crate) async fn take(self: &Arc<Self>, group: GroupId) -> Result<Place> {
+    /// Waits for a place for as long as the queue moves. With `is_awaited`, no peer needs to say so.
+    pub(crate) async fn take(self: &Arc<Self>, group: GroupId, is_awaited: bool) -> Result<Place> {
         if self.waiting() == 0 {
             *self.queue_moved_at.lock() = Instant::now();
         }
         let mut awaited = self.awaited.subscribe();
         self.signal_demand();
         let borrowing = async {
-            while awaited.recv().await != Ok(group) {}
+            while !is_awaited && awaited.recv().await != Ok(group) {}
             self.reserve.acquire().await
         };
         let stalled = async {
@@ -152,7 +152,7 @@ mod tests {
 
     /// Asks for a place while a peer awaits the group `awaited`.
     fn try_take(places: &Arc<Places>, awaited: u128) -> Option<Place> {
-        let mut taking = pin!(places.take(GroupId(1)));
+        let mut taking = pin!(places.take(GroupId(1), false));
         let taken = taking.as_mut().now_or_never().or_else(|| {
             places.mark_awaited(GroupId(awaited));
             taking.now_or_never()

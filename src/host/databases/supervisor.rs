@@ -252,7 +252,8 @@ impl Supervisor {
                     && report.leaders.saturating_mul(3) / 2 + LEADERS_MARGIN < count
             })
         };
-        if !nodes.0.keys().any(|name| leads_fewer(name)) {
+        // While databases take turns, each wake elects a leader anyway.
+        if self.opener.places().needed() > 0 || !nodes.0.keys().any(|name| leads_fewer(name)) {
             return;
         }
         for replica in

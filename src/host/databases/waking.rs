@@ -69,13 +69,17 @@ impl Waker {
             .ok_or_else(|| unavailable("has no replicas yet"))?;
         let opening = async {
             let (lock, permit) = self.take_turn(key).await;
-            if permit.is_some() {
-                self.wake_peers(key, record.holders().cloned().collect(), purpose);
+            let holders = || record.holders().cloned().collect();
+            // While this node's replica stands in a queue, the peers would hold places in vain.
+            let is_queued = self.opener.places().waiting() > 0;
+            if permit.is_some() && !is_queued {
+                self.wake_peers(key, holders(), purpose);
             }
-            Result::<_>::Ok((
-                self.opener.open(lock, purpose, IfBroken::Fail).await?,
-                permit,
-            ))
+            let guard = self.opener.open(lock, purpose, IfBroken::Fail).await?;
+            if permit.is_some() && is_queued {
+                self.wake_peers(key, holders(), purpose);
+            }
+            Result::<_>::Ok((guard, permit))
         };
         let opened = timeout(OPEN_TIMEOUT, opening).await;
         let (guard, _permit) =

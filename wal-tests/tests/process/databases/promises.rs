@@ -86,6 +86,7 @@ fn database_that_cannot_get_a_place_is_unavailable() {
         .unwrap();
     cluster.wait_problem(0, "available", &["starved", "-database-max-open"]);
     assert_status(&cluster, &[], 1, &["Available: no"]);
+    wal_tests::databases::create(cluster.address(0), "new");
     drop(socket);
     assert_status(&cluster, &[WAIT], 0, &[]);
     assert_rows(&cluster, 0, "starved", &["starved"]);
