@@ -320,6 +320,31 @@ fn node_that_has_missed_a_revocation_accepts_no_token() {
     wait_rejected(&mut cluster, &header, "revoked");
 }
 
+#[test]
+fn queued_write_outlasts_the_trust_in_the_catalog() {
+    let (mut cluster, admin) = tenants(3, &[]);
+    let (header, address) = (issue(&admin, ""), cluster.address(0).to_owned());
+    (1..3).for_each(|node| cluster.kill(node));
+    let update = "UPDATE t SET owner = 'queued'";
+    parse(&run(
+        &address,
+        "/db/execute?queue&noleader",
+        &header,
+        update,
+    ));
+    // The node trusts its copy for 60 s. The queue then has time to use up its retries.
+    std::thread::sleep(std::time::Duration::from_secs(70));
+    assert_eq!(
+        run(&address, "/db/query?level=none", &header, SELECT).status,
+        503
+    );
+    super::tenants::restart(&mut cluster, &[1, 2]);
+    cluster.wait("the queued write", |_| {
+        let owner = reached(&address, "", &header);
+        (owner == "queued").then_some(()).ok_or(owner)
+    });
+}
+
 fn assert_cannot_write(address: &str, header: &str) {
     for path in ["execute", "execute?queue&wait", "request", "load"] {
         let response = run(address, &format!("/db/{path}"), header, INSERT);
