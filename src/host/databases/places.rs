@@ -84,7 +84,7 @@ impl Places {
         let _ = self.awaited.send(group);
     }
 
-    /// Waits for a place for as long as the queue moves. With `is_awaited`, no peer needs to say so.
+    /// Waits for a place for as long as the queue moves. `is_awaited` opens the reserve at once.
     pub(crate) async fn take(self: &Arc<Self>, group: GroupId, is_awaited: bool) -> Result<Place> {
         if self.waiting() == 0 {
             *self.queue_moved_at.lock() = Instant::now();

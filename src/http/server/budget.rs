@@ -574,6 +574,7 @@ mod tests {
     fn request_is_quiet_only_while_it_waits_for_its_client() {
         let lease = lease_of(&Budget::new(1, DELAY), "any", 1, Some(SECOND));
         let request = GuardedRequest {
+            is_multiplexed: false,
             holder: Arc::clone(&lease.holder),
             is_essential: false,
         };
