@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `cargo test -p fuzz` | replays the inputs in `corpus/` |
 //! | `cargo nightly fuzz` | fuzzes every target with libFuzzer, and updates its corpus |
-//! | `FUZZ_SECONDS=60 cargo nightly fuzz-delta` | the same for one target and one CPU minute |
+//! | `FUZZ_SECONDS=300 cargo nightly fuzz-delta` | the same for one target and 5 CPU minutes |
 //! | `cargo run -p fuzz --bin samples` | regenerates the samples in the corpus |
 //!
 //! Only libFuzzer needs a C++ compiler.

@@ -4,6 +4,7 @@
 //! cores while another shard runs beside it. Each size variable is documented in the test that
 //! reads it.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use crate::test::Test;
@@ -23,7 +24,7 @@ pub enum Build {
 /// A part of the nightly tier that runs by itself.
 #[derive(Clone, Debug)]
 pub struct Shard {
-    /// The name on the command line and in the results file.
+    /// The name on the command line.
     pub name: String,
     /// The estimated duration on two slow cores, beside another shard.
     pub minutes: u32,
@@ -60,6 +61,12 @@ impl Shard {
         self.name == name || group.strip_suffix('-') == Some(name)
     }
 
+    /// Whether the shard is part of the soak. The others run only when they are named.
+    #[must_use]
+    pub fn is_in_soak(&self) -> bool {
+        SOAK.iter().any(|group| self.is_named(group))
+    }
+
     /// Whether the shard runs this test.
     #[must_use]
     pub fn contains(&self, test: &Test) -> bool {
@@ -68,8 +75,7 @@ impl Shard {
     }
 }
 
-/// All shards, in the order in which they start. The parts of a group are spread out, so that an
-/// interrupted run has covered every kind of test.
+/// All shards, in the order in which they start. The short ones are last, to keep all CPUs busy.
 ///
 /// # Errors
 ///
@@ -79,11 +85,11 @@ pub fn all() -> Result<Vec<Shard>, BoxError> {
     for target in corpus::targets()? {
         let shard = Shard {
             name: format!("fuzz-{target}"),
-            minutes: 6,
+            minutes: 1,
             tests: &[],
-            sizes: "FUZZ_SECONDS=300".to_owned(),
+            sizes: String::new(),
         };
-        shards.push((1, shard));
+        shards.push(shard);
     }
     for group in GROUPS {
         for part in 1..=group.parts {
@@ -96,11 +102,11 @@ pub fn all() -> Result<Vec<Shard>, BoxError> {
                 tests: group.tests,
                 sizes: group.sizes.to_owned(),
             };
-            shards.push((part, shard));
+            shards.push(shard);
         }
     }
-    shards.sort_by_key(|(part, shard)| (shard.build(), *part));
-    Ok(shards.into_iter().map(|(_, shard)| shard).collect())
+    shards.sort_by_key(|shard| Reverse(shard.minutes));
+    Ok(shards)
 }
 
 /// Checks the shards against all tests of the workspace.
@@ -145,6 +151,18 @@ pub fn is_nightly_only(test: &Test) -> bool {
 
 /// The test program that contains the nightly tests.
 pub const NIGHTLY_PROGRAM: &str = "nightly";
+/// The groups of the soak. They are sized to take about an hour on two slow cores.
+const SOAK: [&str; 9] = [
+    "drill",
+    "torture",
+    "mount-torture",
+    "database-torture",
+    "power",
+    "simulation",
+    "long-simulation",
+    "database-simulation",
+    "fuzz",
+];
 /// The shard that runs `cargo test-mutants`.
 const MUTANTS: &str = "mutants";
 
@@ -185,14 +203,14 @@ struct Group {
 const GROUPS: &[Group] = &[
     Group {
         name: "torture",
-        parts: 4,
+        parts: 2,
         minutes: 9,
         tests: &["nightly torture::"],
         sizes: "WAL_EVENTS=450 WAL_SECONDS=240",
     },
     Group {
         name: "mount-torture",
-        parts: 2,
+        parts: 1,
         minutes: 8,
         tests: &["nightly mount_torture::"],
         sizes: "WAL_EVENTS=300",
@@ -206,42 +224,42 @@ const GROUPS: &[Group] = &[
     },
     Group {
         name: "simulation",
-        parts: 2,
+        parts: 1,
         minutes: 8,
         tests: &["cluster simulation::clusters"],
         sizes: "WAL_SIMULATIONS=375 WAL_SIMULATED_SECONDS=5 WAL_SIMULATION_JOBS=1",
     },
     Group {
         name: "long-simulation",
-        parts: 6,
+        parts: 1,
         minutes: 11,
         tests: &["cluster simulation::clusters"],
         sizes: "WAL_SIMULATIONS=75 WAL_SIMULATED_SECONDS=60 WAL_SIMULATION_JOBS=1",
     },
     Group {
         name: "database-simulation",
-        parts: 3,
+        parts: 1,
         minutes: 9,
         tests: &["cluster simulation::databases"],
         sizes: "WAL_SIMULATIONS=250 WAL_SIMULATED_SECONDS=5 WAL_SIMULATION_JOBS=1",
     },
     Group {
         name: "long-database-simulation",
-        parts: 2,
+        parts: 1,
         minutes: 9,
         tests: &["cluster simulation::databases"],
         sizes: "WAL_SIMULATIONS=25 WAL_SIMULATED_SECONDS=60 WAL_SIMULATION_JOBS=1",
     },
     Group {
         name: "database-torture",
-        parts: 2,
+        parts: 1,
         minutes: 8,
         tests: &["nightly database_torture::"],
         sizes: "WAL_EVENTS=300",
     },
     Group {
         name: "drill",
-        parts: 6,
+        parts: 2,
         minutes: 9,
         tests: &["nightly drill::random"],
         sizes: "WAL_PROMISES=25",
@@ -259,7 +277,7 @@ const GROUPS: &[Group] = &[
     },
     Group {
         name: "power",
-        parts: 2,
+        parts: 1,
         minutes: 10,
         tests: &["nightly power_cuts::"],
         sizes: "WAL_POWER_CUTS=950 WAL_POWER_CUTS_OF_ALL=50",

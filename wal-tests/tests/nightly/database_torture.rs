@@ -28,7 +28,7 @@ fn databases_keep_their_histories_under_faults() {
     println!("{report}");
     report.count("Torture with many databases");
     assert_eq!(report.violations(), [""; 0]);
-    // Moves take long on a busy machine. `cargo nightly --report` checks the total.
+    // Moves take long on a busy machine. The soak's summary has the total.
     assert!(report.faults.total() > 0);
     assert!(report.tenants.unwrap().requests > 0);
 }

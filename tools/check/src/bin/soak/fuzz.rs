@@ -1,27 +1,13 @@
 //! Fuzzes a target with libFuzzer, measures its coverage and minimizes its [corpus].
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
+use std::{env, fs};
 
 use check::scratch::Scratch;
-use check::test::supervise;
+use check::test::{COUNT_PREFIX, supervise};
 use check::{BoxError, corpus, programs};
-
-use crate::SHARD_TIMEOUT;
-use crate::record::Record;
-
-/// What [`run`] counts. An edge is a branch of the compiled Rust code, including dependencies.
-pub(crate) const COUNTS: [&str; 6] = [
-    CPU_SECONDS,
-    "Executions",
-    "Edges before",
-    "Edges reached",
-    "Edges kept",
-    "Inputs kept",
-];
-pub(crate) const CPU_SECONDS: &str = "CPU seconds";
 
 /// LLVM's coverage pass. Unlike the sanitizers, it works with the stable compiler.
 const FLAGS: &str = "-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
@@ -43,17 +29,16 @@ pub(crate) fn build() -> Result<PathBuf, BoxError> {
     Ok(program.ok_or("cargo did not report the fuzzer")?.into())
 }
 
-/// Fuzzes for the CPU time in the record's sizes, and returns libFuzzer's output. An input that
+/// Fuzzes for a CPU minute or `FUZZ_SECONDS`, and returns libFuzzer's output. An input that
 /// fails is written to the corpus, where the regular tests replay it.
 pub(crate) fn run(
     program: &Path,
     target: &str,
     scratch: &Scratch,
-    record: &mut Record,
+    deadline: Instant,
 ) -> Result<String, BoxError> {
-    let seconds = record.sizes.trim_start_matches("FUZZ_SECONDS=").parse();
+    let seconds = env::var("FUZZ_SECONDS").map_or(Ok(60), |seconds| seconds.parse());
     let seconds: u32 = seconds.map_err(|_| "FUZZ_SECONDS must be a whole number")?;
-    let deadline = Instant::now() + SHARD_TIMEOUT + Duration::from_secs(seconds.into());
     let fuzzer = |arguments: &[&str]| {
         let (mut command, mut cpu_seconds) = (Command::new(program), 0.0);
         let failures = format!("-artifact_prefix={}/", corpus::directory(target).display());
@@ -64,7 +49,7 @@ pub(crate) fn run(
         output.map(|output| (output, cpu_seconds))
     };
     let path = |name: &str| scratch.memory.join(name).display().to_string();
-    let [words, grown, minimal, kept] = ["words", "grown", "minimal", "kept"].map(path);
+    let [words, grown, minimal] = ["words", "grown", "minimal"].map(path);
     let mut describe = Command::new(program);
     describe.env("FUZZ_TARGET", target).arg("--describe");
     let description = String::from_utf8(describe.output()?.stdout)?;
@@ -88,24 +73,29 @@ pub(crate) fn run(
     unpack(target, &minimal, |name| !name.starts_with(corpus::FOUND))?;
     log += &fuzzer(&["-set_cover_merge=1", "-use_counters=0", &minimal, &grown])?.0;
     corpus::store_found(target, minimal.as_ref())?;
-    let inputs = unpack(target, &kept, |_| true)?;
-    let (reached, kept) = (edges(&grown)?, edges(&kept)?);
-    let counts = [spent.as_secs(), executions, before, reached, kept, inputs];
-    record.counts = COUNTS.map(str::to_owned).into_iter().zip(counts).collect();
-    record.cpu_seconds = spent.as_secs_f64();
+    // An edge is a branch of the compiled Rust code, including dependencies.
+    for (name, count) in [
+        ("targets", 1),
+        ("CPU seconds", spent.as_secs()),
+        ("executions", executions),
+        ("edges before", before),
+        ("edges reached", edges(&grown)?),
+    ] {
+        log += &format!("\n{COUNT_PREFIX}Fuzzing: {name}={count}");
+    }
     scratch.remove()?;
     Ok(log)
 }
 
-/// Writes the chosen inputs of a target to a new directory, and returns their number.
-fn unpack(target: &str, directory: &str, is_chosen: fn(&str) -> bool) -> Result<u64, BoxError> {
+/// Writes the chosen inputs of a target to a new directory.
+fn unpack(target: &str, directory: &str, is_chosen: fn(&str) -> bool) -> Result<(), BoxError> {
     let mut inputs = corpus::inputs(target)?;
     inputs.retain(|name, _| is_chosen(name));
     fs::create_dir(directory)?;
     for (name, bytes) in &inputs {
         fs::write(Path::new(directory).join(name), bytes)?;
     }
-    Ok(inputs.len() as u64)
+    Ok(())
 }
 
 fn last_number(output: &str, label: &str) -> Result<u64, BoxError> {
