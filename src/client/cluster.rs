@@ -87,6 +87,18 @@ impl Cluster {
         })
     }
 
+    /// A client with the same nodes and credentials for `database`, or for the platform API.
+    pub(crate) fn with_database(&self, database: Option<&str>) -> Result<Self, ClientError> {
+        let name = database.map(address::database_segment).transpose()?;
+        let prefix = name.map(|name| format!("/d/{name}")).unwrap_or_default();
+        let url = |node: &String| format!("{}{prefix}", address::split_database(node).0);
+        let nodes = self.nodes.borrow().iter().map(url).collect();
+        Ok(Self {
+            connection: self.connection.without_database(),
+            nodes: RefCell::new(nodes),
+        })
+    }
+
     /// The flag that cancels the active request when set.
     pub(crate) fn cancel_flag(&self) -> &Arc<AtomicBool> {
         self.connection.cancel_flag()

@@ -53,6 +53,16 @@ impl Connection {
         }
     }
 
+    /// A new pool with the same credentials and cancel flag, whose headers name no database.
+    pub(crate) fn without_database(&self) -> Self {
+        let mut headers = self.headers.clone();
+        headers.retain(|(name, _)| *name != "x-namespace");
+        Self {
+            cancel_flag: Arc::clone(&self.cancel_flag),
+            ..Self::new(self.config.clone(), headers)
+        }
+    }
+
     /// The flag that cancels the active request when set.
     pub(crate) fn cancel_flag(&self) -> &Arc<AtomicBool> {
         &self.cancel_flag

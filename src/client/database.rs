@@ -19,7 +19,7 @@ use crate::status::text;
 use crate::switch::switch;
 use crate::table::table;
 
-const DATABASES: &str = "/v1/organizations/default/databases";
+pub(crate) const DATABASES: &str = "/v1/organizations/default/databases";
 
 /// The flags of `wallaby database`.
 #[derive(clap::Args)]

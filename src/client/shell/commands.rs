@@ -2,14 +2,16 @@
 
 use std::path::Path;
 
+use ureq::http::StatusCode;
+
 use super::csv_import::Import;
 use super::mode::Mode;
 use super::session::Session;
 use super::transaction::State;
 use super::{input, schema};
-use crate::address::percent_encode;
+use crate::address::{percent_encode, split_database};
 use crate::error::{ClientError, ShellError};
-use crate::{backup, restore, status};
+use crate::{backup, database, restore, status};
 
 /// A dot command.
 pub(super) struct Command {
@@ -92,6 +94,32 @@ fn require_autocommit(session: &Session, name: &'static str) -> Result<(), Clien
         State::Autocommit => Ok(()),
         State::Open | State::Aborted => Err(ShellError::InTransaction(name).into()),
     }
+}
+
+fn databases(session: &mut Session, _: &[&str]) -> Result<(), ClientError> {
+    let (current, _) = session.cluster.database_and_members()?;
+    let node = session.cluster.node();
+    let in_url = split_database(&node).1;
+    let current = current.as_deref().or(in_url).unwrap_or("default");
+    let platform = session.cluster.with_database(None)?;
+    let listed = match platform.json(database::DATABASES) {
+        Err(ClientError::Rejected {
+            status: StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN,
+            ..
+        }) => {
+            session.hint("Listing other databases needs the `databases` permission.");
+            return session.output.write(&format!("{current} (current)\n"));
+        }
+        listed => listed?,
+    };
+    let records = listed["databases"].as_array().into_iter().flatten();
+    let names = records.filter_map(|record| record["Name"].as_str());
+    let line = |name: &str| {
+        let mark = if name == current { " (current)" } else { "" };
+        format!("{name}{mark}\n")
+    };
+    let text: String = std::iter::once("default").chain(names).map(line).collect();
+    session.output.write(&text)
 }
 
 fn dump(session: &mut Session, words: &[&str]) -> Result<(), ClientError> {
@@ -177,6 +205,14 @@ fn mode(session: &mut Session, words: &[&str]) -> Result<(), ClientError> {
     Ok(())
 }
 
+fn open(session: &mut Session, words: &[&str]) -> Result<(), ClientError> {
+    let name = require_autocommit(session, ".open").and_then(|()| argument(words, "NAME"));
+    let result = name.and_then(|name| session.open(name));
+    // The rest of a script would otherwise change the wrong database.
+    session.is_aborted |= result.is_err();
+    result
+}
+
 fn quit(session: &mut Session, _: &[&str]) -> Result<(), ClientError> {
     session.should_exit = true;
     Ok(())
@@ -236,7 +272,7 @@ const fn command(
 
 /// All dot commands, sorted by name.
 #[rustfmt::skip]
-pub(super) const COMMANDS: [Command; 27] = [
+pub(super) const COMMANDS: [Command; 29] = [
     command(".backup", "FILE", "Back up the database to a new file", |session, words| {
         require_autocommit(session, ".backup")?;
         let file = Path::new(argument(words, "FILE")?);
@@ -250,6 +286,7 @@ pub(super) const COMMANDS: [Command; 27] = [
         is_on(words).map(|is_on| session.shows_changes = is_on)
     }),
     command(".consistency", "LEVEL", "Alias for .level", level),
+    command(".databases", "", "List the databases", databases),
     command(".dump", "[TABLE...]", "Print the database as SQL", dump),
     command(".exit", "", "Exit the shell", quit),
     command(".headers", "on|off", "Show or hide column names", |session, words| {
@@ -269,6 +306,7 @@ pub(super) const COMMANDS: [Command; 27] = [
     command(".once", "FILE", "Write the next result to a file", |session, words| {
         session.output.redirect(Some(Path::new(argument(words, "FILE")?)), true)
     }),
+    command(".open", "NAME", "Switch to another database of the cluster", open),
     command(".output", "[FILE]", "Write results to FILE, or to stdout", |session, words| {
         session.output.redirect(words.first().map(Path::new), false)
     }),

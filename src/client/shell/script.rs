@@ -25,9 +25,13 @@ pub(super) enum Item {
 
 impl Script {
     /// Appends a line of input.
-    pub(super) fn push(&mut self, line: &str) {
+    pub(super) fn push(&mut self, mut line: &str) {
         self.lines += 1;
         if !self.has_partial_statement() {
+            let word = line.trim().trim_end_matches(';');
+            if word.eq_ignore_ascii_case("exit") || word.eq_ignore_ascii_case("quit") {
+                line = ".exit";
+            }
             self.text.clear();
             self.consumed = 0;
         }

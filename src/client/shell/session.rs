@@ -82,6 +82,20 @@ impl Session {
         }
     }
 
+    /// Continues with another database. The caller ensures that no transaction is open.
+    ///
+    /// # Errors
+    /// The database cannot be queried. The session then keeps its database.
+    pub(super) fn open(&mut self, name: &str) -> Result<(), ClientError> {
+        let cluster = self.cluster.with_database(Some(name))?;
+        cluster.json("/db/query?level=none&q=SELECT+1")?;
+        self.cluster = cluster;
+        self.transaction = Transaction::default();
+        self.is_schema_stale = true;
+        self.hint(&format!("Connected to {}.", self.cluster.node()));
+        Ok(())
+    }
+
     /// Whether a transaction is open.
     pub(super) fn state(&self) -> State {
         self.transaction.state
@@ -125,7 +139,7 @@ impl Session {
             error,
             ClientError::Cancelled { .. } | ClientError::Shell(ShellError::OutputCancelled)
         );
-        self.is_aborted = self.bail || is_cancelled;
+        self.is_aborted |= self.bail || is_cancelled;
         // The terminal has echoed ^C, so start a new line.
         let prefix = if is_cancelled { "\n" } else { "" };
         let location = line.filter(|_| self.is_script());

@@ -196,3 +196,20 @@ fn status_shows_sizes_and_whether_all_is_well() {
     assert!(!shown.contains("is healthy"), "{shown}");
     assert!(!shown.contains("iB on node node3"), "{shown}");
 }
+
+#[test]
+fn open_switches_databases_and_exit_ends_the_input() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let host = cluster.address(0);
+    wal_tests::databases::create(host, "acme");
+    let flags = ["shell", "-host", host, "-database", "default"];
+    let script = ".open acme\nCREATE TABLE t(a);\n.databases\n.tables\n.open default\n\
+                  SELECT count(*) AS\nexit\nFROM sqlite_schema;\nexit\nSELECT 'too late';\n";
+    let expected = ["default", "acme (current)", "t", "0"];
+    assert_eq!(printed(binary(), &flags, script), expected);
+    for failing in [".open missing", ".open a.db", "BEGIN;\n.open acme"] {
+        let output = run(&["shell", "-host", host, failing, ".print continued"]);
+        assert!(!output.status.success(), "{failing}");
+        assert!(output.stdout.is_empty(), "{failing}");
+    }
+}
