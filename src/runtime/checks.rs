@@ -7,7 +7,7 @@ use crate::promises::Promise;
 /// Defines [`Check`] and its names from one list.
 macro_rules! checks {
     ($($(#[$doc:meta])+ $variant:ident = $name:literal,)+) => {
-        /// A health check. `manual/monitoring.md` describes each one for operators.
+        /// A health check. `manual/monitoring-reference.md` describes each one for operators.
         ///
         /// Clients can cause several checks to fail, so readiness must never depend on a check.
         #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]

@@ -320,7 +320,7 @@ fn members_add_prints_the_backup_flags_without_secrets() {
 
 #[test]
 fn manual_describes_every_check() {
-    let manual = String::from_utf8(run(&["help", "monitoring"]).stdout).unwrap();
+    let manual = String::from_utf8(run(&["help", "monitoring-reference"]).stdout).unwrap();
     for check in Check::ALL {
         assert!(
             manual.contains(&format!("| `{}` |", check.name())),

@@ -1,8 +1,10 @@
-//! Runs the manual's quick start verbatim: three nodes, a table and a leader failure.
+//! Runs the manual's quick start verbatim: one node, a program, three nodes and a failover.
 
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use wal_tests::scratch;
+use wal_tests::third_party::are_installed;
 use wal_tests::{ports, process};
 
 use crate::runbook::{Step, parse, printed};
@@ -46,20 +48,13 @@ fn normalize(text: &str) -> Vec<String> {
         }
         other => other.to_owned(),
     };
-    let line = |line: &str| match line.split_once(" at http://") {
-        Some(_) => "a node at its address".to_owned(),
-        None => {
-            let mut words: Vec<_> = line.split_whitespace().map(word).collect();
-            let is_unit = |word: &String| word == "ms" || word.trim_end_matches(';').ends_with('B');
-            while let Some(unit @ 1..) = words.iter().position(is_unit) {
-                words.drain(unit - 1..=unit);
-            }
-            // The client asks the first node that listens, and they start concurrently.
-            if line.starts_with("Data directory of node ") {
-                words.remove(4);
-            }
-            words.join(" ")
+    let line = |line: &str| {
+        let mut words: Vec<_> = line.split_whitespace().map(word).collect();
+        let is_unit = |word: &String| word == "ms" || word.trim_end_matches(';').ends_with('B');
+        while let Some(unit @ 1..) = words.iter().position(is_unit) {
+            words.drain(unit - 1..=unit);
         }
+        words.join(" ")
     };
     // A member may briefly be one entry behind.
     let lines = text.lines().map(line).filter(|line| !line.is_empty());
@@ -69,36 +64,38 @@ fn normalize(text: &str) -> Vec<String> {
 
 #[test]
 fn quickstart_output_matches_the_manual() {
-    let steps = steps(include_str!("../../../src/manual/quickstart.md"));
+    if !are_installed(&["python3"]) {
+        return;
+    }
+    let page = include_str!("../../../src/manual/quickstart.md");
+    let steps = steps(&page.replace("\\\n", ""));
     assert!(steps.len() > 10, "too few steps were parsed");
     let started = Started(scratch::on_disk());
     let dir = started.0.path();
-    let program = process::binary();
-    let mut archive = Command::new("tar");
-    archive.arg("-cf").arg(dir.join("wallaby.tar.gz"));
-    archive
-        .arg("-C")
-        .arg(program.parent().unwrap())
-        .arg("wallaby");
-    assert!(archive.status().unwrap().success());
+    std::os::unix::fs::symlink(process::binary(), dir.join("wallaby")).unwrap();
+    let (_, program) = page.split_once("```python\n").unwrap();
+    std::fs::write(dir.join("app.py"), program.split("```").next().unwrap()).unwrap();
     let ports = (4001..).zip(ports::reserve(6));
     let names =
         ports.map(|(name, port)| (format!("localhost:{name}"), format!("127.0.0.1:{port}")));
     let names: Vec<_> = names.collect();
     // Each step runs in a new shell, so exports are repeated.
-    let mut exported = String::new();
+    let mut exported = String::from("export PATH=.:$PATH; ");
     for step in steps {
         if step.command.starts_with("export ") {
             exported.push_str(&step.command);
             exported.push_str("; ");
             continue;
         }
-        let printed = printed(&format!("{exported}{}", step.command), &names, dir);
-        assert_eq!(
-            normalize(&printed),
-            normalize(&step.expected),
-            "{}",
-            step.command
-        );
+        let command = format!("{exported}{}", step.command);
+        let expected = normalize(&step.expected);
+        let run = || normalize(&printed(&command, &names, dir));
+        let mut output = run();
+        // The page says to repeat the status until the new nodes have joined.
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while output != expected && command.ends_with("-wait") && Instant::now() < deadline {
+            output = run();
+        }
+        assert_eq!(output, expected, "{command}");
     }
 }
