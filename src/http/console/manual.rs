@@ -2,6 +2,8 @@
 
 use pulldown_cmark::{Alignment, CowStr, Event, Options, Parser, Tag, html};
 
+use crate::console::topics::{self, Topic};
+
 /// A group of pages in the manual's index.
 #[derive(Clone, Copy, Debug)]
 pub struct Section {
@@ -54,15 +56,15 @@ pub const MANUAL: &[Section] = &[
     Section {
         title: "Applications",
         pages: &[
+            embed!("connect"),
+            embed!("migrations"),
             embed!("libsql"),
-            embed!("transactions"),
             embed!("prisma"),
             embed!("drizzle"),
             embed!("gorm"),
             embed!("sqlalchemy"),
             embed!("tenants"),
             embed!("mount"),
-            embed!("mount-reference"),
             embed!("changes"),
             embed!("webhook"),
         ],
@@ -90,7 +92,14 @@ pub const MANUAL: &[Section] = &[
             embed!("endpoints"),
             embed!("responses"),
             embed!("consistency"),
+            embed!("transactions"),
             embed!("databases"),
+            embed!("mount-reference"),
+            embed!("changes-reference"),
+            embed!("cluster-reference"),
+            embed!("security-reference"),
+            embed!("monitoring-reference"),
+            embed!("archive-reference"),
             embed!("flags"),
             embed!("limits"),
             embed!("platforms"),
@@ -115,12 +124,59 @@ pub const MANUAL: &[Section] = &[
 /// name.
 pub(crate) fn page(name: &str) -> Option<String> {
     let name = if name.is_empty() { "quickstart" } else { name };
-    let text = Page::find(name)?.text;
+    Some(framed(name, &render(Page::find(name)?)))
+}
+
+/// Renders the results of a search as HTML.
+pub(crate) fn search(query: &str) -> String {
+    let results = Topic::search(query);
+    let heading = if results.is_empty() {
+        "No results"
+    } else {
+        "Results"
+    };
+    let mut lines = vec![format!("<h1>{heading} for <q>{}</q></h1>", escaped(query))];
+    for (topic, excerpt) in results {
+        lines.push(format!(
+            "<h3><a href=\"{}\">{}</a> <small>{}</small></h3><p>{}</p>",
+            topic.name(),
+            escaped(&topic.title),
+            escaped(topic.page.title()),
+            escaped(excerpt)
+        ));
+    }
+    framed("", &lines.join("\n"))
+}
+
+/// Escapes text for the content of an element, but not for an attribute.
+fn escaped(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;")
+}
+
+/// Adds the header and the table of contents to `body`.
+fn framed(current: &str, body: &str) -> String {
+    let frame = include_str!("assets/manual.html").replace("{pages}", &sidebar(current));
+    frame.replace("{text}", body)
+}
+
+/// Converts a page to HTML, with anchors on its headings and the console's URLs in its links.
+fn render(page: Page) -> String {
+    let mut topics = topics::split(page).into_iter();
+    let events = Parser::new_ext(page.text, Options::ENABLE_TABLES).map(|mut event| {
+        match &mut event {
+            Event::Start(Tag::Heading { id, .. }) => {
+                *id = topics.next().map(|topic| CowStr::from(topic.anchor));
+            }
+            Event::Start(Tag::Link { dest_url, .. }) if !dest_url.contains("://") => {
+                *dest_url = CowStr::from(dest_url.replace(".md", ""));
+            }
+            _ => {}
+        }
+        event
+    });
     let mut body = String::new();
-    let events = Parser::new_ext(text, Options::ENABLE_TABLES).map(linked);
-    html::push_html(&mut body, events.map(unaligned));
-    let frame = include_str!("assets/manual.html").replace("{pages}", &sidebar(name));
-    Some(frame.replace("{text}", &body))
+    html::push_html(&mut body, events.map(linked).map(unaligned));
+    body
 }
 
 /// Renders the table of contents, with the page named `current` highlighted.
@@ -151,28 +207,29 @@ fn unaligned(mut event: Event<'_>) -> Event<'_> {
     event
 }
 
-/// Turns the code spans `wallaby help PAGE` and `/openapi.yaml` into links.
+/// Turns the code span `/openapi.yaml` into a link.
 fn linked(event: Event<'_>) -> Event<'_> {
-    let named = match &event {
+    match &event {
         Event::Code(code) if &**code == "/openapi.yaml" => {
             let link = format!("<a href=\"../..{code}\"><code>{code}</code></a>");
-            return Event::InlineHtml(CowStr::from(link));
-        }
-        Event::Code(code) => code.strip_prefix("wallaby help "),
-        _ => None,
-    };
-    match named.filter(|name| Page::find(name).is_some()) {
-        Some(name) => {
-            let link = format!("<a href=\"{name}\"><code>wallaby help {name}</code></a>");
             Event::InlineHtml(CowStr::from(link))
         }
-        None => event,
+        _ => event,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn links_lead_to_anchors() {
+        let text = "# A b\n[c](d.md#e) [f](https://g/h.md)";
+        let body = render(Page { name: "", text });
+        for expected in ["id=\"a-b\"", "href=\"d#e\"", "https://g/h.md"] {
+            assert!(body.contains(expected), "{body}");
+        }
+    }
 
     #[test]
     fn aligned_tables_have_no_inline_styles() {

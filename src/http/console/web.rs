@@ -9,6 +9,7 @@ use http::{HeaderName, HeaderValue, Method, Response, StatusCode};
 
 use crate::console::manual;
 use crate::server::body::{self, Body};
+use crate::server::parameters::Parameters;
 use crate::server::respond::{self, PLAIN};
 
 /// Handles `/` by redirecting to the console.
@@ -17,7 +18,7 @@ pub(crate) fn root(method: &Method) -> Response<Body> {
 }
 
 /// Handles `/console` and the files and manual pages below it.
-pub(crate) fn console(path: &str, method: &Method) -> Response<Body> {
+pub(crate) fn console(path: &str, parameters: &Parameters, method: &Method) -> Response<Body> {
     let Some(name) = path.strip_prefix("/console/") else {
         return if path == "/console" {
             redirect(StatusCode::MOVED_PERMANENTLY, method)
@@ -26,7 +27,8 @@ pub(crate) fn console(path: &str, method: &Method) -> Response<Body> {
         };
     };
     let (content_type, content) = if let Some(page) = name.strip_prefix("manual/") {
-        (HTML, manual::page(page).map(body::full))
+        let results = parameters.text("search").map(manual::search);
+        (HTML, results.or_else(|| manual::page(page)).map(body::full))
     } else {
         let file = FILES.iter().find(|file| file.name == name);
         let content_type = file.map_or("", |file| file.content_type);
