@@ -147,6 +147,16 @@ fn console_is_self_contained_with_strict_csp() {
     assert!(seen.len() > 7, "{seen:?}");
 }
 
+#[test]
+fn manual_search_links_results_and_escapes_the_query() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let get = |path| text(request(&cluster, "GET", path));
+    let found = get("/console/manual/?search=docker+podman");
+    assert!(found.contains("href=\"install#run-with-docker-or-podman\""));
+    let hostile = get("/console/manual/?search=%3Cxyzzy%3E");
+    assert!(hostile.contains("No results for <q>&lt;xyzzy"), "{hostile}");
+}
+
 /// Opens a console page and waits for its scripts to run. Returns `None` without Chromium.
 pub(crate) fn opened(setup: &Setup, cluster: &mut ProcessCluster, page: &str) -> Option<Browser> {
     if !setup.has(&[&["chromium", "--version"]]) {
@@ -181,7 +191,7 @@ fn status_page_shows_failing_health_checks() {
         shows(&mut cluster, "All health checks pass.");
         shows(&mut cluster, "Recovery window");
         super::health::restart_with(&mut cluster, 0, "-archive", None);
-        shows(&mut cluster, "critical: archive_config on node node1");
+        shows(&mut cluster, "critical: archive_config on node1");
         shows(&mut cluster, "Remedy: Restart the node");
         shows(&mut cluster, "this node, 1 problem");
     });
@@ -363,5 +373,46 @@ fn databases_page_creates_selects_forks_and_deletes() {
         let rows = |name, sql| wal_tests::databases::query(cluster.address(0), name, sql);
         assert_eq!(rows("copy", "SELECT v FROM t"), json!([[42]]));
         assert_eq!(rows("default", "SELECT * FROM sqlite_schema"), json!([]));
+    });
+}
+
+#[test]
+fn heading_has_picker_snippets_and_promises() {
+    with_private_network(|| {
+        let setup = Setup::new("the heading of the console");
+        let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+        wal_tests::databases::create(cluster.address(0), "acme");
+        let Some(mut page) = opened(&setup, &mut cluster, "query") else {
+            return;
+        };
+        page.wait_text(&mut cluster, "acme");
+        let pick = "database.value = 'acme'; database.dispatchEvent(new Event('change'))";
+        page.evaluate(pick).unwrap();
+        cluster.wait("the snippets", |_| {
+            let open = "document.getElementById('connect-open').click(); snippets.innerText";
+            let shown = page.evaluate(open)?.to_string();
+            shown.contains("/d/acme/").then_some(()).ok_or(shown)
+        });
+        page.wait_text(&mut cluster, "Available: yes");
+        cluster.kill(0);
+        page.wait_text(&mut cluster, "Available: unknown");
+    });
+}
+
+#[test]
+fn statistics_fold_the_queries_of_the_console() {
+    with_private_network(|| {
+        let setup = Setup::new("statistics in the console");
+        let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+        wal_tests::databases::execute(cluster.address(0), "default", "CREATE TABLE t(a)");
+        let Some(mut page) = opened(&setup, &mut cluster, "tables/t") else {
+            return;
+        };
+        page.wait_text(&mut cluster, "0 rows");
+        page.evaluate("location.hash = 'statistics'").unwrap();
+        page.wait_text(&mut cluster, "like the console's own");
+        let listed =
+            "[...document.querySelectorAll('#statistics-list code')].map((it) => it.innerText)";
+        assert_eq!(page.evaluate(listed), Ok(json!(["CREATE TABLE t(a)"])));
     });
 }

@@ -21,8 +21,8 @@ export function prepare() {
   });
 }
 
-// Fetches the permissions. Returns the database that they apply to, which the host name or the
-// users file may have chosen.
+// Fetches the permissions. Returns the user, with the database that they apply to, which the host
+// name or the users file may have chosen.
 export async function load() {
   const user = await get(`console/user?database=${DATABASE}`);
   // Every user who has logged in may list their own requests.
@@ -32,8 +32,7 @@ export async function load() {
   const rule = (name) => `[data-needs~="${name}"] { display: none !important; }`;
   sheet.replaceSync(denied.map(rule).join("\n"));
   fill(find("user"), user.name ? `User ${user.name}` : "");
-  fill(find("own-databases"), ...user.databases.map((name) => new Option(name)));
   find("log-in").hidden = !user.can_log_in;
   find("read-only").hidden = !may("query") || may("execute");
-  return user.database;
+  return user;
 }

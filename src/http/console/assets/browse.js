@@ -157,7 +157,7 @@ async function countRows(timeout, counted) {
   const target = find("rows-count");
   fill(target, "Counting rows ...");
   try {
-    const sql = `SELECT count(*) FROM ${identifier(view.name)}${view.where}`;
+    const sql = `SELECT count(*) AS console_rows FROM ${identifier(view.name)}${view.where}`;
     view.total ??= (await query(sql, timeout))[0][0];
     fill(target, count(view.total, view.where ? "matching row" : "row"));
     counted();

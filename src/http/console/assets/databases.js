@@ -1,6 +1,7 @@
 // The Databases page: lists, creates, inspects and deletes named databases, and issues tokens.
+// Also the database picker and the connection snippets of the other pages.
 
-import { get, post, send } from "./api.js";
+import { DATABASE, address, get, post, send } from "./api.js";
 import { confirmAction } from "./confirm.js";
 import { action, definition, element, fill, find, report, row, table, update } from "./elements.js";
 import { count, size, timestamp } from "./units.js";
@@ -9,6 +10,7 @@ const API = "v1/organizations/default/databases";
 const HEADERS = ["Name", "State", "Nodes", "Size limit", "Created", ""];
 // Laying out thousands of rows would freeze the page. The filter finds the others.
 const ROWS_MAX = 100;
+const SELECTED = DATABASE || "default";
 
 let databases = [];
 let inspected = "";
@@ -24,10 +26,52 @@ export function prepare() {
   find("token-revoke").addEventListener("click", revokeTokens);
 }
 
+// `user` is null if the permissions are unknown.
+export function preparePicker(user) {
+  offer(user?.databases.length ? user.databases : ["default"]);
+  // Without the list, the user can still enter a name.
+  if (user?.permissions.databases) show().catch(() => {});
+  find("database").addEventListener("change", ({ target }) => {
+    const database = target.value || prompt("Name of the database");
+    if (!database || database === SELECTED) {
+      target.value = SELECTED;
+      return;
+    }
+    // Until the new page has loaded, a click would still act on the old database.
+    document.querySelector("main").inert = true;
+    location.search = new URLSearchParams({ database });
+  });
+  // The Back button can revive the page in that state.
+  addEventListener("pageshow", ({ persisted }) => persisted && location.reload());
+  find("connect-open").addEventListener("click", () => showSnippets(user?.name));
+}
+
+function offer(names) {
+  const options = [...new Set([...names.slice(0, ROWS_MAX), SELECTED])].map((it) => new Option(it));
+  fill(find("database"), ...options, new Option("Other ...", ""));
+  find("database").value = SELECTED;
+}
+
+function showSnippets(name) {
+  const url = address(DATABASE && `d/${DATABASE}/`);
+  const token = name ? `, authToken: ${JSON.stringify(`${name}:PASSWORD`)}` : "";
+  const user = name ? ` --user '${name.replaceAll("'", "'\\''")}'` : "";
+  const snippets = {
+    JavaScript: 'import { createClient } from "@libsql/client"\n' +
+      `const db = createClient({ url: "${url}"${token} })`,
+    Shell: `wallaby shell --host ${url}${user}`,
+    HTTP: `curl${user} '${url}db/query?q=SELECT+1'`,
+  };
+  fill(find("snippets"), ...Object.entries(snippets).flatMap(([title, text]) =>
+    [element("h3", title), element("pre", text)]));
+  find("connect").showModal();
+}
+
 export async function show() {
   const deleted = find("databases-deleted").checked;
   const response = await get(`${API}?deleted=${deleted}`);
   if (deleted === find("databases-deleted").checked) ({ databases } = response);
+  if (!deleted) offer(["default", ...response.databases.map(({ Name }) => Name)]);
   render();
 }
 

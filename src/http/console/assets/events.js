@@ -2,7 +2,7 @@
 
 import { get } from "./api.js";
 import { element, find, update } from "./elements.js";
-import { timestamp } from "./units.js";
+import { timestamp, withNodeNames } from "./units.js";
 
 let events = [];
 
@@ -25,7 +25,7 @@ function render() {
     element("span", timestamp(at), "soft"),
     element("strong", kind),
     element("span", database ?? "cluster", database ? "" : "soft"),
-    element(kind === "schema" ? "code" : "span", text),
+    kind === "schema" ? element("code", text) : element("span", withNodeNames(text)),
   ]));
   if (!items.length) items.push(element("li", filter ? "No event matches." : "No events.", "soft"));
   update(find("events"), ...items);

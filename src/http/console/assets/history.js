@@ -3,7 +3,7 @@
 import { get } from "./api.js";
 import { SPAN_S, chart } from "./chart.js";
 import { element, fill, find, update } from "./elements.js";
-import { duration, size, timestamp } from "./units.js";
+import { duration, nodeName, size, timestamp } from "./units.js";
 
 const COLORS = 7;
 const NUMBER = {
@@ -35,7 +35,7 @@ export async function show(loading) {
     const known = latest.nodes.find((node) => node.id === id)?.points ?? [];
     const earlier = known.filter((point) => point.at < (points?.[0]?.at ?? Infinity));
     const all = [...earlier, ...points ?? []].filter((point) => isShown(point.at));
-    return { id, name: `node ${id}`, key: `key-${at % COLORS}`, isSilent: !points, points: all };
+    return { id, name: nodeName(id), key: `key-${at % COLORS}`, isSilent: !points, points: all };
   });
   const elections = events.filter(({ kind }) => kind === "election");
   const marks = elections.map(({ at }) => Date.parse(at) / 1000).filter(isShown);

@@ -5,6 +5,7 @@ import { DATABASE, send } from "./api.js";
 import * as changes from "./changes.js";
 import * as databases from "./databases.js";
 import { find } from "./elements.js";
+import * as health from "./health.js";
 import * as query from "./query.js";
 import * as recovery from "./recovery.js";
 import * as running from "./running.js";
@@ -54,7 +55,8 @@ function open() {
     if (link === chosen) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
-  find("database").parentElement.hidden = ["overview", "databases"].includes(current);
+  find("promises").hidden = current === "overview";
+  find("selection").hidden = ["overview", "databases"].includes(current);
   changes.disconnect();
   opening = () => PAGES[current][0](rest.join("/"));
   if (chosen) attempt(opening);
@@ -64,6 +66,7 @@ async function attempt(act) {
   clearTimeout(timer);
   attempts += 1;
   const number = attempts;
+  if (current !== "overview" && user?.permissions.status) health.showPromises();
   let error = null;
   try {
     await act();
@@ -87,21 +90,14 @@ function refresh() {
 const parts = [access, changes, databases, query, recovery, running, schema, statistics, status, transfer];
 for (const part of parts) part.prepare();
 find("host").textContent = location.host;
-find("database").value = DATABASE;
-find("database").addEventListener("change", ({ target }) => {
-  if (target.value === DATABASE) return;
-  // Until the new page has loaded, a click would still act on the old database.
-  document.querySelector("main").inert = true;
-  location.search = new URLSearchParams({ database: target.value });
-});
-// The Back button can revive the page in that state.
-addEventListener("pageshow", ({ persisted }) => persisted && location.reload());
 find("no-script").remove();
 // If the permissions are unknown, nothing is hidden, and the page's own request reports the cause.
-const database = await access.load().catch(() => null);
+const user = await access.load().catch(() => null);
+const database = user?.database;
 if (!DATABASE && database && database !== "default") {
   location.replace(`?${new URLSearchParams({ database })}${location.hash}`);
 } else {
+  databases.preparePicker(user);
   addEventListener("hashchange", open);
   document.body.classList.remove("loading");
   open();

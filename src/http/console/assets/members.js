@@ -3,7 +3,7 @@
 import { get, post, send } from "./api.js";
 import { action, element, find, update, report, row, table } from "./elements.js";
 import { confirmAction } from "./confirm.js";
-import { count, timestamp, size } from "./units.js";
+import { count, nodeName, size, timestamp } from "./units.js";
 
 const HEADERS = ["Node", "Role", "State", "Lag", "Database", "HTTP", "Raft", "Version", ""];
 
@@ -93,33 +93,34 @@ function link({ api_addr: url }) {
 function actions(member, leader) {
   const buttons = [];
   if (leader && member !== leader && member.voter && member.reachable) {
-    buttons.push(action("lead", "Make leader", `Make node ${member.id} the leader`, member.id));
+    const label = `Make ${nodeName(member.id)} the leader`;
+    buttons.push(action("lead", "Make leader", label, member.id));
     buttons.at(-1).dataset.needs = "leader-ops";
   }
   if (members.length > 1) {
-    buttons.push(action("remove", "Remove", `Remove node ${member.id}`, member.id));
+    buttons.push(action("remove", "Remove", `Remove ${nodeName(member.id)}`, member.id));
     buttons.at(-1).dataset.needs = "remove";
   }
   return buttons;
 }
 
 async function transferLeadership(id) {
-  const text = `Node ${id} will become the leader once it has caught up. Writes pause during the ` +
-    "transfer, and none are lost.";
-  if (!await confirmAction(`Make node ${id} the leader?`, text, "Make leader")) return;
-  await report(find("nodes-message"), `Transferring leadership to node ${id} ...`, async () => {
+  const text = `${nodeName(id, "Node")} will become the leader once it has caught up. Writes ` +
+    "pause during the transfer, and none are lost.";
+  if (!await confirmAction(`Make ${nodeName(id)} the leader?`, text, "Make leader")) return;
+  await report(find("nodes-message"), `Moving leadership to ${nodeName(id)} ...`, async () => {
     await post("leader?wait", JSON.stringify({ id }));
     await refresh();
-    return `Node ${id} is now the leader.`;
+    return `${nodeName(id, "Node")} is now the leader.`;
   });
 }
 
 async function remove(id) {
   const voters = members.filter((member) => member.voter && member.id !== id).length;
-  const text = `Node ${id} will stop replicating and serving requests. To add it again, start ` +
-    `it with -join. The quorum will be ${majorityOf(voters)} of ${count(voters, "voter")}.`;
-  if (!await confirmAction(`Remove node ${id} from the cluster?`, text, "Remove")) return;
-  await report(find("nodes-message"), `Removing node ${id} ...`, async () => {
+  const text = `${nodeName(id, "Node")} will stop replicating and serving requests. To add ` +
+    `it again, start it with -join. The quorum will be ${majorityOf(voters)} of ${count(voters, "voter")}.`;
+  if (!await confirmAction(`Remove ${nodeName(id)} from the cluster?`, text, "Remove")) return;
+  await report(find("nodes-message"), `Removing ${nodeName(id)} ...`, async () => {
     const headers = { "Content-Type": "application/json" };
     // The node's replicas of named databases move only while the request is repeated.
     const request = () => send("DELETE", "remove", { headers, body: JSON.stringify({ id }) })
@@ -127,11 +128,11 @@ async function remove(id) {
         const left = error.headers?.get("Wallaby-Draining");
         if (!left) throw error;
         find("nodes-message").textContent =
-          `Removing node ${id}: ${count(left, "replica")} to move ...`;
+          `Removing ${nodeName(id)}: ${count(left, "replica")} to move ...`;
         return request();
       });
     await request();
     await refresh();
-    return `Node ${id} was removed.`;
+    return `${nodeName(id, "Node")} was removed.`;
   });
 }

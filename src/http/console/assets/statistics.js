@@ -4,7 +4,7 @@ import { DATABASE, get, send } from "./api.js";
 import { confirmAction } from "./confirm.js";
 import { highlight } from "./editor.js";
 import { element, find, report, row, table, update } from "./elements.js";
-import { duration } from "./units.js";
+import { count, duration, nodeName } from "./units.js";
 
 const LIMIT = 100;
 // For each value of `sort`, the header and the key of its column.
@@ -19,6 +19,18 @@ const COLUMNS = {
   lock: ["Write lock", "lock_ms"],
 };
 const HEADERS = ["Statement", ...Object.values(COLUMNS).map(([header]) => header)];
+// How the queries of catalog.js, browse.js and statements.js begin once they are normalized.
+const OWN_PREFIXES = [
+  "SELECT name, replace(type, ",
+  'SELECT name, type, "notnull", dflt_value, pk, hidden FROM pragma_table_xinfo(',
+  "SELECT i.name, (SELECT group_concat(coalesce(c.name, ",
+  'SELECT group_concat("from", ',
+  "SELECT sql FROM sqlite_schema WHERE tbl_name = ? AND sql IS NOT NULL ",
+  "SELECT CASE typeof(",
+  "SELECT count(*) AS console_rows ",
+  "PRAGMA request_foreign_keys",
+];
+const OWN_TOTAL_MS_MAX = 1000;
 
 const [sort, all, message] = ["sort", "all", "message"].map((it) => find(`statistics-${it}`));
 const path = () => `statistics?all=${all.checked}&sort=${sort.value}&limit=${LIMIT}`;
@@ -36,12 +48,25 @@ export async function show() {
   const requested = path();
   const { statements, missing_nodes: missing } = await get(requested);
   if (requested !== path()) return;
-  const view = statements.length ? list(statements)
-    : element("p", "No statement has run since the last reset or restart.", "soft");
+  const own = statements.filter(isOwn);
+  const others = statements.filter((statement) => !isOwn(statement));
+  const cost = duration(own.reduce((sum, { total_ms: ms }) => sum + Number(ms), 0));
+  const summary = `${count(own.length, "query", "queries")} like the console's own, ${cost} in all`;
+  find("statistics-own").hidden = !own.length;
+  update(find("statistics-own"), element("summary", summary, "soft"), list(own));
+  const view = others.length ? list(others)
+    : element("p", "No client has run a statement since the last reset or restart.", "soft");
   const warnings = missing.map((name) => element("p",
-    `Node ${name} did not respond, so its statistics are not included.`, "warning"));
+    `${nodeName(name, "Node")} did not respond, so its statistics are not included.`, "warning"));
   const more = statements.length === LIMIT ? `Only the top ${LIMIT} statements are shown.` : "";
   update(find("statistics-list"), element("div", warnings), view, element("p", more, "soft"));
+}
+
+// Any client can imitate the console. The nodes therefore count every statement, and this page only
+// folds away those that cost little.
+function isOwn({ sql, total_ms: total, lock_ms: lock }) {
+  const isCheap = Math.max(Number(total), Number(lock)) < OWN_TOTAL_MS_MAX;
+  return isCheap && OWN_PREFIXES.some((prefix) => sql.startsWith(prefix));
 }
 
 function list(statements) {
@@ -69,7 +94,7 @@ async function reset() {
   await report(message, "Resetting ...", async () => {
     const reply = JSON.parse(await send("DELETE", `statistics?all=${all.checked}`));
     await show();
-    const missing = reply.missing_nodes.map((name) => `node ${name}`).join(" and ");
+    const missing = reply.missing_nodes.map((name) => nodeName(name)).join(" and ");
     if (missing) throw new Error(`The statistics were reset, except on ${missing}.`);
     return "The statistics were reset.";
   });

@@ -7,7 +7,7 @@ import * as health from "./health.js";
 import * as history from "./history.js";
 import * as members from "./members.js";
 import * as mounts from "./mounts.js";
-import { count, size } from "./units.js";
+import { count, nodeName, size } from "./units.js";
 
 export function prepare() {
   members.prepare(show);
@@ -37,7 +37,7 @@ function showNode(status) {
     find("node-status"),
     definition("Ready", ready),
     definition("Role", wallaby.role, `term ${raft.term}`),
-    definition("Leader", store.leader.node_id ? `node ${store.leader.node_id}` : "none"),
+    definition("Leader", store.leader.node_id ? nodeName(store.leader.node_id) : "none"),
     definition("Uptime", up),
     definition("Database", size(sqlite3.db_size), count(wallaby.page_count, "page")),
     definition("WAL", size(sqlite3.wal_size), `checkpoint at entry ${wallaby.checkpoint.index}`),
@@ -46,5 +46,5 @@ function showNode(status) {
     definition("Version", status.build.version, `SQLite ${sqlite3.version || ""}`),
   );
   find("self").hidden = false;
-  for (const label of document.querySelectorAll(".node")) label.textContent = store.node_id;
+  find("self-name").textContent = nodeName(store.node_id, "Node");
 }

@@ -30,3 +30,13 @@ export function timestamp(at) {
   const isToday = date.toDateString() === new Date().toDateString();
   return isToday ? date.toLocaleTimeString("en-GB") : date.toLocaleString("en-GB");
 }
+
+// "node 1" for the ID 1, but only "node1" for an ID that already says so.
+export function nodeName(id, noun = "node") {
+  return /^node/i.test(id) ? id : `${noun} ${id}`;
+}
+
+// Applies `nodeName` to a message from the server.
+export function withNodeNames(text) {
+  return text.replace(/\bnodes? (?=node)/gi, "");
+}
