@@ -31,6 +31,7 @@ mod memory_flags;
 mod mount;
 mod node_tls_flags;
 mod otlp_flags;
+mod overview;
 mod rqlited_flags;
 mod serve;
 mod store_flags;
@@ -95,7 +96,7 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::Database(flags) => exit_status(client::database::run(&flags)),
         Command::Demo(flags) => demo::run(&flags),
         Command::HashPassword => exit_status(hash_password::run()),
-        Command::Help { page } => exit_status(manual::run(&page)),
+        Command::Help { words } => exit_status(manual::run(&words)),
         Command::Import(flags) => exit_status(client::import::run(&flags)),
         Command::Inspect { arguments } => inspect(arguments),
         Command::Keygen { file } => exit_status(keygen::run(&file)),

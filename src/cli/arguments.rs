@@ -44,12 +44,11 @@ pub(crate) fn normalise(
     arguments: Vec<OsString>,
     program: &clap::Command,
 ) -> Result<Vec<OsString>, ArgumentError> {
-    let is_alone = without_json(&arguments).len() == 1;
     let mut rest = arguments.into_iter().peekable();
     let Some(first) = rest.peek().and_then(|first| first.to_str()) else {
         return Ok(rest.collect());
     };
-    if HELP.contains(&first) || (first == "help" && is_alone) {
+    if HELP.contains(&first) {
         return Ok(vec!["--help".into()]);
     }
     if ["-version", "--version", "-V"].contains(&first) {
@@ -163,6 +162,9 @@ fn flag(
         Some((name, value)) => (name, Some(OsString::from(value))),
         None => (bare, None),
     };
+    if name == "h" && command.get_name() == "serve" {
+        return Ok("-h".into());
+    }
     if name == "h" || name == "help" {
         return Ok("--help".into());
     }

@@ -66,6 +66,7 @@ mod tests {
         let page = directory.path().join("wallaby-serve.1");
         let page = std::fs::read_to_string(page).unwrap();
         assert!(page.contains("raft\\-adv\\-addr"), "{page}");
+        assert!(page.contains("Capacity of the write queue"), "{page}");
         assert!(directory.path().join("wallaby.1").exists());
     }
 }

@@ -28,8 +28,8 @@ use crate::cli::transaction_flags::TransactionFlags;
 #[derive(clap::Parser)]
 #[command(
     name = "wallaby",
-    about = "A highly available SQLite behind rqlite's HTTP API",
-    after_help = after_help(),
+    about = "A highly available SQLite for libSQL clients, rqlite clients and mounted files",
+    override_help = super::overview::OVERVIEW,
     args_override_self = true,
     disable_help_subcommand = true
 )]
@@ -47,6 +47,11 @@ pub(crate) struct CommandLine {
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {
     /// Run a node. As in rqlited, flags take one or two dashes and precede the data directory.
+    #[command(
+        mut_args = super::overview::hide_uncommon,
+        after_help = "These are the common flags. `wallaby serve --help` lists all flags.",
+        after_long_help = "See also `wallaby help flags`."
+    )]
     Serve(Box<ServeFlags>),
     /// Print a shell completion script.
     Completions {
@@ -63,10 +68,10 @@ pub(crate) enum Command {
     Demo(DemoFlags),
     /// Read a password from stdin, and print its hash for the -auth file.
     HashPassword,
-    /// Print a page of the manual.
+    /// Read or search the manual.
     Help {
-        /// Name of the page; `wallaby -help` lists them.
-        page: String,
+        /// PAGE, PAGE#ANCHOR, or words to search for (default: list the pages).
+        words: Vec<String>,
     },
     /// Load a SQLite database file or an SQL dump into a running cluster.
     Import(client::import::ImportFlags),
@@ -282,12 +287,4 @@ pub(crate) struct ServeFlags {
     /// Directory for the node's data, created if it does not exist.
     #[arg(value_name = "DATA-DIRECTORY")]
     pub(crate) data_dir: Option<PathBuf>,
-}
-
-fn after_help() -> String {
-    format!(
-        "The default command is `serve`, as in `wallaby -node-id 1 data`.\n\n\
-         Manual pages (`wallaby help PAGE`):\n{}",
-        super::manual::index()
-    )
 }

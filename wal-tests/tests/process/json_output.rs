@@ -89,7 +89,7 @@ fn help(words: &[&str]) -> String {
 }
 
 fn commands() -> Vec<String> {
-    let commands = listed(&help(&[]), "Commands:");
+    let commands = listed(&help(&[]), "Get started:");
     assert!(commands.len() > 10, "{commands:?}");
     commands
 }
@@ -202,7 +202,7 @@ fn errors_and_help_are_json() {
         ("-json -join a: /dev/null/data", 2),
         ("-json /dev/null/data", 1),
         ("-json status -host 127.0.0.1:1", 1),
-        ("-json help nothing", 1),
+        ("-json help xyzzy", 1),
         ("-json keygen /dev/null/key", 1),
         ("-json hash-password", 1),
         ("-json verify file:///dev/null/archive", 1),

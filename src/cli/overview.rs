@@ -1,0 +1,117 @@
+//! The short help texts: the commands grouped by task, and the common flags of `serve`.
+
+/// The output of `wallaby` without a command.
+pub(crate) const OVERVIEW: &str = "\
+Wallaby is a highly available SQLite. Applications connect with a libSQL client,
+with rqlite's HTTP API, or through a mounted database file.
+
+Usage: wallaby COMMAND [-json] [FLAGS]
+
+Get started:
+  demo           Run three local nodes, and watch a failover
+  serve          Run a node (the default command)
+  shell          Run SQL
+  help           Read or search the manual
+Work with data:
+  import         Load a SQLite file or an SQL dump
+  database       Create, list, fork and delete databases
+  mount          Mount a database as a file (experimental)
+  lease          Move a mounted application to a standby
+  changes        Print the change feed
+Operate a cluster:
+  status         Show the cluster's health
+  top            Show the statements that cost the most
+  members        List, add, remove and promote nodes
+  leader         Show or move the leader
+  scrub          Verify and repair the files of all nodes
+Back up and restore:
+  backup         Write a backup to a file
+  restore        Restore a backup or a point in time
+  archive        Maintain an archive
+  verify         Check an archive with a trial restore
+Control access:
+  keygen         Generate a cluster key
+  hash-password  Hash a password for the -auth file
+  token          Issue or revoke a database's tokens
+Other:
+  inspect        Inspect a WAL, a database or a data directory
+  completions    Print a shell completion script
+  version        Print the version
+
+Start with `wallaby help quickstart`. For flags, run `wallaby COMMAND -h`.
+";
+
+const COMMON_FLAGS: [&str; 15] = [
+    "archive",
+    "auth",
+    "auto-restore",
+    "bootstrap-expect",
+    "cluster-key",
+    "fk",
+    "http-addr",
+    "http-adv-addr",
+    "http-cert",
+    "http-key",
+    "join",
+    "log-level",
+    "node-id",
+    "raft-addr",
+    "raft-adv-addr",
+];
+
+/// Omits a flag from `wallaby serve -h` unless most deployments need it.
+pub(crate) fn hide_uncommon(flag: clap::Arg) -> clap::Arg {
+    if flag
+        .get_long()
+        .is_none_or(|name| COMMON_FLAGS.contains(&name))
+    {
+        return flag;
+    }
+    // The man page describes such a flag only if it has a long help text.
+    let help = flag.get_long_help().or(flag.get_help()).cloned();
+    flag.long_help(help.unwrap_or_default())
+        .hide_short_help(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use clap::CommandFactory as _;
+
+    use super::*;
+    use crate::cli::arguments::normalise;
+    use crate::cli::flags::CommandLine;
+
+    fn help(words: &[&str]) -> String {
+        let program = CommandLine::command();
+        let words = words.iter().map(std::ffi::OsString::from).collect();
+        let mut words = normalise(words, &program).unwrap();
+        words.insert(0, "wallaby".into());
+        program.try_get_matches_from(words).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn overview_lists_exactly_the_commands() {
+        let program = CommandLine::command();
+        let visible = program
+            .get_subcommands()
+            .filter(|command| !command.is_hide_set());
+        let defined: BTreeSet<_> = visible.map(clap::Command::get_name).collect();
+        let help = help(&[]);
+        let listed = help
+            .lines()
+            .filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+        assert_eq!(listed.collect::<BTreeSet<_>>(), defined);
+    }
+
+    #[test]
+    fn short_help_has_only_common_flags() {
+        let short = help(&["serve", "-h"]);
+        for name in COMMON_FLAGS {
+            assert!(short.contains(&format!("--{name}")), "{name}");
+        }
+        assert!(!short.contains("--archive-rate"), "{short}");
+        assert!(help(&["serve", "--help"]).contains("--archive-rate"));
+    }
+}
