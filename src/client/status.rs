@@ -15,6 +15,9 @@ use crate::output::report;
 use crate::switch::switch;
 use crate::table::table;
 
+/// How long `-wait` gives the nodes of `-host` to join. The list may also name former members.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The flags of `wallaby status`.
 #[derive(clap::Args)]
 pub struct StatusFlags {
@@ -43,6 +46,7 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
     // The target is the leader's index when first seen. Under load the leader keeps advancing, so
     // followers would rarely match its current index.
     let mut target = None;
+    let hosts = flags.cluster.host.len();
     let started = Instant::now();
     let status = loop {
         let asked_at = Instant::now();
@@ -51,7 +55,12 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
         let may_wait = limit.map_or(flags.wait, |limit| started.elapsed() < limit);
         let waits = match &status {
             Ok(status) => match status.verdict(status.node_to_stop(flags)) {
-                Ok(()) => may_wait && flags.stop.is_none() && !status.has_caught_up(&mut target),
+                Ok(()) => {
+                    let may_grow = status.lacks_voters(hosts) && started.elapsed() < JOIN_TIMEOUT;
+                    may_wait
+                        && flags.stop.is_none()
+                        && (may_grow || !status.has_caught_up(&mut target))
+                }
                 Err(ClientError::HealthPending) => {
                     may_wait || (limit.is_none() && started.elapsed() < PENDING_TIMEOUT)
                 }
@@ -159,6 +168,12 @@ impl Status {
 
     fn leader(&self) -> Option<&Value> {
         self.members.iter().find(|member| member["leader"] == true)
+    }
+
+    /// Whether the cluster has too few voters to lose one, although the user has named more nodes.
+    fn lacks_voters(&self, hosts: usize) -> bool {
+        let voters = self.members.iter().filter(|member| member["voter"] == true);
+        voters.count() < hosts.min(3)
     }
 
     fn has_caught_up(&self, target: &mut Option<u64>) -> bool {

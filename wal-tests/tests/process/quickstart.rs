@@ -1,7 +1,6 @@
 //! Runs the manual's quick start verbatim: one node, a program, three nodes and a failover.
 
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use wal_tests::scratch;
 use wal_tests::third_party::are_installed;
@@ -89,13 +88,7 @@ fn quickstart_output_matches_the_manual() {
         }
         let command = format!("{exported}{}", step.command);
         let expected = normalize(&step.expected);
-        let run = || normalize(&printed(&command, &names, dir));
-        let mut output = run();
-        // The page says to repeat the status until the new nodes have joined.
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while output != expected && command.ends_with("-wait") && Instant::now() < deadline {
-            output = run();
-        }
+        let output = normalize(&printed(&command, &names, dir));
         assert_eq!(output, expected, "{command}");
     }
 }
