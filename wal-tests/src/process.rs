@@ -207,8 +207,8 @@ pub fn binary() -> &'static Path {
         // Build with `--workspace`. A single package enables fewer features of the shared
         // dependencies, which would recompile all of them.
         let mut build = programs::cargo(&["build", "--quiet", "--bin", "wallaby"]);
-        build.args(["--workspace"]);
-        build.args(release.then_some("--release"));
+        build.args(["--workspace", "--profile"]);
+        build.arg(if release { "release" } else { "test" });
         // Run cargo even if the binary exists, because it may be out of date.
         let status = build.status().expect("failed to run cargo");
         assert!(status.success(), "cargo build failed");

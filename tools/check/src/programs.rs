@@ -48,7 +48,7 @@ impl Program {
 pub fn build_all(with_mutants: bool) -> Result<(PathBuf, Vec<Program>), BoxError> {
     let build = |targets: &[&str]| {
         let mut arguments = targets.to_vec();
-        arguments.push("--workspace");
+        arguments.extend(["--workspace", "--profile=test"]);
         arguments.extend(with_mutants.then_some("--features=wallaby-mutants/enabled"));
         messages(&mut cargo(&arguments))
     };

@@ -17,8 +17,8 @@ pub enum Build {
     Instrumented,
     /// The server and the tests, with the profile `soak`.
     Optimized,
-    /// The development build, the only one that can contain the injected bugs.
-    Development,
+    /// The profile `test`, the only one that can contain the injected bugs.
+    Test,
 }
 
 /// A part of the nightly tier that runs by itself.
@@ -46,7 +46,7 @@ impl Shard {
     pub fn build(&self) -> Build {
         match self.fuzz_target() {
             Some(_) => Build::Instrumented,
-            None if self.name == MUTANTS => Build::Development,
+            None if self.name == MUTANTS => Build::Test,
             None => Build::Optimized,
         }
     }

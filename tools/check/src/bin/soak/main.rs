@@ -123,7 +123,7 @@ impl Runner {
         for build in shards.iter().map(Shard::build).collect::<BTreeSet<_>>() {
             let binary = match build {
                 Build::Instrumented => fuzz::build()?,
-                Build::Development => programs::build_all(true)?.0,
+                Build::Test => programs::build_all(true)?.0,
                 Build::Optimized => {
                     let titles = shards.iter().flat_map(|shard| shard.tests);
                     let names: BTreeSet<_> =
@@ -192,7 +192,7 @@ impl Runner {
                 Ok(output) => add(name, &output, false),
                 Err(error) => add(name, &error.to_string(), true),
             }
-        } else if shard.build() == Build::Development {
+        } else if shard.build() == Build::Test {
             let output = programs::cargo(&["test-mutants"]).output()?;
             let text = [output.stdout, output.stderr].concat();
             add(
