@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{api, at, client, delete, execute, replica_dir, wait_asleep};
+use wal_tests::databases::{api, at, client, delete, execute, replica_dir};
 use wal_tests::process::run;
 
 use super::tenants::{SLEEPY, add, insert, restart, start};
-use super::tenants::{wait_replicated, wait_rows, wait_stored, wait_voters};
+use super::tenants::{wait_at_rest, wait_replicated, wait_rows, wait_stored, wait_voters};
 
 const NO_BACKGROUND: &str = "-scrub-rate=0";
 
@@ -78,23 +78,6 @@ fn insert_once(cluster: &ProcessCluster, name: &str) {
         response.unwrap().expect_json()["results"][0]["rows_affected"],
         1
     );
-}
-
-/// Waits until the databases sleep, and have no reason to wake.
-fn wait_at_rest(cluster: &mut ProcessCluster, records: &[Value]) {
-    cluster.wait("only the catalog to be unsettled", |cluster| {
-        let marks = |node| {
-            cluster
-                .data_dir(node)
-                .join("databases/unsettled")
-                .read_dir()
-        };
-        let is_at_rest = (0..cluster.size()).all(|node| marks(node).unwrap().count() == 1);
-        is_at_rest.then_some(()).ok_or(String::new())
-    });
-    for record in records {
-        wait_asleep(cluster, record);
-    }
 }
 
 #[test]

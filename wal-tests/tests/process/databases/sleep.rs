@@ -11,7 +11,7 @@ use wal_tests::process;
 use wal_tests::seed::{Random, seed};
 
 use super::tenants::{add, assert_rows, insert, restart, start};
-use super::tenants::{wait_replicated, wait_stored, wait_voters};
+use super::tenants::{wait_at_rest, wait_replicated, wait_stored, wait_voters};
 
 /// Counts the threads that belong to replicas. Those of pools come and go.
 fn replica_threads(cluster: &ProcessCluster) -> usize {
@@ -79,14 +79,17 @@ fn returning_node_catches_up_unasked() {
     let mut cluster = start(3);
     let record = add(&cluster, "acme");
     wait_replicated(&mut cluster, &["acme"]);
-    wait_asleep(&mut cluster, &record);
-    cluster.kill(2);
-    insert(&cluster, 0, "acme", "missed");
-    wait_asleep(&mut cluster, &record);
-    // The lag must be remembered on disk.
-    (0..2).for_each(|node| cluster.kill(node));
-    restart(&mut cluster, &[0, 1, 2]);
-    wait_stored(&mut cluster, 2, &record, "missed");
+    // In the second round, the lag must be remembered on disk.
+    for (value, killed) in [("first", &[2][..]), ("second", &[2, 1, 0])] {
+        // A node that is killed before it has removed its mark would wake the group by itself.
+        wait_at_rest(&mut cluster, std::slice::from_ref(&record));
+        cluster.kill(killed[0]);
+        insert(&cluster, 0, "acme", value);
+        wait_asleep(&mut cluster, &record);
+        killed[1..].iter().for_each(|&node| cluster.kill(node));
+        restart(&mut cluster, killed);
+        wait_stored(&mut cluster, 2, &record, value);
+    }
     wait_asleep(&mut cluster, &record);
 }
 

@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{at, client, create, execute, holders, query, record, wait_settled};
+use wal_tests::databases::{at, client, create, execute, holders, query, record};
+use wal_tests::databases::{wait_asleep, wait_settled};
 
 pub(super) const SLEEPY: &str = "-database-sleep-after=300ms";
 
@@ -11,6 +12,23 @@ pub(super) fn start(nodes: usize) -> ProcessCluster {
     let mut cluster = ProcessCluster::start(nodes, &Formation::Expect, &[SLEEPY]);
     wait_voters(&mut cluster, nodes);
     cluster
+}
+
+/// Waits until the databases sleep, and have no reason to wake.
+pub(super) fn wait_at_rest(cluster: &mut ProcessCluster, records: &[Value]) {
+    cluster.wait("only the catalog to be unsettled", |cluster| {
+        let marks = |node| {
+            cluster
+                .data_dir(node)
+                .join("databases/unsettled")
+                .read_dir()
+        };
+        let is_at_rest = (0..cluster.size()).all(|node| marks(node).unwrap().count() == 1);
+        is_at_rest.then_some(()).ok_or(String::new())
+    });
+    for record in records {
+        wait_asleep(cluster, record);
+    }
 }
 
 /// Only voters are given replicas.
