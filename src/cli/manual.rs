@@ -95,7 +95,7 @@ fn show_in_pager(pager: Option<&str>, text: &str) -> bool {
 
 /// The table of contents: the name and title of each page, grouped by section.
 fn index() -> String {
-    let usage = "`wallaby help PAGE` prints a page, and `wallaby help WORDS` searches the manual.";
+    let usage = "`wallaby help PAGE` prints a page. `wallaby help WORDS` searches the manual.";
     let mut lines = vec![usage.to_owned()];
     for section in MANUAL {
         lines.push(format!("\n{}", section.title));
@@ -113,6 +113,7 @@ mod tests {
     #[test]
     fn finds_index_pages_and_topics() {
         assert!(look_up("").unwrap().0.contains("  quickstart "));
+        assert!(index().lines().all(|line| line.len() < 80));
         for name in ["libsql", "migrations", "docker", "install.md"] {
             assert!(look_up(name).unwrap().0.starts_with('#'), "{name}");
         }

@@ -2,8 +2,8 @@
 
 /// The output of `wallaby` without a command.
 pub(crate) const OVERVIEW: &str = "\
-Wallaby is a highly available SQLite. Applications connect with a libSQL client,
-with rqlite's HTTP API, or through a mounted database file.
+Wallaby is a highly available SQLite. Applications connect with a libSQL
+client, with rqlite's HTTP API, or through a mounted database file.
 
 Usage: wallaby COMMAND [-json] [FLAGS]
 
@@ -99,6 +99,7 @@ mod tests {
             .filter(|command| !command.is_hide_set());
         let defined: BTreeSet<_> = visible.map(clap::Command::get_name).collect();
         let help = help(&[]);
+        assert!(help.lines().all(|line| line.len() < 80), "{help}");
         let listed = help
             .lines()
             .filter_map(|line| line.strip_prefix("  ")?.split(' ').next());

@@ -124,7 +124,7 @@ pub const MANUAL: &[Section] = &[
 /// name.
 pub(crate) fn page(name: &str) -> Option<String> {
     let name = if name.is_empty() { "quickstart" } else { name };
-    Some(framed(name, &render(Page::find(name)?)))
+    Some(framed(name, "", &render(Page::find(name)?)))
 }
 
 /// Renders the results of a search as HTML.
@@ -142,21 +142,26 @@ pub(crate) fn search(query: &str) -> String {
             topic.name(),
             escaped(&topic.title),
             escaped(topic.page.title()),
-            escaped(excerpt)
+            escaped(&excerpt)
         ));
     }
-    framed("", &lines.join("\n"))
+    framed("", query, &lines.join("\n"))
 }
 
-/// Escapes text for the content of an element, but not for an attribute.
+/// Escapes text for an element or a quoted attribute. The result contains no `{placeholder}`.
 fn escaped(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;")
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('"', "&quot;")
+        .replace('{', "&#123;")
 }
 
 /// Adds the header and the table of contents to `body`.
-fn framed(current: &str, body: &str) -> String {
+fn framed(current: &str, query: &str, body: &str) -> String {
     let frame = include_str!("assets/manual.html").replace("{pages}", &sidebar(current));
-    frame.replace("{text}", body)
+    frame
+        .replace("{query}", &escaped(query))
+        .replace("{text}", body)
 }
 
 /// Converts a page to HTML, with anchors on its headings and the console's URLs in its links.

@@ -47,7 +47,7 @@ impl Topic {
     /// Returns the topics that contain all words of `query`, each with its best line. Matches in
     /// the heading rank first, then frequent ones. Case is ignored.
     #[must_use]
-    pub fn search(query: &str) -> Vec<(&'static Self, &'static str)> {
+    pub fn search(query: &str) -> Vec<(&'static Self, String)> {
         let query = query.to_ascii_lowercase();
         let words: Vec<&str> = query.split_whitespace().take(WORDS_MAX).collect();
         if words.is_empty() {
@@ -67,12 +67,32 @@ impl Topic {
         });
         let mut results = Vec::new();
         for topic in found.into_iter().take(RESULTS_MAX) {
-            let lines = topic.text.lines().skip(1).filter(|line| !line.is_empty());
+            let text = plain(topic.text);
+            let lines = text.lines().skip(1).filter(|line| !line.is_empty());
             let best = lines.min_by_key(|line| Reverse(matched(line)));
-            results.push((topic, best.unwrap_or_default().trim()));
+            results.push((topic, best.unwrap_or_default().trim().to_owned()));
         }
         results
     }
+}
+
+/// Removes the markup, and keeps the line breaks. A table row becomes one line.
+fn plain(markdown: &str) -> String {
+    let mut output = String::new();
+    for event in Parser::new_ext(markdown, Options::ENABLE_TABLES) {
+        match event {
+            Event::Text(text) | Event::Code(text) => output.push_str(&text),
+            Event::Start(Tag::TableCell) if !output.ends_with('\n') => output.push_str(" - "),
+            Event::SoftBreak
+            | Event::HardBreak
+            | Event::Start(Tag::Item | Tag::CodeBlock(_) | Tag::TableHead | Tag::TableRow)
+            | Event::End(TagEnd::Heading(_) | TagEnd::Paragraph | TagEnd::Item | TagEnd::Table) => {
+                output.push('\n');
+            }
+            _ => {}
+        }
+    }
+    output
 }
 
 /// Returns one topic for each heading of `page`, in order.
@@ -125,6 +145,12 @@ mod tests {
         let anchors: Vec<_> = topics.iter().map(|topic| topic.anchor.as_str()).collect();
         assert_eq!(anchors, ["a--b_c-ds", "e", "f", "e-1"]);
         assert_eq!(topics[1].text, "## E\n### F\n");
+    }
+
+    #[test]
+    fn excerpts_have_no_markup() {
+        let text = "# A\n**b** [c](d.md) `*`\n\n| e | f |\n|---|---|\n| g | h |\n";
+        assert_eq!(plain(text), "A\nb c *\n\ne - f\ng - h\n");
     }
 
     #[test]

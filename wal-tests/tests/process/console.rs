@@ -153,6 +153,8 @@ fn manual_search_links_results_and_escapes_the_query() {
     let get = |path| text(request(&cluster, "GET", path));
     let found = get("/console/manual/?search=docker+podman");
     assert!(found.contains("href=\"install#run-with-docker-or-podman\""));
+    assert!(found.contains("value=\"docker podman\""));
+    assert!(get("/console/manual/?search=%22%7Btext%7D").contains("value=\"&quot;&#123;text}\""));
     let hostile = get("/console/manual/?search=%3Cxyzzy%3E");
     assert!(hostile.contains("No results for <q>&lt;xyzzy"), "{hostile}");
 }
