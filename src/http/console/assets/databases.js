@@ -30,7 +30,10 @@ export function prepare() {
 export function preparePicker(user) {
   offer(user?.databases.length ? user.databases : ["default"]);
   // Without the list, the user can still enter a name.
-  if (user?.permissions.databases) show().catch(() => {});
+  if (user?.permissions.databases) {
+    offerLastKnown();
+    show().catch(() => {});
+  }
   find("database").addEventListener("change", ({ target }) => {
     const database = target.value || prompt("Name of the database");
     if (!database || database === SELECTED) {
@@ -44,6 +47,18 @@ export function preparePicker(user) {
   // The Back button can revive the page in that state.
   addEventListener("pageshow", ({ persisted }) => persisted && location.reload());
   find("connect-open").addEventListener("click", () => showSnippets(user?.name));
+}
+
+// Listing needs a quorum, so the tab keeps the last list across page loads. `names` replaces it.
+function offerLastKnown(names) {
+  const key = `databases of ${address("")}`;
+  try {
+    names ??= JSON.parse(sessionStorage.getItem(key));
+    sessionStorage.setItem(key, JSON.stringify(names));
+  } catch {
+    // Storage may be unavailable, as in a private window.
+  }
+  if (names) offer(names);
 }
 
 function offer(names) {
@@ -71,7 +86,7 @@ export async function show() {
   const deleted = find("databases-deleted").checked;
   const response = await get(`${API}?deleted=${deleted}`);
   if (deleted === find("databases-deleted").checked) ({ databases } = response);
-  if (!deleted) offer(["default", ...response.databases.map(({ Name }) => Name)]);
+  if (!deleted) offerLastKnown(["default", ...response.databases.map(({ Name }) => Name)]);
   render();
 }
 
