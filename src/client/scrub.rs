@@ -63,7 +63,7 @@ pub(crate) fn summary(ages: &Value) -> String {
         (None, _) => "unknown, because a node has not reported its own".to_owned(),
         (Some(_), None) => "never".to_owned(),
         (Some(0), Some(age)) => format!("{age} ago"),
-        (Some(count), Some(age)) => format!("never for {count} of the replicas, else {age} ago"),
+        (Some(count), Some(age)) => format!("{age} ago; replicas not yet scrubbed: {count}"),
     };
     format!("Oldest scrub: {age}")
 }

@@ -199,10 +199,9 @@ impl Status {
         }
         let mut sections = vec![lines.join("\n")];
         sections.extend(self.problems());
-        let pending = items(&health["pending"]).iter().map(|pending| {
-            let [check, node] = ["check", "node"].map(|key| text(&pending[key]));
-            format!("pending: {check} on node {node}")
-        });
+        let pending = items(&health["pending"])
+            .iter()
+            .map(|pending| format!("pending: {}", subject(pending)));
         sections.push(pending.collect::<Vec<_>>().join("\n"));
         sections.retain(|section| !section.is_empty());
         sections
@@ -227,13 +226,14 @@ impl Status {
         let stop = &self.health["stop"][node];
         let reason = stop["reason"].as_str().map(|reason| format!(": {reason}"));
         let reason = reason.unwrap_or_default();
+        let node = node_name("Node", node);
         let mut sections = self.assessment();
         sections.push(if !is_safe {
-            format!("Node {node} cannot be stopped now{reason}.")
+            format!("{node} cannot be stopped now{reason}.")
         } else if stop["redundant"] == "yes" {
-            format!("Node {node} can be stopped or wiped now{reason}.")
+            format!("{node} can be stopped or wiped now{reason}.")
         } else {
-            format!("warning: Node {node} can be stopped, but must return with its data{reason}.")
+            format!("warning: {node} can be stopped, but must return with its data{reason}.")
         });
         sections.join("\n\n")
     }
@@ -277,9 +277,8 @@ impl Status {
             .map(|name| size(&self.sizes[format!("{name}_bytes")]));
         let mut lines = format!("Database size: {}", database?);
         if let (Some(wal), Some(log), Some(all)) = (wal, log, all) {
-            let node = text(&self.sizes["node"]);
-            lines +=
-                &format!("\nData directory of node {node}: {all}; WAL: {wal}; Raft log: {log}");
+            let node = node_name("node", &text(&self.sizes["node"]));
+            lines += &format!("\nData directory of {node}: {all}; WAL: {wal}; Raft log: {log}");
         }
         let reachable = self
             .members
@@ -287,7 +286,8 @@ impl Status {
             .filter(|member| member["reachable"] == true);
         let free = reachable.filter_map(|member| {
             let free = size(&member["wallaby"]["free_bytes"])?;
-            Some(format!("{free} on node {}", text(&member["id"])))
+            let node = node_name("node", &text(&member["id"]));
+            Some(format!("{free} on {node}"))
         });
         let free: Vec<_> = free.collect();
         if !free.is_empty() {
@@ -312,12 +312,32 @@ fn items(array: &Value) -> &[Value] {
     array.as_array().map_or(&[], Vec::as_slice)
 }
 
+/// "node 1", but "node1" for an ID that already has the noun. The console has the same rule.
+fn node_name(noun: &str, id: &str) -> String {
+    if id.to_ascii_lowercase().starts_with("node") {
+        id.to_owned()
+    } else {
+        format!("{noun} {id}")
+    }
+}
+
+/// What a failing or pending check concerns. A promise's own name would read as if it were kept.
+fn subject(finding: &Value) -> String {
+    let check = match finding["check"].as_str().unwrap_or_default() {
+        "available" => "availability",
+        "redundant" => "redundancy",
+        "recoverable" => "recoverability",
+        check => check,
+    };
+    format!("{check} on {}", node_name("node", &text(&finding["node"])))
+}
+
 fn problem(finding: &Value, details: &Value, databases: &[Value]) -> String {
-    let [check, node] = ["check", "node"].map(|key| text(&finding[key]));
     let [severity, cause, remedy] = ["severity", "cause", "remedy"].map(|key| text(&details[key]));
     let mut lines = format!(
-        "{}: {check} on node {node}\n  {cause}",
-        severity.to_lowercase()
+        "{}: {}\n  {cause}",
+        severity.to_lowercase(),
+        subject(finding)
     );
     if !databases.is_empty() {
         let names: Vec<String> = databases.iter().take(NAMES_MAX).map(text).collect();
@@ -403,11 +423,11 @@ fn archive(archive: &Value) -> String {
         (None, _) => "unknown".to_owned(),
         (_, None) => "never".to_owned(),
         (Some(0), Some(age)) => format!("{age} ago"),
-        (Some(count), Some(age)) => format!("never for {count} databases, otherwise {age} ago"),
+        (Some(count), Some(age)) => format!("{age} ago; databases not yet verified: {count}"),
     };
     format!(
-        "Archive: {}{}\nRecovery window: {window}\nOldest unarchived commit: {age}\n\
-         Oldest verification: {verified}",
+        "Archive: {}{}\nRecovery window of the default database: {window}\n\
+         Oldest unarchived commit: {age}\nOldest verification: {verified}",
         text(&archive["url"]),
         timeline.unwrap_or_default(),
     )

@@ -80,12 +80,19 @@ impl<'a> Judge<'a> {
     fn weigh_checks(&mut self, checks: &ClusterHealth) {
         for PendingCheck { check, node } in &checks.pending {
             if let Some(Effect::Breaks(promise)) = Check::effect_of(check, None) {
-                let reason = || format!("the check {check} has not run on node {node} yet");
+                let reason = || format!("the check `{check}` has not run on node {node} yet");
                 self.health.promises[promise].lower(Verdict::Unknown, reason);
             }
         }
         for finding in &checks.findings {
-            let reason = || format!("the check {} fails on node {}", finding.check, finding.node);
+            let (check, node) = (&finding.check, &finding.node);
+            let reason = || {
+                if check == Check::Leader.name() {
+                    format!("node {node} knows no leader that has a quorum")
+                } else {
+                    format!("the check `{check}` fails on node {node}")
+                }
+            };
             if let Some(Effect::Breaks(promise)) = finding.effect() {
                 self.health.promises[promise].lower(Verdict::Broken, reason);
                 for database in &finding.databases {
@@ -222,7 +229,18 @@ impl<'a> Judge<'a> {
         };
         let quorum = replicas.quorum();
         self.lower(Promise::Available, name, quorum, || reason(""));
-        self.lower(Promise::Recoverable, name, quorum, || reason(""));
+        let unaffected = if self.intent.is_archived {
+            "what was archived is not affected"
+        } else {
+            "existing backups are not affected"
+        };
+        self.lower(Promise::Recoverable, name, quorum, || {
+            if quorum == Verdict::Broken {
+                format!("cannot be confirmed without a leader; {unaffected}")
+            } else {
+                reason("")
+            }
+        });
         if size < REDUNDANT_SIZE {
             self.waive_redundancy(replicas);
         } else {

@@ -74,7 +74,7 @@ fn shows(
     let has_all = expected.iter().all(|[severity, check, node]| {
         let labels = format!(r#"check="{check}",member="{node}",severity="{severity}""#);
         metrics.contains(&format!("wallaby_health_problem{{{labels}}} 1\n"))
-            && text.contains(&format!("{severity}: {check} on node {node}\n"))
+            && text.contains(&format!("{severity}: {check} on {node}\n"))
     });
     let agrees = [exit, json_exit] == [Some(i32::from(!expected.is_empty())); 2]
         && metrics.contains("wallaby_health_status 0\n") == expected.is_empty();
@@ -286,7 +286,7 @@ fn checks_are_pending_until_the_store_responds() {
     let (exit, text) = command(&cluster, 0, &["status"]);
     assert_eq!(exit, Some(1), "{text}");
     assert!(
-        text.contains("pending: archive_timeline on node node1"),
+        text.contains("pending: archive_timeline on node1"),
         "{text}"
     );
     let metrics = cluster

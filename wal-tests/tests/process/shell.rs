@@ -187,14 +187,14 @@ fn status_shows_sizes_and_whether_all_is_well() {
     shell(&cluster, "CREATE TABLE t AS SELECT zeroblob(2 << 20);");
     cluster.wait("a healthy cluster", |cluster| {
         let shown = shell(cluster, ".status");
-        let parts = ["is healthy", "Database size: 2.0 MiB", "iB on node node3"];
+        let parts = ["is healthy", "Database size: 2.0 MiB", "iB on node3"];
         let is_complete = parts.iter().all(|part| shown.contains(part));
         is_complete.then_some(()).ok_or(shown)
     });
     cluster.kill(2);
     let shown = shell(&cluster, ".status");
     assert!(!shown.contains("is healthy"), "{shown}");
-    assert!(!shown.contains("iB on node node3"), "{shown}");
+    assert!(!shown.contains("iB on node3"), "{shown}");
 }
 
 #[test]

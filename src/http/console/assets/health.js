@@ -53,7 +53,8 @@ function archiveDetails({ url, timeline, recovery_window: span, oldest_unarchive
   const time = (at) => at.replace("T", " ").replace("Z", "");
   return [
     definition("URL", url, timeline === null ? "" : `timeline ${timeline}`),
-    definition("Recovery window", span ? `${time(span.from)} to ${time(span.to)} UTC` : "unknown"),
+    definition("Recovery window", span ? `${time(span.from)} to ${time(span.to)} UTC` : "unknown",
+      "default database"),
     definition("Oldest unarchived commit", age === null ? "none" : `${duration(age * 1000)} old`),
   ];
 }

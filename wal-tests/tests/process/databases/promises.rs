@@ -54,7 +54,12 @@ fn only_the_node_that_is_down_can_be_stopped() {
     // Nothing wakes the database, so only the comparison with the catalog can notice this.
     fs::remove_dir_all(replica_dir(&cluster, 1, &record)).unwrap();
     cluster.wait_problem(0, "available", &["acme"]);
-    assert_status(&cluster, &["-stop", "node3"], 1, &["Databases (1): acme"]);
+    let texts = [
+        "Databases (1): acme",
+        "critical: availability on node",
+        "cannot be confirmed without a leader",
+    ];
+    assert_status(&cluster, &["-stop", "node3"], 1, &texts);
     assert!(!is_open(&cluster, 0, &record));
 }
 
