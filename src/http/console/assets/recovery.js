@@ -3,6 +3,7 @@
 
 import { DATABASE, post, send } from "./api.js";
 import { confirmAction } from "./confirm.js";
+import * as databases from "./databases.js";
 import { element, fill, find, link } from "./elements.js";
 
 const API = "v1/organizations/default/databases";
@@ -19,6 +20,7 @@ let [start, end, ranges] = [0, 0, []];
 // How far the node's clock is ahead of the browser's.
 let skew = 0;
 let isRestoring = false;
+let loads = 0;
 
 export function prepare() {
   find("recovery-reload").addEventListener("click", show);
@@ -31,18 +33,20 @@ export function prepare() {
   });
 }
 
-// Listing the archive takes many requests to the store, so the page does not refresh by itself.
+// Listing the archive takes many requests to the store, so the page does not poll.
 export async function show() {
   const state = (text, classes) => fill(find("recovery-state"), element("span", text, classes));
   find("recovery-window").hidden = true;
   state("Reading the archive ...", "soft");
+  const load = ++loads;
   let response;
   try {
     response = JSON.parse(await send("GET", `${API}/${SOURCE}/timelines?timeout=2m`));
   } catch (error) {
-    state(`Cannot read the archive of ${SOURCE}. ${error.message}`, "error");
+    if (load === loads) state(`Cannot read the archive of ${SOURCE}. ${error.message}`, "error");
     return;
   }
+  if (load !== loads) return;
   const { timelines, now } = response;
   if (!timelines) {
     state(["This node has no archive, so no earlier state can be restored. Start every node with ",
@@ -148,7 +152,7 @@ function verdict(time) {
     return [`That time is in a gap, from ${utc(range.from)} to ${utc(range.to)} UTC. ` +
       "Choose a time before or after it."];
   }
-  const local = new Date(time).toLocaleString("en-GB");
+  const local = utc(time - new Date(time).getTimezoneOffset() * 60_000);
   const last = range.kind === "quiet" && time <= end
     ? ` The last archived commit before it was at ${utc(range.from)} UTC.` : "";
   return [`That is ${local} in your time zone.${last}`, true];
@@ -165,6 +169,8 @@ async function restore(event) {
     await post(API, JSON.stringify({ name, seed }));
     say([`Restored ${SOURCE} as of ${utc(time)} UTC into ${name}. `,
       link(`Query ${name}`, `?database=${name}#query`)], "good");
+    // Adds the copy to the picker.
+    databases.show().catch(() => {});
   } catch (error) {
     const mayContinue = !error.status || error.status >= 500;
     say(error.status === 409 ? `A database named ${name} already exists. Choose another name.`
@@ -187,8 +193,10 @@ async function replace(point, when) {
     const { undo } = JSON.parse(await post(`${API}/${SOURCE}/restore`, JSON.stringify(point)));
     const button = element("button", "Undo");
     Object.assign(button, { type: "button", onclick: () => replace(undo, "before that restore") });
-    say([`${SOURCE} now has the state ${when}. The position `, element("code", undo.position),
-      " undoes this. ", button], "good");
+    const command = `wallaby database restore ${SOURCE} -position ${undo.position}`;
+    say([`${SOURCE} now has the state ${when}. `, button, " To undo this later, run ",
+      element("code", command)], "good");
+    show();
   } catch (error) {
     say(error.message, "error");
   }
