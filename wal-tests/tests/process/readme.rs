@@ -167,6 +167,7 @@ fn retry_until_ok(directory: &Path, request: &str) -> String {
 }
 
 /// Runs every `sh` block of the manual against one node, taking the pages in alphabetical order.
+/// The lines under "The output includes:" or "The request fails with:" must be printed in order.
 #[test]
 fn manual_examples_work() {
     if !are_installed(&["curl", "sqlite3"]) {
@@ -187,7 +188,10 @@ fn manual_examples_work() {
         let page = page(name);
         assert_eq!(page, fs::read_to_string(&path).unwrap());
         for block in page.split("```sh\n").skip(1) {
-            let script = block.split("```").next().unwrap();
+            let (script, after) = block.split_once("```").unwrap();
+            let failure = after.strip_prefix("\n\nThe request fails with:\n\n```text\n");
+            let success = after.strip_prefix("\n\nThe output includes:\n\n```text\n");
+            let shown = failure.or(success).unwrap_or_default();
             let script = script.replace("localhost:4001", cluster.address(0));
             let ran = Command::new("sh")
                 .args(["-ec", &script])
@@ -195,8 +199,16 @@ fn manual_examples_work() {
                 .output()
                 .unwrap();
             let output = String::from_utf8_lossy(&ran.stdout);
-            let succeeded = ran.status.success() && !output.contains("error");
+            let succeeded =
+                ran.status.success() && (failure.is_some() || !output.contains("error"));
             assert!(succeeded, "{name}: {script}\n{output}");
+            let mut rest: &str = &output;
+            for line in shown.lines().take_while(|line| *line != "```") {
+                let Some((_, tail)) = rest.split_once(line) else {
+                    panic!("{name}: no {line} in {output}");
+                };
+                rest = tail;
+            }
             count += 1;
         }
     }
