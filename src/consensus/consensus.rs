@@ -345,7 +345,6 @@ impl Consensus {
         authorizer: Arc<Authorizer>,
         counters: Arc<Counters<NodeCounter>>,
     ) {
-        // Unlike the full metrics, the server metrics do not change with every entry.
         let mut metrics = self.raft.server_metrics();
         let mut known = None;
         loop {

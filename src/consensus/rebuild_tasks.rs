@@ -26,19 +26,18 @@ pub(crate) async fn persist_members(
     health: Arc<Health>,
     repairs: Arc<Repairs>,
 ) {
-    // Unlike the full metrics, the server metrics do not change with every entry.
     let mut metrics = consensus.raft().server_metrics();
     let mut known = None;
     loop {
         let config = metrics.borrow_and_update().membership_config.clone();
-        let config = config.membership().clone();
-        if is_fully_joined(&config, consensus.raft_id()) {
-            let dir = options.data_dir.clone();
-            blocking(move || finish(&dir)).await;
-        }
+        // A follower's metrics change with every message from the leader.
         if known.as_ref() != Some(&config) {
+            let list = config.membership().clone();
+            if is_fully_joined(&list, consensus.raft_id()) {
+                let dir = options.data_dir.clone();
+                blocking(move || finish(&dir)).await;
+            }
             let dir = options.data_dir.clone();
-            let list = config.clone();
             match blocking(move || MemberList::save(&dir, &list)).await {
                 Ok(()) => known = Some(config),
                 Err(error) => {

@@ -123,8 +123,7 @@ enum Lane {
     Heartbeat,
 }
 
-/// A cheap handle to one peer. Raft keeps it while the peer is a member, even if the peer's address
-/// changes.
+/// A cheap handle to one peer. Raft replaces it when the peer's address or role changes.
 pub(crate) struct Link {
     endpoint: Endpoint,
     addresses: Arc<Addresses>,
