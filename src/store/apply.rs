@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use futures_util::{Stream, StreamExt as _};
+use futures_util::{Stream, TryStreamExt as _};
 use openraft::storage::EntryResponder;
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::{oneshot, watch};
@@ -439,12 +439,23 @@ impl openraft::storage::RaftStateMachine<TypeConfig> for StateMachine {
         ))
     }
 
-    async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
+    async fn apply<Strm>(&mut self, listed: Strm) -> Result<(), io::Error>
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        while let Some(next) = entries.next().await {
-            let (entry, responder) = self.fail_on_error(next)?;
+        // The log lists entries without their deltas, which may not fit in memory together.
+        let listed = listed.map_ok(|(entry, responder)| (entry.log_id, responder));
+        let listed = listed.try_collect().await;
+        let listed: Vec<_> = self.fail_on_error(listed)?;
+        let start = listed.first().map_or(0, |(log_id, _)| log_id.index);
+        let mut entries = self.log.stream(start, start + listed.len() as u64);
+        for (log_id, responder) in listed {
+            let entry = entries.try_next().await.and_then(|entry| {
+                entry
+                    .filter(|entry| entry.log_id == log_id)
+                    .ok_or_else(|| io::Error::other(format!("the log lacks entry {log_id}")))
+            });
+            let entry = self.fail_on_error(entry)?;
             let applied = self.apply_entry(entry).await;
             let applied = self.fail_on_error(applied)?;
             if let Some(responder) = responder {

@@ -7,17 +7,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use mutants::Bug;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
-use openraft::{OptionalSend, RaftLogReader};
+use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 
 use super::format::Record;
 use super::queue::{Completion, QueueState};
 use super::{ENTRY_BYTES_MAX, Log, LogError};
 use crate::codec::{CodecError, EncodedEntry, encode_entry_parts};
-use crate::types::{Entry, LogId, TypeConfig, Vote};
+use crate::types::{Entry, LogId, Payload, TypeConfig, Vote};
 
 /// Maximum bytes of entries per read for replication or apply.
 const READ_BYTES_MAX: usize = 2 << 20;
@@ -42,6 +42,28 @@ impl Log {
             state.submit(Some(Record::Purge(log_id)), Completion::None);
             Ok(())
         })
+    }
+
+    /// Streams the entries `start..end` in bounded reads. Ends early if the log does.
+    pub fn stream(
+        &self,
+        start: u64,
+        end: u64,
+    ) -> impl Stream<Item = io::Result<Entry>> + Unpin + use<> {
+        let reads = stream::unfold((self.clone(), start, end), |(log, start, end)| async move {
+            if start >= end {
+                return None;
+            }
+            match log.read(start, end, READ_BYTES_MAX).await {
+                Ok(entries) => {
+                    let next = entries.last()?.log_id.index.saturating_add(1);
+                    let entries: Vec<_> = entries.into_iter().map(Ok).collect();
+                    Some((stream::iter(entries), (log, next, end)))
+                }
+                Err(error) => Some((stream::iter(vec![Err(error)]), (log, end, end))),
+            }
+        });
+        Box::pin(reads.flatten())
     }
 
     /// Reads entries. Uses the blocking thread pool if any entry is not cached.
@@ -135,7 +157,8 @@ impl RaftLogReader<TypeConfig> for Log {
         self.read(start, end, usize::MAX).await
     }
 
-    /// Streams entries in bounded reads, because the backlog after downtime may not fit in memory.
+    /// Lists the entries to apply, *without their deltas*. openraft's only caller collects the
+    /// whole backlog in memory, so the state machine reads them again with [`Log::stream`].
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -144,20 +167,12 @@ impl RaftLogReader<TypeConfig> for Log {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (start, end) = bounds(&range);
-        let reads = stream::unfold((self.clone(), start, end), |(log, start, end)| async move {
-            if start >= end {
-                return None;
+        self.stream(start, end).map_ok(|mut entry| {
+            if let EntryPayload::Normal(payload) = &mut entry.payload {
+                *payload = Payload::default();
             }
-            match log.read(start, end, READ_BYTES_MAX).await {
-                Ok(entries) => {
-                    let next = entries.last()?.log_id.index.saturating_add(1);
-                    let entries: Vec<_> = entries.into_iter().map(Ok).collect();
-                    Some((stream::iter(entries), (log, next, end)))
-                }
-                Err(error) => Some((stream::iter(vec![Err(error)]), (log, end, end))),
-            }
-        });
-        Box::pin(reads.flatten())
+            entry
+        })
     }
 
     async fn limited_get_log_entries(

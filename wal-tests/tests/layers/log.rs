@@ -118,7 +118,7 @@ fn check_reads(session: &Session, model: &Model, random: &mut Random, context: &
             limited, expected,
             "{context}: nothing here reaches the limit"
         );
-        let stream = log.entries_stream(from..to).await;
+        let stream = log.stream(from, to);
         let streamed: Vec<_> = stream.try_collect().await.unwrap();
         assert_eq!(streamed, expected, "{context}");
         if let (Some(first), Some(last)) = (expected.first(), expected.last()) {

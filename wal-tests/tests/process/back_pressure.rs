@@ -6,6 +6,7 @@
 
 use wal_tests::client::Outcome;
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::stalling_disk::{Calls, Stall};
 
 const CREATE: &str = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
 /// A 4 MiB transaction, replicated in chunks of at most 2 MiB.
@@ -100,4 +101,38 @@ fn stalled_follower_uses_bounded_leader_memory() {
     assert_eq!(log.matches("receiving snapshot from").count(), snapshots);
     let _ = cluster.assert_identical();
     cluster.assert_healthy_logs();
+}
+
+#[test]
+fn entries_that_await_their_apply_stay_on_disk() {
+    const MIB: u64 = 96;
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &["-memory-limit=256MiB"]);
+    if !cluster.use_stalling_disks() {
+        return println!("skipped: stalling a disk needs seccomp notifications");
+    }
+    cluster.start_all(&Formation::Expect);
+    let leader = cluster.wait_leader();
+    let slow = (leader + 1) % 3;
+    write(&mut cluster, leader, CREATE);
+    write(&mut cluster, leader, INSERT);
+    let _ = cluster.wait_converged();
+    let process = cluster.process_id(slow);
+    let before = anonymous_mib(process);
+    cluster.disk(slow).set(Some(Stall {
+        calls: Calls::Writes,
+        path: cluster.data_dir(slow).join("db.sqlite-wal"),
+        delay: None,
+    }));
+    for _ in 0..MIB / INSERT_MIB {
+        write(&mut cluster, leader, INSERT);
+    }
+    cluster.wait("the entries to arrive", |cluster| {
+        let mib = log_mib(cluster, slow);
+        (mib >= MIB).then_some(()).ok_or(format!("{mib} MiB"))
+    });
+    let growth = anonymous_mib(process).saturating_sub(before);
+    println!("the follower has grown by {growth} MiB");
+    assert!(growth < MIB * 2 / 3);
+    cluster.disk(slow).set(None);
+    let _ = cluster.assert_identical();
 }
