@@ -461,7 +461,8 @@ pub(crate) fn overview(members: &[Value]) -> String {
             _ if !is_reachable => "",
             Some(leader) if is_equal(leader, member) => "equal",
             Some(leader) if differs(leader, member) => "DIFFERENT",
-            _ => "catching up",
+            Some(_) => "catching up",
+            None => "unknown",
         };
         [
             text(&member["id"]),
