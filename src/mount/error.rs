@@ -59,8 +59,9 @@ pub enum MountError {
     /// Adopting the local file would overwrite data, and mounting would hide it.
     #[error(
         "both {file} and the cluster's database {database:?} have data, so nothing was changed. To \
-         use the cluster's, move the file away, with any -wal beside it. To use the file's, first \
-         run `wallaby import -replace -database {database} {file}`"
+         use the cluster's, move the file away, with any -wal beside it. To keep both, run \
+         `wallaby database create NAME` and mount with -database NAME. To overwrite the cluster's, \
+         first run `wallaby import -replace -database {database} {file}`"
     )]
     BothHaveData {
         /// The local file.
