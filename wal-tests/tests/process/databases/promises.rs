@@ -64,7 +64,7 @@ fn only_the_node_that_is_down_can_be_stopped() {
 
     cluster.kill(1);
     cluster.wait("the copy to have no leader to compare with", |cluster| {
-        let output = wal_tests::process::run(&["status", "-host", cluster.address(0)]);
+        let output = process::run(&["status", "-host", cluster.address(0)]);
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         text.contains("  unknown\n").then_some(()).ok_or(text)
     });
