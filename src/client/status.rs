@@ -321,14 +321,9 @@ fn node_name(noun: &str, id: &str) -> String {
     }
 }
 
-/// What a failing or pending check concerns. A promise's own name would read as if it were kept.
+/// What a failing or pending check concerns.
 fn subject(finding: &Value) -> String {
-    let check = match finding["check"].as_str().unwrap_or_default() {
-        "available" => "availability",
-        "redundant" => "redundancy",
-        "recoverable" => "recoverability",
-        check => check,
-    };
+    let check = text(&finding["check"]);
     format!("{check} on {}", node_name("node", &text(&finding["node"])))
 }
 

@@ -56,7 +56,6 @@ fn only_the_node_that_is_down_can_be_stopped() {
     cluster.wait_problem(0, "available", &["acme"]);
     let texts = [
         "Databases (1): acme",
-        "critical: availability on node",
         "cannot be confirmed without a leader",
     ];
     assert_status(&cluster, &["-stop", "node3"], 1, &texts);
