@@ -12,6 +12,7 @@ use super::directory::Directory;
 use super::inventory::Inventory;
 use super::messages::Purpose;
 use super::nodes::Nodes;
+use super::open_replica::{DatabaseGuard, OpenReplica};
 use super::opener::{FAILURE_REMEDY, Opener};
 use super::waking;
 use super::waking::Waker;
@@ -60,7 +61,7 @@ impl Sleepers {
     ) {
         let mut is_confirmed = false;
         loop {
-            self.close_deleted(directory.clone()).await;
+            self.close_deleted(&directory).await;
             // A copy that still replays its log does not list every replica that this node needs.
             let has_caught_up =
                 is_confirmed || timeout(INTERVAL, self.catalog.refresh()).await == Ok(Ok(()));
@@ -130,16 +131,23 @@ impl Sleepers {
 
     /// Closes the open replicas whose files were deleted, so that they are found to be broken. They
     /// would otherwise keep acknowledging writes that no restart finds.
-    async fn close_deleted(&self, directory: Directory) {
-        let mut open = self.registry.all();
-        let deleted = blocking(move || {
-            open.retain(|replica| {
-                replica.database().group().last_position().is_some()
-                    && directory.has_lost_files(replica.key().id)
-            });
-            open
-        });
-        let deleted = deleted.await;
+    async fn close_deleted(&self, directory: &Directory) {
+        let mut deleted = with_lost_files(directory, self.registry.all()).await;
+        if deleted.is_empty() {
+            return;
+        }
+        // Closing the only replica would destroy the last copy, which its open files still hold.
+        for replica in &deleted {
+            let group = replica.database().group();
+            if group.members().len() == 1 {
+                let lock = self.opener.lock(replica.key()).await;
+                let _guard = DatabaseGuard::new(replica, Purpose::Maintenance);
+                drop(lock);
+                // A repair ends with a reopening, so only the files tell whether it has succeeded.
+                drop(group.scrub(ScrubMode::Requested, &mut Vec::new()).await);
+            }
+        }
+        deleted = with_lost_files(directory, deleted).await;
         let closes = deleted.iter().map(|replica| {
             self.opener.close_alone_if(replica, || {
                 let cause = "The files of the open replica were deleted.".to_owned();
@@ -305,6 +313,22 @@ impl Sleepers {
             }
         }
     }
+}
+
+/// Returns those of the `open` replicas that have had a database, and now lack one of their files.
+async fn with_lost_files(
+    directory: &Directory,
+    mut open: Vec<Arc<OpenReplica>>,
+) -> Vec<Arc<OpenReplica>> {
+    let directory = directory.clone();
+    blocking(move || {
+        open.retain(|replica| {
+            replica.database().group().last_position().is_some()
+                && directory.has_lost_files(replica.key().id)
+        });
+        open
+    })
+    .await
 }
 
 const INTERVAL: Duration = Duration::from_secs(1);

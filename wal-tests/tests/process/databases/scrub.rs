@@ -171,8 +171,13 @@ fn only_replica_restores_its_files_while_it_is_open() {
     fs::rename(default.join("db.sqlite"), &moved).unwrap();
     assert_counts(&scrub(&cluster, &[]), [2, 0, 1]);
     remove(&moved);
+    assert_counts(&scrub(&cluster, &[]), [2, 1, 0]);
     remove(&named);
-    assert_counts(&scrub(&cluster, &[]), [1, 2, 0]);
+    cluster.wait("the files to return without a request", |cluster| {
+        let log = cluster.log_text(0);
+        let is_open = |line: &str| line.contains("acme") && line.contains("is open again");
+        log.lines().any(is_open).then_some(()).ok_or(String::new())
+    });
     assert_counts(&scrub(&cluster, &[]), [3, 0, 0]);
     cluster.kill(0);
     restart(&mut cluster, &[0]);
