@@ -16,6 +16,8 @@ pub struct HostHealth {
     panic: Mutex<Option<String>>,
     /// Until when a large transaction explains a disk that responds late.
     write_back_until: Mutex<Option<Instant>>,
+    /// When the next optional checkpoint may start.
+    next_checkpoint: Mutex<Option<Instant>>,
     inline_reads: Mutex<usize>,
     inline_read_ended: Condvar,
 }
@@ -59,6 +61,17 @@ impl HostHealth {
         *self.write_back_until.lock() > Some(Instant::now())
     }
 
+    /// Assigns the start of an optional checkpoint, or `None` if too many wait. Databases that were
+    /// written together become idle together, and their checkpoints would stall the busy ones.
+    pub fn schedule_checkpoint(&self, now: Instant) -> Option<Instant> {
+        let mut next = self.next_checkpoint.lock();
+        let start = next.map_or(now, |next| next.max(now));
+        (start < now + CHECKPOINT_DELAY_MAX).then(|| {
+            *next = Some(start + CHECKPOINT_SPACING);
+            start
+        })
+    }
+
     /// Permits a query on the calling worker thread. Returns `None` if that could leave the runtime
     /// without a worker, because any query may meet a hung disk.
     pub fn inline_read(&self) -> Option<InlineRead<'_>> {
@@ -98,3 +111,23 @@ impl Drop for InlineRead<'_> {
 
 /// As long as an inline read may itself occupy a worker.
 const INLINE_WAIT: Duration = Duration::from_millis(1);
+/// About ten times the CPU time of a small checkpoint.
+const CHECKPOINT_SPACING: Duration = Duration::from_millis(50);
+const CHECKPOINT_DELAY_MAX: Duration = Duration::from_secs(60);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn optional_checkpoints_take_turns_in_a_bounded_queue() {
+        let (host, now) = (HostHealth::default(), Instant::now());
+        let starts: Vec<_> = (0..5000)
+            .filter_map(|_| host.schedule_checkpoint(now))
+            .collect();
+        assert_eq!((starts[0], starts.len()), (now, 1200));
+        assert!(starts.is_sorted_by(|a, b| *a + CHECKPOINT_SPACING == *b));
+        let later = now + CHECKPOINT_DELAY_MAX * 2;
+        assert_eq!(host.schedule_checkpoint(later), Some(later));
+    }
+}

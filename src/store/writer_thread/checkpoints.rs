@@ -56,6 +56,8 @@ pub(super) struct Checkpointer<'a> {
     next: Next,
     /// When the entry count was last checked.
     counted: Option<Instant>,
+    /// The start that the host has assigned to the checkpoint of an idle replica.
+    scheduled_at: Option<Instant>,
     /// When to retry a step that was blocked.
     retry_at: Option<Instant>,
     /// The WAL size in bytes when no snapshot was last pinned.
@@ -113,6 +115,7 @@ impl<'a> Checkpointer<'a> {
             recorder: Recorder::new(setup),
             next: Next::Idle,
             counted: None,
+            scheduled_at: None,
             retry_at: None,
             unpinned_wal_bytes: 0,
             applied: None,
@@ -359,6 +362,7 @@ impl<'a> Checkpointer<'a> {
         self.recorder.wait();
         self.applied = Some(materialized);
         self.is_forced = false;
+        self.scheduled_at = None;
         self.unflushed_bytes = 0;
         Ok(())
     }

@@ -18,7 +18,11 @@ impl Checkpointer<'_> {
             Next::Soon => SOON,
             Next::Later if !self.requesters.is_empty() => RETRY_REQUESTED,
             Next::Later => RETRY_BLOCKED,
-            Next::Idle => self.options.idle_checkpoint,
+            Next::Idle => self
+                .scheduled_at
+                .map_or(self.options.idle_checkpoint, |at| {
+                    at.saturating_duration_since(Instant::now())
+                }),
         }
     }
 
@@ -35,8 +39,9 @@ impl Checkpointer<'_> {
         if self.step_timeout() >= RETRY_BLOCKED {
             // On a slow disk, the syncs of this optional checkpoint would hold up the next write.
             let is_fast = !self.health.disk.calls.sync_latency().is_suspect();
-            if is_fast && self.is_behind() && open.wal_bytes() > 0 {
-                self.is_forced = true;
+            let is_pending = self.is_forced || self.scheduled_at.is_some();
+            if is_fast && !is_pending && self.is_behind() && open.wal_bytes() > 0 {
+                self.scheduled_at = self.health.host.schedule_checkpoint(Instant::now());
             }
             // A reader may have blocked truncation at the last checkpoint.
             if self.health.failure().is_none() && self.can_truncate_wal(open) {
@@ -148,7 +153,8 @@ impl Checkpointer<'_> {
         if is_long && wal_bytes - self.unpinned_wal_bytes > grown_max {
             self.pinned_snapshots.revoke();
         }
-        if self.has_many_entries() {
+        let reached = self.scheduled_at.take_if(|at| *at <= Instant::now());
+        if self.has_many_entries() || reached.is_some() {
             self.is_forced = true;
         }
         self.is_forced

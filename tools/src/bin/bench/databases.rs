@@ -83,7 +83,7 @@ impl Databases {
             let existing = names.len();
             names.extend((existing..count).map(|number| format!("db{number}")));
             create_all(&cluster, &names[existing..]);
-            thread::sleep(QUIET_TIME);
+            thread::sleep(QUIET_TIME + QUIET_TIME_PER_DATABASE * u32::try_from(count)?);
             let changes = leader_changes(&cluster)?;
             let cores = idle_cores(&cluster, time);
             let endpoint = |address: &String| Endpoint::parse(address, false, None, None);
@@ -355,6 +355,7 @@ const NODES: usize = 5;
 const VICTIM: usize = 0;
 /// Long enough for the last checkpoint after a write.
 const QUIET_TIME: Duration = Duration::from_secs(20);
+const QUIET_TIME_PER_DATABASE: Duration = Duration::from_millis(50);
 const SAMPLES: usize = 21;
 const SCHEMA: &str = "CREATE TABLE bench_log(id INTEGER PRIMARY KEY, name TEXT, n INTEGER)";
 const INSERT: &str = "INSERT INTO bench_log(name) VALUES(randomblob(100))";
