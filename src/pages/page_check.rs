@@ -370,6 +370,33 @@ impl PageCheck {
         Ok(())
     }
 
+    /// If the main file was deleted, copies it and the WAL to the new directory `dir`, where any
+    /// SQLite can open them. Returns whether it did. Nothing may write meanwhile. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Returns `Io` if a copy fails.
+    pub fn rescue(&self, dir: &Path) -> Result<bool, Error> {
+        let files = self.files.read();
+        let is_deleted = |files: &&Files| {
+            matches!(self.disk_call(|| self.main_path.try_exists()), Ok(false))
+                && files.main.metadata().is_ok_and(|open| open.nlink() == 0)
+        };
+        let Some(files) = files.as_ref().filter(is_deleted) else {
+            return Ok(false);
+        };
+        let main = dir.join(crate::StartLock::FILE_NAME);
+        let temporary = main.with_extension("tmp");
+        // The main file comes last, so that it exists only in a complete copy.
+        std::fs::create_dir_all(dir)
+            .and_then(|()| copy_durably(&files.wal, &temporary, &main.with_extension("sqlite-wal")))
+            .and_then(|()| copy_durably(&files.main, &temporary, &main))
+            .and_then(|()| File::open(dir.join(".."))?.sync_all())
+            .and_then(|()| File::open(dir.join("../.."))?.sync_all())
+            .map_err(|error| Error::io("write", &main, error))?;
+        Ok(true)
+    }
+
     fn unlinked<'a>(&self, files: &'a Files) -> Vec<(PathBuf, &'a File)> {
         let mut unlinked = vec![
             (self.main_path.with_extension("sqlite-wal"), &*files.wal),

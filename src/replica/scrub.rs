@@ -139,7 +139,8 @@ impl Scrubber {
         }
         let dir = self.options.data_dir.clone();
         self.rewrite("directory", found, move || restore_directories(&dir))
-            .await?;
+            .await
+            .inspect_err(|error| self.report(Some(error)))?;
         let started = Instant::now();
         let repaired = page_check.repaired_count();
         self.page_pass(page_check, rate).await;
@@ -150,14 +151,7 @@ impl Scrubber {
         // Discarding a segment reads all pages again.
         let log = self.wait_for_log(started.elapsed() * 2).await;
         let files = self.repair_files(page_check, found).await;
-        let problem = match &files {
-            Ok(()) | Err(ScrubError::NotOpen) => None,
-            Err(error) => Some(Problem::critical(
-                format!("The replica may not survive a restart: {error}."),
-                "Keep the node running, check its disk and free space, and run `wallaby scrub`.",
-            )),
-        };
-        self.health.reported.set(Check::Corruption, problem);
+        self.report(files.as_ref().err());
         // Closed files pass every check.
         if self.health.failure().is_some() || !page_check.has_files() {
             return Err(ScrubError::NotOpen);
@@ -166,6 +160,18 @@ impl Scrubber {
         self.in_dir(scrub_files::record_scrub).await;
         self.repairs.set_scrubbed_at(SystemTime::now());
         Ok(())
+    }
+
+    /// Publishes whether a file awaits its repair.
+    fn report(&self, failure: Option<&ScrubError>) {
+        let problem = match failure {
+            None | Some(ScrubError::NotOpen) => None,
+            Some(error) => Some(Problem::critical(
+                format!("The replica may not survive a restart: {error}."),
+                "Keep the node running, check its disk and free space, and run `wallaby scrub`.",
+            )),
+        };
+        self.health.reported.set(Check::Corruption, problem);
     }
 
     async fn wait_for_log(&self, allowance: Duration) -> Result<(), ScrubError> {

@@ -317,6 +317,16 @@ impl Opener {
         is_recent(&self.started_at) || closed.contains_key(&key.id)
     }
 
+    /// Whether `replica` is the only one of its group, and could not open again because one of its
+    /// files was deleted. It must stay awake until a scrub has written the file back.
+    pub(crate) async fn is_last_copy(&self, replica: &OpenReplica) -> bool {
+        let group = replica.database().group();
+        let (directory, id) = (self.directory.clone(), replica.key().id);
+        group.members().len() == 1
+            && group.last_position().is_some()
+            && blocking(move || directory.has_lost_files(id)).await
+    }
+
     /// Closes the replica while its leader may still be running.
     pub(crate) async fn close_alone(self: &Arc<Self>, lock: GroupLock) -> Result<GroupLock> {
         // The time must be recorded even if the caller stops waiting, because the close continues.

@@ -139,6 +139,9 @@ impl Sleep {
         self.opener.configure(replica);
         let may_defer = idle_min > STARVED_IDLE_MIN;
         self.archive(replica, is_patient, may_defer).await?;
+        if self.opener.is_last_copy(replica).await {
+            return None;
+        }
         let lock = self.opener.lock(key).await;
         is_candidate()?;
         let data = || {

@@ -19,7 +19,7 @@ use super::waking::Waker;
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey};
 use crate::registry::Registry;
-use replica::ScrubMode;
+use replica::{ScrubError, ScrubMode};
 use runtime::blocking::blocking;
 use runtime::checks::Problem;
 use runtime::health_report::BackupSetting;
@@ -132,22 +132,12 @@ impl Sleepers {
     /// Closes the open replicas whose files were deleted, so that they are found to be broken. They
     /// would otherwise keep acknowledging writes that no restart finds.
     async fn close_deleted(&self, directory: &Directory) {
-        let mut deleted = with_lost_files(directory, self.registry.all()).await;
-        if deleted.is_empty() {
-            return;
-        }
-        // Closing the only replica would destroy the last copy, which its open files still hold.
-        for replica in &deleted {
-            let group = replica.database().group();
-            if group.members().len() == 1 {
-                let lock = self.opener.lock(replica.key()).await;
-                let _guard = DatabaseGuard::new(replica, Purpose::Maintenance);
-                drop(lock);
-                // A repair ends with a reopening, so only the files tell whether it has succeeded.
-                drop(group.scrub(ScrubMode::Requested, &mut Vec::new()).await);
+        let mut deleted = Vec::new();
+        for replica in with_lost_files(directory, self.registry.all()).await {
+            if !self.restore_if_last_copy(&replica).await {
+                deleted.push(replica);
             }
         }
-        deleted = with_lost_files(directory, deleted).await;
         let closes = deleted.iter().map(|replica| {
             self.opener.close_alone_if(replica, || {
                 let cause = "The files of the open replica were deleted.".to_owned();
@@ -158,6 +148,20 @@ impl Sleepers {
             })
         });
         join_all(closes).await;
+    }
+
+    /// Returns whether the open files of `replica` are the last copy of its data, and if so tries to
+    /// write them back. The health checks report a failure, and the next scan tries again.
+    async fn restore_if_last_copy(&self, replica: &Arc<OpenReplica>) -> bool {
+        let group = replica.database().group();
+        if group.members().len() > 1 {
+            return false;
+        }
+        let lock = self.opener.lock(replica.key()).await;
+        let _guard = DatabaseGuard::new(replica, Purpose::Maintenance);
+        drop(lock);
+        let scrubbed = group.scrub(ScrubMode::Requested, &mut Vec::new()).await;
+        !matches!(scrubbed, Err(ScrubError::Moved))
     }
 
     /// Deletes the removed replicas after their grace period. Runs until the host closes.

@@ -14,6 +14,9 @@ pub enum CheckpointError {
     /// A WAL frame is corrupt and awaits repair. The text names the page and gives advice.
     #[error("{0}")]
     CorruptFrame(String),
+    /// The only replica has lost a directory, in which the checkpoint would have to write.
+    #[error("a directory of the database is missing; put it back, or run `wallaby scrub`")]
+    DirectoryMissing,
     /// The main file cannot grow to the size of the database.
     #[error("not enough disk space to checkpoint the WAL")]
     DiskFull,

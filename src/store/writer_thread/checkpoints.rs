@@ -23,13 +23,13 @@ use super::storage::Open;
 use crate::applied_state::AppliedStateTracker;
 use crate::disk_space::DiskSpace;
 use crate::repair::Repairs;
-use crate::reply_cache::ReplyCache;
+use crate::reply_cache::{self, ReplyCache};
 use crate::settings::SettingsStore;
 use crate::snapshot::SnapshotRegistry;
 use crate::watches::{DurableCheckpoint, WatchSenders};
 use crate::writer_thread::setup::WriterSetup;
 use mutants::{self, Bug};
-use pages::{self, Backfill, Checkpoint, CheckpointRecord, Database};
+use pages::{self, Backfill, Checkpoint, CheckpointRecord, Database, DiskTarget, disk_call};
 use raft_log::codec::encode_membership;
 use raft_log::log::Log;
 use runtime::config::DatabaseConfig;
@@ -161,7 +161,19 @@ impl<'a> Checkpointer<'a> {
         Next::Idle
     }
 
+    fn is_directory_missing(&self) -> bool {
+        let innermost = self.options.data_dir.join(reply_cache::DIRECTORY);
+        matches!(
+            disk_call(DiskTarget::Directory, || innermost.try_exists()),
+            Ok(false)
+        )
+    }
+
     fn try_step(&mut self, open: &mut Open) -> Result<Next, Error> {
+        // A failure would close the open files, which may be the last copy of the data.
+        if self.repairs.is_alone() && self.is_directory_missing() {
+            return Ok(self.retry_later(&CheckpointError::DirectoryMissing, BACK_OFF));
+        }
         let state = self.applied_state.state();
         if !has_disk_space(self.disk_space, &open.database) {
             // A record frees the spool of an installed snapshot.

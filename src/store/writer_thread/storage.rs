@@ -4,7 +4,7 @@ mod inject;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use crate::applied_state::AppliedStateTracker;
 use crate::disk_space::DiskSpace;
@@ -150,6 +150,7 @@ impl<'a> Storage<'a> {
                 let cause = "a callback has panicked while a connection was closed";
                 self.health.fail(cause.to_owned());
             }
+            self.rescue_last_copy();
             let close = match self.options.close_mode {
                 CloseMode::Stop => Database::close,
                 CloseMode::Sleep => Database::close_and_remove_wal,
@@ -159,6 +160,30 @@ impl<'a> Storage<'a> {
             {
                 tracing::warn!(%error, "closing the database failed");
             }
+        }
+    }
+
+    /// Saves the data of an only replica whose database file was deleted, and ends with its closing.
+    fn rescue_last_copy(&self) {
+        let Some(page_check) = self
+            .repairs
+            .page_check()
+            .filter(|_| self.repairs.is_alone())
+        else {
+            return;
+        };
+        let seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let dir = self.options.data_dir.join(format!("rescued-{seconds}"));
+        match page_check.rescue(&dir) {
+            Ok(false) => {}
+            Ok(true) => tracing::warn!(
+                dir = %dir.display(),
+                "saved a copy of the deleted database file; see `wallaby help files`"
+            ),
+            Err(error) => tracing::error!(
+                %error,
+                "the deleted database file cannot be saved; restore a backup"
+            ),
         }
     }
 

@@ -45,7 +45,7 @@ impl Disk {
     }
 
     /// Resizes the disk so that `bytes` are free now.
-    fn leave_free(&self, bytes: u64) {
+    pub(super) fn leave_free(&self, bytes: u64) {
         let disk = rustix::fs::statvfs(&self.0).unwrap();
         self.resize((disk.f_blocks - disk.f_bfree) * disk.f_frsize + bytes);
     }

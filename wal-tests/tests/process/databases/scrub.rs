@@ -11,6 +11,7 @@ use wal_tests::process::run;
 
 use super::tenants::{SLEEPY, add, insert, restart, start};
 use super::tenants::{wait_at_rest, wait_replicated, wait_rows, wait_stored, wait_voters};
+use crate::disk_full::Disk;
 
 const NO_BACKGROUND: &str = "-scrub-rate=0";
 
@@ -173,11 +174,7 @@ fn only_replica_restores_its_files_while_it_is_open() {
     remove(&moved);
     assert_counts(&scrub(&cluster, &[]), [2, 1, 0]);
     remove(&named);
-    cluster.wait("the files to return without a request", |cluster| {
-        let log = cluster.log_text(0);
-        let is_open = |line: &str| line.contains("acme") && line.contains("is open again");
-        log.lines().any(is_open).then_some(()).ok_or(String::new())
-    });
+    wait_restored(&mut cluster, "acme");
     assert_counts(&scrub(&cluster, &[]), [3, 0, 0]);
     cluster.kill(0);
     restart(&mut cluster, &[0]);
@@ -186,6 +183,64 @@ fn only_replica_restores_its_files_while_it_is_open() {
         insert_once(&cluster, name);
         wait_rows(&mut cluster, 0, name, &[name, "once"]);
     }
+}
+
+fn wait_restored(cluster: &mut ProcessCluster, name: &str) {
+    cluster.wait("the files to return without a request", |cluster| {
+        let log = cluster.log_text(0);
+        let is_open = |line: &str| line.contains(name) && line.contains("is open again");
+        log.lines().any(is_open).then_some(()).ok_or(String::new())
+    });
+}
+
+#[test]
+fn last_copy_neither_sleeps_nor_closes_on_a_full_disk() {
+    let flags = ["-database-sleep-after=2s", NO_BACKGROUND];
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &flags);
+    let Some(disk) = Disk::mount(cluster.data_dir(0), 256 << 20) else {
+        return;
+    };
+    cluster.start_all(&Formation::Join);
+    let dir = replica_dir(&cluster, 0, &add(&cluster, "acme"));
+    let large = "CREATE TABLE large AS SELECT randomblob(6000000)";
+    execute(cluster.address(0), "acme", large);
+    disk.leave_free(4 << 20);
+    wait_rows(&mut cluster, 0, "acme", &["acme"]);
+    remove(&dir);
+    cluster.wait("the failed repair to be reported", |cluster| {
+        let health = client()
+            .json(cluster.address(0), "/status?key=health")?
+            .to_string();
+        health.contains("corruption").then_some(()).ok_or(health)
+    });
+    assert_counts(&scrub(&cluster, &["-database=acme"]), [0, 0, 1]);
+    wait_rows(&mut cluster, 0, "acme", &["acme"]);
+    disk.leave_free(256 << 20);
+    wait_restored(&mut cluster, "acme");
+    cluster.kill(0);
+    restart(&mut cluster, &[0]);
+    wait_rows(&mut cluster, 0, "acme", &["acme"]);
+}
+
+#[test]
+fn last_copy_outlasts_a_checkpoint_and_a_shutdown() {
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &[NO_BACKGROUND]);
+    let dir = cluster.data_dir(0).to_owned();
+    execute(cluster.address(0), "default", "CREATE TABLE t(v)");
+    remove(&dir);
+    insert(&cluster, 0, "default", "a");
+    let checkpoint = client().post(cluster.address(0), "/reap", "", b"");
+    assert_ne!(checkpoint.unwrap().status, 200);
+    assert_counts(&scrub(&cluster, &[]), [0, 1, 0]);
+    cluster.kill(0);
+    restart(&mut cluster, &[0]);
+
+    insert(&cluster, 0, "default", "b");
+    remove(&dir);
+    cluster.stop(0);
+    let rescued = rusqlite::Connection::open(file_at(&dir).join("db.sqlite")).unwrap();
+    let rows = rescued.query_row("SELECT group_concat(v) FROM t", [], |row| row.get(0));
+    assert_eq!(rows, Ok("a,b".to_owned()));
 }
 
 #[test]
