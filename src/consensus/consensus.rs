@@ -82,6 +82,9 @@ impl Consensus {
             addresses: Arc::clone(addresses),
             quorum: quorum.clone(),
             heartbeat_interval: env.options.heartbeat(),
+            shares_heartbeats: env.options.shares_heartbeats,
+            log: store.log.clone(),
+            applied_state: Arc::clone(&store.applied_state),
         };
         let counters = Arc::clone(&env.counters);
         Arc::new(Self {

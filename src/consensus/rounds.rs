@@ -180,8 +180,6 @@ const SLOW_ROUND: Duration = Duration::from_millis(3);
 const ROUNDS_PER_ROUND_TRIP: u32 = 16;
 /// Limits the rounds while the quorum does not respond.
 const OVERLAP_MAX: usize = 32;
-/// How much longer than two round trips a busy peer may take to reply to a probe.
-const PROBE_MARGIN: Duration = Duration::from_millis(5);
 
 /// The ReadIndex rounds in which a quorum confirms that this node is the leader.
 pub(crate) type Confirmations = Rounds<(), Option<Position>>;
@@ -220,26 +218,34 @@ impl Confirmations {
     }
 }
 
-/// Like [`confirmed`], but sends heartbeats to all members only if a probe fails or is late.
+/// Like [`confirmed`], but sends heartbeats to all members only if probing fails.
 async fn probed(raft: &Raft, prober: &Prober, timeout: Duration) -> Result<Position, ConfirmError> {
     let probing = async {
         // This only fetches the read index. The probe is the proof, and not the lease.
-        let linearizer = raft.get_read_linearizer(ReadPolicy::LeaseRead);
-        let linearizer = tokio::time::timeout(timeout, linearizer).await.ok()?.ok()?;
-        let index = *linearizer.read_log_id().log_id();
+        let index = if let Some(index) = prober.quiet_index() {
+            index
+        } else {
+            let linearizer = raft.get_read_linearizer(ReadPolicy::LeaseRead).await.ok()?;
+            *linearizer.read_log_id().log_id()
+        };
         let config = {
             let metrics = raft.server_metrics();
             let metrics = metrics.borrow_watched();
-            (metrics.vote.leader_id == index.leader_id)
+            (metrics.state.is_leader() && metrics.vote.leader_id == index.leader_id)
                 .then(|| Arc::clone(&metrics.membership_config))?
         };
-        let probe = prober.prepare(index.leader_id, config.membership())?;
-        let is_confirmed = probe.confirms(probe.round_trip * 2 + PROBE_MARGIN).await;
+        let is_confirmed = prober
+            .confirms(index.leader_id, config.membership(), timeout * 2)
+            .await;
         is_confirmed.then(|| position_of(&index))
     };
-    match probing.await {
-        Some(position) => Ok(position),
-        None => confirmed(raft, &prober.quorum, timeout).await,
+    match tokio::time::timeout(timeout, probing).await {
+        Ok(Some(position)) => Ok(position),
+        Ok(None) => {
+            tracing::debug!("confirming the leadership with heartbeats");
+            confirmed(raft, &prober.quorum, timeout).await
+        }
+        Err(_) => Err(ConfirmError::Timeout(timeout)),
     }
 }
 

@@ -4,75 +4,114 @@
 //! A read needs less. A later leader must have the votes of a majority, so there is
 //! none yet if a majority still holds this leader's vote. That takes no clock, and a peer replies
 //! from memory. It promises nothing for the future, so a probe does not extend the lease.
+//!
+//! Heartbeats are repeated until a reply is timely, so hundreds of waiting groups would keep a busy
+//! host overloaded. A named group asks all voters instead, once, if the nearest are late.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 
 use super::addresses::Addresses;
 use super::quorum::Quorum;
-use super::wire::{CurrentVote, WireVote};
+use super::wire::CurrentVote;
 use mutants::Bug;
-use raft_log::{LeaderId, Membership, Vote};
+use raft_log::log::Log;
+use raft_log::{LeaderId, LogId, Membership, Vote, log_id_of};
 use runtime::call::call;
+use store::applied_state::AppliedStateTracker;
 use transport::{Endpoint, Peer};
 
-/// Chooses the peers of each [`Probe`].
+/// Sends the probes of one replica.
 pub(crate) struct Prober {
     pub(crate) endpoint: Endpoint,
     pub(crate) addresses: Arc<Addresses>,
     pub(crate) quorum: Quorum,
     pub(crate) heartbeat_interval: Duration,
-}
-
-/// Requests to just enough peers to form a quorum with the leader.
-pub(crate) struct Probe {
-    leader: LeaderId,
-    peers: Vec<Peer>,
-    /// The round trip to the most distant of them.
-    pub(crate) round_trip: Duration,
+    pub(crate) shares_heartbeats: bool,
+    pub(crate) log: Log,
+    pub(crate) applied_state: Arc<AppliedStateTracker>,
 }
 
 impl Prober {
-    /// Returns `None` while the voters change, or if too few reply to heartbeats.
-    pub(crate) fn prepare(&self, leader: LeaderId, config: &Membership) -> Option<Probe> {
+    /// The read index of a quiet named group, for which Raft has no lease: the last entry, if that
+    /// is applied, and this node has not voted since.
+    pub(crate) fn quiet_index(&self) -> Option<LogId> {
+        self.shares_heartbeats.then_some(())?;
+        let applied = self.applied_state.positions().applied?;
+        let index = log_id_of(applied);
+        (self.log.last()? == applied && self.log.vote()?.leader_id == index.leader_id)
+            .then_some(index)
+    }
+
+    /// Whether a majority is found to follow `leader`, which is never so while the voters change.
+    pub(crate) async fn confirms(
+        &self,
+        leader: LeaderId,
+        config: &Membership,
+        timeout: Duration,
+    ) -> bool {
         let [voters] = config.get_joint_config().as_slice() else {
-            return None;
+            return false;
         };
         let needed = voters.len() / 2 + usize::from(!voters.contains(&leader.node_id));
         let needed = needed.saturating_sub(mutants::is(Bug::ProbeOfMinority).into());
-        let responsive = voters.iter().filter_map(|&id| {
-            let silence = self.quorum.last_acknowledged_by(id, leader)?.elapsed();
-            let addr = self.addresses.of(id, &config.get_node(&id)?.raft_addr);
-            let peer = self.endpoint.peer(&addr, Some(id));
+        let peers: Vec<_> = config
+            .nodes()
+            .filter(|(id, _)| **id != leader.node_id && voters.contains(id))
+            .map(|(&id, member)| {
+                let addr = self.addresses.of(id, &member.raft_addr);
+                (id, self.endpoint.peer(&addr, Some(id)))
+            })
+            .collect();
+        if let Some((nearest, round_trip)) = self.nearest(leader, &peers, needed)
+            && follow(nearest, leader, needed, round_trip * 2 + MARGIN).await
+        {
+            return true;
+        }
+        let all = peers.iter().map(|(_, peer)| peer).collect();
+        self.shares_heartbeats
+            && !mutants::is(Bug::LocalAnswerConfirmsRead)
+            && follow(all, leader, needed, timeout).await
+    }
+
+    /// The `count` nearest peers that reply to heartbeats, and the longest of their round trips.
+    fn nearest<'a>(
+        &self,
+        leader: LeaderId,
+        peers: &'a [(u64, Peer)],
+        count: usize,
+    ) -> Option<(Vec<&'a Peer>, Duration)> {
+        let responsive = peers.iter().filter_map(|(id, peer)| {
+            let silence = self.quorum.last_acknowledged_by(*id, leader)?.elapsed();
             let round_trip = peer.round_trip()?;
             (silence < self.heartbeat_interval * 2 + round_trip).then_some((round_trip, peer))
         });
-        let mut nearest: Vec<_> = responsive.collect();
-        nearest.sort_by_key(|(round_trip, _)| *round_trip);
-        nearest.truncate(needed);
-        (nearest.len() == needed).then(|| Probe {
-            leader,
-            round_trip: nearest.last().map_or(Duration::ZERO, |peer| peer.0),
-            peers: nearest.into_iter().map(|(_, peer)| peer).collect(),
-        })
+        let mut sorted: Vec<_> = responsive.collect();
+        sorted.sort_by_key(|(round_trip, _)| *round_trip);
+        let nearest = sorted.get(..count)?;
+        let round_trip = nearest.last().map_or(Duration::ZERO, |peer| peer.0);
+        Some((nearest.iter().map(|(_, peer)| *peer).collect(), round_trip))
     }
 }
 
-impl Probe {
-    /// Whether all peers reply in time, and still follow the leader.
-    pub(crate) async fn confirms(&self, timeout: Duration) -> bool {
-        let votes = try_join_all(
-            self.peers
-                .iter()
-                .map(|peer| call(peer, &CurrentVote, timeout)),
-        );
-        let follows = |vote: Option<WireVote>| {
-            vote.is_some_and(|vote| Vote::from(vote).leader_id == self.leader)
-        };
-        votes
-            .await
-            .is_ok_and(|votes| votes.into_iter().all(follows))
+/// Whether `needed` of the `peers` reply in time, and still follow `leader`.
+async fn follow(peers: Vec<&Peer>, leader: LeaderId, mut needed: usize, timeout: Duration) -> bool {
+    let mut votes: FuturesUnordered<_> = peers
+        .into_iter()
+        .map(|peer| call(peer, &CurrentVote, timeout))
+        .collect();
+    while (1..=votes.len()).contains(&needed) {
+        if let Some(Ok(Some(vote))) = votes.next().await
+            && Vote::from(vote).leader_id == leader
+        {
+            needed -= 1;
+        }
     }
+    needed == 0
 }
+
+/// How much longer than two round trips a busy peer may take to reply.
+const MARGIN: Duration = Duration::from_millis(5);

@@ -14,7 +14,12 @@ const RAISE: &str = "UPDATE t SET n = n + 1";
 
 /// Returns a cluster with the database `a`, and the leader of that database.
 fn start(lease: &str) -> (ProcessCluster, Links, usize) {
-    let flags = ["-raft-election-timeout", lease, "-database-sleep-after=1h"];
+    let flags = [
+        "-raft-election-timeout",
+        lease,
+        "-database-sleep-after=1h",
+        "-log-level=debug",
+    ];
     let (mut cluster, links) = prepare_behind_proxies(3, &flags, seed());
     cluster.start_all(&Formation::Expect);
     create(cluster.address(0), "a");
@@ -54,6 +59,23 @@ fn isolated_quiet_leader_confirms_no_read() {
     links.set_around(leader, Rule::Cut);
     assert!(is_readable(&cluster, leader, "weak"));
     assert!(!is_readable(&cluster, leader, "linearizable"));
+}
+
+#[test]
+fn slow_reads_of_a_quiet_database_cause_no_heartbeats() {
+    let (cluster, links, leader) = start("3s");
+    // Raft's own lease expires.
+    sleep(Duration::from_secs(4));
+    let earlier = cluster.log_text(leader).len();
+    for cut in [(leader + 1) % 3, (leader + 2) % 3] {
+        links.set_pair(leader, cut, Rule::Hold);
+        let rows = query(cluster.address(leader), "a", "SELECT n FROM t");
+        assert_eq!(rows, json!([[0]]));
+        links.set_all(Rule::Open);
+    }
+    let log = cluster.log_text(leader).split_off(earlier);
+    let is_fallback = |line: &&str| line.contains("{name=a}") && line.contains("with heartbeats");
+    assert_eq!(log.lines().find(is_fallback), None);
 }
 
 #[test]
