@@ -37,10 +37,8 @@ impl Checkpointer<'_> {
     /// Called when no job has arrived within [`Self::step_timeout`].
     pub(in super::super) fn step_when_idle(&mut self, open: &mut Open) {
         if self.step_timeout() >= RETRY_BLOCKED {
-            // On a slow disk, the syncs of this optional checkpoint would hold up the next write.
-            let is_fast = !self.health.disk.calls.sync_latency().is_suspect();
             let is_pending = self.is_forced || self.scheduled_at.is_some();
-            if is_fast && !is_pending && self.is_behind() && open.wal_bytes() > 0 {
+            if !is_pending && self.is_behind() && open.wal_bytes() > 0 {
                 self.scheduled_at = self.health.host.schedule_checkpoint(Instant::now());
             }
             // A reader may have blocked truncation at the last checkpoint.
@@ -154,7 +152,9 @@ impl Checkpointer<'_> {
             self.pinned_snapshots.revoke();
         }
         let reached = self.scheduled_at.take_if(|at| *at <= Instant::now());
-        if self.has_many_entries() || reached.is_some() {
+        // On a slow disk, the syncs of an optional checkpoint would hold up the next write.
+        let is_wanted = reached.is_some() && !self.health.disk.calls.sync_latency().is_suspect();
+        if self.has_many_entries() || is_wanted {
             self.is_forced = true;
         }
         self.is_forced
