@@ -113,16 +113,7 @@ impl Sleep {
     pub(crate) async fn lead(&self, replica: &OpenReplica, reason: Reason) -> Option<()> {
         let key = replica.key();
         let database = replica.database();
-        let is_served = self
-            .catalog
-            .by_uuid(key.uuid)
-            .is_some_and(|record| record.is_served_by(key));
-        let (idle_min, is_patient) = match reason {
-            Reason::Idle if is_served => (self.sleep_after, true),
-            Reason::Idle => (Duration::ZERO, self.catalog.is_published(key)),
-            Reason::Evicted(idle_min) => (idle_min, false),
-            Reason::Displaced(_) => (Duration::ZERO, false),
-        };
+        let (idle_min, is_patient) = self.conditions(key, reason);
         let quiet_min = match reason {
             Reason::Displaced(quiet_min) => Some(quiet_min),
             _ => None,
@@ -181,6 +172,19 @@ impl Sleep {
         };
         self.close_group(replica, lock, &decision, followers).await;
         Some(())
+    }
+
+    /// For how long the group must have been idle, and whether it waits for the archive and for
+    /// lagging followers.
+    fn conditions(&self, key: GroupKey, reason: Reason) -> (Duration, bool) {
+        let record = self.catalog.by_uuid(key.uuid);
+        let is_served = record.is_some_and(|record| record.is_served_by(key));
+        match reason {
+            Reason::Idle if is_served => (self.sleep_after, true),
+            Reason::Idle => (Duration::ZERO, self.catalog.is_published(key)),
+            Reason::Evicted(idle_min) => (idle_min, false),
+            Reason::Displaced(_) => (Duration::ZERO, false),
+        }
     }
 
     /// Closes the leader's replica, and tells the followers to close theirs.
