@@ -380,7 +380,10 @@ impl PageCheck {
         let files = self.files.read();
         let is_deleted = |files: &&Files| {
             matches!(self.disk_call(|| self.main_path.try_exists()), Ok(false))
-                && files.main.metadata().is_ok_and(|open| open.nlink() == 0)
+                && [files.main.metadata(), files.wal.metadata()]
+                    .iter()
+                    .flatten()
+                    .any(|open| open.nlink() == 0)
         };
         let Some(files) = files.as_ref().filter(is_deleted) else {
             return Ok(false);
@@ -393,7 +396,10 @@ impl PageCheck {
             .and_then(|()| copy_durably(&files.main, &temporary, &main))
             .and_then(|()| File::open(dir.join(".."))?.sync_all())
             .and_then(|()| File::open(dir.join("../.."))?.sync_all())
-            .map_err(|error| Error::io("write", &main, error))?;
+            .map_err(|error| {
+                drop(std::fs::remove_file(&temporary));
+                Error::io("write", &main, error)
+            })?;
         Ok(true)
     }
 
@@ -635,6 +641,11 @@ impl PageCheck {
 }
 
 fn copy_durably(mut file: &File, temporary: &Path, path: &Path) -> io::Result<()> {
+    // An attempt that cannot fit would only take the last space from the other databases.
+    let disk = rustix::fs::statvfs(path.with_file_name("."))?;
+    if file.metadata()?.len() >= disk.f_bavail.saturating_mul(disk.f_frsize) {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
     let mut options = File::options();
     options.write(true).create(true).truncate(true).mode(0o600);
     let mut copy = options.open(temporary)?;

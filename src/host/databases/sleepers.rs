@@ -150,8 +150,8 @@ impl Sleepers {
         join_all(closes).await;
     }
 
-    /// Returns whether the open files of `replica` are the last copy of its data, and if so tries to
-    /// write them back. The health checks report a failure, and the next scan tries again.
+    /// Returns whether the open files of `replica` are the last copy of its data, and if so tries
+    /// to write them back. The health checks report a failure, and the next scan tries again.
     async fn restore_if_last_copy(&self, replica: &Arc<OpenReplica>) -> bool {
         let group = replica.database().group();
         if group.members().len() > 1 {

@@ -163,7 +163,7 @@ impl<'a> Storage<'a> {
         }
     }
 
-    /// Saves the data of an only replica whose database file was deleted, and ends with its closing.
+    /// Saves the data of an only replica whose database file was deleted, before that file closes.
     fn rescue_last_copy(&self) {
         let Some(page_check) = self
             .repairs

@@ -197,7 +197,7 @@ fn wait_restored(cluster: &mut ProcessCluster, name: &str) {
 fn last_copy_neither_sleeps_nor_closes_on_a_full_disk() {
     let flags = ["-database-sleep-after=2s", NO_BACKGROUND];
     let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &flags);
-    let Some(disk) = Disk::mount(cluster.data_dir(0), 256 << 20) else {
+    let Some(disk) = Disk::mount(cluster.data_dir(0), 2 << 30) else {
         return;
     };
     cluster.start_all(&Formation::Join);
@@ -215,7 +215,7 @@ fn last_copy_neither_sleeps_nor_closes_on_a_full_disk() {
     });
     assert_counts(&scrub(&cluster, &["-database=acme"]), [0, 0, 1]);
     wait_rows(&mut cluster, 0, "acme", &["acme"]);
-    disk.leave_free(256 << 20);
+    disk.leave_free(1 << 30);
     wait_restored(&mut cluster, "acme");
     cluster.kill(0);
     restart(&mut cluster, &[0]);
@@ -236,6 +236,8 @@ fn last_copy_outlasts_a_checkpoint_and_a_shutdown() {
     restart(&mut cluster, &[0]);
 
     insert(&cluster, 0, "default", "b");
+    // Another name of the main file does not preserve the commits in the WAL.
+    fs::hard_link(dir.join("db.sqlite"), dir.with_extension("link")).unwrap();
     remove(&dir);
     cluster.stop(0);
     let rescued = rusqlite::Connection::open(file_at(&dir).join("db.sqlite")).unwrap();
