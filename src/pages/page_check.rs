@@ -388,7 +388,7 @@ impl PageCheck {
         let Some(files) = files.as_ref().filter(is_deleted) else {
             return Ok(false);
         };
-        let main = dir.join(crate::StartLock::FILE_NAME);
+        let main = dir.join(self.main_path.file_name().unwrap_or_default());
         let temporary = main.with_extension("tmp");
         // The main file comes last, so that it exists only in a complete copy.
         std::fs::create_dir_all(dir)
