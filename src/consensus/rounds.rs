@@ -234,6 +234,7 @@ async fn probed(raft: &Raft, prober: &Prober, timeout: Duration) -> Result<Posit
             (metrics.state.is_leader() && metrics.vote.leader_id == index.leader_id)
                 .then(|| Arc::clone(&metrics.membership_config))?
         };
+        // The round must time out before the probes do, or slow peers would cause heartbeats.
         let is_confirmed = prober
             .confirms(index.leader_id, config.membership(), timeout * 2)
             .await;

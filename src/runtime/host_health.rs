@@ -111,7 +111,7 @@ impl Drop for InlineRead<'_> {
 
 /// As long as an inline read may itself occupy a worker.
 const INLINE_WAIT: Duration = Duration::from_millis(1);
-/// About ten times the CPU time of a small checkpoint.
+/// Lets a thousand idle databases checkpoint within a minute.
 const CHECKPOINT_SPACING: Duration = Duration::from_millis(50);
 const CHECKPOINT_DELAY_MAX: Duration = Duration::from_secs(60);
 
