@@ -150,7 +150,7 @@ impl<'a> Storage<'a> {
                 let cause = "a callback has panicked while a connection was closed";
                 self.health.fail(cause.to_owned());
             }
-            self.rescue_last_copy();
+            self.rescue_deleted_files();
             let close = match self.options.close_mode {
                 CloseMode::Stop => Database::close,
                 CloseMode::Sleep => Database::close_and_remove_wal,
@@ -163,13 +163,10 @@ impl<'a> Storage<'a> {
         }
     }
 
-    /// Saves the data of an only replica whose database file was deleted, before that file closes.
-    fn rescue_last_copy(&self) {
-        let Some(page_check) = self
-            .repairs
-            .page_check()
-            .filter(|_| self.repairs.is_alone())
-        else {
+    /// Saves the data before a deleted database file closes. Other replicas are no reason to skip
+    /// that, because the same mistake may have deleted their files too.
+    fn rescue_deleted_files(&self) {
+        let Some(page_check) = self.repairs.page_check() else {
             return;
         };
         let seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
@@ -182,7 +179,7 @@ impl<'a> Storage<'a> {
             ),
             Err(error) => tracing::error!(
                 %error,
-                "the deleted database file cannot be saved; restore a backup"
+                "the deleted database file cannot be saved; see `wallaby help files`"
             ),
         }
     }

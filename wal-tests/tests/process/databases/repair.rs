@@ -1,6 +1,7 @@
 //! Replicas that are missing or corrupt, and databases that have lost their quorum.
 
 use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -97,6 +98,32 @@ fn open_replica_with_deleted_files_is_replaced() {
     cluster.kill(0);
     for name in names {
         wait_rows(&mut cluster, 1, name, &[name]);
+    }
+}
+
+#[test]
+fn database_that_is_deleted_on_every_node_leaves_copies() {
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &["-database-sleep-after=1h"]);
+    let record = add(&cluster, "acme");
+    wait_replicated(&mut cluster, &["acme"]);
+    (0..3).for_each(|node| wait_rows(&mut cluster, node, "acme", &["acme"]));
+    let dirs = [0, 1, 2].map(|node| replica_dir(&cluster, node, &record));
+    for dir in &dirs {
+        fs::remove_dir_all(dir).unwrap();
+    }
+    let list = |dir: PathBuf| dir.read_dir().into_iter().flatten().flatten();
+    for dir in dirs {
+        let value: String = cluster.wait("a copy", |_| {
+            // The first replica to close may be replaced before the others notice their loss.
+            let replaced = list(dir.with_file_name("trash")).map(|it| it.path());
+            let entries = replaced.chain([dir.clone()]).flat_map(list);
+            let mut files = entries.map(|it| it.path().join("db.sqlite"));
+            let copy = files.find(|it| it.exists()).ok_or("none")?;
+            rusqlite::Connection::open(copy)
+                .and_then(|copy| copy.query_row("SELECT v FROM t", [], |row| row.get(0)))
+                .map_err(|error| error.to_string())
+        });
+        assert_eq!(value, "acme");
     }
 }
 
