@@ -11,8 +11,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
+use futures_util::future::select_all;
 
 use super::addresses::Addresses;
 use super::quorum::Quorum;
@@ -99,12 +98,15 @@ impl Prober {
 
 /// Whether `needed` of the `peers` reply in time, and still follow `leader`.
 async fn follow(peers: Vec<&Peer>, leader: LeaderId, mut needed: usize, timeout: Duration) -> bool {
-    let mut votes: FuturesUnordered<_> = peers
+    // A `FuturesUnordered` would wake its own task once per probe, which slows every read.
+    let mut pending: Vec<_> = peers
         .into_iter()
-        .map(|peer| call(peer, &CurrentVote, timeout))
+        .map(|peer| Box::pin(call(peer, &CurrentVote, timeout)))
         .collect();
-    while (1..=votes.len()).contains(&needed) {
-        if let Some(Ok(Some(vote))) = votes.next().await
+    while (1..=pending.len()).contains(&needed) {
+        let (reply, _, rest) = select_all(pending).await;
+        pending = rest;
+        if let Ok(Some(vote)) = reply
             && Vote::from(vote).leader_id == leader
         {
             needed -= 1;
