@@ -34,47 +34,62 @@ impl Allocator {
         self.is_scarce.swap(is_scarce, Ordering::Release)
     }
 
-    #[inline]
-    fn source(&self) -> &'static dyn GlobalAlloc {
-        if self.is_scarce.load(Ordering::Acquire) {
-            &System
-        } else {
-            &MiMalloc
-        }
+    fn is_scarce(&self) -> bool {
+        self.is_scarce.load(Ordering::Acquire)
     }
 
-    #[inline]
-    fn owner(&self, block: *mut u8) -> &'static dyn GlobalAlloc {
+    fn is_from_system(&self, block: *mut u8) -> bool {
         // SAFETY: the function accepts any address, and does not read from it.
         let is_foreign = || !unsafe { mi_any_heap_contains(block.cast()) };
-        if self.has_been_scarce.load(Ordering::Relaxed) && is_foreign() {
-            &System
-        } else {
-            &MiMalloc
-        }
+        self.has_been_scarce.load(Ordering::Relaxed) && is_foreign()
     }
 }
 
+// Each method branches by itself, because a `dyn GlobalAlloc` costs an indirect call per block.
 // SAFETY: each block is resized and freed by the allocator that made it.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller keeps the same contract.
-        unsafe { self.source().alloc(layout) }
+        unsafe {
+            if self.is_scarce() {
+                System.alloc(layout)
+            } else {
+                MiMalloc.alloc(layout)
+            }
+        }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller keeps the same contract.
-        unsafe { self.source().alloc_zeroed(layout) }
+        unsafe {
+            if self.is_scarce() {
+                System.alloc_zeroed(layout)
+            } else {
+                MiMalloc.alloc_zeroed(layout)
+            }
+        }
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
-        // SAFETY: the caller keeps the same contract, and the block is its owner's.
-        unsafe { self.owner(block).realloc(block, layout, bytes) }
+        // SAFETY: the caller keeps the same contract.
+        unsafe {
+            if self.is_from_system(block) {
+                System.realloc(block, layout, bytes)
+            } else {
+                MiMalloc.realloc(block, layout, bytes)
+            }
+        }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: the caller keeps the same contract, and the block is its owner's.
-        unsafe { self.owner(block).dealloc(block, layout) }
+        // SAFETY: the caller keeps the same contract.
+        unsafe {
+            if self.is_from_system(block) {
+                System.dealloc(block, layout);
+            } else {
+                MiMalloc.dealloc(block, layout);
+            }
+        }
     }
 }
 
