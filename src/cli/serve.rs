@@ -97,6 +97,7 @@ fn divide_descriptors(host: &mut host::HostConfig, connections_max: &mut usize) 
 
 /// Runs a node until SIGTERM or SIGINT, or until it goes out of service.
 pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
+    platform::prepare_for_many_threads();
     logging::start(config.log);
     if let Some(parent) = config.die_with_parent {
         die_with(parent)?;

@@ -130,6 +130,12 @@ impl Thread {
     }
 }
 
+/// Keeps the waking of a thread cheap while thousands of others wait. A failure is ignored, because
+/// it affects only speed. Does nothing on macOS.
+pub fn prepare_for_many_threads() {
+    system::prepare_for_many_threads();
+}
+
 /// The number of threads that the process can have.
 #[must_use]
 pub fn threads_max() -> usize {

@@ -1,5 +1,6 @@
 //! The implementation for Linux. The crate root documents each function.
 
+mod futex;
 mod locks;
 mod memory;
 mod mounts;
@@ -19,6 +20,7 @@ use socket2::SockFilter;
 
 use crate::ServiceState;
 
+pub(crate) use futex::prepare_for_many_threads;
 pub(crate) use locks::{lock_holder, record_lock_holders};
 pub(crate) use memory::{memory_limit_bytes, resident_bytes, threads_max};
 pub(crate) use mounts::{detach_mount, device_of, is_open, mounted_type, wait_for_mount_change};

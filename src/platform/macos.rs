@@ -52,6 +52,8 @@ pub(crate) fn preallocate(file: &File, range: Range<u64>) -> io::Result<()> {
 
 pub(crate) const fn evict_from_page_cache(_: &File) {}
 
+pub(crate) const fn prepare_for_many_threads() {}
+
 /// F_GETLK also reports `flock` locks on macOS, with a process ID of -1.
 pub(crate) fn lock_holder(path: &Path) -> Option<LockHolder> {
     let file = File::open(path).ok()?;

@@ -31,11 +31,12 @@ const REPLICA_LAYERS: [&str; 19] = [
 /// The largest allowed number of modules in a dependency cycle.
 const CYCLE_MODULES_MAX: usize = 4;
 
-const FILES_WITH_UNSAFE: [&str; 14] = [
+const FILES_WITH_UNSAFE: [&str; 15] = [
     "src/cli/allocator.rs",
     "src/pages/ffi.rs",
     "src/pages/temporary_file.rs",
     "src/pages/vfs.rs",
+    "src/platform/linux/futex.rs",
     "src/platform/linux/mounts.rs",
     "src/platform/macos.rs",
     "src/platform/process_group.rs",
