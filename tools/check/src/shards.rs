@@ -239,7 +239,7 @@ const GROUPS: &[Group] = &[
     Group {
         name: "database-simulation",
         parts: 1,
-        minutes: 9,
+        minutes: 13,
         tests: &["cluster simulation::databases"],
         sizes: "WAL_SIMULATIONS=250 WAL_SIMULATED_SECONDS=5 WAL_SIMULATION_JOBS=1",
     },
