@@ -298,7 +298,7 @@ impl<'a> Judge<'a> {
         for (node, standing) in replicas.members() {
             let remedy = match standing {
                 Standing::Complete | Standing::Fragile | Standing::Down => continue,
-                Standing::Unknown => {
+                Standing::Unknown | Standing::Suspect => {
                     self.health.add_pending(Promise::Redundant.name(), node);
                     self.health
                         .mark_database(name, Promise::Redundant, Verdict::Unknown);

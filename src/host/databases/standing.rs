@@ -20,6 +20,8 @@ pub(super) enum Standing {
     Unknown,
     /// It serves, but a failing check says that it might not carry a failover.
     Fragile,
+    /// It fails such a check, and is not even known to serve.
+    Suspect,
     /// It lacks entries that are due, or has lost contact with its leader.
     Behind,
     /// It sleeps, and its node cannot free a place for it.
@@ -31,12 +33,25 @@ pub(super) enum Standing {
 }
 
 impl Standing {
+    /// The standing of a replica to which both apply.
+    fn and(self, other: Self) -> Self {
+        match (self.min(other), self.max(other)) {
+            (Self::Unknown, Self::Fragile) => Self::Suspect,
+            (_, worse) => worse,
+        }
+    }
+
+    const fn is_known(self) -> bool {
+        !matches!(self, Self::Unknown | Self::Suspect)
+    }
+
     /// Completes "the replica on node N".
     pub(super) const fn describe(self) -> &'static str {
         match self {
             Self::Complete => "is complete",
             Self::Unknown => "has not been examined yet",
             Self::Fragile => "might not carry a failover",
+            Self::Suspect => "fails a check, and has not been examined yet",
             Self::Behind => "is behind",
             Self::WithoutPlace => "cannot be opened, because all open databases are in use",
             Self::Lost => "is missing or corrupt",
@@ -92,7 +107,7 @@ impl<'a> Survey<'a> {
             for database in databases.chain(finding.databases.is_empty().then_some(None)) {
                 let known = impaired.entry((&*finding.node, database));
                 let known = known.or_insert(standing);
-                *known = standing.max(*known);
+                *known = standing.and(*known);
             }
         }
         let is_pinned = |group: &GroupId| {
@@ -195,7 +210,7 @@ impl<'a> Survey<'a> {
             .into_iter()
             .flatten()
             .copied()
-            .fold(of_replica, Standing::max)
+            .fold(of_replica, Standing::and)
     }
 }
 
@@ -274,7 +289,7 @@ impl<'a> Replicas<'a> {
         let has_majority = |with_unknown: bool| {
             self.voter_sets.iter().all(|set| {
                 let usable = set.iter().filter(|(node, standing)| {
-                    counts(node, *standing) && (with_unknown || *standing != Standing::Unknown)
+                    counts(node, *standing) && (with_unknown || standing.is_known())
                 });
                 // Leaving out one end of each cut gives a set in which all reach each other.
                 let is_usable = |end: &&str| usable.clone().any(|(node, _)| node == end);

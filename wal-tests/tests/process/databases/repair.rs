@@ -128,6 +128,25 @@ fn database_that_is_deleted_on_every_node_leaves_copies() {
 }
 
 #[test]
+fn database_with_only_corrupt_replicas_is_never_available() {
+    let (mut cluster, [record]) = asleep(["acme"]);
+    for node in 0..3 {
+        cluster.kill(node);
+        let dir = replica_dir(&cluster, node, &record);
+        fs::remove_dir_all(&dir).unwrap();
+        fs::create_dir(dir).unwrap();
+    }
+    restart(&mut cluster, &[0, 1, 2]);
+    cluster.wait("the status to advise a recovery", |cluster| {
+        let output = process::run(&["status", "-host", cluster.address(0)]);
+        let text = String::from_utf8(output.stdout).unwrap();
+        assert!(!text.contains("Available: yes"), "{text}");
+        let is_lost = text.contains("acme") && text.contains("database recover");
+        is_lost.then_some(()).ok_or(text)
+    });
+}
+
+#[test]
 fn missing_replica_does_not_vote() {
     let (mut cluster, [record]) = asleep(["acme"]);
     cluster.kill(2);
