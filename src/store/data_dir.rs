@@ -61,9 +61,10 @@ fn expect_unused(dir: &Path) -> Result<(), Error> {
         if is_used(&dir.join(name))? {
             return Err(Error::Configuration(format!(
                 "{dir} contains {name:?} but no {identity:?} file, so it is not a Wallaby data \
-                 directory. Nothing was changed. Start this node with an empty directory, then \
-                 load an SQLite database or an rqlite backup with: curl -X POST \
-                 localhost:4001/db/load --data-binary @FILE",
+                 directory. Nothing was changed. Move it aside, and start this node with an empty \
+                 directory. A node that joins a cluster gets the data from it. Only for a new \
+                 cluster, load an SQLite database or an rqlite backup with: curl -X POST \
+                 HOST:PORT/db/load --data-binary @FILE",
                 dir = dir.display(),
                 identity = identity::FILE,
             )));

@@ -89,7 +89,8 @@ impl Comparer {
             ),
             (_, None) => {
                 return reject(
-                    "Start a node that has a replica, use the archive, or delete the database",
+                    "Start a node that has a replica, or use the archive. Before you delete the \
+                     database instead, look for rescued copies; see `wallaby help files`",
                 );
             }
             (None, Some(_)) => {

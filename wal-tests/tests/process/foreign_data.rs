@@ -56,6 +56,13 @@ fn database(dir: &scratch::Dir, mode: &str) -> Connection {
 }
 
 #[test]
+fn partly_deleted_member_is_not_told_to_load_a_backup() {
+    let dir = scratch::on_disk();
+    fs::write(dir.path().join("checkpoint"), "left behind").unwrap();
+    assert_rejected(&dir, "A node that joins a cluster gets the data from it");
+}
+
+#[test]
 fn small_database_is_not_mistaken_for_interrupted_bootstrap() {
     for mode in ["delete", "wal"] {
         let dir = scratch::on_disk();

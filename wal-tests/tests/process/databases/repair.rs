@@ -144,6 +144,10 @@ fn database_with_only_corrupt_replicas_is_never_available() {
         let is_lost = text.contains("acme") && text.contains("database recover");
         is_lost.then_some(()).ok_or(text)
     });
+    cluster.wait("the recovery to mention rescued copies", |cluster| {
+        let body = api(cluster.address(0), "POST", "/acme/recover", &json!({})).body;
+        body.contains("rescued").then_some(()).ok_or(body)
+    });
 }
 
 #[test]
