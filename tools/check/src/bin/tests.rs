@@ -188,6 +188,13 @@ fn report(ended: &[TestResult], seconds: f64) -> ExitCode {
     for line in skipped {
         println!("== {line}");
     }
+    // A CI service may keep only the end of the output.
+    for output in ended.iter().filter_map(|end| end.failure.as_ref()) {
+        let panic = output
+            .lines()
+            .skip_while(|line| !line.contains("panicked at"));
+        panic.take(4).for_each(|line| println!("{line:.500}"));
+    }
     let failed = ended.iter().filter(|end| end.failure.is_some());
     let failed: Vec<&str> = failed.map(|end| end.name.as_str()).collect();
     if !failed.is_empty() {
