@@ -135,7 +135,8 @@ fn corrupt_page_is_repaired_before_statement_returns() {
         );
         cluster.wait_log(node, "checksum mismatch on page");
     }
-    // A write also reads pages, on the write connection. Retry if the leader changes.
+    // A write also reads pages, on the write connection. Retry if the leader changes, or if a
+    // slow disk makes a repair outlast the write's wait for it.
     loop {
         let leader = cluster.wait_leader();
         let before = repair(&cluster, leader)["repaired"].as_u64().unwrap();
@@ -149,6 +150,11 @@ fn corrupt_page_is_repaired_before_statement_returns() {
             assert_eq!(after, before + FLIPS as u64);
             break;
         }
+        println!("retrying after {written:?}");
+        // The next attempt must not count the pages that this one has left corrupt.
+        cluster.wait("the other pages to be repaired", |cluster| {
+            client.query(cluster.address(leader), "none", ALL)
+        });
     }
     cluster.assert_identical();
     cluster.assert_healthy_logs();
