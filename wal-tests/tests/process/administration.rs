@@ -461,7 +461,11 @@ fn isolated_follower_reports_no_leader() {
     let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.pause(leader);
     cluster.pause(other);
-    std::thread::sleep(Duration::from_millis(2500));
+    // A process stops only when it is next scheduled, so the last contact may come later.
+    cluster.wait("the follower to give up on its leader", |cluster| {
+        let response = send(cluster.address(follower), "GET /leader", "", "");
+        (response.status == 503).then_some(()).ok_or(response.body)
+    });
     for endpoint in ["/db/query", "/db/request"] {
         assert!(is_fresh(&count_rows(
             &cluster,
@@ -492,7 +496,7 @@ fn isolated_follower_reports_no_leader() {
     assert_leaderless(&cluster, follower);
     cluster.resume(leader);
     cluster.resume(other);
-    cluster.wait_ready(follower);
+    // The old leader may serve for a moment, until the resumed nodes hold an election.
     for (options, body) in [
         ("", "[+]node ok\n[+]leader ok\n[+]store ok\n[+]db ok"),
         (
@@ -500,13 +504,15 @@ fn isolated_follower_reports_no_leader() {
             "[+]node ok\n[+]leader ok\n[+]store ok\n[+]sync ok\n[+]db ok",
         ),
     ] {
-        let ready = send(
-            cluster.address(follower),
-            &format!("GET /readyz{options}"),
-            "",
-            "",
-        );
-        assert_eq!((ready.status, ready.body.as_str()), (200, body));
+        let ready = cluster.wait("the follower to be ready", |cluster| {
+            let line = format!("GET /readyz{options}");
+            let ready = send(cluster.address(follower), &line, "", "");
+            match ready.status {
+                200 => Ok(ready.body),
+                _ => Err(ready.body),
+            }
+        });
+        assert_eq!(ready, body);
     }
 }
 
