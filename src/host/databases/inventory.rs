@@ -94,6 +94,10 @@ impl Inventory {
         entries.broken.retain(|key| is_expected(*key));
         for key in unsettled {
             entries.unsettled.entry(key).or_default();
+            // The scan has cast doubt on what was known when the replica closed.
+            if !entries.histories.get(&key).is_some_and(History::is_open) {
+                entries.histories.remove(&key);
+            }
         }
         entries.is_taken = true;
         entries.confirmed_at = has_caught_up.then(Instant::now);
@@ -204,11 +208,14 @@ impl Inventory {
         }
     }
 
-    /// Schedules another wake of a closed replica, after a longer pause than the last one.
-    pub(crate) fn mark_unsettled(&self, key: GroupKey) {
+    /// Schedules another wake of a closed replica, after a longer pause than the last one. A
+    /// replica that `has_failed`, or has a recorded failure, is unknown until it opens again.
+    pub(crate) fn mark_unsettled(&self, key: GroupKey, has_failed: bool) {
         let mut entries = self.entries.lock();
         entries.unsettled.entry(key).or_default().fail();
-        if let Some(history) = entries.histories.get_mut(&key) {
+        if has_failed || entries.failures.contains_key(&key) {
+            entries.histories.remove(&key);
+        } else if let Some(history) = entries.histories.get_mut(&key) {
             history.mark_closed();
         }
     }

@@ -229,7 +229,7 @@ impl Opener {
                 if inventory.set_problem(key, Some(problem)).is_none() {
                     tracing::warn!(%error, "cannot open the replica");
                 }
-                inventory.mark_unsettled(key);
+                inventory.mark_unsettled(key, true);
             }
         }
         // The error omits its cause, which contains paths of the node that a tenant must not see.
@@ -369,19 +369,21 @@ impl Opener {
         let closing = async move {
             replica.stop_jobs().await;
             this.inventory.sample(key, replica.database());
+            let has_failed = replica.database().group().has_failed();
             drop(this.registry.close(key.id).await);
             let dir = this.directory.replica(key.id);
             let read = move || (scrub_files::scrubbed_at(&dir), scrub_files::finding(&dir));
             let (scrubbed_at, finding) = blocking(read).await;
             this.inventory.set_scrubbed_at(key, scrubbed_at);
             if let Some(finding) = finding {
+                this.inventory.mark_unsettled(key, has_failed);
                 this.inventory.add_finding(key, &finding);
-            } else if is_settled {
+            } else if is_settled && !has_failed {
                 let directory = this.directory.clone();
                 blocking(move || directory.mark_settled(key)).await;
                 this.inventory.forget(key);
             } else {
-                this.inventory.mark_unsettled(key);
+                this.inventory.mark_unsettled(key, has_failed);
             }
             this.registry.remove(key.id);
             replica.release_place();

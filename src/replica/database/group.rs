@@ -106,6 +106,12 @@ impl<'a> Group<'a> {
         replica.is_some_and(|replica| replica.group.elections.has_leader())
     }
 
+    /// Whether this replica has failed, and has not been reopened since.
+    #[must_use]
+    pub fn has_failed(self) -> bool {
+        self.slot.health.failure().is_some() || self.slot.cell.state().failure().is_some()
+    }
+
     /// Whether this replica has won an election, even if it has committed nothing since.
     #[must_use]
     pub fn is_elected(self) -> bool {
