@@ -392,6 +392,7 @@ impl PageCheck {
         let temporary = main.with_extension("tmp");
         // The main file comes last, so that it exists only in a complete copy.
         std::fs::create_dir_all(dir)
+            .and_then(|()| expect_space(&main, &[&files.wal, &files.main]))
             .and_then(|()| copy_durably(&files.wal, &temporary, &main.with_extension("sqlite-wal")))
             .and_then(|()| copy_durably(&files.main, &temporary, &main))
             .and_then(|()| File::open(dir.join(".."))?.sync_all())
@@ -640,12 +641,19 @@ impl PageCheck {
     }
 }
 
-fn copy_durably(mut file: &File, temporary: &Path, path: &Path) -> io::Result<()> {
-    // An attempt that cannot fit would only take the last space from the other databases.
+/// Fails unless copies of `files` fit beside `path`. An attempt that cannot fit would only take the
+/// last space from the other databases.
+fn expect_space(path: &Path, files: &[&File]) -> io::Result<()> {
     let disk = rustix::fs::statvfs(path.with_file_name("."))?;
-    if file.metadata()?.len() >= disk.f_bavail.saturating_mul(disk.f_frsize) {
+    let sizes = files.iter().map(|file| Ok(file.metadata()?.len()));
+    if sizes.sum::<io::Result<u64>>()? >= disk.f_bavail.saturating_mul(disk.f_frsize) {
         return Err(io::ErrorKind::StorageFull.into());
     }
+    Ok(())
+}
+
+fn copy_durably(mut file: &File, temporary: &Path, path: &Path) -> io::Result<()> {
+    expect_space(path, &[file])?;
     let mut options = File::options();
     options.write(true).create(true).truncate(true).mode(0o600);
     let mut copy = options.open(temporary)?;

@@ -195,6 +195,7 @@ impl Slot {
     /// closes the endpoint.
     pub fn close(&self, deadline: Instant) -> transport::BoxFuture<'_, DirectoryLock> {
         Box::pin(async move {
+            self.health.mark_closing();
             // A replica that is still opening must not enter its slot afterwards.
             self.tasks.close().await;
             match self.cell.state() {

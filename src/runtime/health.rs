@@ -24,6 +24,8 @@ pub struct Health {
     failure: watch::Sender<Option<String>>,
     /// Whether `failure` is only the reason of [`Self::reopen`].
     is_planned: AtomicBool,
+    /// Whether the slot is closing.
+    is_closing: Arc<AtomicBool>,
     /// `None` for the slot itself.
     slot: Option<Arc<Self>>,
     /// The state of the threads that all databases share.
@@ -62,6 +64,7 @@ impl Health {
         Self {
             failure: watch::Sender::default(),
             is_planned: AtomicBool::new(false),
+            is_closing: Arc::clone(&slot.is_closing),
             slot: Some(Arc::clone(slot)),
             host: Arc::clone(&slot.host),
             removal_reason: slot.removal_reason.clone(),
@@ -122,6 +125,16 @@ impl Health {
     pub fn fail_permanently(&self, message: String) {
         self.slot.as_deref().unwrap_or(self).fail(message.clone());
         set_once(&self.failure, message);
+    }
+
+    /// Records that the slot is closing, which ends a failed replica's wait for the operator.
+    pub fn mark_closing(&self) {
+        self.is_closing.store(true, Ordering::Release);
+    }
+
+    /// Whether [`Self::mark_closing`] was called.
+    pub fn is_closing(&self) -> bool {
+        self.is_closing.load(Ordering::Acquire)
     }
 
     /// Why the replica or the slot stopped serving, if it did.

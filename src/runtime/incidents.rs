@@ -1,16 +1,19 @@
 //! Remembers the failures that a database has survived, so that an operator still learns of them.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 use crate::checks::Problem;
 
-/// The last reopening of a database, and the last corruption that was discarded from its log.
+/// The last reopening of a database, the last corruption that was discarded from its log, and
+/// whether its deleted file has yet to be saved.
 #[derive(Default)]
 pub struct Incidents {
     reopening: Mutex<Option<(Instant, String)>>,
     log_discard: Mutex<Option<(Instant, String)>>,
+    is_rescue_pending: AtomicBool,
 }
 
 impl Incidents {
@@ -22,6 +25,22 @@ impl Incidents {
     /// Starts the warning about corruption that was discarded from the log.
     pub fn record_log_discard(&self, finding: String) {
         *self.log_discard.lock() = Some((Instant::now(), finding));
+    }
+
+    /// Records whether a failed replica keeps its deleted file open until a copy of it fits.
+    pub fn set_rescue_pending(&self, is_pending: bool) {
+        self.is_rescue_pending.store(is_pending, Ordering::Release);
+    }
+
+    /// The problem of a replica whose data exists only in a deleted file.
+    pub fn pending_rescue(&self) -> Option<Problem> {
+        self.is_rescue_pending.load(Ordering::Acquire).then(|| {
+            Problem::critical(
+                "The only database file was deleted, and there is no space to save it.",
+                "Keep the node running, or the data is lost. Free enough space for the database \
+                 and its WAL, and see `wallaby help files`.",
+            )
+        })
     }
 
     /// The warning about a corrupt part of the log that was recently discarded.

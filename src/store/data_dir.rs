@@ -6,11 +6,12 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use crate::identity::{self, Identity};
 use crate::{reply_cache, settings};
-use pages::CheckpointRecord;
+use pages::{CheckpointRecord, StartLock};
 use runtime::config::{DatabaseConfig, NodeConfig, check};
 use runtime::error::Error;
 
@@ -87,6 +88,32 @@ fn expect_converted(dir: &Path) -> Result<(), Error> {
     Ok(())
 }
 
+/// Where a replica in `dir` saves its deleted database file now.
+pub(crate) fn rescue_dir(dir: &Path) -> PathBuf {
+    let seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    dir.join(format!("{RESCUED}{seconds}"))
+}
+
+/// Checks that a new cluster in `dir` would not silently take the place of a deleted one. Blocks.
+///
+/// # Errors
+///
+/// `Configuration` if `dir` contains the rescued copy of a database.
+pub fn expect_no_rescued_copy(dir: &Path) -> Result<(), Error> {
+    let copy = (fs::read_dir(dir).into_iter().flatten().flatten())
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with(RESCUED))
+        .map(|entry| entry.path())
+        .find(|path| path.join(StartLock::FILE_NAME).exists());
+    let Some(copy) = copy else { return Ok(()) };
+    Err(Error::Configuration(format!(
+        "this node would start a new cluster without the data in {}, which it saved when its files \
+         were deleted. Move that directory out of the data directory. If the cluster still runs, \
+         empty the data directory and use -join. Otherwise start the node again and load the copy; \
+         see `wallaby help files`",
+        copy.display()
+    )))
+}
+
 /// Whether `path` is a file or a non-empty directory. An empty directory may be a mount point
 /// prepared for this node.
 pub(crate) fn is_used(path: &Path) -> Result<bool, Error> {
@@ -101,6 +128,8 @@ pub(crate) fn is_used(path: &Path) -> Result<bool, Error> {
     };
     used.map_err(Error::io(format!("inspect {}", path.display())))
 }
+
+const RESCUED: &str = "rescued-";
 
 /// The files that a node creates first, plus rqlite's `raft.db`: an operator who starts a node in
 /// an rqlite directory expects its data to be used.

@@ -211,6 +211,7 @@ impl Evictor {
         leaderless > wait_max
             && leaderless > self.nodes.list().allow_for_syncs(wait_max)
             && !replica.database().group().has_leader()
+            && replica.database().monitor().pending_rescue().is_none()
             && replica
                 .idle_for()
                 .is_some_and(|idle| idle > INSPECTION_INTERVAL)

@@ -155,6 +155,8 @@ impl Supervisor {
             let problem =
                 Problem::warning(format!("The replica has failed: {cause}."), FAILURE_REMEDY);
             self.inventory.record_failure(key, problem);
+        } else if let Some(problem) = database.monitor().pending_rescue() {
+            self.inventory.record_failure(key, problem);
         }
         if is_withdrawn {
             replica.set_used_at(None);

@@ -60,7 +60,7 @@ impl Monitor<'_> {
                 if let Some(lost_quorum) = problems.get(&Check::Leader) {
                     problem.remedy.clone_from(&lost_quorum.remedy);
                 }
-                problems.insert(Check::Service, problem);
+                problems.insert(Check::Service, self.pending_rescue().unwrap_or(problem));
                 if let Some(problem) = slot.disk_space.problem(0, false) {
                     problems.insert(Check::DiskSpace, problem);
                 }
@@ -73,6 +73,12 @@ impl Monitor<'_> {
         };
         health.sort();
         health
+    }
+
+    /// The problem of a failed replica that would lose its data if it were closed now.
+    #[must_use]
+    pub fn pending_rescue(self) -> Option<Problem> {
+        self.slot.health.incidents.pending_rescue()
     }
 
     /// The running node, or why it takes no part in a cluster and cannot speak for one.

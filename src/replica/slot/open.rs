@@ -13,6 +13,7 @@ use consensus::membership::BootstrapAction;
 use consensus::relocation;
 use runtime::blocking::blocking;
 use runtime::error::Error;
+use store::data_dir::expect_no_rescued_copy;
 use store::disk_space::BlockedOperation;
 use store::recovery::{Recovered, recover};
 use transport::BoxFuture;
@@ -90,6 +91,10 @@ pub(super) async fn open_replica(
         .as_ref()
         .is_none_or(|recovered| recovered.log.last().is_none());
     let (id, settled) = membership.find_or_bootstrap(endpoint, pristine).await?;
+    if matches!(settled, BootstrapAction::Initialize(_)) {
+        let dir = options.data_dir.clone();
+        blocking(move || expect_no_rescued_copy(&dir)).await?;
+    }
     let recovered = match recovered {
         Some(recovered) => recovered,
         None => recover_files(slot, id).await?,

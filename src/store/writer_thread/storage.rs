@@ -4,9 +4,10 @@ mod inject;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use crate::applied_state::AppliedStateTracker;
+use crate::data_dir::rescue_dir;
 use crate::disk_space::DiskSpace;
 use crate::gate::{GateState, QuorumGate};
 use crate::hash_chain::HashChain;
@@ -164,14 +165,27 @@ impl<'a> Storage<'a> {
     }
 
     /// Saves the data before a deleted database file closes. Other replicas are no reason to skip
-    /// that, because the same mistake may have deleted their files too.
+    /// that, because the same mistake may have deleted their files too. A failed replica without
+    /// peers waits for the space, until its slot closes.
     fn rescue_deleted_files(&self) {
         let Some(page_check) = self.repairs.page_check() else {
             return;
         };
-        let seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-        let dir = self.options.data_dir.join(format!("rescued-{seconds}"));
-        match page_check.rescue(&dir) {
+        let dir = rescue_dir(&self.options.data_dir);
+        let rescued = loop {
+            let may_wait = self.health.failure().is_some()
+                && self.repairs.is_alone()
+                && !self.health.is_closing();
+            match page_check.rescue(&dir).map_err(Error::from) {
+                Err(error) if may_wait && error.is_disk_full() => {
+                    self.health.incidents.set_rescue_pending(true);
+                    std::thread::sleep(RESCUE_INTERVAL);
+                }
+                rescued => break rescued,
+            }
+        };
+        self.health.incidents.set_rescue_pending(false);
+        match rescued {
             Ok(false) => {}
             Ok(true) => tracing::warn!(
                 dir = %dir.display(),
@@ -270,3 +284,4 @@ const RESTORE_ADVICE: &str = "start the other nodes, which may have a valid copy
 /// How long to wait for peers, which may also be starting.
 const OPEN_REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
 const OPEN_REPAIR_RETRY: Duration = Duration::from_millis(200);
+const RESCUE_INTERVAL: Duration = Duration::from_millis(250);

@@ -14,6 +14,7 @@ use super::tenants::{wait_at_rest, wait_replicated, wait_rows, wait_stored, wait
 use crate::disk_full::Disk;
 
 const NO_BACKGROUND: &str = "-scrub-rate=0";
+const LARGE: &str = "CREATE TABLE large AS SELECT randomblob(6000000)";
 
 /// The file itself, or the last segment or journal of a directory.
 fn file_at(path: &Path) -> PathBuf {
@@ -201,18 +202,16 @@ fn last_copy_neither_sleeps_nor_closes_on_a_full_disk() {
         return;
     };
     cluster.start_all(&Formation::Join);
-    let dir = replica_dir(&cluster, 0, &add(&cluster, "acme"));
-    let large = "CREATE TABLE large AS SELECT randomblob(6000000)";
-    execute(cluster.address(0), "acme", large);
+    let record = add(&cluster, "acme");
+    let dir = replica_dir(&cluster, 0, &record);
+    execute(cluster.address(0), "acme", LARGE);
+    // Sleep empties the log and the WAL, whose space the node would otherwise free for the copy.
+    wait_at_rest(&mut cluster, &[record]);
+    wait_rows(&mut cluster, 0, "acme", &["acme"]);
     disk.leave_free(4 << 20);
     wait_rows(&mut cluster, 0, "acme", &["acme"]);
     remove(&dir);
-    cluster.wait("the failed repair to be reported", |cluster| {
-        let health = client()
-            .json(cluster.address(0), "/status?key=health")?
-            .to_string();
-        health.contains("corruption").then_some(()).ok_or(health)
-    });
+    wait_status(&mut cluster, "corruption");
     assert_counts(&scrub(&cluster, &["-database=acme"]), [0, 0, 1]);
     wait_rows(&mut cluster, 0, "acme", &["acme"]);
     disk.leave_free(1 << 30);
@@ -220,6 +219,91 @@ fn last_copy_neither_sleeps_nor_closes_on_a_full_disk() {
     cluster.kill(0);
     restart(&mut cluster, &[0]);
     wait_rows(&mut cluster, 0, "acme", &["acme"]);
+}
+
+fn wait_status(cluster: &mut ProcessCluster, expected: &str) {
+    cluster.wait(expected, |cluster| {
+        let health = client().json(cluster.address(0), "/status?key=health")?;
+        let health = health.to_string();
+        health.contains(expected).then_some(()).ok_or(health)
+    });
+}
+
+fn rescued_rows(dir: &Path) -> String {
+    let entries = dir.read_dir().unwrap().map(|it| it.unwrap().path());
+    let mut files = entries.map(|it| it.join("db.sqlite"));
+    let copy = rusqlite::Connection::open(files.find(|it| it.exists()).unwrap()).unwrap();
+    copy.query_row("SELECT group_concat(v) FROM t", [], |row| row.get(0))
+        .unwrap()
+}
+
+/// Deletes the only file of a database on a full disk, and makes its log fail.
+fn fail_last_copy() -> Option<(ProcessCluster, Disk, PathBuf)> {
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &[NO_BACKGROUND]);
+    let disk = Disk::mount(cluster.data_dir(0), 2 << 30)?;
+    cluster.start_all(&Formation::Join);
+    let dir = replica_dir(&cluster, 0, &add(&cluster, "acme"));
+    execute(cluster.address(0), "acme", LARGE);
+    // The node starts a new segment to free space, which this file prevents.
+    cluster.pause(0);
+    fs::rename(dir.join("log"), dir.join("old-log")).unwrap();
+    fs::write(dir.join("log"), "").unwrap();
+    disk.leave_free(4 << 20);
+    remove(&dir.join("db.sqlite"));
+    cluster.resume(0);
+    wait_status(&mut cluster, "no space to save it");
+    remove(&dir.join("log"));
+    Some((cluster, disk, dir))
+}
+
+#[test]
+fn failed_last_copy_waits_for_space_and_is_then_reported_as_lost() {
+    let Some((mut cluster, disk, dir)) = fail_last_copy() else {
+        return;
+    };
+    // Any other unused replica without a leader would be closed by now.
+    std::thread::sleep(std::time::Duration::from_secs(8));
+    // The disk stays almost full, so only urgent work wakes a database.
+    disk.leave_free(64 << 20);
+    wait_status(&mut cluster, "is missing or corrupt");
+    assert_eq!(rescued_rows(&dir), "acme");
+}
+
+#[test]
+fn failed_last_copy_does_not_prevent_a_shutdown() {
+    if let Some((mut cluster, _disk, _)) = fail_last_copy() {
+        cluster.stop(0);
+        cluster.wait_log(0, "cannot be saved");
+    }
+}
+
+#[test]
+fn wiped_cluster_does_not_start_empty_beside_its_rescued_copies() {
+    let mut cluster = start(3);
+    execute(
+        cluster.address(0),
+        "default",
+        "CREATE TABLE t AS SELECT 'a' v",
+    );
+    cluster.wait_converged();
+    let dirs = [0, 1, 2].map(|node| cluster.data_dir(node).to_owned());
+    for (node, dir) in dirs.iter().enumerate() {
+        cluster.pause(node);
+        remove(dir);
+        cluster.terminate(node);
+        cluster.resume(node);
+        cluster.wait_end(node);
+    }
+    (0..3).for_each(|node| cluster.start_node(node));
+    let founder = cluster.wait("the founder to refuse", |cluster| {
+        let refuses = |node: &usize| cluster.log_text(*node).contains("would start a new");
+        (0..3).find(refuses).ok_or(String::new())
+    });
+    assert!(!cluster.wait_end(founder).success());
+    assert_eq!(cluster.leader(), None);
+    assert_eq!(rescued_rows(&dirs[founder]), "a");
+    remove(&file_at(&dirs[founder]));
+    restart(&mut cluster, &[founder]);
 }
 
 #[test]
@@ -240,9 +324,7 @@ fn last_copy_outlasts_a_checkpoint_and_a_shutdown() {
     fs::hard_link(dir.join("db.sqlite"), dir.with_extension("link")).unwrap();
     remove(&dir);
     cluster.stop(0);
-    let rescued = rusqlite::Connection::open(file_at(&dir).join("db.sqlite")).unwrap();
-    let rows = rescued.query_row("SELECT group_concat(v) FROM t", [], |row| row.get(0));
-    assert_eq!(rows, Ok("a,b".to_owned()));
+    assert_eq!(rescued_rows(&dir), "a,b");
 }
 
 #[test]
