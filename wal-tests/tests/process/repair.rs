@@ -30,7 +30,7 @@ fn filled(cluster: &mut ProcessCluster) {
     // Create `other` first. At the end of the file, its page would be mistaken for a page of `t`.
     for sql in [
         "CREATE TABLE other(a)",
-        "INSERT INTO other VALUES(7)",
+        "INSERT INTO other VALUES(6)",
         create,
         &fill,
     ] {
