@@ -14,7 +14,6 @@ use super::tenants::{wait_at_rest, wait_replicated, wait_rows, wait_stored, wait
 use crate::disk_full::Disk;
 
 const NO_BACKGROUND: &str = "-scrub-rate=0";
-const LARGE: &str = "CREATE TABLE large AS SELECT randomblob(6000000)";
 
 /// The file itself, or the last segment or journal of a directory.
 fn file_at(path: &Path) -> PathBuf {
@@ -194,6 +193,14 @@ fn wait_restored(cluster: &mut ProcessCluster, name: &str) {
     });
 }
 
+/// Adds 6 MB to `acme`. One large write would use a spool file, whose space is freed later.
+fn grow(cluster: &ProcessCluster) {
+    for number in 0..24 {
+        let sql = format!("CREATE TABLE large{number} AS SELECT randomblob(250000)");
+        execute(cluster.address(0), "acme", &sql);
+    }
+}
+
 #[test]
 fn last_copy_neither_sleeps_nor_closes_on_a_full_disk() {
     let flags = ["-database-sleep-after=2s", NO_BACKGROUND];
@@ -204,7 +211,7 @@ fn last_copy_neither_sleeps_nor_closes_on_a_full_disk() {
     cluster.start_all(&Formation::Join);
     let record = add(&cluster, "acme");
     let dir = replica_dir(&cluster, 0, &record);
-    execute(cluster.address(0), "acme", LARGE);
+    grow(&cluster);
     // Sleep empties the log and the WAL, whose space the node would otherwise free for the copy.
     wait_at_rest(&mut cluster, &[record]);
     wait_rows(&mut cluster, 0, "acme", &["acme"]);
@@ -243,7 +250,7 @@ fn fail_last_copy() -> Option<(ProcessCluster, Disk, PathBuf)> {
     let disk = Disk::mount(cluster.data_dir(0), 2 << 30)?;
     cluster.start_all(&Formation::Join);
     let dir = replica_dir(&cluster, 0, &add(&cluster, "acme"));
-    execute(cluster.address(0), "acme", LARGE);
+    grow(&cluster);
     // The node starts a new segment to free space, which this file prevents.
     cluster.pause(0);
     fs::rename(dir.join("log"), dir.join("old-log")).unwrap();
