@@ -60,6 +60,8 @@ pub(super) struct Checkpointer<'a> {
     scheduled_at: Option<Instant>,
     /// When to retry a step that was blocked.
     retry_at: Option<Instant>,
+    /// Until when writes go first, after a checkpoint has held them up on a slow disk.
+    paused_until: Option<Instant>,
     /// The WAL size in bytes when no snapshot was last pinned.
     unpinned_wal_bytes: u64,
     /// The position covered by the last checkpoint record, which may not be durable yet.
@@ -117,6 +119,7 @@ impl<'a> Checkpointer<'a> {
             counted: None,
             scheduled_at: None,
             retry_at: None,
+            paused_until: None,
             unpinned_wal_bytes: 0,
             applied: None,
             frames_seen: 0,
@@ -142,9 +145,13 @@ impl<'a> Checkpointer<'a> {
         *self.health.disk.checkpoint_step.lock() = Some((started, wal_bytes));
         let result = self.try_step(open);
         *self.health.disk.checkpoint_step.lock() = None;
-        self.pinned_snapshots
-            .record_checkpoint_time(started.elapsed());
+        let elapsed = started.elapsed();
+        self.pinned_snapshots.record_checkpoint_time(elapsed);
         self.next = result.unwrap_or_else(|error| self.fail(&error));
+        // The backlog of a slow final step can make the next checkpoint due at once.
+        let was_slow =
+            self.next == Next::Idle && elapsed >= SLOW_STEP && self.health.disk.is_slow();
+        self.paused_until = was_slow.then(|| started + elapsed + elapsed.min(PAUSE_MAX));
         if self.is_running() {
             self.progressed_at = Some(Instant::now());
         }
@@ -532,6 +539,9 @@ const CHUNK_BYTES: u32 = 1 << 20;
 const CHUNK_FRAMES_MAX: u32 = 256;
 /// Time limit for a step that copies several chunks, after a job that itself took much longer.
 const STEP_TIME_MAX: Duration = Duration::from_millis(20);
+/// On a slow disk, a final step of this length is followed by a pause that is as long.
+const SLOW_STEP: Duration = Duration::from_secs(2);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Size limit of the final step under continuous writes. It takes some tens of milliseconds.
 const FINAL_STEP_BYTES_MAX: u32 = 16 << 20;
 /// Smaller WAL files are not truncated, because overwriting is cheaper than growing a file.

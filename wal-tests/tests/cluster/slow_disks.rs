@@ -263,6 +263,22 @@ fn followers_that_are_slow_to_apply_keep_their_leader() {
 }
 
 #[test]
+fn checkpoints_on_a_slow_disk_leave_time_for_writes() {
+    simulated(|| {
+        let (cluster, leader) = start(1);
+        let sync = delay(&cluster, leader, &[400])[0];
+        let started = Instant::now();
+        // Each write makes a checkpoint due, whose final step takes about a dozen syncs.
+        for _ in 0..30 {
+            let _ = cluster.commit(leader, &["INSERT INTO t VALUES(randomblob(300000))"]);
+        }
+        let per_write = started.elapsed() / 30;
+        assert!(per_write < sync * 6, "{per_write:?}");
+        assert_rows(&cluster, 30);
+    });
+}
+
+#[test]
 fn leader_stands_again_if_its_successor_has_died() {
     simulated(|| {
         let (mut cluster, leader) = start(3);

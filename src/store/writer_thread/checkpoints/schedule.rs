@@ -154,12 +154,14 @@ impl Checkpointer<'_> {
         let reached = self.scheduled_at.take_if(|at| *at <= Instant::now());
         // On a slow disk, the syncs of an optional checkpoint would hold up the next write.
         let is_wanted = reached.is_some() && !self.health.disk.calls.sync_latency().is_suspect();
-        if self.has_many_entries() || is_wanted {
+        let is_paused = self.paused_until.is_some_and(|at| Instant::now() < at)
+            && wal_bytes < self.flood_bytes().min(limits.wal_bytes_max);
+        if (!is_paused && self.has_many_entries()) || is_wanted {
             self.is_forced = true;
         }
         self.is_forced
             || !self.requesters.is_empty()
-            || (is_long && (!is_complete || self.is_behind()))
+            || (is_long && !is_paused && (!is_complete || self.is_behind()))
     }
 
     /// Whether the WAL file is large and fully backfilled. I/O errors are reported elsewhere.
