@@ -107,9 +107,9 @@ pub fn expect_no_rescued_copy(dir: &Path) -> Result<(), Error> {
     let Some(copy) = copy else { return Ok(()) };
     Err(Error::Configuration(format!(
         "this node would start a new cluster without the data in {}, which it saved when its files \
-         were deleted. Move that directory out of the data directory. If the cluster still runs, \
-         empty the data directory and use -join. Otherwise start the node again and load the copy; \
-         see `wallaby help files`",
+         were deleted. If the cluster still runs, move the whole data directory aside and use \
+         -join. Otherwise move the copy out of it, start the node again and load the copy; see \
+         `wallaby help files`",
         copy.display()
     )))
 }
