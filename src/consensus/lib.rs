@@ -56,7 +56,7 @@ mod rebuild_tasks;
 pub mod recent;
 pub mod recover_cluster;
 pub mod relocation;
-mod resignation;
+pub mod resignation;
 pub mod rounds;
 pub mod search;
 pub mod slow_disk;

@@ -13,15 +13,47 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
+use serde::{Deserialize, Serialize};
 
 use crate::consensus::Consensus;
 use crate::error::StepDownError;
 use crate::progress::MembersProgress;
 use crate::raft::membership;
+use runtime::call::call;
 use runtime::environment::Environment;
 use runtime::health::Health;
+use runtime::request;
 use store::members::is_quorum;
+
+/// Asks for a member's latest sync. Release 0.3 reports no slow disk, so it is never asked.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct SyncTimeRequest;
+request!(SyncTime, Control, SyncTimeRequest => LatestSync);
+
+/// The last sync that has ended on a node.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub struct LatestSync {
+    took: Duration,
+    since_start: Duration,
+}
+
+impl LatestSync {
+    /// Returns that of this node.
+    pub fn of(health: &Health) -> Self {
+        let latency = health.disk.calls.sync_latency();
+        Self {
+            took: latency.latest(),
+            since_start: latency.latest() + latency.age(),
+        }
+    }
+
+    /// An earlier sync is no evidence, because both disks may have slowed down since.
+    fn is_clearly_faster_than(self, other: Self) -> bool {
+        self.since_start <= other.since_start && self.took < other.took / 2
+    }
+}
 
 /// Gives up the leadership of one replica without using its disk.
 pub(crate) struct Resignation {
@@ -73,10 +105,11 @@ impl Resignation {
         let term = term.ok_or(StepDownError::NotLeader)?;
         if !disk.has_resigned(term) {
             self.progress.poll_all_progress(POLL_TIMEOUT).await;
+            let has_healthy_majority = self.has_healthy_majority().await;
             if !disk.is_stalled() {
                 return Err(StepDownError::NotLeader);
             }
-            if !self.has_healthy_majority() {
+            if !has_healthy_majority {
                 return Err(StepDownError::NoHealthySuccessor);
             }
             tracing::warn!(term, "giving up leadership because the disk hangs");
@@ -99,20 +132,38 @@ impl Resignation {
     ///
     /// A voter that this node cannot reach counts if a healthy peer reaches it. The two can hold an
     /// election, but not while this node's heartbeats renew the lease of that peer.
-    fn has_healthy_majority(&self) -> bool {
+    async fn has_healthy_majority(&self) -> bool {
         let progress = &self.progress;
         let direct = progress.healthy_peers();
         let reports = direct.iter().filter_map(|id| progress.health(*id).report);
         let indirect = reports
             .flat_map(|report| report.healthy_peers)
             .filter(|id| progress.health(*id).is_unreachable);
-        let mut healthy: BTreeSet<u64> = indirect.chain(direct.iter().copied()).collect();
-        if self.health.disk.hung().is_none() {
-            // The writer is only late, as that of an equally slow successor would be.
-            healthy
-                .retain(|id| !progress.is_disk_slow(*id) || self.progress.is_clearly_faster(*id));
+        let healthy: BTreeSet<u64> = indirect.chain(direct.iter().copied()).collect();
+        // A writer that is only late would be just as late on an equally slow successor.
+        let is_hung = self.health.disk.hung().is_some();
+        let (mut faster, slow): (BTreeSet<_>, BTreeSet<_>) = healthy
+            .iter()
+            .partition(|id| is_hung || !progress.is_disk_slow(**id));
+        let config = membership(self.consensus.raft());
+        if is_quorum(&config, &healthy) && !is_quorum(&config, &faster) {
+            faster.extend(self.clearly_faster(&slow).await);
         }
-        is_quorum(&membership(self.consensus.raft()), &healthy)
+        is_quorum(&config, &faster)
+    }
+
+    /// Returns those `peers` whose disk is now clearly faster than this node's. They must be asked,
+    /// because a late writer makes no commits that would measure them.
+    async fn clearly_faster(&self, peers: &BTreeSet<u64>) -> Vec<u64> {
+        let own = LatestSync::of(&self.health);
+        let mut members = self.consensus.known_members();
+        members.retain(|member| peers.contains(&member.raft_id));
+        let calls = members.into_iter().map(|member| async move {
+            let peer = self.consensus.peer(&member);
+            let sync = call(&peer, &SyncTimeRequest, POLL_TIMEOUT).await.ok()?;
+            sync.is_clearly_faster_than(own).then_some(member.raft_id)
+        });
+        join_all(calls).await.into_iter().flatten().collect()
     }
 
     /// Allows for the lease and several rounds of voting.

@@ -24,6 +24,7 @@ use consensus::peers::wire::{
 };
 use consensus::progress::ProgressRequest;
 use consensus::recent::{EventsRequest, SamplesRequest};
+use consensus::resignation::SyncTimeRequest;
 use runtime::call::{Call, CallError, Kind, Request};
 use store::identity::Identity;
 use store::manifest::Manifest;
@@ -86,6 +87,7 @@ fn decoders(kind: Kind) -> [Decoder; 2] {
         Kind::Pages => call::<PagesRequest>(),
         Kind::Events => call::<EventsRequest>(),
         Kind::Samples => call::<SamplesRequest>(),
+        Kind::SyncTime => call::<SyncTimeRequest>(),
         Kind::LogPage => call::<PageRequest>(),
         Kind::ActiveRequests => call::<ActiveRequestsQuery>(),
     }

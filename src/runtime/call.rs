@@ -67,6 +67,8 @@ pub enum Kind {
     Events,
     /// Fetches recent metrics.
     Samples,
+    /// Asks how long the peer's latest sync took.
+    SyncTime,
 }
 
 impl Kind {

@@ -160,6 +160,7 @@ fn peer_message(name: &str) -> Vec<u8> {
         "append request"
         | "forwardstream request"
         | "samples request"
+        | "synctime request"
         | "appliedindex request"
         | "currentvote request" => Vec::new(),
         "currentvote response" => vec![0, 1, 2, 9, 1],
@@ -202,6 +203,7 @@ fn peer_message(name: &str) -> Vec<u8> {
         "events request" => [vec![1, 1, 9, 3, 1, 7], string("DROP")].concat(),
         "events response" => [vec![0, 1, 9, 0, 0], string("leader")].concat(),
         "samples response" => [vec![0, 1], string("{}")].concat(),
+        "synctime response" => vec![0, 1, 9, 2, 0],
         "logpage request" => vec![4, 9],
         "logpage response" => [vec![0, 4, 5, 1, 5], string("delta")].concat(),
         "activerequests request" => b"\x01\x01u\x01p\x01\x02id".to_vec(),

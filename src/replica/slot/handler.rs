@@ -26,6 +26,7 @@ use consensus::peers::wire::{
 use consensus::progress::{ProgressReport, ProgressRequest};
 use consensus::raft::leader_addr;
 use consensus::recent::{SamplesRequest, serve_events};
+use consensus::resignation::{LatestSync, SyncTimeRequest};
 use consensus::{lost_quorum, match_index};
 use runtime::auth::Permission;
 use runtime::blocking::{blocking, blocking_in_place};
@@ -182,6 +183,7 @@ impl PeerHandler {
     }
 
     /// Serves a call. The parameter of each handler determines the request's type.
+    #[expect(clippy::too_many_lines, reason = "one arm for each kind of request")]
     async fn serve_call(&self, peer: &PeerReplica, call: Incoming) -> Result<Vec<u8>, Rejection> {
         match call.kind {
             Kind::Greeting => call.serve(|request| self.handle_greeting(request)).await,
@@ -244,6 +246,10 @@ impl PeerHandler {
             Kind::Samples => {
                 let samples = self.0.samples.lock().clone();
                 call.serve(|SamplesRequest| ready(Ok(samples))).await
+            }
+            Kind::SyncTime => {
+                let sync = LatestSync::of(&self.replica()?.env.health);
+                call.serve(|SyncTimeRequest| ready(Ok(sync))).await
             }
             Kind::Append | Kind::Snapshot | Kind::Load | Kind::ForwardStream => {
                 Err(Rejection::UnknownKind)

@@ -190,9 +190,6 @@ fn leader_stays_without_a_clearly_faster_majority() {
         let (cluster, leader) = start(3);
         let term = cluster.status(leader).term;
         for delays_ms in [[900, 1, 900], [900, 700, 700], [3000; 3]] {
-            // Only commits measure the followers. If all disks slow down during a checkpoint, the
-            // leader takes the others to be faster, and resigns needlessly.
-            sleep(Duration::from_secs(15));
             delay(&cluster, leader, &delays_ms);
             for _ in 0..10 {
                 let _ = cluster.commit(leader, &[INSERT]);
@@ -210,6 +207,25 @@ fn leader_stays_without_a_clearly_faster_majority() {
         let _ = cluster.outcome(pending).unwrap();
         assert_eq!(cluster.wait_leader_other_than(leader), successor);
         assert_rows(&cluster, 31);
+    });
+}
+
+#[test]
+fn slowdown_during_a_checkpoint_moves_leadership_only_to_faster_disks() {
+    simulated(|| {
+        let (cluster, leader) = start(3);
+        let term = cluster.status(leader).term;
+        for (delays_ms, elections) in [([3000; 3], 0), ([3000, 400, 400], 1)] {
+            delay(&cluster, leader, &[400; 3]);
+            sleep(Duration::from_secs(30));
+            let _ = cluster.commit(leader, &["INSERT INTO t VALUES(randomblob(300000))"]);
+            sleep(Duration::from_secs(1));
+            delay(&cluster, leader, &delays_ms);
+            sleep(Duration::from_secs(60));
+            let now = cluster.status(cluster.wait_leader()).term;
+            assert_eq!(now, term + elections, "{delays_ms:?}");
+        }
+        assert_rows(&cluster, 2);
     });
 }
 
