@@ -209,9 +209,10 @@ impl Slot {
                 } => {
                     replica.abandon().await;
                 }
-                SlotState::Opening | SlotState::Failed { .. } | SlotState::Closed => {}
+                SlotState::Opening | SlotState::Failed { .. } | SlotState::Closed { .. } => {}
             }
-            self.cell.set(SlotState::Closed);
+            let has_failed = self.cell.state().has_failed();
+            self.cell.set(SlotState::Closed { has_failed });
             self.disk_space.close();
             self.endpoint.close().await;
             DirectoryLock(self.log_files.lock().take())
@@ -232,7 +233,7 @@ impl Slot {
             SlotState::Open(replica) if !replica.group.consensus.is_closing() => {
                 Ok(UsedReplica::new(replica))
             }
-            SlotState::Open(_) | SlotState::Failed { .. } | SlotState::Closed => {
+            SlotState::Open(_) | SlotState::Failed { .. } | SlotState::Closed { .. } => {
                 let reason = CLOSED_REASON.to_owned();
                 Err(RequestError::OutOfService(reason))
             }

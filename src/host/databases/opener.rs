@@ -369,8 +369,8 @@ impl Opener {
         let closing = async move {
             replica.stop_jobs().await;
             this.inventory.sample(key, replica.database());
-            let has_failed = replica.database().group().has_failed();
             drop(this.registry.close(key.id).await);
+            let has_failed = replica.database().group().has_failed();
             let dir = this.directory.replica(key.id);
             let read = move || (scrub_files::scrubbed_at(&dir), scrub_files::finding(&dir));
             let (scrubbed_at, finding) = blocking(read).await;

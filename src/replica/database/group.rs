@@ -109,7 +109,7 @@ impl<'a> Group<'a> {
     /// Whether this replica has failed, and has not been reopened since.
     #[must_use]
     pub fn has_failed(self) -> bool {
-        self.slot.health.failure().is_some() || self.slot.cell.state().failure().is_some()
+        self.slot.health.failure().is_some() || self.slot.cell.state().has_failed()
     }
 
     /// Whether this replica has won an election, even if it has committed nothing since.

@@ -28,16 +28,23 @@ pub(crate) enum SlotState {
         /// The failed replica, until it is closed.
         closing: Option<Arc<Replica>>,
     },
-    Closed,
+    Closed {
+        /// Whether the replica failed before or during its close.
+        has_failed: bool,
+    },
 }
 
 impl SlotState {
+    pub(crate) fn has_failed(&self) -> bool {
+        matches!(self, Self::Closed { has_failed: true }) || self.failure().is_some()
+    }
+
     /// The message for clients if the replica has failed.
     pub(crate) fn failure(&self) -> Option<String> {
         let cause = match self {
             Self::Open(replica) => replica.env.health.failure()?,
             Self::Failed { cause, .. } => cause.clone(),
-            Self::Opening | Self::Closed => return None,
+            Self::Opening | Self::Closed { .. } => return None,
         };
         Some(format!("the database is being reopened: {cause}"))
     }
@@ -52,7 +59,7 @@ impl ReplicaCell {
     pub(crate) fn get(&self) -> Option<Arc<Replica>> {
         match self.state() {
             SlotState::Open(replica) => Some(replica),
-            SlotState::Opening | SlotState::Failed { .. } | SlotState::Closed => None,
+            SlotState::Opening | SlotState::Failed { .. } | SlotState::Closed { .. } => None,
         }
     }
 

@@ -14,7 +14,7 @@ use wal_tests::hrana::{Error, Stream};
 use wal_tests::process;
 
 use super::tenants::{add, assert_rows, insert, restart, start};
-use super::tenants::{wait_replicated, wait_rows, wait_stored};
+use super::tenants::{wait_at_rest, wait_replicated, wait_rows, wait_stored};
 
 /// Three nodes with sleeping databases.
 fn asleep<const N: usize>(names: [&str; N]) -> (ProcessCluster, [Value; N]) {
@@ -148,6 +148,23 @@ fn database_with_only_corrupt_replicas_is_never_available() {
         let body = api(cluster.address(0), "POST", "/acme/recover", &json!({})).body;
         body.contains("rescued").then_some(()).ok_or(body)
     });
+}
+
+#[test]
+fn replica_that_fails_while_it_closes_is_not_healthy() {
+    let (mut cluster, [record]) = asleep(["acme"]);
+    // The database sleeps before it is due for a checkpoint, so only its close writes this file.
+    let obstacle = replica_dir(&cluster, 1, &record).join("checkpoint.tmp");
+    insert(&cluster, 1, "acme", "later");
+    cluster.wait("the obstacle", |_| {
+        fs::create_dir(&obstacle).map_err(|error| error.to_string())
+    });
+    insert(&cluster, 0, "acme", "latest");
+    wait_asleep(&mut cluster, &record);
+    cluster.wait_problem(0, "service", &["acme", "node2"]);
+    fs::remove_dir(obstacle).unwrap();
+    wait_rows(&mut cluster, 1, "acme", &["acme", "later", "latest"]);
+    wait_at_rest(&mut cluster, &[record]);
 }
 
 #[test]
