@@ -88,8 +88,8 @@ fn applies_to_default(entry: &Json, permission: &str) -> bool {
     let has = |name: &str| names.iter().any(|it| it == name);
     match permission {
         "ui" => true,
-        "databases" | "join" | "join-read-only" | "leader-ops" | "remove" | "snapshot"
-        | "status" => has("*"),
+        "databases" | "join" | "join-read-only" | "leader-ops" | "purge" | "remove"
+        | "snapshot" | "status" => has("*"),
         _ => has("*") || has("default"),
     }
 }
