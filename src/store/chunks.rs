@@ -180,6 +180,21 @@ fn patch_flags(chunk: &Delta) -> impl Iterator<Item = bool> + '_ {
     entries.flat_map(|entry| std::iter::repeat_n(entry.stored == Stored::Patch, entry.pages))
 }
 
+/// The pages whose previous versions a transaction requires.
+pub(crate) fn base_pages(
+    earlier: Option<&StagedChunks>,
+    last: &Delta,
+) -> Result<Vec<PageNumber>, pages::Error> {
+    let earlier = earlier.into_iter().flat_map(StagedChunks::chunks);
+    let mut bases = Vec::new();
+    for chunk in earlier.chain([Ok(last.clone())]) {
+        let chunk = chunk?;
+        let pages = chunk.page_numbers().zip(patch_flags(&chunk));
+        bases.extend(pages.filter_map(|(page, is_patch)| is_patch.then_some(page)));
+    }
+    Ok(bases)
+}
+
 /// Whether applying a transaction requires the previous versions of its pages.
 pub(crate) fn has_patches(earlier: Option<&StagedChunks>, last: &Delta) -> bool {
     earlier.is_some_and(|earlier| earlier.has_patches) || !last.is_self_contained()

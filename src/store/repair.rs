@@ -356,6 +356,25 @@ impl Repairs {
         );
     }
 
+    /// Repairs pages without the repair task, which does not run while the log is replayed, and
+    /// without a time limit for the disk. Returns `false` if no node supplies one of them. Blocks,
+    /// and must not be called from async code.
+    pub(crate) fn repair_now(&self, corrupted: &[CorruptPage]) -> Result<bool, pages::Error> {
+        let Some(page_check) = self.page_check.get() else {
+            return Ok(false);
+        };
+        let size = page_check.page_size();
+        for wanted in corrupted.chunks(PAGES_PER_REQUEST_MAX.min(REPLY_BYTES_MAX / size.len())) {
+            for (corruption, image) in self.runtime.block_on(self.images(wanted, size)) {
+                page_check.repair(corruption, &image)?;
+            }
+            if !wanted.iter().all(|page| page_check.recheck(page.location)) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Repairs the corrupt pages that prevent the database from opening. Returns whether all were
     /// repaired. Blocks, and must not be called from async code.
     pub(crate) fn repair_before_open(

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use wal_tests::client::{Client, Outcome};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::seed::{Random, seed};
+use wal_tests::stalling_disk::{Calls, Stall};
 
 const PAGE_BYTES: usize = 4096;
 const ROWS: u64 = 1500;
@@ -80,7 +81,6 @@ fn flip(file: &Path, offset: u64, bit: usize) {
     file.read_exact_at(&mut byte, offset).unwrap();
     byte[0] ^= 1 << bit;
     file.write_all_at(&byte, offset).unwrap();
-    println!("flipped bit {bit} at {offset}");
 }
 
 /// Flips one bit in each of `count` random pages of `t`, which has all pages but the first few.
@@ -164,16 +164,31 @@ fn corrupt_page_is_repaired_before_statement_returns() {
 #[test]
 fn corrupt_page_is_repaired_before_delta_is_applied() {
     let mut random = Random::new(seed());
-    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &["-scrub-rate", "0"]);
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &["-scrub-rate", "0"]);
+    if !cluster.use_stalling_disks() {
+        return println!("skipped: stalling a disk needs seccomp notifications");
+    }
+    cluster.start_all(&Formation::Expect);
     filled(&mut cluster);
     let leader = cluster.wait_leader();
     let follower = (leader + 1) % 3;
+    // The write now needs the follower, which thus cannot lag until the base pages are gone.
+    cluster.kill((leader + 2) % 3);
     let file = main_file(&cluster, follower);
     let all = pages(&file);
     flip_pages(&mut random, &file, all - 10);
+    cluster.disk(follower).add(Stall {
+        calls: Calls::Syncs,
+        path: file,
+        delay: None,
+    });
     let sql = "UPDATE t SET v = 'z' || substr(v, 2) WHERE id % 97 = 0";
     let written = cluster.client().execute_sql(cluster.address(leader), sql);
     let _ = written.expect_success();
+    cluster.wait_log(follower, "fetched valid copies");
+    // The first repair outlasts a statement's wait for one, and the leader's idle checkpoint.
+    std::thread::sleep(Duration::from_secs(3));
+    cluster.disk(follower).set(None);
     cluster.wait_converged();
     let state = repair(&cluster, follower);
     assert!(state["repaired"].as_u64() > Some(5), "{state}");

@@ -1,12 +1,11 @@
 //! Writes replicated pages into the database: deltas from the log, and received snapshots.
 
 use super::{DatabaseState, Storage};
-use crate::chunks::{StagedChunks, all_pages, first_hash, has_patches};
+use crate::chunks::{StagedChunks, all_pages, base_pages, first_hash, has_patches};
 use crate::received_snapshot::ReceivedSnapshot;
-use crate::repair::wait_for_repair;
 use crate::spool::Spool;
 use crate::watches::DurableCheckpoint;
-use pages::{Change, Database, DiskTarget, Installation, disk_call};
+use pages::{Change, CorruptPage, Database, DiskTarget, Installation, disk_call};
 use raft_log::codec::encode_membership;
 use runtime::counters::NodeCounter;
 use runtime::error::Error;
@@ -24,9 +23,16 @@ impl Storage<'_> {
             DatabaseState::Open(open) => {
                 let before = first_hash(earlier, delta)?;
                 let mut injected = inject_delta(&mut open.database, delta, earlier);
-                while let Err(pages::Error::CorruptPage(corruption)) = injected
-                    && wait_for_repair(self.repairs, corruption)
-                {
+                while let Err(pages::Error::CorruptPage(first)) = injected {
+                    // The peers overwrite the base pages at their next checkpoint, so the corrupt
+                    // ones are fetched together, instead of one after each sync.
+                    let mut corrupt = corrupt_bases(&open.database, delta, earlier)?;
+                    if !corrupt.contains(&first) {
+                        corrupt.push(first);
+                    }
+                    if !self.repairs.repair_now(&corrupt)? {
+                        break;
+                    }
                     injected = inject_delta(&mut open.database, delta, earlier);
                 }
                 // Only the in-memory page hashes may be wrong, so recompute them and retry.
@@ -150,6 +156,23 @@ impl Storage<'_> {
             .check_snapshot(database_bytes, 0, bytes..=bytes)
             .is_ok()
     }
+}
+
+fn corrupt_bases(
+    database: &Database,
+    delta: &Delta,
+    earlier: Option<&StagedChunks>,
+) -> Result<Vec<CorruptPage>, pages::Error> {
+    let published = database.published()?;
+    let mut image = vec![0; delta.header().page_size.len()];
+    let mut corrupt = Vec::new();
+    for page in base_pages(earlier, delta)? {
+        match published.read(page, &mut image) {
+            Err(pages::Error::CorruptPage(corruption)) => corrupt.push(corruption),
+            read => read?,
+        }
+    }
+    Ok(corrupt)
 }
 
 fn inject_delta(
