@@ -104,6 +104,11 @@ impl Replica {
             log.close();
         })
         .await;
+        // The task that watches the log may end before it sees an error of the closing write.
+        let failure = self.store.log.failed().borrow().clone();
+        if let Some(error) = failure {
+            self.env.health.fail(format!("the log has failed: {error}"));
+        }
         self.writes.close();
         self.env.tasks.close().await;
     }

@@ -157,9 +157,15 @@ impl<'a> Storage<'a> {
                 CloseMode::Sleep => Database::close_and_remove_wal,
             };
             if self.health.failure().is_none()
-                && let Err(error) = close(database)
+                && let Err(error) = close(database).map_err(Error::from)
             {
-                tracing::warn!(%error, "closing the database failed");
+                // A full disk has its own check, and the next opening recovers as after a crash.
+                if error.is_disk_full() {
+                    tracing::warn!(%error, "the database is not marked as cleanly closed");
+                } else {
+                    self.health
+                        .fail(format!("cannot close the database: {error}"));
+                }
             }
         }
     }

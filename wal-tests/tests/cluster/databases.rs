@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raft_log::log::{File, Files, RealFiles};
 use replica::Database;
-use runtime::config::DatabaseConfig;
+use runtime::config::{CloseMode, DatabaseConfig};
 use runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
 use sql::RequestKind;
 use sql::{StatementResult, Value};
@@ -282,6 +282,30 @@ fn error_panic_or_hang_in_one_replica_leaves_the_other_serving() {
     assert_eq!(numbers(&nodes, &healthy), [-3, -2, -1]);
     let health = format!("{:?}", healthy.monitor().health().findings);
     assert!(!health.contains("reopened"), "{health}");
+}
+
+#[test]
+fn error_while_the_log_or_the_database_closes_is_a_failure() {
+    let (dir, control) = (scratch::in_memory(), Arc::<Control>::default());
+    let nodes = InProcessCluster::start(1, 0, |_| ());
+    let mut config = control.config(dir.path());
+    config.close_mode = CloseMode::Sleep;
+    let fails_after = |number, fault: &dyn Fn()| {
+        let database = open(&nodes, 0, ONE, config.clone());
+        insert(&nodes, &database, number);
+        fault();
+        close(&nodes, 0, ONE);
+        database.group().has_failed()
+    };
+    assert!(!fails_after(1, &|| ()));
+    assert!(fails_after(2, &|| control.set(SyncFault::Error)));
+    let wal_index = config.data_dir.join("db.sqlite-shm");
+    assert!(fails_after(3, &|| {
+        std::fs::remove_file(&wal_index).unwrap();
+        std::fs::create_dir(&wal_index).unwrap();
+    }));
+    std::fs::remove_dir(wal_index).unwrap();
+    assert_eq!(numbers(&nodes, &open(&nodes, 0, ONE, config)), [1, 2, 3]);
 }
 
 /// Starts nodes whose default database has a controlled log.
