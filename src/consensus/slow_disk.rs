@@ -99,9 +99,9 @@ fn slow(latest: Duration) -> Problem {
 fn unusable(error: &Error) -> Problem {
     Problem::critical(
         format!("The node cannot use its data directory: {error}."),
-        "Check that the volume is mounted and writable, and the limit on open files. If the files \
-         are lost, restart the node with an empty data directory and -join. Take a backup first \
-         if it is the only node.",
+        "Check that the volume is mounted and writable, and the limit on open files. If only this \
+         node of several has lost its files, restart it with an empty data directory and -join. \
+         Otherwise take a backup now, kill no node, and see `wallaby help files`.",
     )
 }
 

@@ -10,10 +10,11 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use crate::identity::{self, Identity};
-use crate::{reply_cache, settings};
+use crate::{rebuild, reply_cache, settings};
 use pages::{CheckpointRecord, StartLock};
 use runtime::config::{DatabaseConfig, NodeConfig, check};
 use runtime::error::Error;
+use wal::ClusterId;
 
 /// Creates the data directory if necessary and writes this node's identity into it.
 ///
@@ -60,6 +61,15 @@ fn expect_unused(dir: &Path) -> Result<(), Error> {
     }
     for name in NAMES {
         if is_used(&dir.join(name))? {
+            // A node that is deleted while it runs writes some of its files again.
+            if let Some(copy) = rescued_copies(dir).next() {
+                return Err(Error::Configuration(format!(
+                    "the files of this node were deleted while it ran, and it saved its database \
+                     in {}, which may be the last copy. Move the data directory aside, keep it, \
+                     and see `wallaby help files`",
+                    copy.display()
+                )));
+            }
             return Err(Error::Configuration(format!(
                 "{dir} contains {name:?} but no {identity:?} file, so it is not a Wallaby data \
                  directory. Nothing was changed. Move it aside, and start this node with an empty \
@@ -88,28 +98,41 @@ fn expect_converted(dir: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// Where a replica in `dir` saves its deleted database file now.
-pub(crate) fn rescue_dir(dir: &Path) -> PathBuf {
+/// Where a replica in `dir` saves its deleted database file now: `rescued-SECONDS-CLUSTER`.
+pub(crate) fn rescue_dir(dir: &Path, cluster: ClusterId) -> PathBuf {
     let seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    dir.join(format!("{RESCUED}{seconds}"))
+    dir.join(format!("{RESCUED}{seconds}-{cluster}"))
 }
 
-/// Checks that a new cluster in `dir` would not silently take the place of a deleted one. Blocks.
+/// The complete copies in `dir`.
+fn rescued_copies(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    (fs::read_dir(dir).into_iter().flatten().flatten())
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with(RESCUED))
+        .map(|entry| entry.path())
+        .filter(|path| path.join(StartLock::FILE_NAME).exists())
+}
+
+/// Checks that a node without a log would not silently put another cluster in the place of a
+/// deleted one. `joined` is the cluster that it joins, or `None` if it starts one. Blocks.
 ///
 /// # Errors
 ///
-/// `Configuration` if `dir` contains the rescued copy of a database.
-pub fn expect_no_rescued_copy(dir: &Path) -> Result<(), Error> {
-    let copy = (fs::read_dir(dir).into_iter().flatten().flatten())
-        .filter(|entry| entry.file_name().to_string_lossy().starts_with(RESCUED))
-        .map(|entry| entry.path())
-        .find(|path| path.join(StartLock::FILE_NAME).exists());
-    let Some(copy) = copy else { return Ok(()) };
+/// `Configuration` if `dir` contains a copy that was rescued from any other cluster.
+pub fn expect_no_foreign_copy(dir: &Path, joined: Option<ClusterId>) -> Result<(), Error> {
+    // A rebuilding node returns to its own peers, whose ID a manual recovery may have changed.
+    if joined.is_some() && dir.join(rebuild::PLAN_FILE).exists() {
+        return Ok(());
+    }
+    let is_foreign =
+        |copy: &PathBuf| joined.is_none_or(|id| !copy.to_string_lossy().ends_with(&id.to_string()));
+    let Some(copy) = rescued_copies(dir).find(is_foreign) else {
+        return Ok(());
+    };
+    let action = joined.map_or("start", |_| "join");
     Err(Error::Configuration(format!(
-        "this node would start a new cluster without the data in {}, which it saved when its files \
-         were deleted. If the cluster still runs, move the whole data directory aside and use \
-         -join. Otherwise move the copy out of it, start the node again and load the copy; see \
-         `wallaby help files`",
+        "this node would {action} a new cluster without the data in {}, which it saved when its \
+         files were deleted. Move the data directory aside and keep it. Then -join the old \
+         cluster if it still runs, or see `wallaby help files`",
         copy.display()
     )))
 }

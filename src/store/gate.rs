@@ -111,6 +111,10 @@ impl GateState {
         })
     }
 
+    pub(crate) const fn cluster(&self) -> ClusterId {
+        self.origin.cluster
+    }
+
     /// Starts a batch whose commits are proposed with `ticket`. Commits outside a batch are
     /// rejected.
     pub(crate) fn open(&self, ticket: Ticket) {

@@ -13,7 +13,7 @@ use consensus::membership::BootstrapAction;
 use consensus::relocation;
 use runtime::blocking::blocking;
 use runtime::error::Error;
-use store::data_dir::expect_no_rescued_copy;
+use store::data_dir::expect_no_foreign_copy;
 use store::disk_space::BlockedOperation;
 use store::recovery::{Recovered, recover};
 use transport::BoxFuture;
@@ -91,9 +91,10 @@ pub(super) async fn open_replica(
         .as_ref()
         .is_none_or(|recovered| recovered.log.last().is_none());
     let (id, settled) = membership.find_or_bootstrap(endpoint, pristine).await?;
-    if matches!(settled, BootstrapAction::Initialize(_)) {
+    if pristine {
         let dir = options.data_dir.clone();
-        blocking(move || expect_no_rescued_copy(&dir)).await?;
+        let joined = matches!(settled, BootstrapAction::Wait).then_some(id);
+        blocking(move || expect_no_foreign_copy(&dir, joined)).await?;
     }
     let recovered = match recovered {
         Some(recovered) => recovered,

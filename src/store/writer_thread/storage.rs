@@ -177,7 +177,7 @@ impl<'a> Storage<'a> {
         let Some(page_check) = self.repairs.page_check() else {
             return;
         };
-        let dir = rescue_dir(&self.options.data_dir);
+        let dir = rescue_dir(&self.options.data_dir, self.gate_state.cluster());
         let rescued = loop {
             let may_wait = self.health.failure().is_some()
                 && self.repairs.is_alone()

@@ -221,6 +221,10 @@ fn corrupt_checkpoint_record_triggers_rebuild() {
     let record = cluster.data_dir(node).join("checkpoint");
     let bytes = usize::try_from(record.metadata().unwrap().len()).unwrap();
     flip(&mut random, &record, 12, bytes);
+    // A copy that was rescued before the cluster got its current ID must not stop the rebuild.
+    let rescued = cluster.data_dir(node).join("rescued-1-0123");
+    std::fs::create_dir(&rescued).unwrap();
+    std::fs::write(rescued.join("db.sqlite"), "").unwrap();
     cluster.start_node(node);
     assert_rebuilt(&mut cluster, node, &old);
     cluster.assert_healthy_logs();

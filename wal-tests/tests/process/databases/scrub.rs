@@ -286,31 +286,36 @@ fn failed_last_copy_does_not_prevent_a_shutdown() {
 
 #[test]
 fn wiped_cluster_does_not_start_empty_beside_its_rescued_copies() {
-    let mut cluster = start(3);
-    execute(
-        cluster.address(0),
-        "default",
-        "CREATE TABLE t AS SELECT 'a' v",
-    );
-    cluster.wait_converged();
-    let dirs = [0, 1, 2].map(|node| cluster.data_dir(node).to_owned());
-    for (node, dir) in dirs.iter().enumerate() {
+    let mut cluster = ProcessCluster::start(3, &Formation::Join, &[]);
+    let create = "CREATE TABLE t AS SELECT 'a' v";
+    execute(cluster.address(0), "default", create);
+    let wipe = |cluster: &mut ProcessCluster, node| {
         cluster.pause(node);
-        remove(dir);
+        remove(cluster.data_dir(node));
         cluster.terminate(node);
         cluster.resume(node);
         cluster.wait_end(node);
+    };
+    cluster.wait_converged();
+    wipe(&mut cluster, 2);
+    assert_eq!(rescued_rows(cluster.data_dir(2)), "a");
+    restart(&mut cluster, &[2]);
+    cluster.assert_identical();
+
+    (0..3).for_each(|node| wipe(&mut cluster, node));
+    // A checkpoint after the deletion would have left this file.
+    fs::write(cluster.data_dir(2).join("checkpoint"), "record").unwrap();
+    cluster.start_node(2);
+    assert!(!cluster.wait_end(2).success());
+    cluster.wait_log(2, "which may be the last copy");
+    for (node, refusal) in [(0, "would start a new"), (1, "would join a new")] {
+        cluster.start_node(node);
+        assert!(!cluster.wait_end(node).success());
+        cluster.wait_log(node, refusal);
+        assert_eq!(rescued_rows(cluster.data_dir(node)), "a");
+        remove(&file_at(cluster.data_dir(node)));
+        restart(&mut cluster, &[node]);
     }
-    (0..3).for_each(|node| cluster.start_node(node));
-    let founder = cluster.wait("the founder to refuse", |cluster| {
-        let refuses = |node: &usize| cluster.log_text(*node).contains("would start a new");
-        (0..3).find(refuses).ok_or(String::new())
-    });
-    assert!(!cluster.wait_end(founder).success());
-    assert_eq!(cluster.leader(), None);
-    assert_eq!(rescued_rows(&dirs[founder]), "a");
-    remove(&file_at(&dirs[founder]));
-    restart(&mut cluster, &[founder]);
 }
 
 #[test]
