@@ -297,7 +297,9 @@ impl FeedSender {
                 RequestError::OutOfService("this node is shutting down".to_owned())
             }
             () = self.context.evicted() => {
-                RequestError::Busy("this node has too many connections; resume later".to_owned())
+                RequestError::Busy(
+                    "this node has too many connections or open databases; resume later".to_owned(),
+                )
             }
             batch = self.feed.next() => {
                 let batch = batch?;

@@ -7,13 +7,21 @@ use pages::Shortage;
 use runtime::checks::Problem;
 
 pub(super) fn contention() -> Option<Problem> {
-    let shortages = Shortage::recent(SHOWN_FOR).into_iter();
+    let shortages = Shortage::recent(SHOWN_FOR);
+    let flags = if shortages.contains_key(&Shortage::Places) {
+        "-memory-limit and, if it is set, -database-max-open"
+    } else {
+        "-memory-limit"
+    };
+    let shortages = shortages.into_iter();
     let shortages = shortages.map(|(shortage, names)| format!("{shortage} ({})", names.join(", ")));
     let list = shortages.reduce(|list, next| format!("{list}; {next}"))?;
     Some(Problem::warning(
         format!("The databases that held the most had to give up {list}."),
-        "Look at the clients of those databases, or raise -memory-limit. This warning ends after \
-         25 seconds.",
+        format!(
+            "Look at the clients of those databases, or raise {flags}. This warning ends after \
+             25 seconds."
+        ),
     ))
 }
 

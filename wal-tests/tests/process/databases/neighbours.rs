@@ -135,6 +135,7 @@ fn idle_transactions_and_feeds_give_up_their_places() {
         "/status?key=health",
         "places for open databases (",
     );
+    wait_shown(&mut cluster, "/status?key=health", "-database-max-open");
     assert!(writer.execute(&address, "COMMIT").is_err());
     assert_rows(&cluster, 0, "writer", &["writer"]);
 }
