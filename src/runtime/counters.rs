@@ -150,6 +150,8 @@ counted! {
         SnapshotsInstalled = ("store", "num_restores"),
         /// Times that the database was recovered and reopened after a failure.
         Reopenings = ("store", "reopenings"),
+        /// Times that this node opened a replica of a named database or of the catalog.
+        Wakes = ("store", "wakes"),
         /// Checkpoint records written durably, the equivalent of rqlite's snapshots.
         CheckpointRecords = ("store", "num_snapshots"),
         /// Nodes that this node added to the cluster as leader.

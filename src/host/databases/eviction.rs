@@ -69,17 +69,13 @@ impl Evictor {
     /// Starts attempts to close the replicas that are idle, or least recently used if places are
     /// few.
     fn close_idle(self: &Arc<Self>, mut open: Vec<Arc<OpenReplica>>) {
-        let running = open
-            .iter()
-            .filter(|replica| replica.is_trying_to_sleep())
-            .count();
-        let wanted = (self.places.total() / 8).min(2 * CLOSES_MAX) + self.places.needed();
-        let mut shortage = wanted.saturating_sub(self.places.free() + running);
-        let idle_min = if self.places.waiting() > 0 {
-            IDLE_MIN
-        } else {
-            INSPECTION_INTERVAL
-        };
+        let ages = Vec::from_iter(
+            open.iter()
+                .filter_map(|replica| replica.trying_to_sleep_for()),
+        );
+        let running = ages.len();
+        let places = &self.places;
+        let mut shortage = PlacesToFree::new(places.total(), places.needed(), places.free(), &ages);
         for replica in open
             .iter()
             .filter(|replica| replica.idle_for() >= Some(IDLE_MIN))
@@ -96,26 +92,23 @@ impl Evictor {
                     .saturating_sub(running),
             );
         }
-        if shortage > 0 {
-            // A replica that no client has used goes first.
+        if shortage.places > 0 {
+            // A replica that no client has used goes first, and one that has just refused last.
             open.sort_by_cached_key(|replica| {
                 Reverse((
                     replica.idle_for() == Some(Duration::MAX),
+                    replica.attempted_within(DISPLACE_AFTER).is_none(),
                     replica.inactive_for(),
                 ))
             });
         }
         let attempts = open.into_iter().filter_map(|replica| {
             let idle = replica.idle_for()?;
-            let is_evicted = shortage > 0 && idle >= idle_min;
-            shortage -= usize::from(is_evicted);
+            if let Some(idle_min) = shortage.evict(idle) {
+                return Some((replica, Reason::Evicted(idle_min)));
+            }
             let is_due = idle >= self.sleep_after && replica.database().is_leader();
-            let reason = if is_evicted {
-                Reason::Evicted(idle_min)
-            } else {
-                Reason::Idle
-            };
-            (is_evicted || is_due || self.is_orphan(&replica)).then_some((replica, reason))
+            (is_due || self.is_orphan(&replica)).then_some((replica, Reason::Idle))
         });
         for (replica, reason) in attempts.take(CLOSES_MAX.saturating_sub(running)) {
             self.start_closing(replica, reason);
@@ -218,6 +211,47 @@ impl Evictor {
     }
 }
 
+/// The places that one pass over the replicas is to free.
+///
+/// A database in use will soon wake again, which costs as much as dozens of writes. Such databases
+/// therefore close only for waiting replicas, and few at a time. The open ones keep most of the CPU
+/// time, while requests gather at each sleeping one and share its wake.
+struct PlacesToFree {
+    /// For the waiting replicas, and a few spare places so that the next wakes need not wait.
+    places: usize,
+    /// How many of these may be taken from databases in use.
+    urgent: usize,
+}
+
+impl PlacesToFree {
+    /// `attempts` has the age of each running attempt to close a replica.
+    fn new(total: usize, needed: usize, free: usize, attempts: &[Duration]) -> Self {
+        let spare = (total / 8).min(2 * CLOSES_MAX);
+        let recent = attempts.iter().filter(|age| **age < SLOW_CLOSE).count();
+        Self {
+            places: (needed + spare).saturating_sub(free + attempts.len()),
+            urgent: needed
+                .div_ceil(WAITERS_PER_CLOSE)
+                .saturating_sub(free + recent),
+        }
+    }
+
+    /// Decides whether a replica that has been `idle` here yields its place. If so, returns for how
+    /// long it must also have been idle on the other nodes.
+    fn evict(&mut self, idle: Duration) -> Option<Duration> {
+        let idle_min = if self.urgent > 0 {
+            IDLE_MIN
+        } else {
+            UNUSED_AFTER
+        };
+        (self.places > 0 && idle >= idle_min).then(|| {
+            self.places -= 1;
+            self.urgent = self.urgent.saturating_sub(1);
+            idle_min
+        })
+    }
+}
+
 /// If no place becomes free for this long, replicas are displaced whose clients are quiet.
 const DISPLACE_AFTER: Duration = Duration::from_secs(1);
 const QUIET_MIN: Duration = Duration::from_secs(2);
@@ -230,5 +264,35 @@ pub(crate) const INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) const INSPECTION_INTERVAL: Duration = Duration::from_secs(1);
 /// For how long a replica must have been idle before it yields its place to a waiting one.
 const IDLE_MIN: Duration = Duration::from_millis(50);
+/// A database that has been idle for this long no longer counts as in use.
+const UNUSED_AFTER: Duration = Duration::from_secs(5);
+/// One database in use closes at a time for this many waiting replicas.
+const WAITERS_PER_CLOSE: usize = 8;
+/// An attempt that takes longer waits for a disk or a peer, and does not hold up the next.
+const SLOW_CLOSE: Duration = Duration::from_millis(250);
 /// The limit of concurrent attempts to close a group. Each syncs several files on every replica.
 const CLOSES_MAX: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// How many of 80 replicas that have been idle for `idle_seconds` yield their places.
+    fn evicted(needed: usize, attempts: &[Duration], idle_seconds: u64) -> usize {
+        let mut shortage = PlacesToFree::new(80, needed, 0, attempts);
+        let idle = Duration::from_secs(idle_seconds);
+        (0..80).filter_map(|_| shortage.evict(idle)).count()
+    }
+
+    #[test]
+    fn only_unused_databases_close_for_spare_places() {
+        assert_eq!((evicted(0, &[], 2), evicted(0, &[], 10)), (0, 10));
+    }
+
+    #[test]
+    fn databases_in_use_close_few_at_a_time_unless_closing_is_slow() {
+        assert_eq!((evicted(1, &[], 2), evicted(24, &[], 2)), (1, 3));
+        assert_eq!(evicted(8, &[Duration::from_millis(20)], 2), 0);
+        assert_eq!(evicted(8, &[Duration::from_secs(1)], 2), 1);
+    }
+}

@@ -54,13 +54,19 @@ struct ReplicaState {
     was_leader: bool,
     /// When the replica opened, or was last seen to be idle for long enough to be evicted.
     evictable_at: Instant,
-    /// The earliest time for the next attempt to sleep, or `None` while an attempt is running.
-    next_attempt: Option<Instant>,
+    attempt: SleepAttempt,
     /// The background jobs, which start once the catalog has published the group.
     jobs: Option<Arc<dyn Jobs>>,
     /// The replica's place under `-database-max-open`. The catalog needs none.
     place: Option<Place>,
     is_closed: bool,
+}
+
+/// The attempts to put a replica to sleep, of which one runs at a time.
+#[derive(Clone, Copy)]
+enum SleepAttempt {
+    RunningSince(Instant),
+    AllowedFrom(Instant),
 }
 
 impl OpenReplica {
@@ -76,7 +82,7 @@ impl OpenReplica {
             led_at: now,
             was_leader: false,
             evictable_at: now,
-            next_attempt: Some(now),
+            attempt: SleepAttempt::AllowedFrom(now),
             jobs: None,
             place,
             is_closed: false,
@@ -237,31 +243,32 @@ impl OpenReplica {
     }
 
     pub(crate) fn may_try_to_sleep(&self) -> bool {
-        self.state
-            .lock()
-            .next_attempt
-            .is_some_and(|at| at <= Instant::now())
+        matches!(self.state.lock().attempt, SleepAttempt::AllowedFrom(at) if at <= Instant::now())
     }
 
     /// When the pause after the last attempt to sleep ended, if that was within `period`.
     pub(crate) fn attempted_within(&self, period: Duration) -> Option<Instant> {
-        self.state
-            .lock()
-            .next_attempt
-            .filter(|at| at.elapsed() < period)
+        match self.state.lock().attempt {
+            SleepAttempt::AllowedFrom(at) if at.elapsed() < period => Some(at),
+            _ => None,
+        }
     }
 
-    pub(crate) fn is_trying_to_sleep(&self) -> bool {
-        self.state.lock().next_attempt.is_none()
+    /// The age of the running attempt to sleep, if there is one.
+    pub(crate) fn trying_to_sleep_for(&self) -> Option<Duration> {
+        match self.state.lock().attempt {
+            SleepAttempt::RunningSince(at) => Some(at.elapsed()),
+            SleepAttempt::AllowedFrom(_) => None,
+        }
     }
 
     /// Records that an attempt to sleep is running, until [`Self::postpone_sleep`] is called.
     pub(crate) fn mark_trying_to_sleep(&self) {
-        self.state.lock().next_attempt = None;
+        self.state.lock().attempt = SleepAttempt::RunningSince(Instant::now());
     }
 
     pub(crate) fn postpone_sleep(&self, until: Instant) {
-        self.state.lock().next_attempt = Some(until);
+        self.state.lock().attempt = SleepAttempt::AllowedFrom(until);
     }
 
     pub(crate) async fn lock_for_move(&self) -> tokio::sync::MutexGuard<'_, ()> {

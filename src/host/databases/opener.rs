@@ -31,6 +31,7 @@ use runtime::authorizer::Authorizer;
 use runtime::blocking::blocking;
 use runtime::checks::{Check, Problem};
 use runtime::config::{DatabaseConfig, NodeConfig};
+use runtime::counters::NodeCounter;
 use runtime::error::Error;
 use runtime::health_report::BackupSettings;
 use runtime::tasks::Tasks;
@@ -169,6 +170,7 @@ impl Opener {
             if !this.may_have_granted_lease(key, database.config().election_timeout()) {
                 database.group().end_lease();
             }
+            this.resources.counters.count(NodeCounter::Wakes);
             let replica = Arc::new(OpenReplica::new(key, database, place));
             let guard = DatabaseGuard::new(&replica, purpose);
             this.registry.admit(&replica);

@@ -10,7 +10,7 @@ use wal_tests::subprocess::simulated;
 
 use crate::in_flight::fixture::three_nodes;
 
-fn counter(cluster: &InProcessCluster, node: usize, counter: NodeCounter) -> u64 {
+pub(crate) fn counter(cluster: &InProcessCluster, node: usize, counter: NodeCounter) -> u64 {
     cluster.node(node).counters().all()[counter.index()].value
 }
 

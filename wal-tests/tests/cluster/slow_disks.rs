@@ -4,15 +4,13 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use host::{DatabaseId, DatabaseState, Location, Seed};
-use runtime::requests::SqlRequest;
-use runtime::status::NodeStatus;
-use sql::RequestKind;
 use wal_tests::checker::liveness::commit_limit;
-use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
+use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::simulation::disk::Disk;
 use wal_tests::simulation::threads::DiskSpeed;
 use wal_tests::subprocess::simulated;
+
+use crate::named::{create, write};
 
 const TABLE: &str = "CREATE TABLE t(v)";
 const INSERT: &str = "INSERT INTO t VALUES(randomblob(20000))";
@@ -312,49 +310,12 @@ fn leader_stands_again_if_its_successor_has_died() {
     });
 }
 
-/// Creates a named database. On slow disks, the work continues after a request has timed out.
-fn create(cluster: &InProcessCluster) -> DatabaseId {
-    let host = cluster.host(0);
-    cluster.join(cluster.at(0, |_| async move {
-        for _ in 0..20 {
-            let created = host
-                .databases()
-                .admin()
-                .create("a".parse().unwrap(), Seed::Empty, None)
-                .await;
-            match host.databases().find("a").await {
-                Ok(record) if record.state() != DatabaseState::Creating => return record.uuid,
-                _ => println!("{:?}", created.err()),
-            }
-            tokio::time::sleep(Duration::from_secs(10)).await;
-        }
-        panic!("the database was not created");
-    }))
-}
-
-/// Writes to a named database, and returns its status.
-fn write(cluster: &InProcessCluster, uuid: DatabaseId, sql: &str) -> Result<NodeStatus, String> {
-    let host = cluster.host(0);
-    let write = SqlRequest::new(request(&[sql], RequestKind::Execute), WAIT_TIMEOUT);
-    cluster.join(cluster.at(0, |_| async move {
-        let Ok(Location::Here(database)) = host.databases().locate(uuid).await else {
-            return Err("the database has not woken".to_owned());
-        };
-        let response = database
-            .run(write)
-            .await
-            .map_err(|error| error.to_string())?;
-        assert!(response.raft_index.is_some(), "{response:?}");
-        Ok(database.monitor().status())
-    }))
-}
-
 #[test]
 #[ignore = "long: cargo test-all"]
 fn database_sleeps_and_wakes_at_any_sync_delay() {
     simulated(|| {
         let (cluster, _) = start(3);
-        let uuid = create(&cluster);
+        let uuid = create(&cluster, "a");
         let mut term = write(&cluster, uuid, TABLE).unwrap().term;
         let mut sleep_time = Duration::from_secs(5);
         for delays_ms in [[1; 3], [600; 3], [1, 3000, 3000], [3000; 3]] {
@@ -388,7 +349,7 @@ fn cluster_forms_and_creates_a_database_on_slow_disks() {
         }
         sleep(WAIT_TIMEOUT);
         let _ = cluster.commit(cluster.wait_leader(), &[TABLE, INSERT]);
-        write(&cluster, create(&cluster), TABLE).unwrap();
+        write(&cluster, create(&cluster, "a"), TABLE).unwrap();
         assert_rows(&cluster, 1);
     });
 }
@@ -401,7 +362,7 @@ fn database_wakes_with_a_long_election_timeout() {
             options.databases.sleep_after = Duration::from_secs(1);
         });
         cluster.wait_leader();
-        let uuid = create(&cluster);
+        let uuid = create(&cluster, "a");
         let before = write(&cluster, uuid, TABLE).unwrap();
         // So soon after the start, each replica still honors the lease of an earlier process.
         sleep(Duration::from_secs(3));
@@ -413,7 +374,7 @@ fn database_wakes_with_a_long_election_timeout() {
 fn unacknowledged_entries_do_not_hold_up_a_sleep() {
     simulated(|| {
         let (cluster, _) = start(3);
-        let uuid = create(&cluster);
+        let uuid = create(&cluster, "a");
         let before = write(&cluster, uuid, TABLE).unwrap();
         let leads = |name| before.members.iter().any(|it| it.leader && it.name == name);
         let hung = if leads("node2") { 2 } else { 1 };

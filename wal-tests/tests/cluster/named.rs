@@ -1,0 +1,50 @@
+//! Creates named databases and writes to them, through their hosts.
+
+use std::time::Duration;
+
+use host::{DatabaseId, DatabaseState, Location, Seed};
+use runtime::requests::SqlRequest;
+use runtime::status::NodeStatus;
+use sql::RequestKind;
+use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
+
+/// Creates a named database. On slow disks, the work continues after a request has timed out.
+pub(crate) fn create(cluster: &InProcessCluster, name: &str) -> DatabaseId {
+    let (host, name) = (cluster.host(0), name.to_owned());
+    cluster.join(cluster.at(0, |_| async move {
+        for _ in 0..20 {
+            let created = host
+                .databases()
+                .admin()
+                .create(name.parse().unwrap(), Seed::Empty, None)
+                .await;
+            match host.databases().find(&name).await {
+                Ok(record) if record.state() != DatabaseState::Creating => return record.uuid,
+                _ => println!("{:?}", created.err()),
+            }
+            tokio::time::sleep(Duration::from_secs(10)).await;
+        }
+        panic!("the database was not created");
+    }))
+}
+
+/// Writes to a named database through the first node, and returns its status.
+pub(crate) fn write(
+    cluster: &InProcessCluster,
+    uuid: DatabaseId,
+    sql: &str,
+) -> Result<NodeStatus, String> {
+    let host = cluster.host(0);
+    let write = SqlRequest::new(request(&[sql], RequestKind::Execute), WAIT_TIMEOUT);
+    cluster.join(cluster.at(0, |_| async move {
+        let Ok(Location::Here(database)) = host.databases().locate(uuid).await else {
+            return Err("the database has not woken".to_owned());
+        };
+        let response = database
+            .run(write)
+            .await
+            .map_err(|error| error.to_string())?;
+        assert!(response.raft_index.is_some(), "{response:?}");
+        Ok(database.monitor().status())
+    }))
+}
