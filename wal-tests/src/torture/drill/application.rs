@@ -57,6 +57,10 @@ impl Application {
             let mut host = Mount::prepare(addresses, &[], &[]);
             let program = host.dir().join("program");
             std::fs::write(&program, PROGRAM).expect("failed to write the program");
+            // The program may open this file just after its bind mount has been removed, and would
+            // commit to an empty one.
+            let covered = host.dir().join("single.db");
+            std::fs::write(covered, "not a database").expect("failed to write the mount point");
             host.command_line
                 .extend(["--".to_owned(), program.display().to_string()]);
             host
@@ -86,7 +90,7 @@ impl Application {
         match fault {
             HostFault::SingleFile => run(
                 &self.hosts[holder],
-                "touch single.db; mount --bind mnt/default.db single.db; ln -sfn single.db app.db",
+                "mount --bind mnt/default.db single.db; ln -sfn single.db app.db",
             ),
             HostFault::LocalFile => {
                 run(&self.hosts[1 - holder], "ln -sfn local.db app.db");
