@@ -39,7 +39,7 @@ fn databases_in_use_stay_open_up_to_the_limit() {
         };
         let uuids = Vec::from_iter((0..=PLACES).map(add));
         let (used, unused) = uuids.split_at(PLACES);
-        // Places that nobody uses become spare ones.
+        // Idle databases are evicted to keep spare places.
         sleep(Duration::from_secs(10));
         assert!(wakes_to_write(&cluster, used) > 0);
         for _ in 0..3 {
