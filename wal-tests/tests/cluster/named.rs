@@ -28,7 +28,8 @@ pub(crate) fn create(cluster: &InProcessCluster, name: &str) -> DatabaseId {
     }))
 }
 
-/// Writes to a named database through the first node, and returns its status.
+/// Writes to a named database through the first node, and returns that node's status once its log
+/// has the write.
 pub(crate) fn write(
     cluster: &InProcessCluster,
     uuid: DatabaseId,
@@ -45,6 +46,14 @@ pub(crate) fn write(
             .await
             .map_err(|error| error.to_string())?;
         assert!(response.raft_index.is_some(), "{response:?}");
-        Ok(database.monitor().status())
+        // The other nodes can commit while this one still syncs its vote, and reports the old term.
+        for _ in 0..WAIT_TIMEOUT.as_millis() {
+            let status = database.monitor().status();
+            if Some(status.last_log_index) >= response.raft_index {
+                return Ok(status);
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        panic!("the write has not reached the first node");
     }))
 }
