@@ -67,23 +67,13 @@ fn statement_may_outlast_connection_timeouts() {
         "500ms",
     ];
     let cluster = ProcessCluster::start(1, &Formation::Join, &flags);
-    let address = cluster.address(0);
-    let mut rows = 200_000_u64;
-    // Grow the query until it runs long enough on this machine. The tenth would take hours.
-    for _ in 0..10 {
-        let sql = format!(
-            "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c WHERE n < {rows}) \
-             SELECT count(*) AS n FROM c"
-        );
-        let started = Instant::now();
-        let response = post(address, "/db/query", &[], &json!([sql]).to_string());
-        assert_eq!(response.status, 200, "{}", response.text());
-        if started.elapsed() > Duration::from_millis(1500) {
-            return;
-        }
-        rows *= 4;
-    }
-    panic!("no statement took long enough");
+    // A slow query runs at low priority, so only a timeout gives it a predictable duration.
+    let endless = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n FROM c) \
+                   SELECT count(*) FROM c";
+    let (body, started) = (json!([endless]).to_string(), Instant::now());
+    let response = post(cluster.address(0), "/db/query?timeout=2s", &[], &body);
+    assert_eq!(response.status, 504, "{}", response.text());
+    assert!(started.elapsed() >= Duration::from_secs(2));
 }
 
 #[test]
