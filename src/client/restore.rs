@@ -58,6 +58,11 @@ pub fn run(flags: &RestoreFlags) -> Result<(), ClientError> {
 /// Prints the outcome as text, and returns it as JSON, as the functions below do.
 fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
     if !flags.from.contains("://") {
+        if let Ok(path) = std::fs::canonicalize(&flags.from)
+            && path.is_dir()
+        {
+            return Err(UsageError::ArchivePath(path).into());
+        }
         if flags.point.are_given() || flags.list || flags.to.is_some() {
             return Err(UsageError::ArchiveOnly(flags.from.clone()).into());
         }
