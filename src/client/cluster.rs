@@ -124,16 +124,26 @@ impl Cluster {
     /// The named database that the URL, the host name or the credentials select, and its `/nodes`.
     /// Both are empty if the node responds with an error.
     pub(crate) fn database_and_members(&self) -> Result<(Option<String>, Value), ClientError> {
+        match self.probe_members(Duration::from_secs(1)) {
+            Err(error) if error.is_error_response() => Ok((None, Value::Null)),
+            found => found,
+        }
+    }
+
+    /// Like [`Self::database_and_members`], but an error response is an error. The node waits up to
+    /// `timeout` for each member.
+    pub(crate) fn probe_members(
+        &self,
+        timeout: Duration,
+    ) -> Result<(Option<String>, Value), ClientError> {
         let read = |response: Response<Body>| {
             let name = response.headers().get("wallaby-database");
             let name = name.and_then(|name| Some(name.to_str().ok()?.to_owned()));
             let members = serde_json::from_str(&request::read_text(response)?);
             Ok((name, members.unwrap_or_default()))
         };
-        let (name, members) = match self.download("/nodes?ver=2&nonvoters&timeout=1s", read) {
-            Err(error) if error.is_error_response() => return Ok((None, Value::Null)),
-            response => response?.content,
-        };
+        let path = format!("/nodes?ver=2&nonvoters&timeout={}s", timeout.as_secs());
+        let (name, members) = self.download(&path, read)?.content;
         let in_url = address::split_database(&self.node()).1.map(str::to_owned);
         Ok((in_url.or(name), members))
     }

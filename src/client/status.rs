@@ -103,6 +103,8 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
 
 /// The members of a cluster and its health, as one node reports them.
 pub(crate) struct Status {
+    /// The named database that the members, sizes, mounts and recovery window belong to.
+    database: Option<String>,
     members: Vec<Value>,
     health: Value,
     changes: Value,
@@ -112,14 +114,26 @@ pub(crate) struct Status {
 }
 
 impl Status {
-    /// Fetches the members first: that makes the node poll its peers, so the health is current.
+    /// Fetches the status, and does so again if an election has ended meanwhile. The probe of a
+    /// dead leader takes about as long as that election.
     pub(crate) fn fetch(cluster: &Cluster) -> Result<Self, ClientError> {
-        let members = members(cluster)?;
+        let status = Self::fetch_once(cluster)?;
+        let has_leader = status.leader().is_some_and(|it| it["reachable"] == true);
+        if !has_leader && status.health["promises"]["available"] == "yes" {
+            return Self::fetch_once(cluster);
+        }
+        Ok(status)
+    }
+
+    /// Fetches the members first: that makes the node poll its peers, so the health is current.
+    fn fetch_once(cluster: &Cluster) -> Result<Self, ClientError> {
+        let (database, members) = database_and_members(cluster)?;
         let mut status = cluster.json("/status?probe")?;
         if !status.is_object() {
             return Err(ClientError::UnexpectedResponse(cluster.node()));
         }
         Ok(Self {
+            database,
             members,
             health: status["health"].take(),
             changes: status["changes"].take(),
@@ -250,7 +264,7 @@ impl Status {
             sections.push("The mount that holds the lease is not connected.".to_owned());
         }
         if self.health["archive"].is_object() {
-            sections.push(archive(&self.health["archive"]));
+            sections.push(archive(&self.health["archive"], self.database.as_deref()));
         }
         if self.changes["enabled"] == true {
             sections.push(changes::summary(&self.changes));
@@ -401,7 +415,10 @@ fn lag(progress: &Value) -> String {
     }
 }
 
-fn archive(archive: &Value) -> String {
+fn archive(archive: &Value, database: Option<&str>) -> String {
+    let database = database.map_or("the default database".to_owned(), |name| {
+        format!("database {name}")
+    });
     let timeline = archive["timeline"]
         .as_u64()
         .map(|id| format!(" (timeline {id})"));
@@ -421,7 +438,7 @@ fn archive(archive: &Value) -> String {
         (Some(count), Some(age)) => format!("{age} ago; databases not yet verified: {count}"),
     };
     format!(
-        "Archive: {}{}\nRecovery window of the default database: {window}\n\
+        "Archive: {}{}\nRecovery window of {database}: {window}\n\
          Oldest unarchived commit: {age}\nOldest verification: {verified}",
         text(&archive["url"]),
         timeline.unwrap_or_default(),
@@ -430,9 +447,13 @@ fn archive(archive: &Value) -> String {
 
 /// Fetches all members from `/nodes`, including non-voters.
 pub(crate) fn members(cluster: &Cluster) -> Result<Vec<Value>, ClientError> {
-    let mut nodes = cluster.json("/nodes?ver=2&nonvoters&timeout=2s")?;
-    match nodes["nodes"].take() {
-        Value::Array(members) => Ok(members),
+    database_and_members(cluster).map(|(_, members)| members)
+}
+
+fn database_and_members(cluster: &Cluster) -> Result<(Option<String>, Vec<Value>), ClientError> {
+    let (database, mut nodes) = cluster.probe_members(PROBE_TIMEOUT)?;
+    match nodes.get_mut("nodes").map(Value::take) {
+        Some(Value::Array(members)) => Ok((database, members)),
         _ => Err(ClientError::UnexpectedResponse(cluster.node())),
     }
 }
@@ -512,5 +533,7 @@ const NAMES_MAX: usize = 200;
 /// How long the command waits for pending checks without `-wait`. Most run within a few seconds of
 /// a start or an election, and a script that alerts on the exit status should not fire for that.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long the node waits for each member.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The shortest polling interval of `-wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -47,17 +47,22 @@ fn status_command_names_unreachable_node() {
         let is_healthy = status.status.success();
         is_healthy.then_some(()).ok_or_else(|| output_text(&status))
     });
-    cluster.kill(2);
+    let dead = cluster.wait_leader();
+    let (name, survivor) = (format!("node{}", dead + 1), (dead + 1) % 3);
+    cluster.kill(dead);
     cluster.wait("the dead node to be named", |cluster| {
-        let status = run_command(cluster, 0, "status", &[]);
-        let is_named = output_text(&status).contains("node3 is unreachable");
+        let status = run_command(cluster, survivor, "status", &[]);
+        let text = output_text(&status);
+        let is_dead_leader = |line: &str| line.split_whitespace().take(2).eq([&name, "leader"]);
+        if text.contains("Available: yes") {
+            assert!(!text.lines().any(is_dead_leader), "{text}");
+        }
+        let is_named = text.contains(&format!("{name} is unreachable"));
         let is_failure = status.status.code() == Some(1);
-        (is_named && is_failure)
-            .then_some(())
-            .ok_or_else(|| output_text(&status))
+        (is_named && is_failure).then_some(()).ok_or(text)
     });
     // The first host in the list is the dead node.
-    let hosts = format!("{},{}", cluster.address(2), cluster.address(1));
+    let hosts = format!("{},{}", cluster.address(dead), cluster.address(survivor));
     let members = run(&["members", "-host", &hosts, "-json"]);
     let members: Value = serde_json::from_str(&expect_success(&members)).unwrap();
     assert_eq!(members.as_array().unwrap().len(), 3, "{members}");
@@ -79,6 +84,9 @@ fn backup_and_restore_require_confirmation_to_overwrite() {
         .execute_sql(address, "DELETE FROM t")
         .expect_success();
     expect_failure(&run_command(&cluster, 0, "restore", &[file]), "-yes");
+    let directory = dir.path().to_str().unwrap();
+    let listed = run_command(&cluster, 0, "restore", &["-list", directory]);
+    expect_failure(&listed, "is a directory; if it is an archive, use file:///");
     assert_eq!(rows(&cluster), json!([]));
     let _ = expect_success(&run_command(&cluster, 0, "restore", &["-yes", file]));
     assert_eq!(rows(&cluster), before);

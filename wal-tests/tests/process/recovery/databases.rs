@@ -176,6 +176,12 @@ fn database_that_the_archived_catalog_lacks_is_restored() {
     start(&mut cluster);
     expect_rows(&mut cluster, "early", &[1]);
     create_archived(&archive, &mut cluster, "late", 2);
+    cluster.wait("the recovery window of that database", |it| {
+        let status = run(&["status", "-host", it.address(0), "-database=late"]);
+        let text = String::from_utf8(status.stdout).unwrap();
+        let is_shown = text.contains("Recovery window of database late: ");
+        is_shown.then_some(()).ok_or(text)
+    });
     for has_catalog in [true, false] {
         wipe_all(&mut cluster);
         fs::remove_dir_all(&catalog).unwrap();
