@@ -76,8 +76,13 @@ pub enum MountError {
     #[error("-health-url needs a URL such as http://localhost:8000/health, and not {0:?}")]
     HealthUrl(String),
     /// `wallaby lease move` has failed.
-    #[error("cannot move the lease: {0}")]
-    NotMoved(String),
+    #[error("cannot move the lease of database {database}: {cause}")]
+    NotMoved {
+        /// The database whose lease was to move.
+        database: String,
+        /// Why it has not moved, and what to check.
+        cause: String,
+    },
     /// Another mount uses the cache directory.
     #[error("another mount uses the cache {0}; stop that mount, or pass another -cache")]
     CacheInUse(PathBuf),

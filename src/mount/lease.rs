@@ -277,7 +277,11 @@ pub fn move_lease(
 ) -> Result<String, MountError> {
     let nodes = Nodes::new(cluster)?.for_database(database);
     let identity = Identity::generate("wallaby lease move".to_owned())?;
-    let failed = |cause: &str| MountError::NotMoved(format!("{cause}; check `wallaby status`"));
+    let not_moved = |cause| MountError::NotMoved {
+        database: database.to_owned(),
+        cause,
+    };
+    let failed = |cause: &str| not_moved(format!("{cause}; check `wallaby status`"));
     runtime()?.block_on(async {
         let mut link = Link::new(identity, nodes, Purpose::Control);
         let connected = timeout(SEARCH_TIMEOUT, link.next(false)).await;
@@ -288,7 +292,7 @@ pub fn move_lease(
             tokio::select! {
                 event = link.next(false) => match event? {
                     LinkEvent::Message(LeaderMessage::Moved(moved)) => {
-                        return moved.map_err(MountError::NotMoved);
+                        return moved.map_err(not_moved);
                     }
                     LinkEvent::Lost(_) => break,
                     _ => {}

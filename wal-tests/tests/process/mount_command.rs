@@ -246,7 +246,9 @@ fn lease_moves_to_the_named_standby_with_the_endpoint() {
     let [b, c] = [host("b", 1), host("c", 2)];
     c.wait_log("held by a");
     wait("the holder to be ready", || ready() == [true, false, false]);
-    assert_eq!(move_to("d").status.code(), Some(1));
+    let refused = move_to("d");
+    assert_eq!(refused.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("lease of database default"));
 
     let moved: serde_json::Value = serde_json::from_slice(&move_to("c").stdout).unwrap();
     assert_eq!(moved["holder"], "c");
