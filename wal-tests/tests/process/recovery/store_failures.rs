@@ -123,6 +123,8 @@ fn outage_longer_than_log_leaves_reported_gap() {
         "-log-segment=1048576",
         "-log-tail=0",
         "-log-catch-up=0",
+        // A log object then holds at most one filler.
+        "-memory-limit=256MiB",
     ];
     let mut cluster = archive.start(1, &flags);
     let (client, address) = (cluster.client().clone(), cluster.address(0).to_owned());
@@ -132,11 +134,15 @@ fn outage_longer_than_log_leaves_reported_gap() {
     archive.toggle_outage();
     wait_problem(&mut cluster, "archive", "fails");
     insert(&mut cluster, 3);
-    let (during, index) = (now(), client.snapshot(&address).unwrap().data_index);
-    for table in 0..6 {
+    let fill = |table| {
         let sql = format!("CREATE TABLE filler{table} AS SELECT randomblob(1500000)");
         let _ = client.execute_sql(&address, &sql).expect_success();
-    }
+    };
+    // An upload that began before the purge can succeed after the outage, so the gap may only
+    // begin after the first filler.
+    (0..2).for_each(fill);
+    let (during, index) = (now(), client.snapshot(&address).unwrap().data_index);
+    (2..8).for_each(fill);
     assert!(client.post(&address, "/snapshot", "", b"").unwrap().status < 300);
     cluster.wait_purged_beyond(0, index);
     archive.toggle_outage();
