@@ -216,7 +216,7 @@ pub enum UsageError {
     ArchiveOnly(String),
     /// A directory was given instead of a backup file or an archive URL.
     #[error("{path} is a directory; if it is an archive, use file://{path}", path = .0.display())]
-    ArchivePath(PathBuf),
+    SourceIsDirectory(PathBuf),
     /// The file to load is empty.
     #[error("{}: the file is empty", .0.display())]
     EmptyFile(PathBuf),

@@ -61,7 +61,7 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
         if let Ok(path) = std::fs::canonicalize(&flags.from)
             && path.is_dir()
         {
-            return Err(UsageError::ArchivePath(path).into());
+            return Err(UsageError::SourceIsDirectory(path).into());
         }
         if flags.point.are_given() || flags.list || flags.to.is_some() {
             return Err(UsageError::ArchiveOnly(flags.from.clone()).into());

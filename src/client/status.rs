@@ -127,7 +127,7 @@ impl Status {
 
     /// Fetches the members first: that makes the node poll its peers, so the health is current.
     fn fetch_once(cluster: &Cluster) -> Result<Self, ClientError> {
-        let (database, members) = database_and_members(cluster)?;
+        let (database, members) = fetch_members(cluster)?;
         let mut status = cluster.json("/status?probe")?;
         if !status.is_object() {
             return Err(ClientError::UnexpectedResponse(cluster.node()));
@@ -447,10 +447,11 @@ fn archive(archive: &Value, database: Option<&str>) -> String {
 
 /// Fetches all members from `/nodes`, including non-voters.
 pub(crate) fn members(cluster: &Cluster) -> Result<Vec<Value>, ClientError> {
-    database_and_members(cluster).map(|(_, members)| members)
+    fetch_members(cluster).map(|(_, members)| members)
 }
 
-fn database_and_members(cluster: &Cluster) -> Result<(Option<String>, Vec<Value>), ClientError> {
+/// Also returns the named database that the members belong to.
+fn fetch_members(cluster: &Cluster) -> Result<(Option<String>, Vec<Value>), ClientError> {
     let (database, mut nodes) = cluster.probe_members(PROBE_TIMEOUT)?;
     match nodes.get_mut("nodes").map(Value::take) {
         Some(Value::Array(members)) => Ok((database, members)),
