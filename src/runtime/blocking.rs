@@ -1,9 +1,11 @@
 //! Runs blocking work outside the async worker threads.
 
+use std::any::Any;
 use std::future::pending;
 use std::panic::resume_unwind;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::task::JoinHandle;
 
 use crate::requests::RequestError;
 use crate::tasks::TaskGuard;
@@ -16,20 +18,26 @@ use sql::CancelToken;
 /// `work` continues if this future is dropped, as when a client disconnects. A permit, lease or
 /// lock that covers it must therefore be moved into `work`.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    let guard = TaskGuard::current();
-    let span = tracing::Span::current();
-    let work = move || {
-        let _guard = guard;
-        span.in_scope(work)
-    };
-    match tokio::task::spawn_blocking(work).await {
-        Ok(done) => done,
+    match spawn_boxed(Box::new(move || Box::new(work()))).await {
+        Ok(done) => *done.downcast().expect("`work` returns a `T`"),
         Err(error) => match error.try_into_panic() {
             Ok(panic) => resume_unwind(panic),
             // The runtime is shutting down and will drop the calling task too.
             Err(_) => pending().await,
         },
     }
+}
+
+type AnyOutput = Box<dyn Any + Send>;
+
+/// Not generic, because Tokio's task code would otherwise be compiled again for every caller.
+fn spawn_boxed(work: Box<dyn FnOnce() -> AnyOutput + Send>) -> JoinHandle<AnyOutput> {
+    let guard = TaskGuard::current();
+    let span = tracing::Span::current();
+    tokio::task::spawn_blocking(move || {
+        let _guard = guard;
+        span.in_scope(work)
+    })
 }
 
 /// Like [`blocking`], for work whose cost a client controls; see [`sql::watchdog::isolate`].

@@ -5,6 +5,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tracing::{Instrument as _, Span};
@@ -69,6 +70,11 @@ impl Tasks {
 
     /// Runs `task` in the background. It is dropped unpolled if the set is closed.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed(name, Box::pin(task));
+    }
+
+    /// Not generic, because Tokio's task code would otherwise be compiled again for every caller.
+    fn spawn_boxed(&self, name: &'static str, task: BoxFuture<'static, ()>) {
         self.runtime.spawn(self.adopt(name, task));
     }
 
