@@ -23,7 +23,9 @@ impl Terminal {
 
     /// Runs `sh` commands, in which `$W` is the binary.
     pub(super) fn open(address: &str, commands: &str) -> Self {
-        let mut process = Command::new("script")
+        let mut process = Command::new("env")
+            // A script's background job ignores these signals, unlike a shell in a terminal.
+            .args(["--default-signal=INT,QUIT", "script"])
             .args(["--quiet", "--return", "--command", commands, "/dev/null"])
             // A dumb terminal gets no escape sequences.
             .envs([("TERM", "dumb"), ("SHELL", "/bin/sh")])
