@@ -18,6 +18,9 @@
 #[cfg(all(feature = "enabled", not(debug_assertions)))]
 compile_error!("injected bugs must not be compiled into a release build; remove the feature");
 
+/// Whether the bugs are compiled into this build.
+pub const IS_ENABLED: bool = cfg!(feature = "enabled");
+
 /// A bug that can be injected.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Bug {
@@ -177,7 +180,6 @@ impl Bug {
     ];
 
     /// Returns the test that detects this bug: the test binary and a substring of the test name.
-    /// Every binary except `process` and `nightly` runs in a plain `cargo test`.
     #[must_use]
     pub const fn detected_by(self) -> (&'static str, &'static str) {
         match self {

@@ -330,7 +330,6 @@ fn mount_command_reports_every_workload() {
 }
 
 #[test]
-#[ignore = "long: cargo test-all"]
 fn latency_command_reports_every_row() {
     let binary = wal_tests::process::binary().to_str().unwrap();
     let output = bench(&["latency", "--binary", binary, "--rounds=1", "--seconds=1"]);

@@ -181,37 +181,15 @@ pub fn run(arguments: &[&str]) -> Output {
 }
 
 /// The `wallaby` binary under test. Unless `WAL_BINARY` names one, it is built on first use with
-/// the test's profile, because `cargo test -p wal-tests` does not build it.
+/// the test's profile, because `cargo test` does not build it.
 ///
 /// # Panics
 ///
 /// If the build fails.
 pub fn binary() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
-    BINARY.get_or_init(|| {
-        if let Some(binary) = std::env::var_os("WAL_BINARY") {
-            return binary.into();
-        }
-        let running = std::env::current_exe().expect("failed to locate the current executable");
-        // target/PROFILE/deps/test-HASH, or target/PROFILE/tool
-        let dir = running
-            .parent()
-            .expect("the executable has a parent directory");
-        let profile = if dir.ends_with("deps") {
-            dir.parent()
-                .expect("tests are built in target/PROFILE/deps")
-        } else {
-            dir
-        };
-        let release = profile.file_name().is_some_and(|name| name == "release");
-        // Build with `--workspace`. A single package enables fewer features of the shared
-        // dependencies, which would recompile all of them.
-        let mut build = programs::cargo(&["build", "--quiet", "--bin", "wallaby"]);
-        build.args(["--workspace", "--profile"]);
-        build.arg(if release { "release" } else { "test" });
-        // Run cargo even if the binary exists, because it may be out of date.
-        let status = build.status().expect("failed to run cargo");
-        assert!(status.success(), "cargo build failed");
-        profile.join("wallaby")
+    BINARY.get_or_init(|| match std::env::var_os("WAL_BINARY") {
+        Some(binary) => binary.into(),
+        None => programs::build_server().expect("failed to build the server"),
     })
 }

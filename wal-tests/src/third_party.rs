@@ -82,10 +82,15 @@ impl Setup {
     ///
     /// # Panics
     ///
-    /// If the query fails with anything other than a connection error.
+    /// If the query fails with anything other than a connection error, or if the test's tier must
+    /// not use a registry.
     #[must_use]
     #[track_caller]
     pub fn can_reach_registry(&self, probe: Command) -> bool {
+        assert!(
+            std::env::var_os(check::tier::NO_REGISTRY_VARIABLE).is_none(),
+            "only CI may use a registry; see \"Choose a suite\" in wal-tests/README.md"
+        );
         let Some(probed) = run_with_timeout(probe, PROBE_TIMEOUT).expect("failed to run the probe")
         else {
             self.skip(&format!("no response within {PROBE_TIMEOUT:?}"));

@@ -10,6 +10,7 @@ pub mod progress;
 pub mod scratch;
 pub mod shards;
 pub mod test;
+pub mod tier;
 
 /// The error type of the development programs, whose errors are only printed.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;

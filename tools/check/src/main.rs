@@ -11,8 +11,7 @@ use check::programs;
 /// The name of a step, and its arguments for cargo.
 type Step = (&'static str, &'static str);
 
-/// The tests are built with the injected bugs compiled in but inactive, so that the last step needs
-/// no second build.
+/// The last three steps share one build, in which the injected bugs are compiled in but inactive.
 const STEPS: [Step; 8] = [
     ("format", "fmt --all -- --check"),
     (DEPENDENCIES, "deny --locked check bans licenses sources"),
@@ -26,13 +25,12 @@ const STEPS: [Step; 8] = [
         "clippy --locked --workspace --test * -- -D warnings",
     ),
     ("doc", "doc --locked --workspace --no-deps"),
-    ("test", "test-all --sample --with-mutants"),
-    // With the features of the previous step, so that nothing is built again.
     (
-        "examples",
-        "test --locked --workspace --doc --features=wallaby-mutants/enabled",
+        "test",
+        "test --locked --profile=optimized --features=wallaby-mutants/enabled",
     ),
-    ("mutants", "test-mutants --fast"),
+    ("test-all", "test-all --ci"),
+    ("mutants", "test-mutants --ci"),
 ];
 
 /// The step that needs cargo-deny. Its settings are in `.deny.toml`.

@@ -18,6 +18,8 @@ pub struct Program {
     pub path: PathBuf,
     /// The package directory, which cargo uses as the working directory for tests.
     pub package: PathBuf,
+    /// Whether `cargo test` runs the program. `test = false` in its manifest prevents that.
+    pub is_default: bool,
     /// Whether to run at the lowest scheduling priority.
     pub is_background: bool,
 }
@@ -38,18 +40,33 @@ impl Program {
             .env("CARGO_MANIFEST_DIR", &self.package);
         command
     }
+
+    /// The names of the tests that these options of libtest select.
+    pub(crate) fn test_names(&self, options: &[&str]) -> Result<Vec<String>, BoxError> {
+        let path = self.path.display();
+        let mut command = self.command();
+        command.args(["--list", "--format", "terse"]).args(options);
+        let output = command.output();
+        let output = output.map_err(|error| format!("cannot start {path}: {error}"))?;
+        if !output.status.success() {
+            return Err(format!("cannot list the tests of {path}: {}", output.status).into());
+        }
+        let text = String::from_utf8_lossy(&output.stdout);
+        let names = text.lines().filter_map(|line| line.strip_suffix(": test"));
+        Ok(names.map(str::to_owned).collect())
+    }
 }
 
-/// Builds the server and all test programs, with the injected bugs compiled in if requested.
+/// Builds the server and all test programs with the profile `optimized`. The injected bugs are
+/// compiled in but inactive, so that mutation testing needs no second build.
 ///
 /// # Errors
 ///
 /// If the build fails; the compiler's messages are on stderr.
-pub fn build_all(with_mutants: bool) -> Result<(PathBuf, Vec<Program>), BoxError> {
+pub fn build_all() -> Result<(PathBuf, Vec<Program>), BoxError> {
     let build = |targets: &[&str]| {
         let mut arguments = targets.to_vec();
-        arguments.extend(["--workspace", "--profile=test"]);
-        arguments.extend(with_mutants.then_some("--features=wallaby-mutants/enabled"));
+        arguments.extend(["--workspace", "--profile=optimized", WITH_MUTANTS]);
         messages(&mut cargo(&arguments))
     };
     let mut messages = build(&["build", "--bin", "wallaby", "--tests"])?;
@@ -64,7 +81,7 @@ pub fn build_all(with_mutants: bool) -> Result<(PathBuf, Vec<Program>), BoxError
 /// # Errors
 ///
 /// If the build fails, or a setting of cargo has turned off its optimization.
-pub fn build_optimized(names: &[&str]) -> Result<(PathBuf, Vec<Program>), BoxError> {
+pub fn build_for_soak(names: &[&str]) -> Result<(PathBuf, Vec<Program>), BoxError> {
     let mut command = cargo(&["build", "--profile=soak", "--workspace", "--bin=wallaby"]);
     let messages = messages(command.args(names.iter().flat_map(|it| ["--test", it])))?;
     let is_optimized = |it: &Value| it["opt_level"] == "3" && it["debug_assertions"] == false;
@@ -76,6 +93,27 @@ pub fn build_optimized(names: &[&str]) -> Result<(PathBuf, Vec<Program>), BoxErr
     }
     server_and_programs(&messages)
 }
+
+/// Builds the server with the profile and the features of the calling program, and returns its path.
+///
+/// # Errors
+///
+/// If the build fails; the compiler's messages are on stderr.
+pub fn build_server() -> Result<PathBuf, BoxError> {
+    // A test is target/PROFILE/deps/NAME-HASH, and a tool is target/PROFILE/NAME.
+    let running = env::current_exe()?;
+    let dir = running.iter().rev().skip(1).find(|name| *name != "deps");
+    let profile = match dir.and_then(OsStr::to_str) {
+        Some("debug") | None => "dev",
+        Some(name) => name,
+    };
+    let mut command = cargo(&["build", "--quiet", "--bin=wallaby", "--profile", profile]);
+    command.args(mutants::IS_ENABLED.then_some(WITH_MUTANTS));
+    Ok(server_and_programs(&messages(&mut command)?)?.0)
+}
+
+/// The option of cargo that compiles the injected bugs in.
+const WITH_MUTANTS: &str = "--features=wallaby-mutants/enabled";
 
 fn is_server(message: &Value) -> bool {
     message["target"]["name"] == "wallaby" && message["profile"]["test"] == false
@@ -101,7 +139,7 @@ pub fn messages(build: &mut Command) -> Result<Vec<Value>, BoxError> {
     let output = progress::during(|| "still building".to_owned(), || build.output())
         .map_err(|error| format!("cannot start cargo: {error}"))?;
     if !output.status.success() {
-        return Err("failed to build the tests".into());
+        return Err("the build failed".into());
     }
     let lines = String::from_utf8_lossy(&output.stdout);
     let messages = lines.lines().filter_map(|it| serde_json::from_str(it).ok());
@@ -123,6 +161,7 @@ fn program(message: &Value) -> Result<Option<Program>, BoxError> {
         name: text(&message["target"]["name"])?,
         path: path.into(),
         package: manifest.parent().map(Path::to_owned).unwrap_or_default(),
+        is_default: message["target"]["test"] == true,
         is_background: false,
     }))
 }

@@ -16,8 +16,8 @@ pub enum Build {
     /// The fuzz targets, optimized, with assertions and coverage counters.
     Instrumented,
     /// The server and the tests, with the profile `soak`.
-    Optimized,
-    /// The profile `test`, the only one that can contain the injected bugs.
+    Soak,
+    /// The build of `cargo test-all`, with assertions and the injected bugs.
     Test,
 }
 
@@ -46,8 +46,8 @@ impl Shard {
     pub fn build(&self) -> Build {
         match self.fuzz_target() {
             Some(_) => Build::Instrumented,
-            None if self.name == MUTANTS => Build::Test,
-            None => Build::Optimized,
+            None if self.name == MUTANTS || self.name == NEW_SEEDS => Build::Test,
+            None => Build::Soak,
         }
     }
 
@@ -152,7 +152,7 @@ pub fn is_nightly_only(test: &Test) -> bool {
 /// The test program that contains the nightly tests.
 pub const NIGHTLY_PROGRAM: &str = "nightly";
 /// The groups of the soak. They are sized to take about an hour on two slow cores.
-const SOAK: [&str; 9] = [
+const SOAK: [&str; 11] = [
     "drill",
     "torture",
     "mount-torture",
@@ -162,9 +162,13 @@ const SOAK: [&str; 9] = [
     "long-simulation",
     "database-simulation",
     "fuzz",
+    MUTANTS,
+    NEW_SEEDS,
 ];
 /// The shard that runs `cargo test-mutants`.
-const MUTANTS: &str = "mutants";
+pub const MUTANTS: &str = "mutants";
+/// The shard that repeats the suites of `cargo test`, which otherwise have fixed seeds.
+const NEW_SEEDS: &str = "new-seeds";
 
 /// Tests that run only nightly or when selected by name. They take minutes, most of them to install
 /// clients, applications or an S3 server. The clients for three other languages are tested in every
@@ -469,6 +473,14 @@ const GROUPS: &[Group] = &[
         sizes: "",
     },
     Group {
+        name: NEW_SEEDS,
+        parts: 1,
+        minutes: 12,
+        tests: &["cluster ", "crashes ", "inspect ", "layers "],
+        // The simulation has shards of its own.
+        sizes: "WAL_SIMULATIONS=2",
+    },
+    Group {
         name: MUTANTS,
         parts: 1,
         minutes: 4,
@@ -490,8 +502,10 @@ mod tests {
                 name: program.to_owned(),
                 path: program.into(),
                 package: program.into(),
+                is_default: false,
                 is_background: false,
             },
+            is_ignored: false,
         }
     }
 

@@ -17,6 +17,8 @@ pub struct Test {
     pub name: String,
     /// The program that contains the test.
     pub program: Program,
+    /// Whether the test has the attribute `#[ignore]`.
+    pub is_ignored: bool,
 }
 
 /// The result of a test.
@@ -53,23 +55,15 @@ impl Test {
     ///
     /// # Errors
     ///
-    /// Fails if the program cannot be started.
+    /// Fails if the program cannot list its tests.
     pub fn list(program: &Program) -> Result<Vec<Self>, BoxError> {
-        let listed = program
-            .command()
-            .args(["--list", "--format", "terse"])
-            .output();
-        let path = program.path.display();
-        let listed = listed.map_err(|error| format!("cannot start {path}: {error}"))?;
-        let listed = listed.stdout;
-        let listed = String::from_utf8_lossy(&listed);
-        let named = listed
-            .lines()
-            .filter_map(|line| line.strip_suffix(": test"));
-        let named = named.filter(|name| !name.ends_with("_by_hand"));
-        Ok(named
+        let ignored = program.test_names(&["--ignored"])?;
+        let names = program.test_names(&[])?.into_iter();
+        Ok(names
+            .filter(|name| !name.ends_with("_by_hand"))
             .map(|name| Self {
-                name: name.to_owned(),
+                is_ignored: ignored.contains(&name),
+                name,
                 program: program.clone(),
             })
             .collect())

@@ -301,7 +301,7 @@ impl Sums {
             println!("    {violation}");
         }
         println!(
-            "    to replay: cargo run --release -p tools --bin simulate -- {}",
+            "    to replay: cargo run --release --bin simulate -- {}",
             options.run_arguments(seed).join(" ")
         );
     }

@@ -3,7 +3,7 @@
 //!
 //! `WAL_SIMULATIONS=n` runs `n` new seeds, with faults for `WAL_SIMULATED_SECONDS` each, on
 //! `WAL_SIMULATION_JOBS` CPUs. A failing seed is printed with the command that replays it. For a
-//! release build with more metrics, use `cargo run --release -p tools --bin simulate`.
+//! release build with more metrics, use `cargo run --release --bin simulate`.
 
 use std::process::Command;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use wal_tests::seed::seed;
 
 /// Runs the simulator. Returns whether it succeeded, and its standard output.
 fn simulate(arguments: &[&str]) -> (bool, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_simulated_cluster"))
+    let output = Command::new(env!("CARGO_BIN_EXE_simulate"))
         .args(arguments)
         .output()
         .unwrap();
@@ -168,7 +168,7 @@ fn lost_syncs_are_detected() {
     };
     let failed = (202..210).map(run).find(|(passed, _)| !passed);
     let (_, text) = failed.expect("the loss of acknowledged writes was not detected");
-    assert!(text.contains("to replay: cargo run --release -p tools --bin simulate -- --seed"));
+    assert!(text.contains("to replay: cargo run --release --bin simulate -- --seed"));
 }
 
 /// Self-test: each rule of the liveness checker must be able to fail.

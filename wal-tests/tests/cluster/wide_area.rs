@@ -199,7 +199,7 @@ fn overlapping_linearizable_reads_take_one_round_trip() {
 ///
 /// The first 48 MB on a connection open its congestion window, so they are timed separately.
 #[test]
-#[ignore = "a measurement; run manually after changing a window: cargo test --workspace --test cluster long_link -- --ignored --nocapture"]
+#[ignore = "a measurement; run manually after changing a window: cargo test --test cluster long_link -- --ignored --nocapture"]
 fn measure_bulk_transfers_on_a_long_link_by_hand() {
     const ROWS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 48) \
                         INSERT INTO t SELECT randomblob(1000000) FROM n";

@@ -297,7 +297,7 @@ fn commit_bypassing_gate_aborts_process() {
 const SIGABRT: i32 = 6;
 
 #[test]
-#[ignore = "writes 4 GiB; run manually after changing capture: cargo test --workspace --test layers lock_byte -- --ignored"]
+#[ignore = "writes 4 GiB; run manually after changing capture: cargo test --test layers lock_byte -- --ignored"]
 fn lock_byte_page_is_not_captured_or_hashed_by_hand() {
     let dir = scratch::on_disk();
     let size = PageSize::new(65536).unwrap();

@@ -93,10 +93,24 @@ fn every_dependency_has_a_comment() {
     assert_none(manifests.iter().flat_map(check));
 }
 
+/// A package outside `default-members` would be tested by neither `cargo test` nor CI.
+#[test]
+fn cargo_test_covers_every_package() {
+    let output = check::programs::cargo(&["metadata", "--no-deps", "--format-version=1"]).output();
+    let metadata: serde_json::Value = serde_json::from_slice(&output.unwrap().stdout).unwrap();
+    let defaults = metadata["workspace_default_members"].as_array().unwrap();
+    let packages = metadata["packages"].as_array().unwrap().iter();
+    let omitted = packages.filter(|package| !defaults.contains(&package["id"]));
+    let targets = omitted.flat_map(|package| package["targets"].as_array().unwrap());
+    let tested = targets.filter(|target| target["test"] == true);
+    assert_none(tested.map(|target| format!("default-members: omits {}", target["src_path"])));
+}
+
 /// Fails when a dependency was added or updated without running `tools/packaging/licences/update`.
 #[test]
 fn licence_list_names_every_linked_crate() {
-    let arguments = "tree --locked --edges normal,no-proc-macro --prefix none --format {p}";
+    let arguments =
+        "tree --locked -p wallaby --edges normal,no-proc-macro --prefix none --format {p}";
     let tree = check::programs::cargo(&arguments.split(' ').collect::<Vec<_>>()).output();
     let tree = String::from_utf8(tree.unwrap().stdout).unwrap();
     assert!(tree.contains("openraft v"), "cargo tree failed");

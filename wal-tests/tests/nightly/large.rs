@@ -2,7 +2,7 @@
 //! memory and does not block reads. The cost of a restart depends on the log since the last
 //! checkpoint, not on the database size.
 //!
-//! - `WAL_LARGE_MIB=300 cargo test --workspace --test nightly large` sets the transaction size (default 24).
+//! - `WAL_LARGE_MIB=300 cargo test-optimized --test nightly large` sets the transaction size (default 24).
 //! - `WAL_RESTART_MIB` sets the size of the restarted database (default 384).
 //! - `WAL_ELECTION` sets the election timeout. The test uses 2s to tolerate busy machines; the
 //!   server's default is 250ms.

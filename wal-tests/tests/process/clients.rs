@@ -55,6 +55,7 @@ fn as_in_readme(setup: &Setup, language: &str, frame: [&str; 2], file: &Path, ru
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn python_clients_work() {
     let setup = Setup::new("python");
     let Some(python) = setup.python(&sources("python").join("requirements.txt")) else {
@@ -77,6 +78,7 @@ fn python_clients_work() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn javascript_client_works() {
     let setup = Setup::new("javascript");
     let Some(project) = setup.javascript(&sources("javascript")) else {
@@ -119,6 +121,7 @@ fn writes_of_unknown_outcome_are_sent_once(setup: &Setup, mut program: Command) 
 
 /// The nightly tests add leader kills and the ORMs.
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn libsql_client_transactions_work_behind_nginx() {
     let setup = Setup::new("@libsql/client");
     let Some(project) = setup.javascript(&sources("libsql")) else {
@@ -133,6 +136,7 @@ fn libsql_client_transactions_work_behind_nginx() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn rust_client_works() {
     let setup = Setup::new("rust");
     let project = setup.path("project");
@@ -157,6 +161,7 @@ fn rust_client_works() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn go_client_works() {
     let setup = Setup::new("go");
     let Some(project) = setup.go(&sources("go")) else {

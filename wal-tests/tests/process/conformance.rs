@@ -2,7 +2,7 @@
 //! real `wallaby` processes. They are defined in `wal-tests/conformance/*.txt`, one file per
 //! section.
 //!
-//! `cargo test --workspace --test process e_rejections` runs one section. `WAL_BEHAVIOUR=47` selects a single
+//! `cargo test-optimized --test process e_rejections` runs one section. `WAL_BEHAVIOUR=47` selects a single
 //! behaviour and, if it is pending, prints the full reason. At most two behaviours run at a time.
 //!
 //! # Script format

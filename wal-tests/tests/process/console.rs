@@ -176,6 +176,7 @@ pub(crate) fn opened(setup: &Setup, cluster: &mut ProcessCluster, page: &str) ->
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn status_page_shows_failing_health_checks() {
     with_private_network(|| {
         let setup = Setup::new("health in the console");
@@ -200,6 +201,7 @@ fn status_page_shows_failing_health_checks() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn every_statement_shows_its_result() {
     with_private_network(|| {
         let setup = Setup::new("the console");
@@ -223,6 +225,7 @@ fn every_statement_shows_its_result() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn statement_splitting_and_result_export_are_correct() {
     with_private_network(|| {
         let setup = Setup::new("the scripts of the console");
@@ -269,6 +272,7 @@ fn statement_splitting_and_result_export_are_correct() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn transaction_left_open_is_an_error_and_changes_nothing() {
     with_private_network(|| {
         let setup = Setup::new("transactions in the console");
@@ -292,6 +296,7 @@ fn transaction_left_open_is_an_error_and_changes_nothing() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn changes_page_follows_filters_and_pauses() {
     with_private_network(|| {
         let setup = Setup::new("changes in the console");
@@ -341,6 +346,7 @@ fn changes_page_follows_filters_and_pauses() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn databases_page_creates_selects_forks_and_deletes() {
     with_private_network(|| {
         let setup = Setup::new("databases in the console");
@@ -379,6 +385,7 @@ fn databases_page_creates_selects_forks_and_deletes() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn heading_has_picker_snippets_and_promises() {
     with_private_network(|| {
         let setup = Setup::new("the heading of the console");
@@ -402,6 +409,7 @@ fn heading_has_picker_snippets_and_promises() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn statistics_fold_the_queries_of_the_console() {
     with_private_network(|| {
         let setup = Setup::new("statistics in the console");

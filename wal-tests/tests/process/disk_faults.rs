@@ -1,7 +1,7 @@
 //! Failed checkpoints, full disks, oversized transactions, and files modified while the node was
 //! down.
 //!
-//! `WAL_CHECKPOINT_KILLS=100 cargo test --workspace --test process disk_faults` raises the number of kills from
+//! `WAL_CHECKPOINT_KILLS=100 cargo test-optimized --test process disk_faults` raises the number of kills from
 //! the default of 8. The full-disk tests mount small tmpfs file systems, which requires root, and
 //! are skipped otherwise.
 

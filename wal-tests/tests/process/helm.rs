@@ -116,6 +116,7 @@ fn assert_rows(pods: &mut Pods, service: &str, rows: u64, options: &[&str]) {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn default_values_form_a_cluster() {
     let Some(setup) = setup() else { return };
     let values = json!({"voters": {"stopWaitSeconds": 2}});
@@ -152,6 +153,7 @@ fn default_values_form_a_cluster() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn all_features_survive_the_loss_of_all_volumes() {
     let Some(setup) = setup() else { return };
     let hash = wallaby_http::auth::password::hash("secret").unwrap();
@@ -235,6 +237,7 @@ fn wait_archived(pods: &mut Pods, key_file: &Path) {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn single_voter_runs_with_the_operators_secrets() {
     let Some(setup) = setup() else { return };
     let values = json!({
@@ -272,6 +275,7 @@ fn single_voter_runs_with_the_operators_secrets() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn invalid_values_are_rejected_by_name() {
     let Some(setup) = setup() else { return };
     let user = |name: &str| json!({"username": name, "password": "p", "perms": []});
@@ -307,6 +311,7 @@ fn invalid_values_are_rejected_by_name() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn values_in_the_guide_render() {
     let Some(setup) = setup() else { return };
     let mut values = json!({});
@@ -324,6 +329,7 @@ fn values_in_the_guide_render() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn placement_and_monitoring_values_select_the_right_objects() {
     const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
     let Some(setup) = setup() else { return };
@@ -372,6 +378,7 @@ fn placement_and_monitoring_values_select_the_right_objects() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn removed_pods_that_restart_do_not_cost_the_quorum() {
     let Some(setup) = setup() else { return };
     let Some(mut pods) = Pods::create(render(&setup, &json!({}))) else {

@@ -1,6 +1,6 @@
 //! Kills nodes, including the leader, with SIGKILL under a write load.
 //!
-//! `WAL_KILLS=30 cargo test --workspace --test process kill -- --nocapture` sets the number of kills (default
+//! `WAL_KILLS=30 cargo test-optimized --test process kill -- --nocapture` sets the number of kills (default
 //! 6) and prints a summary.
 
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Kills or pauses nodes while a large transaction is being replicated in chunks.
 //!
-//! `WAL_ATTEMPTS=50 cargo test --workspace --test process large_transaction::` sets the number of attempts
+//! `WAL_ATTEMPTS=50 cargo test-optimized --test process large_transaction::` sets the number of attempts
 //! (default 3).
 
 use std::thread::JoinHandle;

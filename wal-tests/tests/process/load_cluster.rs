@@ -1,7 +1,7 @@
 //! Loads into a cluster: through a follower, with concurrent readers, and while the leader is
 //! killed.
 //!
-//! `WAL_ATTEMPTS=30 cargo test --workspace --test process load_cluster` sets the number of kill points (default
+//! `WAL_ATTEMPTS=30 cargo test-optimized --test process load_cluster` sets the number of kill points (default
 //! 4).
 
 use std::collections::BTreeSet;

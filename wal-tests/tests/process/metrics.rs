@@ -103,6 +103,7 @@ fn metrics_of_each_role(setup: &Setup) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn promtool_accepts_metrics_and_rules() {
     let setup = Setup::new("promtool");
     if !setup.has(&[&["promtool", "--version"]]) {
@@ -222,6 +223,7 @@ impl Drop for Prometheus {
 const FOR: &str = "8s";
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn alerts_fire_on_faults_but_not_on_restarts() {
     let setup = Setup::new("prometheus");
     if !setup.has(&[&["prometheus", "--version"]]) {

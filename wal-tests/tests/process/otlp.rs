@@ -189,6 +189,7 @@ fn assert_traced(
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn write_is_traced_across_all_nodes() {
     let setup = Setup::new("opentelemetry");
     let Some(mut collector) = Collector::prepare(&setup) else {
@@ -305,6 +306,7 @@ fn assert_metrics_match_prometheus(cluster: &mut ProcessCluster, collector: &Col
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn exporter_survives_collector_failures() {
     let setup = Setup::new("opentelemetry with TLS");
     let Some(mut collector) = Collector::prepare(&setup) else {
@@ -395,6 +397,7 @@ fn exporting_node(
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn spans_have_error_codes_but_no_data() {
     let setup = Setup::new("opentelemetry errors");
     let Some((mut cluster, collector)) = exporting_node(&setup, &[]) else {
@@ -423,6 +426,7 @@ fn spans_have_error_codes_but_no_data() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn standard_variables_describe_the_resource() {
     let setup = Setup::new("opentelemetry variables");
     let valid = "service.name=listed, team = a%2Cb%3D+%C3%A4";

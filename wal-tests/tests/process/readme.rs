@@ -37,10 +37,7 @@ fn root_package_is_the_server() {
     let metadata: serde_json::Value = serde_json::from_slice(&output.unwrap().stdout).unwrap();
     let packages = metadata["packages"].as_array().unwrap();
     let root = packages.iter().find(|it| it["name"] == "wallaby").unwrap();
-    assert_eq!(
-        metadata["workspace_default_members"],
-        serde_json::json!([root["id"]])
-    );
+    assert_eq!(root["default_run"], "wallaby");
     let [target] = &root["targets"].as_array().unwrap()[..] else {
         panic!("expected one target: {}", root["targets"]);
     };

@@ -261,6 +261,7 @@ fn assert_console(cluster: &mut ProcessCluster, page: &mut Browser, origin: &str
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn console_works_behind_nginx_or_names_the_fix() {
     with_private_network(|| {
         let setup = Setup::new("the console behind a reverse proxy");

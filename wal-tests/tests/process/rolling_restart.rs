@@ -1,7 +1,7 @@
 //! Rolling restarts under load. No request may fail for a client that tries another node if its
 //! connection is refused.
 //!
-//! `WAL_ROUNDS=10 cargo test --workspace --test process rolling_restart -- --nocapture` sets the number of
+//! `WAL_ROUNDS=10 cargo test-optimized --test process rolling_restart -- --nocapture` sets the number of
 //! rounds (default 1).
 
 use std::path::PathBuf;

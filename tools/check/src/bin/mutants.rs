@@ -1,12 +1,12 @@
 //! Mutation test runner: verifies that each injected bug is detected by a test.
 //!
 //! ```text
-//! cargo test-mutants           all bugs
-//! cargo test-mutants --fast    for CI: only the bugs that `cargo test` detects
+//! cargo test-mutants           all bugs, as in the soak
+//! cargo test-mutants --ci      only the bugs whose tests need no real processes
 //! cargo test-mutants FenceIgnored VoteNotSynced
 //! ```
 //!
-//! The tests are first run without a bug and must pass. `--fast` skips this step, because CI has
+//! The tests are first run without a bug and must pass. `--ci` skips this step, because CI has
 //! just run them. Each test is then run with its bug enabled and must fail. The command fails if
 //! any bug goes undetected, unless its test was skipped on this machine.
 
@@ -25,8 +25,8 @@ use mutants::Bug;
 fn main() -> ExitCode {
     let (flags, names): (Vec<String>, Vec<String>) =
         env::args().skip(1).partition(|word| word.starts_with('-'));
-    if let Some(unknown) = flags.iter().find(|flag| *flag != "--fast") {
-        eprintln!("mutants: unknown option {unknown}; usage: mutants [--fast] [BUG ...]");
+    if let Some(unknown) = flags.iter().find(|flag| *flag != "--ci") {
+        eprintln!("mutants: unknown option {unknown}; usage: mutants [--ci] [BUG ...]");
         return ExitCode::from(2);
     }
     match try_all(!flags.is_empty(), &names) {
@@ -40,23 +40,23 @@ fn main() -> ExitCode {
 }
 
 /// Returns whether every selected bug that could be tried was detected.
-fn try_all(only_fast: bool, names: &[String]) -> Result<bool, BoxError> {
-    let bugs = chosen(only_fast, names)?;
-    let court = Runner::open()?;
+fn try_all(is_ci: bool, names: &[String]) -> Result<bool, BoxError> {
+    let bugs = chosen(is_ci, names)?;
+    let runner = Runner::open()?;
     let mut tests: Vec<_> = bugs.iter().map(|bug| bug.detected_by()).collect();
-    tests.retain(|_| !only_fast);
+    tests.retain(|_| !is_ci);
     tests.sort_unstable();
     tests.dedup();
-    for ended in parallel_map(&tests, |test| court.run(*test, None)) {
+    for ended in parallel_map(&tests, |test| runner.run(*test, None)) {
         for TestResult { name, failure, .. } in ended? {
             if let Some(error) = failure {
                 return Err(format!("{name} fails without an injected bug:\n{error}").into());
             }
         }
     }
-    println!("| bug | tier | detected by | seconds |\n|---|---|---|---|");
+    println!("| bug | detected by | seconds |\n|---|---|---|");
     let detected = parallel_map(&bugs, |bug| {
-        let ended = court.run(bug.detected_by(), Some(*bug))?;
+        let ended = runner.run(bug.detected_by(), Some(*bug))?;
         let failed = ended.iter().find(|ended| ended.failure.is_some());
         if let (None, Some(line)) = (failed, ended.iter().find_map(|it| it.skipped.first())) {
             println!("{line}, so {} was not tried", bug.name());
@@ -65,7 +65,7 @@ fn try_all(only_fast: bool, names: &[String]) -> Result<bool, BoxError> {
         let (by, seconds) = failed.map_or(("nothing", 0.0), |ended| {
             (ended.name.as_str(), ended.seconds)
         });
-        println!("| {} | {} | {by} | {seconds:.1} |", bug.name(), tier(*bug));
+        println!("| {} | {by} | {seconds:.1} |", bug.name());
         if failed.is_none() {
             for seed in ended.iter().filter_map(|ended| ended.seeds.first()) {
                 eprintln!("WAL_MUTANT={} was not detected with {seed}", bug.name());
@@ -80,24 +80,18 @@ fn try_all(only_fast: bool, names: &[String]) -> Result<bool, BoxError> {
     Ok(!detected.contains(&Some(false)))
 }
 
-/// The command that runs the test which detects this bug.
-fn tier(bug: Bug) -> &'static str {
-    match bug.detected_by() {
-        ("process", _) => "cargo test-all",
-        ("nightly", _) => "cargo test-all --sample",
-        _ => "cargo test",
-    }
+/// Whether CI tries this bug. A test with real processes often fails only after a long timeout.
+fn is_in_ci(bug: Bug) -> bool {
+    !matches!(bug.detected_by(), ("process" | "nightly", _))
 }
 
-fn chosen(only_fast: bool, names: &[String]) -> Result<Vec<Bug>, BoxError> {
+fn chosen(is_ci: bool, names: &[String]) -> Result<Vec<Bug>, BoxError> {
     let is_known = |name: &&String| Bug::ALL.iter().any(|bug| bug.name() == **name);
     if let Some(unknown) = names.iter().find(|name| !is_known(name)) {
         return Err(format!("unknown bug {unknown}").into());
     }
-    let is_wanted = |bug: &Bug| {
-        (names.is_empty() || names.contains(&bug.name()))
-            && (!only_fast || tier(*bug) == "cargo test")
-    };
+    let is_wanted =
+        |bug: &Bug| (names.is_empty() || names.contains(&bug.name())) && (!is_ci || is_in_ci(*bug));
     Ok(Bug::ALL.into_iter().filter(is_wanted).collect())
 }
 
@@ -111,7 +105,7 @@ struct Runner {
 
 impl Runner {
     fn open() -> Result<Self, BoxError> {
-        let (server, programs) = programs::build_all(true)?;
+        let (server, programs) = programs::build_all()?;
         let mut tests = Vec::new();
         for program in programs {
             tests.extend(Test::list(&program)?);

@@ -1,9 +1,9 @@
 //! Parallel test runner (`cargo test-all`) that runs each test in its own process.
 //!
 //! `cargo test-all kill reads::` runs the tests whose titles contain one of the given words. A
-//! title is the test program followed by the test path, as in `layers format::NAME`. By default the
-//! nightly tests are skipped, and `--sample` adds short versions of them. Every run checks that
-//! each nightly test belongs to a [shard](check::shards) of `cargo nightly`.
+//! title is the test program followed by the test path, as in `layers format::NAME`. `--ci` adds
+//! the [tier](Tier) of CI. Without words, it omits the tests of `cargo test`, which CI runs itself.
+//! Every run checks that each nightly test belongs to a [shard](check::shards) of `cargo nightly`.
 //!
 //! Most tests leave the CPU idle while they wait for elections, timeouts and killed nodes, so two
 //! run per CPU, and up to four while the CPUs have time to spare; `WAL_TESTS_AT_ONCE` sets a fixed
@@ -14,6 +14,7 @@
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hasher as _};
 use std::io::{IsTerminal as _, Write as _};
+use std::ops::RangeInclusive;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -27,21 +28,21 @@ use check::progress;
 use check::scratch::Scratch;
 use check::shards;
 use check::test::{Test, TestResult};
+use check::tier::{NO_REGISTRY_VARIABLE, Tier};
 
 fn main() -> ExitCode {
-    let (mut flags, words): (Vec<String>, Vec<String>) =
+    let (flags, words): (Vec<String>, Vec<String>) =
         env::args().skip(1).partition(|word| word.starts_with('-'));
-    let with_mutants = flags.iter().any(|flag| flag == "--with-mutants");
-    flags.retain(|flag| flag != "--with-mutants");
-    let tier = match flags.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        [] => Tier::Regular,
-        ["--sample"] => Tier::Sample,
+    let tiers = match flags.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        [] => Tier::Quick..=Tier::All,
+        ["--ci"] if words.is_empty() => Tier::All..=Tier::Ci,
+        ["--ci"] => Tier::Quick..=Tier::Nightly,
         _ => {
-            eprintln!("usage: cargo test-all [--sample] [--with-mutants] [WORD ...]");
+            eprintln!("usage: cargo test-all [--ci] [WORD ...]");
             return ExitCode::from(2);
         }
     };
-    match run_all(&words, tier, with_mutants) {
+    match run_all(&words, &tiers) {
         Ok(ended) => report(&ended.0, ended.1),
         Err(error) => {
             eprintln!("tests: {error}");
@@ -50,29 +51,12 @@ fn main() -> ExitCode {
     }
 }
 
-/// Selects which tests run.
-#[derive(Clone, Copy, Eq, PartialEq)]
-enum Tier {
-    /// The tests that every change must pass.
-    Regular,
-    /// The regular tests plus short versions of the nightly tests.
-    Sample,
-}
-
 /// Builds and runs the tests. Returns the results and the elapsed test time in seconds.
 fn run_all(
     words: &[String],
-    tier: Tier,
-    with_mutants: bool,
+    tiers: &RangeInclusive<Tier>,
 ) -> Result<(Vec<TestResult>, f64), BoxError> {
-    let is_wanted = |test: &Test| {
-        let title = test.title();
-        if words.is_empty() {
-            return !shards::is_nightly_only(test);
-        }
-        words.iter().any(|word| title.contains(word))
-    };
-    let (server, programs) = programs::build_all(with_mutants)?;
+    let (server, programs) = programs::build_all()?;
     let mut tests = Vec::new();
     for program in programs {
         tests.extend(Test::list(&program)?);
@@ -83,8 +67,12 @@ fn run_all(
         println!("skipped: simulation, crash and nightly tests need Linux, as do {LINUX_ONLY:#?}");
         tests.retain(|test| !LINUX_ONLY.iter().any(|it| test.title().starts_with(it)));
     }
-    tests.retain(|test| tier == Tier::Sample || test.program.name != shards::NIGHTLY_PROGRAM);
-    tests.retain(is_wanted);
+    tests.retain(|test| words.is_empty() || words.iter().any(|word| test.title().contains(word)));
+    let later = tests.iter().filter(|test| Tier::of(test) > *tiers.end());
+    if let count @ 1.. = later.count() {
+        println!("== omitting {count} tests of later tiers; `cargo test-all --ci WORD` runs any");
+    }
+    tests.retain(|test| tiers.contains(&Tier::of(test)));
     if tests.is_empty() {
         return Err(format!("no test matches {words:?}").into());
     }
@@ -93,8 +81,11 @@ fn run_all(
     let root = Scratch::open();
     let root = root.map_err(|error| format!("cannot create the scratch directory: {error}"))?;
     let started = Instant::now();
-    let settings = [("WAL_BINARY", server.as_str())];
     let run = |test: &Test, number: usize| {
+        let mut settings = vec![("WAL_BINARY", server.as_str())];
+        if Tier::of(test) < Tier::Ci {
+            settings.push((NO_REGISTRY_VARIABLE, "1"));
+        }
         // A background test may get no CPU time until all other tests have finished.
         let times = if test.program.is_background { 4 } else { 1 };
         let scratch = root.subdirectory(&number.to_string());

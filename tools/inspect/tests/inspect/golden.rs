@@ -1,6 +1,6 @@
 //! Golden-file tests of each command, in text and JSON format.
 //!
-//! `UPDATE=1 cargo test --workspace --test inspect golden` regenerates the files; review the diff afterwards.
+//! `UPDATE=1 cargo test --test inspect golden` regenerates the files; review the diff afterwards.
 
 use std::fmt::Write as _;
 use std::fs;

@@ -113,7 +113,7 @@ fn spool() -> Vec<u8> {
 /// Regenerates the files in `samples/`. Salts, IDs and timestamps differ on each run, so the golden
 /// files must be regenerated too.
 #[test]
-#[ignore = "run by hand when a format changes: cargo test --workspace --test inspect make_samples -- --ignored"]
+#[ignore = "run by hand when a format changes: cargo test --test inspect make_samples -- --ignored"]
 fn make_samples_by_hand() {
     let samples = PathBuf::from(SAMPLES);
     make_plain(&samples.join("plain.db"));

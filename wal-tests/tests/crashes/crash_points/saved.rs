@@ -32,7 +32,7 @@ pub(crate) fn save(
     }
     fs::write(dir.join("expected"), text).unwrap();
     format!(
-        "{error}\n  to replay: WAL_CRASH_IMAGE={} cargo test --workspace --test crashes crash_points",
+        "{error}\n  to replay: WAL_CRASH_IMAGE={} cargo test --test crashes crash_points",
         dir.display()
     )
 }

@@ -321,10 +321,10 @@ pub(crate) fn is_test_in(text: &str, name: &str) -> Result<(), String> {
     if !attributes.iter().any(|line| is_test(&line)) {
         return Err(format!("{name} is not a test"));
     }
-    // Tests that are ignored as long are still run by `cargo test-all`.
+    // An ignored test still runs in CI if its reason names that command.
     if attributes
         .iter()
-        .any(|line| line.starts_with("#[ignore") && !line.contains("long:"))
+        .any(|line| line.starts_with("#[ignore") && !line.contains("cargo test-all"))
     {
         return Err(format!("{name} is ignored"));
     }

@@ -145,6 +145,7 @@ fn history_has_the_requests_of_each_node() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn page_shows_charts_and_events() {
     with_private_network(|| {
         let setup = Setup::new("the overview in the console");

@@ -64,6 +64,7 @@ impl Console {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn delete_cascades_and_drop_does_not() {
     with_private_network(|| {
         Console::with(&[], |it| {
@@ -84,6 +85,7 @@ fn delete_cascades_and_drop_does_not() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn editor_completes_explains_and_asks_before_dropping() {
     with_private_network(|| {
         Console::with(&[], |it| {
@@ -129,6 +131,7 @@ fn editor_completes_explains_and_asks_before_dropping() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn tables_page_sorts_filters_and_pages() {
     const SCHEMA: &str = r#"
         CREATE TABLE "a/""b"("order" PRIMARY KEY, v) WITHOUT ROWID;
@@ -176,6 +179,7 @@ fn tables_page_sorts_filters_and_pages() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn user_sees_only_permitted_actions() {
     const LINKS: &str = "#pages :is([href$=databases], [href$=query], [href$=changes])";
     with_private_network(|| {

@@ -113,6 +113,7 @@ fn upgrade(setup: &Setup, pods: &str, values: &Value) -> Result<String, String> 
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn upgrade_is_rejected_while_another_voter_is_down() {
     let Some(setup) = setup() else { return };
     for (pods, voters, expected) in [
@@ -145,6 +146,7 @@ fn upgrade_is_rejected_while_another_voter_is_down() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn upgrade_is_rejected_if_the_hook_could_not_work() {
     let Some(setup) = setup() else { return };
     for key in ["httpTLS", "auth"] {

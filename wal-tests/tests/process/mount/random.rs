@@ -32,6 +32,7 @@ fn large_pages_match_a_plain_file() {
 
 /// It writes the page of a frame before the header, except in some padding frames.
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn sqlite_3_55_matches_a_plain_file() {
     let (setup, sources) = (Setup::new("APSW"), third_party::sources("mount"));
     let Some(python) = setup.python(&sources.join("requirements.txt")) else {

@@ -44,6 +44,7 @@ fn api_lists_the_timelines_of_each_database() {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn page_restores_a_time_outside_the_gaps() {
     with_private_network(|| {
         let setup = Setup::new("recovery in the console");

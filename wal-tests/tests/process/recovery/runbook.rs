@@ -198,6 +198,7 @@ fn named_database_incidents(drill: &mut Drill<'_>) {
 }
 
 #[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn runbook_works_against_s3() {
     if !are_installed(&["sqlite3"]) {
         return;

@@ -111,30 +111,29 @@ fn clean_commit() -> Result<String, BoxError> {
 struct Runner {
     /// The server or the fuzzer of each build.
     binaries: BTreeMap<Build, PathBuf>,
-    tests: Vec<Test>,
+    tests: BTreeMap<Build, Vec<Test>>,
     scratch: Scratch,
     summary: Mutex<Summary>,
 }
 
 impl Runner {
     fn build(shards: &[Shard]) -> Result<Self, BoxError> {
-        let mut tests = Vec::new();
+        let mut tests = BTreeMap::new();
         let mut binaries = BTreeMap::new();
         for build in shards.iter().map(Shard::build).collect::<BTreeSet<_>>() {
-            let binary = match build {
-                Build::Instrumented => fuzz::build()?,
-                Build::Test => programs::build_all(true)?.0,
-                Build::Optimized => {
-                    let titles = shards.iter().flat_map(|shard| shard.tests);
+            let (binary, programs) = match build {
+                Build::Instrumented => (fuzz::build()?, Vec::new()),
+                Build::Test => programs::build_all()?,
+                Build::Soak => {
+                    let shards = shards.iter().filter(|shard| shard.build() == build);
+                    let titles = shards.flat_map(|shard| shard.tests);
                     let names: BTreeSet<_> =
                         titles.filter_map(|title| title.split(' ').next()).collect();
-                    let (server, programs) = programs::build_optimized(&Vec::from_iter(names))?;
-                    for program in programs {
-                        tests.extend(Test::list(&program)?);
-                    }
-                    server
+                    programs::build_for_soak(&Vec::from_iter(names))?
                 }
             };
+            let listed: Result<Vec<_>, _> = programs.iter().map(Test::list).collect();
+            tests.insert(build, listed?.concat());
             binaries.insert(build, binary);
         }
         fs::create_dir_all(logs_dir())?;
@@ -187,12 +186,13 @@ impl Runner {
             }
         };
         let binary = &self.binaries[&shard.build()];
+        let tests = &self.tests[&shard.build()];
         if let Some(target) = shard.fuzz_target() {
             match fuzz::run(binary, target, &self.scratch.subdirectory(name)?, deadline) {
                 Ok(output) => add(name, &output, false),
                 Err(error) => add(name, &error.to_string(), true),
             }
-        } else if shard.build() == Build::Test {
+        } else if name == shards::MUTANTS {
             let output = programs::cargo(&["test-mutants"]).output()?;
             let text = [output.stdout, output.stderr].concat();
             add(
@@ -200,7 +200,7 @@ impl Runner {
                 &String::from_utf8_lossy(&text),
                 !output.status.success(),
             );
-        } else if !self.tests.iter().any(|test| shard.contains(test)) {
+        } else if !tests.iter().any(|test| shard.contains(test)) {
             add(name, "the shard matches no test", true);
         }
         let sizes = shard
@@ -214,8 +214,8 @@ impl Runner {
         // thread, libtest prints the test's name on the first line of that output.
         settings.extend([("RUST_TEST_NOCAPTURE", "1"), ("RUST_TEST_THREADS", "2")]);
         let server = binary.to_string_lossy();
-        settings.push(("WAL_BINARY", &server));
-        let tests = self.tests.iter().filter(|test| shard.contains(test));
+        settings.extend([("WAL_BINARY", &*server), ("WAL_NEW_SEEDS", "1")]);
+        let tests = tests.iter().filter(|test| shard.contains(test));
         for (number, test) in tests.enumerate() {
             let scratch = self.scratch.subdirectory(&format!("{name}.{number}"))?;
             let timeout = deadline.saturating_duration_since(Instant::now());

@@ -1,5 +1,5 @@
 //! Runs deterministic cluster simulations with simulated time, network and disks, one per seed:
-//! `cargo run --release -p tools --bin simulate -- --seeds 1..1000`. The other options are
+//! `cargo run --release --bin simulate -- --seeds 1..1000`. The other options are
 //! documented in `wal_tests::simulation::command`.
 
 #[cfg(target_os = "linux")]
