@@ -1,7 +1,7 @@
 //! Differential test of group commit: random batches must produce the same results and content as
 //! the same requests run sequentially on plain SQLite.
 //!
-//! Replay with `WAL_SEED=n cargo test --workspace --test layers batch::`.
+//! Replay with `WAL_SEED=n cargo test --test layers batch::`.
 use super::fixture::{programs, relaxed_options};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ffi};
@@ -551,14 +551,7 @@ fn run_seed(seed: u64) -> u32 {
 
 #[test]
 fn random_batches_match_sequential_sqlite() {
-    if let Ok(seed) = std::env::var("WAL_SEED") {
-        run_seed(seed.parse().expect("WAL_SEED is a number"));
-        return;
-    }
-    let first = u64::from(getrandom::u32().unwrap());
-    println!(
-        "seeds {first}..; replay one with WAL_SEED=n cargo test --workspace --test layers batch::"
-    );
+    let first = wal_tests::seed::seed();
     let split_runs: u32 = (first..first + 60).map(run_seed).sum();
     assert!(
         split_runs > 0,
