@@ -26,7 +26,7 @@ impl VersionRange {
     /// The versions of this release.
     pub const SUPPORTED: Self = Self {
         newest: 4,
-        older: 1,
+        older: 0,
     };
 
     /// The range of `newest` and the `older` versions before it. Returns `None` unless all of them
@@ -64,5 +64,18 @@ impl fmt::Display for VersionRange {
             0 => write!(formatter, "version {}", self.newest),
             _ => write!(formatter, "versions {} to {}", self.oldest(), self.newest),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn release_0_4_is_accepted_and_0_3_is_not() {
+        let with =
+            |newest, older| VersionRange::SUPPORTED.negotiate(VersionRange { newest, older });
+        assert_eq!(with(4, 1), Some(ProtocolVersion(4)));
+        assert_eq!(with(3, 0), None);
     }
 }

@@ -391,11 +391,11 @@ fn incompatible_peer_fails_a_health_check() {
         };
         assert!(finding(&cluster).is_none());
         let old = Attacker::with(&cluster, UNKNOWN_ID, |it| {
-            it.versions = VersionRange::new(1, 0).unwrap();
+            it.versions = VersionRange::new(3, 0).unwrap();
         });
         assert_eq!(old.call(&mut cluster, leader, VOTE, Vec::new()), None);
         let cause = finding(&cluster).unwrap().problem.cause;
-        assert!(cause.contains("it uses protocol version 1,"), "{cause}");
+        assert!(cause.contains("it uses protocol version 3,"), "{cause}");
         assert!(
             cause.contains(&old.endpoint.local_addr().to_string()),
             "{cause}"
