@@ -133,12 +133,6 @@ impl Consensus {
         self.election_timeout
     }
 
-    /// The lease that this follower grants. A named group's leader in release 0.3 counts on two.
-    pub fn leader_lease(&self) -> Duration {
-        let is_doubled = self.shares_heartbeats && self.contact.is_previous_release();
-        self.election_timeout * (1 + u32::from(is_doubled))
-    }
-
     /// Whether the heartbeats of the host stand for those of this group.
     pub(crate) const fn shares_heartbeats(&self) -> bool {
         self.shares_heartbeats

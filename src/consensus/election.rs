@@ -20,7 +20,6 @@ use std::time::{Duration, Instant};
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::Fatal;
 use openraft::raft::TransferLeaderRequest;
-use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
@@ -87,19 +86,11 @@ pub struct Elections {
     is_parked: AtomicBool,
     /// Whether a client has waited since the group last had a leader.
     is_urgent: AtomicBool,
-    /// Until when a leader of release 0.3 may count on this named replica's last run.
-    inherited_lease: Mutex<Option<Instant>>,
 }
 
 impl Elections {
     pub(crate) fn new(env: &Environment, store: &Store, consensus: &Arc<Consensus>) -> Arc<Self> {
-        let has_followed =
-            |vote: Vote| vote.committed && vote.leader_id.node_id != consensus.raft_id();
-        let inherits = consensus.shares_heartbeats() && store.log.vote().is_some_and(has_followed);
         Arc::new(Self {
-            inherited_lease: Mutex::new(
-                inherits.then(|| Instant::now() + consensus.election_timeout() * 2),
-            ),
             // A replica that has just opened first gives an existing leader a lease to reach it.
             stands_from: watch::Sender::new(Some(Instant::now() + consensus.election_timeout())),
             consensus: Arc::clone(consensus),
@@ -264,9 +255,7 @@ impl Elections {
         } else {
             Duration::ZERO
         };
-        let silence_max = self.consensus.leader_lease()
-            + self.health.disk.sync_time().min(lease / 2)
-            + turn.min(lease / 2);
+        let silence_max = lease + self.health.disk.sync_time().min(lease / 2) + turn.min(lease / 2);
         let transfer_left = left(self.step_time(), self.consensus.contact().since_transfer());
         left(silence_max, self.leader_silence()).max(transfer_left)
     }
@@ -303,14 +292,13 @@ impl Elections {
     /// checks that too, but knows neither of [`Self::end_lease`] nor of the host's heartbeats.
     pub fn is_leased(&self) -> bool {
         self.hears_leader()
-            || *self.inherited_lease.lock() > Some(Instant::now())
             || (self.consensus.shares_heartbeats()
                 && self.consensus.leader_id_if_leased().is_some())
     }
 
     fn hears_leader(&self) -> bool {
         self.leader_silence()
-            .is_some_and(|silence| silence < self.consensus.leader_lease())
+            .is_some_and(|silence| silence < self.consensus.election_timeout())
     }
 
     /// Returns whether the lease has expired, and then keeps the host from renewing it. That must
@@ -342,9 +330,8 @@ impl Elections {
         self.stands_from.send_replace(None);
     }
 
-    /// Ends the lease that a replica grants its last leader when it opens.
+    /// Ends the lease that openraft grants the last leader when a replica opens.
     pub fn end_lease(&self) {
-        *self.inherited_lease.lock() = None;
         let Some(vote) = self
             .log
             .vote()

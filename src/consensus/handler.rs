@@ -34,7 +34,7 @@ use store::open::Store;
 use store::reply_cache::ReplyCache;
 use store::watches::Watches;
 use store::writer_thread::WriterHandle;
-use transport::{FrameReader, FrameWriter, PeerReplica, ProtocolVersion, TransportError};
+use transport::{FrameReader, FrameWriter, PeerReplica, TransportError};
 
 /// Validates each message, and passes it to Raft.
 pub struct RaftHandler {
@@ -160,7 +160,7 @@ impl RaftHandler {
             Ok(request) => request,
             Err(reply) => return Ok(reply),
         };
-        let message = self.record_arrival(peer, &request);
+        let message = self.record_arrival(&request);
         let result = self.consensus.raft().append_entries(request).await;
         let reply = result.map_or(AppendReply::Stopped, AppendReply::from);
         self.record_reply(message, reply);
@@ -189,7 +189,7 @@ impl RaftHandler {
                 match arriving.validate_append(&peer, &frame).await {
                     Ok(request) => {
                         // If the receiver is gone, no more replies are sent.
-                        let _ = note.send(arriving.record_arrival(&peer, &request));
+                        let _ = note.send(arriving.record_arrival(&request));
                         Some((request, (frames, note, arriving, rejecting)))
                     }
                     Err(reply) => {
@@ -321,11 +321,7 @@ impl RaftHandler {
             .try_reserve(entries, applied, self.watches.database_bytes())
     }
 
-    fn record_arrival(
-        &self,
-        peer: &PeerReplica,
-        request: &AppendEntriesRequest<TypeConfig>,
-    ) -> LeaderMessage {
+    fn record_arrival(&self, request: &AppendEntriesRequest<TypeConfig>) -> LeaderMessage {
         let at = Instant::now();
         self.consensus
             .contact()
@@ -333,7 +329,6 @@ impl RaftHandler {
         LeaderMessage {
             at,
             leader: request.vote.leader_id,
-            is_previous_release: peer.host.version < ProtocolVersion::V4,
             committed: request.leader_commit.map(|id| id.index),
         }
     }
@@ -343,7 +338,7 @@ impl RaftHandler {
         if matches!(reply, AppendReply::Conflict(_) | AppendReply::Matching(_)) {
             let applied = self.applied_state.positions().index();
             let contact = self.consensus.contact();
-            contact.record_followed(message.at, message.leader, message.is_previous_release);
+            contact.record_followed(message.at, message.leader);
             contact.record_accepted(message.at, message.committed, applied);
         }
     }
@@ -354,6 +349,5 @@ impl RaftHandler {
 struct LeaderMessage {
     at: Instant,
     leader: LeaderId,
-    is_previous_release: bool,
     committed: Option<u64>,
 }

@@ -6,7 +6,7 @@
 //!
 //! The messages travel in order on one stream, so a [`Heartbeat`] has only the claims that have
 //! changed. A new stream starts with none. An [`Answer`] lists only the exceptions. A group sends
-//! its own heartbeats while a member's host refuses the stream, as release 0.3 does.
+//! its own heartbeats while a member's host is connected but has not answered on the stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

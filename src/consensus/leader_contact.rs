@@ -24,8 +24,6 @@ struct ContactState {
     followed: Option<(Instant, LeaderId)>,
     /// When this node last prepared to vote or to stand for election.
     withdrawn: Option<Instant>,
-    /// Whether the sender of the last message runs release 0.3.
-    is_previous_release: bool,
     /// When the leader last announced a leadership transfer.
     transfer: Option<Instant>,
     /// The arrival time of the last accepted message.
@@ -73,14 +71,9 @@ impl LeaderContact {
     }
 
     /// Records that Raft's core has accepted a message of `leader` that arrived at `at`.
-    pub(crate) fn record_followed(&self, at: Instant, leader: LeaderId, is_previous_release: bool) {
+    pub(crate) fn record_followed(&self, at: Instant, leader: LeaderId) {
         let mut state = self.0.lock();
         state.followed = state.followed.max(Some((at, leader)));
-        state.is_previous_release = is_previous_release;
-    }
-
-    pub(crate) fn is_previous_release(&self) -> bool {
-        self.0.lock().is_previous_release
     }
 
     /// Accepts a message without Raft's core, if the core has accepted one from `leader` since the

@@ -194,7 +194,7 @@ impl Evictor {
     fn is_orphan(&self, replica: &OpenReplica) -> bool {
         // Closing a replica during a slow election would make the group start over.
         let leaderless = replica.leaderless_for();
-        // An election may begin only after an inherited lease of two election timeouts.
+        // An election may begin only after an inherited lease, and may have to be repeated.
         let election_max = replica.database().config().election_timeout() * 5;
         let wait_max = if self.places.starved_for() > DISPLACE_ACTIVE_AFTER {
             LEADER_TIMEOUT / 2

@@ -292,7 +292,7 @@ impl Opener {
             data_dir: self.directory.replica(id),
 
             shares_heartbeats: true,
-            // The group's own heartbeats are only a fallback, and have the interval of release 0.3.
+            // The group's own heartbeats are only a fallback, which many groups may need at once.
             heartbeat: Some((default.heartbeat() * 2).min(default.election_timeout() / 2)),
             join: Vec::new(),
             discovery: None,
@@ -310,10 +310,10 @@ impl Opener {
         config
     }
 
-    /// Whether a replica that opens now must withhold its vote. A leader of release 0.3 relies on a
-    /// lease for two election timeouts.
+    /// Whether a replica that opens now must withhold its vote. A leader relies on a lease for one
+    /// election timeout.
     fn may_have_granted_lease(&self, key: GroupKey, election_timeout: Duration) -> bool {
-        let is_recent = |at: &Instant| at.elapsed() <= election_timeout * 2;
+        let is_recent = |at: &Instant| at.elapsed() <= election_timeout;
         let mut closed = self.closed_alone_at.lock();
         closed.retain(|_, at| is_recent(at));
         is_recent(&self.started_at) || closed.contains_key(&key.id)

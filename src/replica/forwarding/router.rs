@@ -130,7 +130,7 @@ impl Router {
         let succeeded =
             led.wait_for(|led| led.vote.0 >= term && led.leader.is_some_and(|now| now != leader));
         let lost = async {
-            let lease = self.consensus.leader_lease();
+            let lease = self.consensus.election_timeout();
             while let Some(since_contact) = self
                 .consensus
                 .contact()

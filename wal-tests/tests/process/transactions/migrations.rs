@@ -194,7 +194,7 @@ fn credentials_choose_foreign_keys_and_the_timeout() {
     migrator["libsql_foreign_keys"] = json!(false);
     migrator["libsql_timeout"] = json!("4s");
     let file = UsersFile::new(&json!([{"username": "*", "perms": ["all"]}, migrator]));
-    // No database wakes within two election timeouts of the start.
+    // No database wakes within an election timeout of the start.
     let cluster = start(
         2,
         &["-auth", file.text(), "-raft-election-timeout", "1900ms"],
