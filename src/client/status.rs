@@ -1,7 +1,7 @@
 //! `wallaby status`: shows the promises, the problems with their remedies, and the members.
 
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{slice, thread};
 
 use bytesize::ByteSize;
 use serde_json::{Value, json};
@@ -157,7 +157,7 @@ impl Status {
     fn verdict(&self, stop: Option<&str>) -> Result<(), ClientError> {
         let status = self.health["status"].as_str();
         let of_cluster = match status.ok_or(ClientError::HealthHidden)? {
-            "ok" if self.agrees_with_tables() => Ok(()),
+            "ok" if self.health["promises"].is_object() && self.agrees_with_tables() => Ok(()),
             "ok" | "pending" if self.problems().is_empty() => Err(ClientError::HealthPending),
             _ => Err(ClientError::Unhealthy),
         };
@@ -169,15 +169,10 @@ impl Status {
             return Err(ClientError::UnknownMember(node.to_owned()));
         }
         match self.health["stop"][node]["redundant"].as_str() {
-            _ if self.is_from_previous_release() => of_cluster,
             Some("yes" | "none") => Ok(()),
             Some("no") => Err(ClientError::NodeNeeded(node.to_owned())),
             _ => Err(ClientError::HealthPending),
         }
-    }
-
-    fn is_from_previous_release(&self) -> bool {
-        self.health.is_object() && self.health["promises"].is_null()
     }
 
     fn leader(&self) -> Option<&Value> {
@@ -208,9 +203,6 @@ impl Status {
         });
         let mut lines: Vec<String> = promises.into_iter().flatten().collect();
         lines.extend(items(&health["notes"]).iter().map(text));
-        if self.is_from_previous_release() {
-            lines.push(PREVIOUS_RELEASE_NOTE.to_owned());
-        }
         let mut sections = vec![lines.join("\n")];
         sections.extend(self.problems());
         let pending = items(&health["pending"])
@@ -222,18 +214,10 @@ impl Status {
     }
 
     fn problems(&self) -> Vec<String> {
-        let own = items(&self.health["problems"]).iter();
-        let own = own.map(|found| problem(found, found, items(&found["databases"])));
-        // Release 0.3 lists those of the named databases separately.
-        let named = items(&self.databases["problems"]).iter();
-        let named = named.map(|found| {
-            problem(
-                found,
-                &found["problem"],
-                slice::from_ref(&found["database"]),
-            )
-        });
-        own.chain(named).collect()
+        items(&self.health["problems"])
+            .iter()
+            .map(problem)
+            .collect()
     }
 
     fn render_stop(&self, node: &str, is_safe: bool) -> String {
@@ -341,8 +325,9 @@ fn subject(finding: &Value) -> String {
     format!("{check} on {}", node_name("node", &text(&finding["node"])))
 }
 
-fn problem(finding: &Value, details: &Value, databases: &[Value]) -> String {
-    let [severity, cause, remedy] = ["severity", "cause", "remedy"].map(|key| text(&details[key]));
+fn problem(finding: &Value) -> String {
+    let databases = items(&finding["databases"]);
+    let [severity, cause, remedy] = ["severity", "cause", "remedy"].map(|key| text(&finding[key]));
     let mut lines = format!(
         "{}: {}\n  {cause}",
         severity.to_lowercase(),
@@ -527,8 +512,6 @@ pub(crate) fn text(value: &Value) -> String {
     }
 }
 
-const PREVIOUS_RELEASE_NOTE: &str = "The node that was asked runs 0.3.0, so the cluster is judged \
-    by its old report, which makes no promises. Ask an upgraded node with -host.";
 /// The most databases that one problem names.
 const NAMES_MAX: usize = 200;
 /// How long the command waits for pending checks without `-wait`. Most run within a few seconds of
@@ -538,3 +521,25 @@ const PENDING_TIMEOUT: Duration = Duration::from_secs(6);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The shortest polling interval of `-wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn report_without_promises_is_not_healthy() {
+        let mut status = Status {
+            database: None,
+            members: vec![json!({"id": "1", "leader": true, "reachable": true})],
+            health: json!({"status": "ok"}),
+            changes: Value::Null,
+            mounts: Value::Null,
+            databases: Value::Null,
+            sizes: Value::Null,
+        };
+        assert!(status.verdict(None).is_err());
+        assert!(status.verdict(Some("1")).is_err());
+        status.health["promises"] = json!({"available": "yes"});
+        assert!(status.verdict(None).is_ok());
+    }
+}

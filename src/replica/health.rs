@@ -50,7 +50,7 @@ use store::stages::Stages;
 use store::transactions::Transactions;
 use store::watches::Watches;
 use store::write::WriteQueue;
-use transport::{Endpoint, ProtocolVersion};
+use transport::Endpoint;
 
 /// Judges the health of this replica, and combines it with the reports of the other members.
 pub(crate) struct HealthMonitor {
@@ -125,10 +125,6 @@ impl HealthMonitor {
         observed::has_quorum(&self.consensus.known_members(), is_unreachable)
     }
 
-    #[expect(
-        clippy::too_many_lines,
-        reason = "the order of the findings decides which one is shown"
-    )]
     pub(crate) fn cluster_health(&self) -> ClusterHealth {
         let waiting_since = self.writes.activity().waiting_since;
         let mut health = ClusterHealth {
@@ -185,12 +181,6 @@ impl HealthMonitor {
             }
             for (check, problem) in report.problems {
                 health.add(&check, &member.name, None, problem);
-            }
-            if member.raft_id != own_id
-                && self.consensus.peer(member).version() < ProtocolVersion::V4
-                && let Some(problem) = progress.as_ref().and_then(observed::lag)
-            {
-                health.add("replication_lag", &member.name, None, problem);
             }
             let compared = progress.as_ref().zip(leader.as_ref());
             if let Some(problem) =

@@ -123,14 +123,7 @@ impl Check {
     #[must_use]
     pub fn effect_of(name: &str, severity: Option<Severity>) -> Option<Effect> {
         let is_critical = severity != Some(Severity::Warning);
-        let Some(check) = Self::ALL.iter().find(|check| check.name() == name) else {
-            // Release 0.3 has these checks in place of evidence.
-            return match name {
-                "replication_lag" => Some(Effect::Weakens),
-                "archive_lag" => Some(Effect::Breaks(Promise::Recoverable)),
-                _ => None,
-            };
-        };
+        let check = Self::ALL.iter().find(|check| check.name() == name)?;
         Some(match check {
             Self::Service | Self::Unreachable | Self::DiskHung | Self::Divergence => {
                 Effect::Disables

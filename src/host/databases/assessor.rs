@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::catalog_group::CatalogFounder;
 use super::catalog_store::CatalogStore;
-use super::messages::{Evidence, GetEvidence, GetReport};
+use super::messages::{Evidence, GetEvidence};
 use super::nodes::{NodeList, Nodes};
 use super::promises::{Intent, Judge};
 use super::reporter::Reporter;
@@ -213,12 +213,6 @@ impl Assessor {
             let name = &member.name;
             let evidence = if name == self.nodes.own() {
                 self.reporter.evidence(request.clone()).await
-            } else if self.nodes.runs_previous_release(name) {
-                Evidence {
-                    report: self.nodes.call(name, &GetReport, TIMEOUT).await.ok()?,
-                    runs_previous_release: true,
-                    ..Evidence::default()
-                }
             } else {
                 self.nodes.call(name, request, TIMEOUT).await.ok()?
             };
@@ -254,12 +248,6 @@ fn add_reports(health: &mut ClusterHealth, nodes: &BTreeMap<String, Evidence>, h
         }
     }
     for (name, node) in nodes {
-        if node.runs_previous_release {
-            health.notes.push(format!(
-                "Node {name} runs 0.3.0, and is judged by its old report, which does not cover its \
-                 sleeping replicas or short delays of the archive."
-            ));
-        }
         let own = &node.report;
         let cause = if !own.has_users && reports().any(|other| other.has_users) {
             format!("Node {name} has no -auth, so anyone can get tokens for all nodes there.")

@@ -328,9 +328,6 @@ pub(crate) struct Report {
 #[derive(Default, Deserialize, Serialize)]
 pub(crate) struct Evidence {
     pub(crate) report: Report,
-    /// Whether the node runs 0.3, so that only `report` is known.
-    #[serde(skip)]
-    pub(crate) runs_previous_release: bool,
     /// Whether the node runs with `-archive`.
     pub(crate) is_archived: bool,
     /// The longest election timeout of the node's replicas.

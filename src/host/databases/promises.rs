@@ -142,7 +142,6 @@ impl<'a> Judge<'a> {
             voters: &voters,
             readers: &members,
             can_sleep: false,
-            is_repair: false,
         };
         let replicas = self.survey.examine(&subject);
         self.judge_group(subject.name, &replicas, self.intent.size);
@@ -165,7 +164,6 @@ impl<'a> Judge<'a> {
             voters: &record.nodes,
             readers: &[],
             can_sleep: true,
-            is_repair: record.is_repair(),
         });
         // Deleting is a remedy for a lost quorum. Any other must survive its retention.
         if is_deleted && replicas.quorum() == Verdict::Broken {

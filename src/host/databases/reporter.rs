@@ -121,7 +121,6 @@ impl Reporter {
         let occupants = open.iter().map(|replica| replica.key().id);
         Evidence {
             report,
-            runs_previous_release: false,
             is_archived: self.default.config().is_archived,
             election_timeout: self.default.config().election_timeout(),
             verifications: self.verifications(),

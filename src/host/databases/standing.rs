@@ -69,8 +69,6 @@ pub(super) struct Subject<'a> {
     /// The nodes that need a replica even if they have no vote.
     pub(super) readers: &'a [String],
     pub(super) can_sleep: bool,
-    /// Whether a replica is being replaced in place, which a node of 0.3 does not report.
-    pub(super) is_repair: bool,
 }
 
 /// The answers of all nodes.
@@ -161,8 +159,6 @@ impl<'a> Survey<'a> {
                 .unwrap_or_default(),
             is_provisional,
             witnesses,
-            has_previous_release: (voters.iter().filter_map(|node| self.evidence.get(*node)))
-                .any(|node| node.runs_previous_release),
             voter_sets: Vec::new(),
             readers: Vec::new(),
             cuts: &self.cuts,
@@ -192,7 +188,6 @@ impl<'a> Survey<'a> {
             None if self.nodes.0.contains_key(name) => Standing::Unknown,
             None => Standing::Lost,
             Some(node) if node.report.broken.contains(&subject.group) => Standing::Lost,
-            Some(node) if node.runs_previous_release => by_old_report(subject, node, raft_id),
             Some(node) => match node.replicas.get(&subject.group) {
                 Some(replica)
                     if subject.can_sleep && !replica.is_open && self.full.contains(name) =>
@@ -211,20 +206,6 @@ impl<'a> Survey<'a> {
             .flatten()
             .copied()
             .fold(of_replica, Standing::and)
-    }
-}
-
-/// The standing of a replica that a node of 0.3 does not report as broken.
-fn by_old_report(subject: &Subject<'_>, node: &Evidence, raft_id: Option<u64>) -> Standing {
-    let is_known = if subject.can_sleep {
-        !subject.is_repair
-    } else {
-        raft_id.is_none() || raft_id == node.report.catalog_raft_id
-    };
-    if subject.group == GroupId::DEFAULT || (is_known && node.report.has_inventory) {
-        Standing::Complete
-    } else {
-        Standing::Unknown
     }
 }
 
@@ -253,7 +234,6 @@ pub(super) struct Replicas<'a> {
     due: Indexes,
     /// Whether `due` may include recent commits, which replicas and the archive may still lack.
     is_provisional: bool,
-    has_previous_release: bool,
     cuts: &'a BTreeSet<[&'a str; 2]>,
 }
 
@@ -328,24 +308,16 @@ impl<'a> Replicas<'a> {
         let informed = witnesses().filter(|replica| Some(replica.archived_index) == archived);
         let age = informed.filter_map(|replica| replica.unarchived_for).max();
         let archived = archived.unwrap_or(0);
-        // A leader of 0.3 does not tell how far it has archived, but reports a long delay itself.
-        let is_hidden =
-            self.has_previous_release && !self.has_leader() && !self.has_closed_unarchived();
         // A new leader must first read the archive.
         let is_early = (self.is_provisional || archived == 0) && age < Some(RECENT);
-        let verdict = if archived >= self.due.commit || is_hidden {
+        let verdict = if archived >= self.due.commit {
             Verdict::Kept
         } else if is_early {
             Verdict::Unknown
         } else {
             Verdict::Broken
         };
-        (verdict, age.filter(|_| !is_hidden))
-    }
-
-    fn has_closed_unarchived(&self) -> bool {
-        let mut witnesses = self.witnesses.iter();
-        witnesses.any(|replica| !replica.is_open && replica.unarchived_for.is_some())
+        (verdict, age)
     }
 
     fn has_leader(&self) -> bool {

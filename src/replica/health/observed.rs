@@ -102,21 +102,6 @@ pub(super) fn divergence(member: &Progress, leader: &Progress) -> Option<Problem
     })
 }
 
-/// The problem of a lagging member that runs 0.3, and therefore gives no evidence.
-pub(super) fn lag(member: &Progress) -> Option<Problem> {
-    (member.lag_bytes > LAG_BYTES_MAX).then(|| {
-        Problem::warning(
-            format!(
-                "The node is {} MiB behind the committed log.",
-                member.lag_bytes >> 20
-            ),
-            "If the lag does not shrink, check the node's CPU, disk and network.",
-        )
-    })
-}
-
-const LAG_BYTES_MAX: u64 = 64 << 20;
-
 #[cfg(test)]
 mod tests {
     use super::*;
