@@ -17,8 +17,7 @@
 //! | move | `Move` | `Moved` |
 //!
 //! The last three use a second connection, the *control connection*, so that they never wait for
-//! pages or a disk on either side. It has the parameter `version=2`, which release 0.3 rejects. A
-//! mount of that release sends `Renew` and `Release` on its only connection.
+//! pages or a disk on either side. It has the parameter `version=2`.
 //!
 //! An index is that of a commit in the Raft log, and identifies a state of the database. Hashes are
 //! those of `wallaby-wal`. A change to any message needs a new [`VERSION`].

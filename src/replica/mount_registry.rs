@@ -113,20 +113,15 @@ impl ConnectedMount {
     }
 
     fn claim(&self, lease: MountLease) -> Option<Claim> {
-        let has_lease = lease.holder == Some(self.id.0);
-        // A mount of release 0.3 sends no reports, and is trusted as it was then.
-        let assumed = if has_lease {
-            CommandState::Healthy
-        } else {
-            CommandState::Standby
-        };
-        let assumed = self.wants_lease.then_some(Report {
-            command: Some(assumed),
+        // A supported mount reports before it asks for the lease. What is unknown is not healthy.
+        let cause = "it does not report on its command, and may need an upgrade";
+        let assumed = self.wants_lease.then(|| Report {
+            command: Some(CommandState::Unhealthy(cause.to_owned())),
             failure: None,
         });
         Some(Claim {
             name: self.name.clone(),
-            has_lease,
+            has_lease: lease.holder == Some(self.id.0),
             may_write: self.may_write,
             report: self.report.clone().or(assumed)?,
         })
@@ -394,3 +389,28 @@ const FREE_DELAY: Duration = Duration::from_millis(10);
 const ALLOWANCE_RATIO: u32 = 20;
 /// Several rounds of a mount's search for the leader.
 const RECLAIM_TIMEOUT: Duration = Duration::from_millis(400);
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use runtime::authorizer::Authorizer;
+    use runtime::memory::MemoryLimit;
+
+    /// A mount of release 0.3 asks for the lease on its only connection, and never reports.
+    #[tokio::test]
+    async fn command_without_a_report_is_unhealthy() {
+        let authorizer = Arc::new(Authorizer::new(None, MemoryLimit::new(0), || 0));
+        let client = authorizer.log_in(None, None).await;
+        let mut mount = ConnectedMount::new(MountId(1), "old", true, (&client, false), 0);
+        let mut lease = MountLease::default();
+        assert!(mount.claim(lease).is_none());
+        mount.wants_lease = true;
+        for holder in [1, 2] {
+            lease.holder = Some(holder);
+            let command = mount.claim(lease).unwrap().report.command;
+            assert!(matches!(command, Some(CommandState::Unhealthy(_))));
+        }
+    }
+}

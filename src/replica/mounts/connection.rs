@@ -20,7 +20,7 @@ use runtime::auth::Permission;
 use runtime::mounts::MountState;
 use runtime::pool::Permit;
 use runtime::requests::{LeaderError, RequestError};
-use transport::{BoxFuture, ProtocolVersion};
+use transport::BoxFuture;
 use wal::PageSize;
 
 impl Mounts {
@@ -60,18 +60,6 @@ impl Mounts {
     }
 
     fn admit(&self, is_control: bool, may_write: bool) -> Result<Permit, RequestError> {
-        let mut members = self.consensus.known_members().into_iter();
-        let old = members.find(|member| {
-            is_control
-                && member.raft_id != self.consensus.raft_id()
-                && self.consensus.peer(member).version() < ProtocolVersion::V4
-        });
-        if let Some(old) = old {
-            return Err(RequestError::NotReady(format!(
-                "node {} runs version 0.3; upgrade all nodes before a mount with a command",
-                old.name
-            )));
-        }
         let capacity = if is_control && may_write {
             &self.control_capacity
         } else {

@@ -207,7 +207,7 @@ enum MoveError {
     NotPermitted,
     #[error("no such standby can take over; `wallaby status` lists the mounts and their problems")]
     NoStandby,
-    #[error("the holder is not connected, or runs version 0.3; stop its mount instead")]
+    #[error("the holder is not connected, or sends no reports; stop its mount instead")]
     NoHolder,
     #[error("the mount {0} has not started its command; see its log, and `wallaby status`")]
     NotStarted(String),

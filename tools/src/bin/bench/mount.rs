@@ -19,7 +19,7 @@ pub(crate) struct MountComparison {
     /// The `wallaby` binary of the nodes and the mount.
     #[arg(long, value_name = "FILE")]
     binary: PathBuf,
-    /// Mount a directory, which is all that version 0.3 can do.
+    /// Mount a directory instead of a single file.
     #[arg(long)]
     directory: bool,
     /// Duration of each measurement, in seconds, after a warm-up of a quarter of that.
