@@ -28,7 +28,7 @@ pub(super) const STORED_TEXTS_MAX: usize = 128;
 pub(super) const STORED_BYTES_MAX: usize = 256 << 10;
 
 const VERSION: u8 = 2;
-/// The same format, which release 0.3 rejects because it would ignore `query_only`.
+/// The same format, under the number that release 0.4 gives a stream with `query_only`.
 const QUERY_ONLY_VERSION: u8 = 3;
 const TAG_BYTES: usize = 32;
 

@@ -160,11 +160,11 @@ async fn prepare(
     let (parsed, lease) = offload(body_bytes, move || (Pipeline::parse(api, &body), lease)).await;
     let pipeline = parsed.map_err(|error| error.response())?;
     let closes_stream = pipeline.closes_stream();
-    let mut keys = Vec::new();
+    let mut key = None;
     // The key is fetched first, because a response without its baton would lose the stream.
     if pipeline.baton.is_some() || !closes_stream {
         match server.database.session_secret(timeout).await {
-            Ok(secret) => keys = baton_keys(server, client, &secret),
+            Ok(secret) => key = Some(baton_key(server, client, &secret)),
             Err(cause) => {
                 let response = unavailable(api, pipeline, context, &cause);
                 // The router counts the other statuses.
@@ -179,14 +179,11 @@ async fn prepare(
     let work_bytes = body_bytes.saturating_mul(1 + pipeline.stored_references());
     let planned = offload(work_bytes, move || {
         let mut stream = match &pipeline.baton {
-            Some(baton) => keys
-                .iter()
-                .find_map(|key| key.verify(baton).ok())
-                .ok_or(ProtocolError::Baton)?,
+            Some(baton) => key.as_ref().ok_or(ProtocolError::Baton)?.verify(baton)?,
             None => Stream::new(first_state),
         };
         let plan = Plan::new(pipeline, &mut stream, bytes_max)?;
-        Ok::<_, ProtocolError>((plan, stream, keys.into_iter().next(), lease))
+        Ok::<_, ProtocolError>((plan, stream, key, lease))
     });
     let (plan, stream, key, mut lease) = planned.await.map_err(|error| error.response())?;
     if plan.expanded_bytes > body::FREE_BYTES {
@@ -203,21 +200,16 @@ async fn prepare(
     })
 }
 
-/// The keys that the batons of `client` may have. The first signs the next one.
-fn baton_keys(server: &Server, client: &Client, secret: &[u8; 32]) -> Vec<BatonKey> {
+/// The key that signs and verifies the batons of `client`.
+fn baton_key(server: &Server, client: &Client, secret: &[u8; 32]) -> BatonKey {
     // All anonymous clients share the empty name.
     let mut of_user = BatonKey::new(secret, client.user().unwrap_or_default());
     if let Some(record) = &server.record {
         of_user = of_user.for_database(record.uuid);
     }
-    let Some((_, token)) = client.caller().and_then(Credentials::token) else {
-        return vec![of_user];
-    };
-    let of_token = of_user.for_token(token);
-    // Release 0.3 knows only the user's key, and any node may get the next request.
-    match server.host.databases().node_of_previous_release() {
-        Some(_) => vec![of_user, of_token],
-        None => vec![of_token, of_user],
+    match client.caller().and_then(Credentials::token) {
+        Some((_, token)) => of_user.for_token(token),
+        None => of_user,
     }
 }
 
