@@ -136,8 +136,7 @@ pub enum ClientError {
     /// The leader did not upload the requested snapshot in time.
     #[error(
         "no snapshot arrived within {timeout:?}. The request remains pending; check with `wallaby \
-         status` that a cluster archives to this URL and timeline. A sleeping database also \
-         needs all nodes to be newer than 0.3"
+         status` that a cluster archives to this URL and timeline"
     )]
     SnapshotTimeout {
         /// How long the command waited.

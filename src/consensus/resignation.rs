@@ -27,7 +27,7 @@ use runtime::health::Health;
 use runtime::request;
 use store::members::is_quorum;
 
-/// Asks for a member's latest sync. Release 0.3 reports no slow disk, so it is never asked.
+/// Asks for a member's latest sync.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct SyncTimeRequest;
 request!(SyncTime, Control, SyncTimeRequest => LatestSync);

@@ -107,13 +107,6 @@ impl Access<'_> {
         static WARNING: Once = Once::new();
         // A token with a stale generation would be revoked from the start.
         self.databases.refresh().await?;
-        if (options.foreign_keys.is_some() || options.timeout.is_some())
-            && let Some(node) = self.databases.node_of_previous_release()
-        {
-            return Err(DatabaseError::Invalid(format!(
-                "node {node} runs version 0.3, which would ignore these options; upgrade it first"
-            )));
-        }
         let record = self.databases.find(name).await?;
         let secret = self.databases.catalog().token_secret().ok_or_else(|| {
             DatabaseError::Unavailable("the key for tokens is not known yet; try again".to_owned())

@@ -166,12 +166,6 @@ impl Databases {
         Ok(records)
     }
 
-    /// A member that runs release 0.3.
-    #[must_use]
-    pub fn node_of_previous_release(&self) -> Option<String> {
-        self.nodes.of_previous_release()
-    }
-
     /// Wakes the database if this node is to serve it, and otherwise names the nodes that are.
     pub fn locate(&self, uuid: DatabaseId) -> BoxFuture<'_, Result<Location>> {
         Box::pin(async move {

@@ -92,8 +92,7 @@ pub(crate) fn treat(name: &str, value: Option<&str>, is_read_only: bool) -> Trea
     })
 }
 
-/// A set of [`REQUEST_SCOPED`] pragmas, one bit each. The highest bits are state of a
-/// session, which release 0.3 keeps but ignores.
+/// A set of [`REQUEST_SCOPED`] pragmas, one bit each. The highest bits are state of a session.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) struct Flags(u16);
 

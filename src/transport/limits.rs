@@ -31,7 +31,7 @@ pub(super) const fn named_streams(databases: u16) -> u32 {
     4 * databases as u32 + 1024
 }
 
-/// The number of open databases that every node can serve, as in release 0.3.
+/// The number of open databases that every node can serve.
 pub(super) const DATABASES_MIN: u16 = 256;
 
 /// The acceptor allows twice as many because it learns about closed streams later.

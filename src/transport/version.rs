@@ -9,11 +9,6 @@ use std::fmt;
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct ProtocolVersion(pub u32);
 
-impl ProtocolVersion {
-    /// The first version after that of release 0.3. It adds requests, and changes none.
-    pub const V4: Self = Self(4);
-}
-
 /// The consecutive protocol versions that a node offers.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct VersionRange {

@@ -57,10 +57,10 @@ pub struct Settings {
     /// In the default database: the catalog of the named databases, once there is one.
     pub catalog: Option<CatalogLocation>,
     /// Where the initial data came from. The archive gets the same information as a tag, but only
-    /// if it is writable at the time. Version 0.3.0 knows only the tag.
+    /// if it is writable at the time. A database that 0.3.0 has restored has only the tag.
     pub restored_from: Option<RestoredFrom>,
-    /// In the default database: the voters that were reaped or have left. A leader of version 0.3.0
-    /// drops the field, after which the intended size is the number of voters.
+    /// In the default database: the voters that were reaped or have left. Without the field, the
+    /// intended size is the number of voters.
     pub departures: Option<Departures>,
 }
 

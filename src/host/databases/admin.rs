@@ -299,13 +299,6 @@ impl DatabasesAdmin {
         name: &str,
         change: Configuration,
     ) -> Result<Arc<DatabaseRecord>> {
-        if [change.delete_protection, change.block_writes].contains(&Some(true))
-            && let Some(node) = self.nodes.of_previous_release()
-        {
-            return Err(DatabaseError::Invalid(format!(
-                "node {node} runs version 0.3, which would ignore this setting; upgrade it first"
-            )));
-        }
         let apply = |record: &mut DatabaseRecord| {
             let limit = change.size_limit_bytes.or(record.size_limit_bytes);
             record.size_limit_bytes = limit.filter(|bytes| *bytes > 0);
@@ -351,12 +344,6 @@ impl DatabasesAdmin {
 
     async fn recover_catalog(&self, request: RecoverCatalog) -> Result<Option<String>> {
         let leader = self.leader().await?;
-        if self.nodes.runs_previous_release(&leader) {
-            return Err(DatabaseError::Invalid(format!(
-                "the leader, node {leader}, runs version 0.3, which cannot compare the copies of \
-                 the catalog; upgrade that node first"
-            )));
-        }
         let local = Box::pin(self.catalog_founder.found(Some(request)));
         let message = self
             .nodes

@@ -131,13 +131,13 @@ impl Adopter {
         listed.map_err(DatabaseError::unavailable)
     }
 
-    /// The records beside the replicas of all reachable members. Release 0.3 keeps none.
+    /// The records beside the replicas of all reachable members.
     pub(crate) async fn held(&self) -> Result<Vec<DatabaseRecord>> {
         let nodes = self.nodes.update();
         let mut records = Vec::new();
         for node in nodes.0.keys().filter(|name| nodes.is_reachable(name)) {
             let mut after = None;
-            while !self.nodes.runs_previous_release(node) {
+            loop {
                 let local = Box::pin(self.list(after));
                 let page = self
                     .nodes

@@ -193,7 +193,7 @@ fn describe(found: &[(String, Survivor)], archived: &Result<Option<ArchivedCopy>
     let replicas = found.iter().map(|(node, survivor)| match survivor.history {
         Some(history) => format!("node {node} {}", end(history.end, history.time_us)),
         None => format!(
-            "node {node} ends at index {} and reports no hash, like version 0.3.0",
+            "node {node} ends at index {} and reports no hash",
             survivor.last.2
         ),
     });

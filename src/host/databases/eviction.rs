@@ -11,7 +11,7 @@ use super::nodes::Nodes;
 use super::open_replica::OpenReplica;
 use super::opener::Opener;
 use super::places::Places;
-use super::sleep::{Reason, STARVED_IDLE_MIN, Sleep};
+use super::sleep::{Reason, Sleep};
 use super::waking::LEADER_TIMEOUT;
 use crate::registry::Registry;
 use runtime::tasks::Tasks;
@@ -159,9 +159,7 @@ impl Evictor {
                     .await;
             }
             (Ok(None), _) => drop(self.sleep.lead(replica, reason).await),
-            (Ok(Some(leader)), Reason::Displaced(quiet_min))
-                if !self.nodes.runs_previous_release(&leader.name) =>
-            {
+            (Ok(Some(leader)), Reason::Displaced(quiet_min)) => {
                 let request = Displace(replica.key(), quiet_min);
                 drop(
                     self.nodes
@@ -169,11 +167,7 @@ impl Evictor {
                         .await,
                 );
             }
-            (Ok(Some(leader)), Reason::Evicted(_) | Reason::Displaced(_)) => {
-                let idle_min = match reason {
-                    Reason::Evicted(idle_min) => idle_min,
-                    _ => STARVED_IDLE_MIN,
-                };
+            (Ok(Some(leader)), Reason::Evicted(idle_min)) => {
                 drop(
                     self.nodes
                         .call(

@@ -77,7 +77,6 @@ calls! {
     Discard, Control, Discard => ();
     Move, Control, Move => Option<String>;
     Flush, Control, Flush => ();
-    Inspect, Control, Inspect => Option<Survivor>;
     HasReplica, Control, HasReplica => bool;
     Examine, Control, Examine => Option<Survivor>;
     RecoverCatalog, Control, RecoverCatalog => Option<String>;
@@ -94,7 +93,7 @@ calls! {
 /// Asks a node for its [`Report`].
 pub(crate) struct GetReport;
 
-/// Asks a node for its [`Evidence`]. Release 0.3 lacks this request.
+/// Asks a node for its [`Evidence`].
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct GetEvidence {
     /// The Raft IDs of the voters that the sender reaches, and that the node should reach too.
@@ -111,7 +110,7 @@ pub(crate) struct ProbeArchive;
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Wake(pub(crate) GroupKey, pub(crate) Purpose);
 
-/// Says that the sender's replica is open, and has no leader. Release 0.3 lacks this request.
+/// Says that the sender's replica is open, and has no leader.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Await(pub(crate) GroupKey);
 
@@ -119,7 +118,7 @@ pub(crate) struct Await(pub(crate) GroupKey);
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Evict(pub(crate) GroupKey, pub(crate) Duration);
 
-/// Like [`Evict`], also if the clients have only been quiet. Release 0.3 lacks this request.
+/// Like [`Evict`], also if the clients have only been quiet.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Displace(pub(crate) GroupKey, pub(crate) Duration);
 
@@ -148,16 +147,11 @@ pub(crate) struct Move(pub(crate) DatabaseId);
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Flush(pub(crate) GroupKey);
 
-/// Asks a node whether it has an intact replica of a group, and how long the log is.
-#[derive(Clone, Deserialize, Serialize)]
-pub(crate) struct Inspect(pub(crate) GroupKey);
-
-/// Asks a node whether it has the files of a replica, without opening it. Version 0.3.0 rejects
-/// this request and the next three.
+/// Asks a node whether it has the files of a replica, without opening it.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct HasReplica(pub(crate) GroupKey);
 
-/// Like [`Inspect`], with options.
+/// Asks a node whether it has an intact replica of a group, and how long the log is.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Examine {
     pub(crate) key: GroupKey,
@@ -202,7 +196,7 @@ pub(crate) struct Review {
     pub(crate) verifies: bool,
 }
 
-/// Has a leader restore a named database, or with `None` the default one. Release 0.3 lacks this.
+/// Has a leader restore a named database, or with `None` the default one.
 #[derive(Clone, Copy, Deserialize, Serialize)]
 pub(crate) struct Restore(pub(crate) Option<DatabaseId>, pub(crate) RestorePoint);
 
@@ -280,7 +274,7 @@ pub(crate) struct Survivor {
     /// The term, leader and index of the last entry in the replica's log.
     pub(crate) last: (u64, u64, u64),
     pub(crate) has_quorum: bool,
-    /// Version 0.3.0 reports none.
+    /// `None` if the replica has no commit, or its log was purged while it was read.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) history: Option<History>,
 }
@@ -319,7 +313,6 @@ pub(crate) struct Report {
     /// The nodes that a client of this node is removing.
     pub(crate) draining: Vec<String>,
     pub(crate) problems: Vec<DatabaseProblem>,
-    /// Release 0.3 omits this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) archive: Option<ArchiveView>,
 }
@@ -392,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_keep_the_encoding_of_0_3() {
+    fn requests_keep_their_encoding() {
         let key = GroupKey {
             uuid: 1.into(),
             id: GroupId(7),
@@ -429,7 +422,7 @@ mod tests {
         assert_encoding(&Prepare(key), &json!({"Prepare": group}));
         assert_encoding(&Discard(key), &json!({"Discard": group}));
         assert_encoding(&Flush(key), &json!({"Flush": group}));
-        assert_encoding(&Inspect(key), &json!({"Inspect": group}));
+        assert_encoding(&HasReplica(key), &json!({"HasReplica": group}));
         assert_encoding(&Archive(key), &json!({"Archive": group}));
     }
 }

@@ -13,7 +13,7 @@ use crate::record::DatabaseId;
 use replica::Database;
 use runtime::status::{MemberRole, MemberStatus};
 use transport::GroupId;
-use transport::{Endpoint, Peer, ProtocolVersion};
+use transport::{Endpoint, Peer};
 
 /// A member of the cluster.
 #[derive(Clone)]
@@ -24,8 +24,6 @@ pub(crate) struct Node {
     /// polled.
     pub(crate) is_reachable: bool,
     pub(crate) has_slow_disk: bool,
-    /// Whether the last report came from release 0.3.
-    pub(crate) ran_previous_release: bool,
     pub(crate) report: Arc<Report>,
 }
 
@@ -165,7 +163,6 @@ impl Nodes {
                         has_slow_disk: self.default.group().has_slow_disk(member.raft_id),
                         member,
                         is_reachable,
-                        ran_previous_release: old.is_some_and(|node| node.ran_previous_release),
                         report,
                     },
                 )
@@ -179,12 +176,8 @@ impl Nodes {
     pub(crate) async fn poll(&self, own: Report) -> Arc<NodeList> {
         let list = self.update();
         let record = |name: &str, report: Option<Report>| {
-            let is_previous = *name != self.own && self.runs_previous_release(name);
             if let Some(node) = Arc::make_mut(&mut self.list.lock()).0.get_mut(name) {
                 node.is_reachable = report.is_some();
-                if node.is_reachable {
-                    node.ran_previous_release = is_previous;
-                }
                 node.report = report.map_or_else(|| Arc::clone(&node.report), Arc::new);
             }
         };
@@ -218,24 +211,6 @@ impl Nodes {
         Ok(self
             .endpoint(service)
             .peer(&member.raft_addr, Some(member.raft_id)))
-    }
-
-    /// Whether the member `name` is connected and runs release 0.3, which lacks the newer requests.
-    pub(crate) fn runs_previous_release(&self, name: &str) -> bool {
-        self.peer(name, HOSTS)
-            .is_ok_and(|peer| peer.version() < ProtocolVersion::V4)
-    }
-
-    /// A member that runs release 0.3, or did so before it became unreachable.
-    pub(crate) fn of_previous_release(&self) -> Option<String> {
-        let list = self.list();
-        let found = list.0.iter().find(|(name, node)| {
-            match self.peer(name, HOSTS).ok().and_then(|peer| peer.remote()) {
-                Some(remote) => remote.version < ProtocolVersion::V4,
-                None => node.ran_previous_release,
-            }
-        });
-        found.map(|(name, _)| name.clone())
     }
 
     /// Sends a request to another node. Dropping the future cancels the request there.

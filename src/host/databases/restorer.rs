@@ -81,11 +81,6 @@ impl Restorer {
             request.0 = Some(record.uuid);
         }
         for _ in 0..REDIRECTS_MAX {
-            if self.nodes.runs_previous_release(&node) {
-                return Err(DatabaseError::Invalid(format!(
-                    "node {node} runs version 0.3; upgrade it first, or use `wallaby restore`"
-                )));
-            }
             let call =
                 self.nodes
                     .call_or(&node, &request, COPY_TIMEOUT, Box::pin(self.serve(request)));

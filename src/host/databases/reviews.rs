@@ -204,7 +204,7 @@ impl Reviewer {
             _ => return true,
         };
         let nodes = self.nodes.list();
-        names.retain(|name| nodes.is_reachable(name) && !self.nodes.runs_previous_release(name));
+        names.retain(|name| nodes.is_reachable(name));
         let mut calls = FuturesUnordered::new();
         for name in &names {
             let local = Box::pin(self.serve(review));
@@ -228,7 +228,7 @@ impl Reviewer {
 
     /// Has `leader` look at the archive, and waits briefly for that.
     pub(crate) async fn probe(&self, leader: &str) {
-        if self.operations.is_some() && !self.nodes.runs_previous_release(leader) {
+        if self.operations.is_some() {
             let local = Box::pin(self.probe_here());
             drop(
                 self.nodes

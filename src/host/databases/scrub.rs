@@ -203,9 +203,6 @@ impl ClusterScrub {
         let response = self.nodes.call_or(name, &request, SCRUB_TIMEOUT, local);
         match response.await {
             Ok(scrubbed) => scrubbed,
-            Err(_) if self.nodes.runs_previous_release(name) => {
-                failed("the node runs 0.3.0, which cannot scrub on request; upgrade it".to_owned())
-            }
             Err(error) => failed(format!("{error}; start the node or remove it")),
         }
     }

@@ -21,9 +21,9 @@ use super::founding::Founder;
 use super::inventory::Inventory;
 use super::local_scrub::LocalScrub;
 use super::messages::{
-    Archive, Await, Call, Discard, Displace, Evict, Examine, Flush, GetReport, HOSTS, HasReplica,
-    Inspect, ListRecords, Move, Prepare, ProbeArchive, RecoverCatalog, Refresh, Request,
-    Statistics, Wake, decode, encode,
+    Archive, Await, Call, Discard, Displace, Evict, Flush, GetReport, HOSTS, HasReplica,
+    ListRecords, Move, Prepare, ProbeArchive, RecoverCatalog, Refresh, Request, Statistics, Wake,
+    decode, encode,
 };
 use super::moves::Mover;
 use super::nodes::Nodes;
@@ -373,13 +373,6 @@ impl Handlers {
             Request::ProbeArchive => respond(ProbeArchive, |_| self.reviewer.probe_here()),
             Request::Restore(call) => respond(call, |call| self.restorer.serve(call)),
             Request::Review(call) => respond(call, |review| self.reviewer.serve(review)),
-            Request::Inspect(call) => respond(call, |Inspect(key)| {
-                self.survivors.examine(Examine {
-                    key,
-                    is_alone: false,
-                    sought: None,
-                })
-            }),
             Request::Examine(call) => respond(call, |call| self.survivors.examine(call)),
             Request::HasReplica(call) => {
                 respond(call, |HasReplica(key)| self.survivors.has_replica(key))

@@ -41,7 +41,7 @@ pub(crate) struct Proposal {
     /// For how long the database must have had no client.
     idle_min: Duration,
     applied_index: u64,
-    /// See [`Reason::Displaced`]. Release 0.3 ignores this field.
+    /// See [`Reason::Displaced`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     quiet_min: Option<Duration>,
 }
@@ -128,7 +128,7 @@ impl Sleep {
         };
         is_candidate()?;
         self.opener.configure(replica);
-        let may_defer = idle_min > STARVED_IDLE_MIN;
+        let may_defer = !idle_min.is_zero();
         self.archive(replica, is_patient, may_defer).await?;
         if self.opener.is_last_copy(replica).await {
             return None;
@@ -329,8 +329,6 @@ impl Sleep {
     }
 }
 
-/// The idle time with which release 0.3 evicts if it finds no other place. No upload defers that.
-pub(crate) const STARVED_IDLE_MIN: Duration = Duration::from_millis(40);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a follower awaits the decision. Its clients wait as long if the leader stops meanwhile.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(4);

@@ -8,7 +8,7 @@ use futures_util::future::{join_all, try_join_all};
 
 use super::directory::Directory;
 use super::inventory::Inventory;
-use super::messages::{Examine, HasReplica, History, Inspect, Purpose, Survivor};
+use super::messages::{Examine, HasReplica, History, Purpose, Survivor};
 use super::nodes::Nodes;
 use super::opener::{IfBroken, Opener};
 use super::reporter::Reporter;
@@ -59,12 +59,9 @@ impl Survivors {
             is_alone: holders.len() == 1,
             sought: None,
         };
-        let calls = holders.iter().map(|(name, _)| async move {
-            if !self.nodes.runs_previous_release(name) {
-                return self.examine_on(name, request).await;
-            }
-            self.nodes.call(name, &Inspect(key), EXAMINE_TIMEOUT).await
-        });
+        let calls = holders
+            .iter()
+            .map(|(name, _)| self.examine_on(name, request));
         let found = try_join_all(calls).await?.into_iter().zip(holders);
         let found = found.filter_map(|(survivor, (name, _))| Some((name.clone(), survivor?)));
         let mut found: Vec<_> = found.collect();
@@ -109,8 +106,7 @@ impl Survivors {
             .await
     }
 
-    /// Opens and describes this node's replica, if it is intact. Serves [`Examine`] and
-    /// [`Inspect`].
+    /// Opens and describes this node's replica, if it is intact. Serves [`Examine`].
     pub(crate) async fn examine(&self, request: Examine) -> Result<Option<Survivor>> {
         let key = request.key;
         let lock = self.opener.lock(key).await;

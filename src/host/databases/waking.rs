@@ -156,8 +156,7 @@ impl Waker {
     }
 
     /// Tells other nodes that this node's replica holds its place in vain until theirs open.
-    pub(crate) fn await_peers(&self, key: GroupKey, mut names: Vec<String>) {
-        names.retain(|name| !self.nodes.runs_previous_release(name));
+    pub(crate) fn await_peers(&self, key: GroupKey, names: Vec<String>) {
         self.tell(names, Await(key));
     }
 

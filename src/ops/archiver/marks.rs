@@ -64,7 +64,7 @@ pub(super) fn loss_problem(catalog: &Catalog) -> Option<Problem> {
         Problem::critical(
             "the archive is new or has lost objects, and may lack named databases",
             "Wait while the cluster wakes each database and uploads what is missing. The log of \
-             this node names those that fail. Upgrade any node that runs 0.3.",
+             this node names those that fail.",
         )
     })
 }

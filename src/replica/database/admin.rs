@@ -221,17 +221,11 @@ impl<'a> Admin<'a> {
         let name = &self.slot.membership.member.name;
         let caller = &self.slot.options.join_as;
         let mut tries = 1;
-        let mut work = Operation::Leave { name: name.clone() };
+        let work = Operation::Leave { name: name.clone() };
         loop {
             match run_on_leader(self.slot, work.clone(), LEAVE_TIMEOUT, caller.clone()).await {
                 // The leader replies once the other members have committed the removal.
                 Ok(_) => return Ok(()),
-                // The leader runs version 0.3.0, which knows no intended size.
-                Err(RequestError::InvalidInput(_)) if matches!(work, Operation::Leave { .. }) => {
-                    let name = name.clone();
-                    work = Operation::Remove { name, force: false };
-                    continue;
-                }
                 Err(error @ RequestError::Failed(_)) => return Err(error),
                 Err(error) if tries >= LEAVE_ATTEMPTS => return Err(error),
                 Err(_) => {}

@@ -69,7 +69,7 @@ pub(crate) enum Operation {
     Session(Box<SessionOperation>),
     /// Change the replicated settings, or ask any member how it relates to them.
     Settings(SettingsRequest),
-    /// Remove the named member, and keep the intended size. Version 0.3.0 rejects this as invalid.
+    /// Remove the named member, and keep the intended size.
     Leave { name: String },
 }
 
