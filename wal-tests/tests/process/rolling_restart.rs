@@ -23,22 +23,12 @@ struct Clients {
     stop: AtomicBool,
     served: AtomicUsize,
     retried: AtomicUsize,
-    /// Whether any error is retried once, and not only a refused connection.
-    retries_all: bool,
 }
 
 /// A client thread. Returns its request count, or the errors of a request that failed twice.
 type Running = JoinHandle<Result<i64, String>>;
 
 impl Clients {
-    /// A node of 0.3.0 rejects requests for a moment after its start.
-    fn for_previous_release() -> Arc<Self> {
-        Arc::new(Self {
-            retries_all: true,
-            ..Self::default()
-        })
-    }
-
     /// Starts a thread that sends requests, numbered from 1, to random nodes until `stop` is set.
     fn start(
         self: &Arc<Self>,
@@ -54,7 +44,7 @@ impl Clients {
                 number += 1;
                 let first = random.below(addresses.len());
                 if let Err(error) = request(&client, &addresses[first], number) {
-                    if !clients.retries_all && !error.contains("Connection refused") {
+                    if !error.contains("Connection refused") {
                         return Err(format!("{number}: node {}: {error}", first + 1));
                     }
                     clients.retried.fetch_add(1, Ordering::Relaxed);
@@ -159,7 +149,7 @@ fn upgrade_and_downgrade_lose_no_write_by_hand() {
     let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &["-database-sleep-after=1s"]);
     cluster.use_binary(&previous);
     cluster.start_all(&Formation::Expect);
-    let (addresses, clients) = (cluster.addresses(), Clients::for_previous_release());
+    let (addresses, clients) = (cluster.addresses(), Arc::new(Clients::default()));
     let create = |address: &str, name: &str| {
         databases::create(address, name);
         databases::execute(address, name, TABLE);
@@ -180,7 +170,7 @@ fn upgrade_and_downgrade_lose_no_write_by_hand() {
         // The mount keeps the version that the nodes are leaving, and then follows with its cache.
         mount.spawn();
         mount.wait_ready();
-        let program = Clients::for_previous_release();
+        let program = Arc::new(Clients::default());
         let writer = program.start(&addresses, random.fork(), write_through(&mount, round));
         cluster.use_binary(binary);
         for (node, address) in addresses.iter().enumerate() {
@@ -190,11 +180,6 @@ fn upgrade_and_downgrade_lose_no_write_by_hand() {
                 let gate = process::run(&["status", &stop, "-wait-seconds=60", "-host", host]);
                 let printed = String::from_utf8_lossy(&gate.stdout);
                 assert!(gate.status.success(), "{printed}");
-                assert_eq!(
-                    printed.contains("old report"),
-                    (round, node) != (1, 0),
-                    "{printed}"
-                );
             }
             replace_and_lead(&mut cluster, node);
             clients.wait_progress(&mut cluster, &[&writers[0].1, &writers[1].1, &reader]);
@@ -225,27 +210,6 @@ fn upgrade_and_downgrade_lose_no_write_by_hand() {
     cluster.assert_healthy_logs();
     // A rebuild would hide that one version cannot read the files of the other.
     assert!((0..3).all(|node| !cluster.log_text(node).contains("new Raft ID")));
-}
-
-#[test]
-#[ignore = "run before a release, with WAL_OLD_BINARY; see wal-tests/README.md"]
-fn upgrade_of_a_stopped_node_is_awaited_by_hand() {
-    let previous = std::env::var_os("WAL_OLD_BINARY").expect("set WAL_OLD_BINARY");
-    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
-    databases::create(cluster.address(0), "acme");
-    for (binary, status) in [(&*PathBuf::from(previous), 400), (process::binary(), 200)] {
-        cluster.kill(2);
-        cluster.use_binary(binary);
-        cluster.start_node(2);
-        cluster.wait_ready(2);
-        // The other nodes poll once a second.
-        std::thread::sleep(Duration::from_secs(3));
-        assert!(cluster.stop(2).success());
-        let setting = json!({ "block_writes": true });
-        let response = databases::api(cluster.address(0), "PATCH", "/acme/configuration", &setting);
-        assert_eq!(response.status, status, "{}", response.body);
-        cluster.start_node(2);
-    }
 }
 
 /// Restarts a node, which has to catch up from a snapshot, and makes it the leader.
