@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::join_all;
 use tokio::time::timeout;
@@ -137,7 +137,7 @@ impl Assessor {
             None => {}
         }
         for record in &records {
-            judge.judge_record(record);
+            judge.judge_record(record, SystemTime::now());
             tokio::task::consume_budget().await;
         }
         if let Some(database) = stale {

@@ -4,7 +4,7 @@
 //! of the promise, for what only the comparison of the replicas shows.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use super::evidence::RECENT;
 use super::nodes::NodeList;
@@ -150,7 +150,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    pub(super) fn judge_record(&mut self, record: &DatabaseRecord) {
+    pub(super) fn judge_record(&mut self, record: &DatabaseRecord, now: SystemTime) {
         let is_deleted = record.deleted_at.is_some();
         // A deleted database may share its name with a live one.
         let label = is_deleted.then(|| format!("{} (deleted)", record.name));
@@ -170,7 +170,9 @@ impl<'a> Judge<'a> {
             return;
         }
         self.judge_group(name, &replicas, self.intent.size.min(self.intent.replicas));
-        let is_new = record.created_at.elapsed().is_ok_and(|age| age < RECENT);
+        let is_new = now
+            .duration_since(record.created_at)
+            .is_ok_and(|age| age < RECENT);
         if !is_deleted && !is_new && !mutants::is(Bug::UnarchivedCommitsIgnored) {
             self.judge_archive(name, &replicas);
         }
@@ -416,3 +418,6 @@ const REPAIR_REMEDY: &str = "The cluster repairs this. Stop no other node until 
     node was started from an old copy of its data, start it with an empty directory instead.";
 const NO_LEADER_REMEDY: &str = "Check that a majority of its nodes is running, and that they have \
                                 not reached -database-max-open.";
+
+#[cfg(test)]
+mod tests;
