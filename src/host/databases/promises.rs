@@ -120,7 +120,7 @@ impl<'a> Judge<'a> {
             self.health.promises[Promise::Redundant].lower(Verdict::Broken, reason);
             let problem = Problem::warning(
                 format!("The node waits for {timeout:?} before it replaces a lost leader."),
-                "Lower -raft-election-timeout to at most 12s, or to 6s with named databases.",
+                "Lower -raft-election-timeout to at most 12s.",
             );
             self.health
                 .add(Promise::Redundant.name(), node, None, problem);
