@@ -233,8 +233,8 @@ impl Bug {
             Self::LocalAnswerConfirmsRead => ("process", "isolated_quiet_leader_confirms_no_read"),
             Self::QuietFollowerVotes => ("process", "cut_link_deposes_no_quiet_leader"),
             Self::NeededPrefixDiscarded => ("layers", "prefix_after_checkpoint_is_kept"),
-            Self::LostReplicaCounted => ("nightly", "drill::promises_hold_after_wipe"),
-            Self::UnarchivedCommitsIgnored => ("nightly", "drill::promises_hold_with_slow_store"),
+            Self::LostReplicaCounted => ("wallaby_host", "only_complete_replicas_carry"),
+            Self::UnarchivedCommitsIgnored => ("wallaby_host", "archive_must_have_the_due"),
             Self::DiskProblemIgnored => ("nightly", "drill::promises_hold_with_hung_disk"),
         }
     }
