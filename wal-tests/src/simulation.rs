@@ -32,6 +32,7 @@ pub mod clients;
 pub mod cluster;
 pub mod command;
 pub mod consumers;
+pub(crate) mod cpu;
 pub mod disk;
 mod drill;
 pub mod events;

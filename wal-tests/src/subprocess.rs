@@ -78,6 +78,7 @@ pub fn isolated_output<T: FnOnce()>(body: T) -> Output {
 #[track_caller]
 pub fn simulated<T: FnOnce() + Send + 'static>(body: T) {
     let seed = crate::seed::seed();
+    let _cpu = crate::simulation::cpu::reserve();
     if let Some(child) = run_in_child::<T>(&[], &[("WAL_SEED", &seed.to_string())]) {
         return child.assert_success();
     }

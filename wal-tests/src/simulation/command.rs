@@ -16,10 +16,9 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use check::scratch::Scratch;
-use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-use super::threads;
 use super::trial::{self, Plan};
+use super::{cpu, threads};
 
 use crate::scratch;
 
@@ -215,12 +214,9 @@ fn run_seeds(options: &Options) -> bool {
     let sums: Mutex<Sums> = Mutex::default();
     std::thread::scope(|scope| {
         let (next, sums) = (&next, &sums);
-        for job in 0..options.jobs.max(1) {
+        for _ in 0..options.jobs.max(1) {
             scope.spawn(move || {
-                // A single job may share the machine with another one, so it keeps its choice.
-                if options.jobs > 1 {
-                    pin_to_cpu(job);
-                }
+                let _cpu = cpu::reserve();
                 loop {
                     let seed = {
                         let mut next = next.lock().unwrap_or_else(PoisonError::into_inner);
@@ -251,23 +247,6 @@ fn run_seeds(options: &Options) -> bool {
         println!("{name:>14} {sum:>12} in {runs} runs");
     }
     sums.bad == 0
-}
-
-/// Pins this thread and its child processes to one CPU. A simulation runs one thread at a time, and
-/// a cross-CPU wakeup takes longer than most of its turns.
-fn pin_to_cpu(job: usize) {
-    let Ok(allowed) = sched_getaffinity(None) else {
-        return;
-    };
-    let allowed = (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu));
-    let allowed: Vec<usize> = allowed.collect();
-    let Some(cpu) = allowed.get(job % allowed.len().max(1)) else {
-        return;
-    };
-    let mut only = CpuSet::new();
-    only.set(*cpu);
-    // A failure only makes the run slower.
-    let _ = sched_setaffinity(None, &only);
 }
 
 #[derive(Default)]
