@@ -190,6 +190,7 @@ fn snapshot_installs_while_chunks_are_in_flight() {
 
 /// The only available quorum includes a follower that must install a snapshot first.
 #[test]
+#[ignore = "long: cargo test-all"]
 fn large_transaction_waits_for_follower_snapshot() {
     simulated(|| {
         let mut cluster = start(3, 0);

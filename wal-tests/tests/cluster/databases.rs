@@ -242,6 +242,7 @@ fn database_is_open_once_and_only_in_its_own_directory() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn error_panic_or_hang_in_one_replica_leaves_the_other_serving() {
     let (dir, control) = (scratch::in_memory(), Arc::<Control>::default());
     let nodes = InProcessCluster::start(1, 0, |_| ());
@@ -325,6 +326,7 @@ fn start_controlled(
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn slow_leader_yields_only_to_faster_disks() {
     subprocess::simulated(|| {
         let dir = scratch::in_memory();
@@ -354,6 +356,7 @@ fn slow_leader_yields_only_to_faster_disks() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn hung_leader_yields_to_a_majority_that_it_reaches_only_in_part() {
     subprocess::simulated(|| {
         for (size, unreachable) in [(3, 1), (5, 2)] {
@@ -405,6 +408,7 @@ fn descriptors(default_dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn opening_and_closing_leaves_no_thread_task_or_descriptor() {
     subprocess::isolated(|| {
         let (dir, control) = (scratch::in_memory(), Arc::<Control>::default());

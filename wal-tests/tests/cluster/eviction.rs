@@ -25,6 +25,7 @@ fn wakes_to_write(cluster: &InProcessCluster, uuids: &[DatabaseId]) -> u64 {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn databases_in_use_stay_open_up_to_the_limit() {
     simulated(|| {
         let cluster = InProcessCluster::start(3, 0, |options| {

@@ -296,6 +296,7 @@ fn force_snapshot(cluster: &mut InProcessCluster) {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn fence_is_consistent_across_restarts_and_snapshots() {
     simulated(|| {
         let mut random = Random::new(seed());

@@ -91,6 +91,7 @@ fn problems_propagate_while_member_is_down() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn follower_reports_leader_archive_status() {
     simulated(|| {
         let cluster = InProcessCluster::start(3, 0, |options| options.database.is_archived = true);
@@ -202,6 +203,7 @@ fn election_is_not_reported_as_failing_requests() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn rare_failing_writes_are_reported_and_forgotten_without_traffic() {
     simulated(|| {
         let cluster = InProcessCluster::start(3, 0, |_| {});

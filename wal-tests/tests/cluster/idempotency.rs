@@ -152,6 +152,7 @@ fn no_op_write_is_not_rerun() {
 /// follower, which retries on the next leader. The others write to the leader directly, and retry
 /// if the write has a key. `WAL_LEADER_KILLS` sets the number of rounds.
 #[test]
+#[ignore = "long: cargo test-all"]
 fn leader_crashes_neither_lose_nor_duplicate_writes() {
     simulated(|| {
         let (mut cluster, _) = cluster();

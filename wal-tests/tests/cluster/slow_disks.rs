@@ -99,6 +99,7 @@ fn assert_failovers<const NODES: usize>(rounds: &[[u64; NODES]]) {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn three_nodes_fail_over_at_any_sync_delay() {
     simulated(|| {
         assert_failovers(&[
@@ -126,6 +127,7 @@ fn five_nodes_fail_over_at_any_sync_delay() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn idle_disk_is_reported_when_slow_or_hung() {
     simulated(|| {
         let (cluster, leader) = start(3);
@@ -209,6 +211,7 @@ fn leader_stays_without_a_clearly_faster_majority() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn slowdown_during_a_checkpoint_moves_leadership_only_to_faster_disks() {
     simulated(|| {
         let (cluster, leader) = start(3);
@@ -371,6 +374,7 @@ fn database_wakes_with_a_long_election_timeout() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn unacknowledged_entries_do_not_hold_up_a_sleep() {
     simulated(|| {
         let (cluster, _) = start(3);
@@ -387,6 +391,7 @@ fn unacknowledged_entries_do_not_hold_up_a_sleep() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn long_commit_fails_write_wait_only_without_progress() {
     simulated(|| {
         let cluster = InProcessCluster::start(3, 0, |options| {

@@ -66,6 +66,7 @@ fn term(cluster: &InProcessCluster, node: usize) -> u64 {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn cluster_works_across_continents() {
     simulated(|| {
         let tune = |options: &mut HostConfig| options.sockets = Arc::new(SlowDns);
@@ -102,6 +103,7 @@ fn cluster_works_across_continents() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn failover_on_a_local_network_takes_under_a_second() {
     simulated(|| {
         let (mut cluster, _) = start(0, Rule::Open, |_| {});
@@ -145,6 +147,7 @@ fn short_stall_of_the_leader_fails_no_request() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn restarted_voter_causes_no_election() {
     simulated(|| {
         let mut random = Random::new(seed::seed());

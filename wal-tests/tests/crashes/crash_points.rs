@@ -339,6 +339,7 @@ fn crash_at_sleep_or_wake_keeps_acknowledged_writes() {
 /// survive any loss of unsynced data, also while the node reopens its database. Only recovery may
 /// sync a file again after a failed sync.
 #[test]
+#[ignore = "long: cargo test-all"]
 fn io_error_keeps_acknowledged_writes() {
     let seed = seed();
     let whole = scenario::with_fault(None);

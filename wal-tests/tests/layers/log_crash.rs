@@ -128,6 +128,7 @@ fn power_loss_at_any_call_keeps_acknowledged_entries() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn power_loss_in_large_batch_keeps_acknowledged_entries() {
     let seed = seed();
     let ops = script(&mut Random::new(seed), 60, 1500);
@@ -135,6 +136,7 @@ fn power_loss_in_large_batch_keeps_acknowledged_entries() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn power_loss_during_recovery_keeps_acknowledged_entries() {
     let seed = seed();
     let mut random = Random::new(seed);

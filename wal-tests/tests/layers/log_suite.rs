@@ -100,6 +100,7 @@ impl StoreBuilder<TypeConfig, Log, Machine, scratch::Dir> for Builder {
 }
 
 #[tokio::test]
+#[ignore = "real time: cargo test-all"]
 async fn log_passes_openraft_conformance_suite() {
     Suite::test_all(Builder).await.unwrap();
 }

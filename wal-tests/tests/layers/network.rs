@@ -86,6 +86,7 @@ fn in_order() -> Vec<Option<u32>> {
 }
 
 #[test]
+#[ignore = "root: cargo test-all"]
 fn open_link_delivers_once_and_in_order() {
     let Some(pair) = Pair::open() else { return };
     assert_eq!(pair.send_numbers(), in_order());
@@ -93,6 +94,7 @@ fn open_link_delivers_once_and_in_order() {
 }
 
 #[test]
+#[ignore = "root: cargo test-all"]
 fn cut_link_drops_only_one_direction() {
     let Some(pair) = Pair::open() else { return };
     pair.set(LinkConditions::CUT);
@@ -106,6 +108,7 @@ fn cut_link_drops_only_one_direction() {
 }
 
 #[test]
+#[ignore = "root: cargo test-all"]
 fn held_link_buffers_until_opened() {
     let Some(pair) = Pair::open() else { return };
     let hold = LinkConditions {
@@ -119,6 +122,7 @@ fn held_link_buffers_until_opened() {
 }
 
 #[test]
+#[ignore = "root: cargo test-all"]
 fn link_drops_and_duplicates_datagrams() {
     let Some(pair) = Pair::open() else { return };
     let lossy = LinkConditions {
@@ -140,6 +144,7 @@ fn link_drops_and_duplicates_datagrams() {
 }
 
 #[test]
+#[ignore = "root: cargo test-all"]
 fn reordering_changes_only_the_order() {
     let Some(pair) = Pair::open() else { return };
     let conducts = [
@@ -162,6 +167,7 @@ fn reordering_changes_only_the_order() {
 }
 
 #[test]
+#[ignore = "root: cargo test-all"]
 fn corrupt_datagrams_reach_the_receiver() {
     let Some(pair) = Pair::open() else { return };
     let corrupt = LinkConditions {
@@ -177,6 +183,7 @@ fn corrupt_datagrams_reach_the_receiver() {
 }
 
 #[test]
+#[ignore = "root: cargo test-all"]
 fn delay_and_rate_limit_slow_delivery() {
     let Some(pair) = Pair::open() else { return };
     let slow = LinkConditions {

@@ -28,6 +28,7 @@ fn write(client: &Client, address: &str, sql: &str) {
 
 /// A cluster with an archive starts its log with an entry that has an empty payload.
 #[test]
+#[ignore = "real time: cargo test-all"]
 fn reads_log_of_archiving_node() {
     let archive = scratch::on_disk();
     let flag = format!("-archive=file://{}", archive.path().display());
@@ -48,6 +49,7 @@ fn reads_log_of_archiving_node() {
 }
 
 #[test]
+#[ignore = "real time: cargo test-all"]
 fn extracts_every_state_of_running_node() {
     // Small limits force checkpoints, new segments and chunked transactions between the states.
     let flags = [
@@ -249,6 +251,7 @@ fn assert_unreachable(dir: &Path, images: &[Snapshot]) {
 }
 
 #[test]
+#[ignore = "real time: cargo test-all"]
 fn verifies_busy_cluster_and_locates_corruption() {
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
     let leader = cluster.wait_leader();

@@ -145,6 +145,7 @@ fn node_filled_by_snapshot_reads_from_peer() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn setting_and_acknowledged_index_survive_restart_and_snapshot() {
     simulated(|| {
         let (mut cluster, _) = start(|options| options.database.changes.has_webhook = true);

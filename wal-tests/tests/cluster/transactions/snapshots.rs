@@ -45,6 +45,7 @@ fn transfer_during_transaction(bytes: usize, end: &str, expected: &[i64]) {
 const SPILLING_BYTES: usize = 4 << 20;
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn snapshot_excludes_open_transaction() {
     simulated(|| transfer_during_transaction(10, "COMMIT", &[1, 2]));
 }
@@ -63,6 +64,7 @@ fn spilled_transaction_rolls_back_after_snapshot() {
 
 /// A read-only transaction must neither block the installation nor see the new pages.
 #[test]
+#[ignore = "long: cargo test-all"]
 fn follower_installs_snapshot_despite_open_reader() {
     simulated(|| {
         let (cluster, leader) = start(|options| {
@@ -123,6 +125,7 @@ fn checkpoints_run_between_back_to_back_transactions() {
 
 /// A client that loses its node after BEGIN leaves a read transaction on the leader.
 #[test]
+#[ignore = "long: cargo test-all"]
 fn requested_checkpoint_ends_only_abandoned_readers() {
     simulated(|| {
         let (cluster, leader) = start(|_| {});

@@ -550,6 +550,7 @@ fn run_seed(seed: u64) -> u32 {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn random_batches_match_sequential_sqlite() {
     let first = wal_tests::seed::seed();
     let split_runs: u32 = (first..first + 60).map(run_seed).sum();

@@ -24,6 +24,7 @@ const SAVEPOINTS: [&str; 6] = [
 ];
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn random_changes_match_audit_triggers() {
     let wanted = std::env::var("WAL_CHANGES").map(|count| count.parse().unwrap());
     let is_random = wanted.is_ok() || std::env::var_os("WAL_SEED").is_some();

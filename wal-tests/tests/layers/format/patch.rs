@@ -185,6 +185,7 @@ fn versions(random: &mut Random, size: usize) -> (Vec<u8>, Vec<u8>) {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn patches_round_trip_and_corruption_does_not_panic() {
     let seed = seed();
     let mut random = Random::new(seed);

@@ -53,6 +53,7 @@ fn closing_one_database_leaves_the_other_running() {
 }
 
 #[test]
+#[ignore = "real time: cargo test-all"]
 fn endless_queries_do_not_starve_another_database() {
     for threads_max in [1, 4] {
         let threads = ReaderThreads::start(threads_max, || ()).unwrap();

@@ -27,6 +27,7 @@ pub(super) fn submit_endless(fixture: &Fixture, cancel_tokens: &[CancelToken]) {
 }
 
 #[test]
+#[ignore = "real time: cargo test-all"]
 fn slow_queries_do_not_block_others() {
     let fixture = fixture(12, 100);
     let cancel_tokens: Vec<CancelToken> = (0..11).map(|_| CancelToken::default()).collect();
@@ -42,6 +43,7 @@ fn slow_queries_do_not_block_others() {
 }
 
 #[test]
+#[ignore = "real time: cargo test-all"]
 fn endless_queries_leave_a_thread_for_short_ones() {
     let fixture = fixture(4, 100);
     let endless: Vec<CancelToken> = (0..12).map(|_| CancelToken::default()).collect();

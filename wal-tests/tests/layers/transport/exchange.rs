@@ -142,6 +142,7 @@ async fn dropped_reply_stream_is_an_error() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: cargo test-all"]
 async fn blocked_bulk_streams_do_not_block_control_requests() {
     let (_alice, _bob, observed, peer) = pair(&key());
     // Open the maximum number of streams, each sending more than its flow-control window.
@@ -238,6 +239,7 @@ async fn handler_is_cancelled_with_its_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: cargo test-all"]
 async fn memory_limit_rejects_only_large_requests() {
     let (_alice, _bob, observed, peer) = pair(&Security::Loopback);
     let large = Bytes::from(vec![3; 60 << 20]);
