@@ -22,7 +22,7 @@ fn request(kind: RequestKind, sql: &str) -> Program {
 
 /// Runs the texts in order, each in its own batch.
 fn run(options: &WriterOptions, kind: RequestKind, texts: &[&str]) -> Vec<Reply> {
-    let directory = scratch::on_disk();
+    let directory = scratch::in_memory();
     let connection = Connection::open(directory.path().join("db")).unwrap();
     connection
         .execute_batch("PRAGMA journal_mode=WAL; CREATE TABLE t (id INTEGER PRIMARY KEY, x)")
@@ -100,7 +100,7 @@ fn request_with_disallowed_pragma_does_not_run() {
 
 #[test]
 fn access_outside_the_database_is_rejected() {
-    let directory = scratch::on_disk();
+    let directory = scratch::in_memory();
     let outside = directory.path().join("outside.db");
     let outside = outside.to_str().unwrap();
     let attach = format!("ATTACH '{outside}' AS other");
@@ -235,7 +235,7 @@ fn settings(connection: &Connection) -> Vec<(String, Option<String>)> {
 
 #[test]
 fn pragmas_do_not_leak_into_next_request() {
-    let directory = scratch::on_disk();
+    let directory = scratch::in_memory();
     let connection = Connection::open(directory.path().join("db")).unwrap();
     connection
         .execute_batch("PRAGMA journal_mode=WAL; CREATE TABLE t(x)")
@@ -275,7 +275,7 @@ fn pragmas_do_not_leak_into_next_request() {
 
 #[test]
 fn connection_pragma_lasts_until_end_of_request() {
-    let directory = scratch::on_disk();
+    let directory = scratch::in_memory();
     let connection = Connection::open(directory.path().join("db")).unwrap();
     let schema = "PRAGMA journal_mode=WAL; CREATE TABLE t(x CHECK (x > 0)); \
                   CREATE TABLE parent(id INTEGER PRIMARY KEY); \
@@ -438,7 +438,7 @@ fn ordinary_statements_and_read_pragmas_are_allowed() {
 #[test]
 fn recompiled_statement_is_authorized_again() {
     // The pragma is allowed in a write request. The cached statement must not then pass as a query.
-    let directory = scratch::on_disk();
+    let directory = scratch::in_memory();
     let connection = Connection::open(directory.path().join("db")).unwrap();
     connection.execute_batch("PRAGMA journal_mode=WAL").unwrap();
     let mut writer = Writer::new(&connection, &WriterOptions::default()).unwrap();

@@ -169,7 +169,7 @@ async fn content(node: &Host) -> Content {
         hash,
         "the reported hash does not match the pages"
     );
-    let dir = scratch::on_disk();
+    let dir = scratch::in_memory();
     let file = dir.path().join("image.db");
     std::fs::write(&file, bytes).unwrap();
     let database = rusqlite::Connection::open(file).unwrap();
@@ -182,7 +182,7 @@ async fn content(node: &Host) -> Content {
 
 impl Fixture {
     fn make(runtime: &Runtime) -> Self {
-        let (dir, files) = (scratch::on_disk(), scratch::on_disk());
+        let (dir, files) = (scratch::in_memory(), scratch::on_disk());
         let (status, before, after) = runtime.block_on(async {
             let node = open(dir.path()).await;
             execute(
@@ -300,7 +300,7 @@ impl Fixture {
     /// Creates a data directory whose log is `history`, with the first `committed` entries
     /// committed.
     fn directory(&self, runtime: &Runtime, history: &[Entry], committed: usize) -> scratch::Dir {
-        let dir = scratch::on_disk();
+        let dir = scratch::in_memory();
         copy_files(self.files.path(), dir.path());
         let log_dir = dir.path().join("log");
         std::fs::create_dir(&log_dir).unwrap();

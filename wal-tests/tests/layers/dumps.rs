@@ -162,7 +162,7 @@ fn content(path: &Path) -> Vec<String> {
 fn dump_round_trips_all_table_kinds() {
     let mut random = Random::new(seed());
     for _ in 0..25 {
-        let dir = scratch::on_disk();
+        let dir = scratch::in_memory();
         let (before, after) = (dir.path().join("before"), dir.path().join("after"));
         let database = Connection::open(&before).unwrap();
         database.execute_batch("PRAGMA user_version=1").unwrap();

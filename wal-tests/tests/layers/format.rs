@@ -271,7 +271,7 @@ impl Database {
     /// Creates an empty table in the main file and truncates the WAL, so that the WAL holds exactly
     /// one transaction per later insert.
     fn create(page_size: PageSize) -> Self {
-        let directory = scratch::on_disk();
+        let directory = scratch::in_memory();
         let path = directory.path().join("db");
         let connection = Connection::open(&path).unwrap();
         connection

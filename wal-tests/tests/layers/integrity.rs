@@ -63,7 +63,7 @@ fn assert_corrupt(path: &Path, schema: &str) {
 
 #[test]
 fn incomplete_check_is_reported_even_if_no_table_explains_it() {
-    let dir = scratch::on_disk();
+    let dir = scratch::in_memory();
     let path = dir.path().join("edited.db");
     let edit = "UPDATE sqlite_schema SET type = 'TABLE' WHERE name = 't'";
     create(&path, "CREATE INDEX special ON t(app(a))", edit);
@@ -74,7 +74,7 @@ fn incomplete_check_is_reported_even_if_no_table_explains_it() {
 #[test]
 fn application_objects_are_reported_and_do_not_hide_corruption() {
     for (schema, name) in SCHEMAS {
-        let dir = scratch::on_disk();
+        let dir = scratch::in_memory();
         let files = || std::fs::read_dir(dir.path()).unwrap().count();
         let path = dir.path().join("odd ?#% name.db");
         let root = create(&path, schema, "");
@@ -99,7 +99,7 @@ fn application_objects_are_reported_and_do_not_hide_corruption() {
 
 #[test]
 fn errors_are_classified_by_cause() {
-    let dir = scratch::on_disk();
+    let dir = scratch::in_memory();
     let path = |name| dir.path().join(name);
     let schema = "CREATE TABLE special(a); CREATE VIRTUAL TABLE v USING fts5(a); \
                   INSERT INTO v VALUES('word')";

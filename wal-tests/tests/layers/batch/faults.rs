@@ -102,7 +102,7 @@ struct Fixture {
 
 fn fixture() -> Fixture {
     register();
-    let directory = scratch::on_disk();
+    let directory = scratch::in_memory();
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE;
     let connection =
         Connection::open_with_flags_and_vfs(directory.path().join("db"), flags, "faulty").unwrap();

@@ -31,7 +31,7 @@ pub(crate) fn relaxed_options() -> WriterOptions {
 
 impl Fixture {
     pub(crate) fn new(options: &WriterOptions, schema: &str) -> Self {
-        let directory = scratch::on_disk();
+        let directory = scratch::in_memory();
         let connection = Connection::open(directory.path().join("db")).unwrap();
         connection.execute_batch("PRAGMA journal_mode=WAL").unwrap();
         connection.execute_batch(schema).unwrap();

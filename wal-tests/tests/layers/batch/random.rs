@@ -493,7 +493,7 @@ fn without_counters(results: &mut Results) {
 fn run_seed(seed: u64) -> u32 {
     let mut random = Random::new(seed);
     let foreign_keys = random.chance(50);
-    let directory = scratch::on_disk();
+    let directory = scratch::in_memory();
     let connection = Connection::open(directory.path().join("db")).unwrap();
     connection.execute_batch("PRAGMA journal_mode=WAL").unwrap();
     connection.execute_batch(SCHEMA).unwrap();
