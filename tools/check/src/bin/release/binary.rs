@@ -93,6 +93,7 @@ pub(crate) fn build(architecture: Architecture, linked: Linkage) -> Result<PathB
     println!("== building for {asked}");
     let status = programs::builder("cargo-zigbuild".as_ref())
         .args(["build", "--locked", "--release", "--target", &asked])
+        .args(["--package", "wallaby"])
         // Cargo asks the linker to strip debug information, and zig then strips the symbols too.
         .env("CARGO_PROFILE_RELEASE_STRIP", "none")
         .env("WALLABY_COMMIT", commit())
