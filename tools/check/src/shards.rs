@@ -477,8 +477,8 @@ const GROUPS: &[Group] = &[
         parts: 1,
         minutes: 12,
         tests: &["cluster ", "crashes ", "inspect ", "layers "],
-        // The simulation has shards of its own.
-        sizes: "WAL_SIMULATIONS=2",
+        // Without a size, these tests keep seeds that are known to reach their rare cases.
+        sizes: "WAL_SEEDS=30 WAL_CHANGES=10000",
     },
     Group {
         name: MUTANTS,
