@@ -2,7 +2,7 @@
 
 pub use scheduler::random::Random;
 
-/// Returns the seed of the calling test, and prints the command that replays the run.
+/// Returns the seed of the calling test, and prints it for a replay.
 ///
 /// The seed depends only on the name of the test, so that a change to the code is the only new
 /// cause of a failure. `WAL_SEED` sets another one, and `WAL_NEW_SEEDS` draws a random one.
@@ -22,6 +22,6 @@ pub fn seed() -> u64 {
         }
         Err(_) => u64::from(crc32fast::hash(test.as_bytes())),
     };
-    println!("seed {seed}; to replay: WAL_SEED={seed} cargo test-all --ci {test}");
+    println!("seed {seed}; to replay, run {test} with WAL_SEED={seed}");
     seed
 }

@@ -1,7 +1,7 @@
 //! Deterministic simulation of whole clusters, with simulated time, threads, network and disks. See
 //! `wal_tests::simulation`.
 //!
-//! `WAL_SIMULATIONS=n` runs `n` new seeds, with faults for `WAL_SIMULATED_SECONDS` each, on
+//! `WAL_SIMULATIONS=n` runs `n` other seeds, with faults for `WAL_SIMULATED_SECONDS` each, on
 //! `WAL_SIMULATION_JOBS` CPUs. A failing seed is printed with the command that replays it. For a
 //! release build with more metrics, use `cargo run --release --bin simulate`.
 

@@ -44,9 +44,7 @@ fn follower_equals_leader_after_every_commit() {
                         break;
                     }
                     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(seed))) {
-                        eprintln!(
-                            "WAL_SEED={seed} cargo test --workspace --test layers differential"
-                        );
+                        eprintln!("WAL_SEED={seed} cargo test --test layers differential");
                         std::panic::resume_unwind(panic);
                     }
                 }

@@ -378,6 +378,7 @@ fn other_process_can_read_but_not_write_or_checkpoint() {
     assert_eq!(busy, 1);
     drop(here);
     let Some(output) = sqlite3(follower.path(), "INSERT INTO log VALUES (1, 2)") else {
+        println!("skipped: access from another process: sqlite3 is not installed");
         return;
     };
     assert!(

@@ -1,7 +1,7 @@
 //! Differential test of group commit: random batches must produce the same results and content as
 //! the same requests run sequentially on plain SQLite.
 //!
-//! Replay with `WAL_SEED=n cargo test --test layers batch::`.
+//! Replay with `WAL_SEED=n cargo test-all batch::random`.
 use super::fixture::{programs, relaxed_options};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ffi};

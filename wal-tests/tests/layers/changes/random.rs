@@ -1,6 +1,6 @@
 //! Differential test: the events of random requests equal the output of audit triggers.
 //!
-//! `WAL_CHANGES=1000000` compares that many events instead of 10,000, and uses new seeds. Each
+//! `WAL_CHANGES=1000000` compares that many events instead of 10,000, with other seeds. Each
 //! schema has its own seed, and `WAL_SEED=n` starts with that one.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
