@@ -85,8 +85,7 @@ fn x86_and_arm_nodes_lead_in_turn_and_stay_identical() {
 impl Mixed {
     /// Returns `None`, and reports the test as skipped, without the emulator or the ARM binary.
     fn start(setup: &Setup) -> Option<Self> {
-        let built =
-            check::programs::root().join("target/aarch64-unknown-linux-musl/release/wallaby");
+        let built = check::programs::root().join("target/aarch64-unknown-linux-musl/dist/wallaby");
         let binary = env::var_os("WAL_AARCH64_BINARY").map_or(built, PathBuf::from);
         if !cfg!(target_arch = "x86_64") || !binary.exists() {
             println!(

@@ -92,10 +92,10 @@ pub(crate) fn build(architecture: Architecture, linked: Linkage) -> Result<PathB
     };
     println!("== building for {asked}");
     let status = programs::builder("cargo-zigbuild".as_ref())
-        .args(["build", "--locked", "--release", "--target", &asked])
+        .args(["build", "--locked", "--profile=dist", "--target", &asked])
         .args(["--package", "wallaby"])
         // Cargo asks the linker to strip debug information, and zig then strips the symbols too.
-        .env("CARGO_PROFILE_RELEASE_STRIP", "none")
+        .env("CARGO_PROFILE_DIST_STRIP", "none")
         .env("WALLABY_COMMIT", commit())
         .env("RUSTFLAGS", remap_path_flags())
         .status();
@@ -105,7 +105,7 @@ pub(crate) fn build(architecture: Architecture, linked: Linkage) -> Result<PathB
         )
         .into());
     }
-    Ok(programs::root().join(format!("target/{target}/release/wallaby")))
+    Ok(programs::root().join(format!("target/{target}/dist/wallaby")))
 }
 
 /// Returns flags that strip the cargo registry prefix from source paths, so that the binary does
