@@ -136,7 +136,7 @@ fn libsql_client_transactions_work_behind_nginx() {
 }
 
 #[test]
-#[ignore = "third party: cargo test-all --ci"]
+#[ignore = "third party: cargo nightly applications"]
 fn rust_client_works() {
     let setup = Setup::new("rust");
     let project = setup.path("project");

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! cargo test-mutants           all bugs, as in the soak
-//! cargo test-mutants --ci      only the bugs whose tests need no real processes
+//! cargo test-mutants --ci      only the bugs whose tests are outside `process` and `nightly`
 //! cargo test-mutants FenceIgnored VoteNotSynced
 //! ```
 //!
