@@ -97,7 +97,7 @@ pub(crate) enum Command {
     Leader(client::leader::LeaderFlags),
     /// Move a mounted application to a standby with `move`.
     Lease(LeaseFlags),
-    /// List the cluster members, or change them with `add`, `remove NODE` and `promote NODE`.
+    /// List the members, `add`, `remove NODE` or `promote NODE`, or `finalize` an upgrade.
     Members(client::members::MembersFlags),
     /// Mount the database as a file for unmodified SQLite programs (experimental).
     Mount(MountFlags),

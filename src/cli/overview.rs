@@ -21,7 +21,7 @@ Work with data:
 Operate a cluster:
   status         Show the cluster's health
   top            Show the statements that cost the most
-  members        List, add, remove and promote nodes
+  members        List, add, remove and promote nodes; finalize an upgrade
   leader         Show or move the leader
   scrub          Verify and repair the files of all nodes
 Back up and restore:

@@ -1,7 +1,7 @@
 //! `wallaby members`: lists and changes the cluster membership.
 
 use serde_json::{Value, json};
-use ureq::http::Method;
+use ureq::http::{Method, StatusCode};
 
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
@@ -17,7 +17,7 @@ pub struct MembersFlags {
     /// Connection settings.
     #[command(flatten)]
     pub cluster: ClusterFlags,
-    /// Remove the node without asking for confirmation.
+    /// Do not ask for confirmation.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub yes: bool,
@@ -41,6 +41,8 @@ pub enum MembersAction {
     Remove,
     /// Promote a read replica to a voter.
     Promote,
+    /// Finalize an upgrade of all nodes, which enables the new formats and ends the way back.
+    Finalize,
 }
 
 /// Lists or changes the members.
@@ -59,6 +61,9 @@ pub fn run(flags: &MembersFlags) -> Result<(), ClientError> {
         let backup_flags = cluster.json("/status?key=health.backup_flags")?;
         print_join_instructions(&members, &backup_flags);
         return Ok(());
+    }
+    if action == MembersAction::Finalize {
+        return finalize(&cluster, flags);
     }
     let Some(name) = &flags.node else {
         return Err(UsageError::MissingNode.into());
@@ -86,6 +91,25 @@ pub fn run(flags: &MembersFlags) -> Result<(), ClientError> {
     remove(&cluster, name, flags.force)?;
     let json = json!({ "removed": name });
     report(format_args!("Removed {name} from the cluster."), &json);
+    Ok(())
+}
+
+fn finalize(cluster: &Cluster, flags: &MembersFlags) -> Result<(), ClientError> {
+    if flags.node.is_some() {
+        return Err(UsageError::UnexpectedNode.into());
+    }
+    confirm(
+        flags.yes,
+        "No node will be able to return to the previous release.",
+    )?;
+    match cluster.send_json(Method::POST, "/finalize", &json!({})) {
+        Err(ClientError::Rejected {
+            status: StatusCode::NOT_FOUND,
+            ..
+        }) => Err(UsageError::CannotFinalize(cluster.node()).into()),
+        sent => sent,
+    }?;
+    report("The upgrade is finalized.", &json!({ "finalized": true }));
     Ok(())
 }
 

@@ -24,16 +24,18 @@ use raft_log::{
     LeaderId, Member, Payload, ProposalResponder, Role, StoredMembership, TypeConfig, log_id_of,
 };
 use runtime::authorizer::Authorizer;
+use runtime::blocking::blocking;
 use runtime::counters::{Counters, NodeCounter};
 use runtime::environment::Environment;
+use runtime::error::Error;
 use runtime::events::EventKind;
 use runtime::health::Health;
 use runtime::status::{MemberRole, MemberStatus};
 use store::applied_state::AppliedStateTracker;
 use store::members::MembershipView;
 use store::open::Store;
-use transport::{BoxFuture, Endpoint, Peer};
-use wal::{ClusterId, Position};
+use transport::{BoxFuture, Endpoint, Peer, ProtocolVersion};
+use wal::{ClusterId, ClusterVersion, Position};
 
 /// This node's current view of the leader.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -121,6 +123,31 @@ impl Consensus {
     /// The Raft ID of this replica.
     pub fn raft_id(&self) -> u64 {
         self.membership.raft_id()
+    }
+
+    /// The cluster version whose formats this node may write, for any database.
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.endpoint.cluster_version()
+    }
+
+    /// Adopts a version that the default database has committed, unless this node has it. The
+    /// identity file comes first, so that no older release can meet a new format.
+    pub async fn adopt_cluster_version(&self, version: ClusterVersion) -> Result<(), Error> {
+        if self.cluster_version() < version {
+            let membership = Arc::clone(&self.membership);
+            blocking(move || membership.save_cluster_version(version)).await?;
+            self.endpoint.set_cluster_version(version);
+        }
+        Ok(())
+    }
+
+    /// A member whose connection shows that it runs the previous release.
+    pub fn outdated_member(&self) -> Option<MemberStatus> {
+        let required = ProtocolVersion::required_by(ClusterVersion::CURRENT);
+        let mut members = self.known_members().into_iter();
+        members.find(|member| {
+            member.raft_id != self.raft_id() && self.peer(member).version() < required
+        })
     }
 
     /// The ID that the deltas of this group carry.

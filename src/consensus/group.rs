@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::Fatal;
 use openraft::raft::ClientWriteResult;
+use tokio::sync::watch;
 
 use crate::add_member::MemberChanges;
 use crate::consensus::Consensus;
@@ -47,6 +48,7 @@ use store::open::Store;
 use store::proposer::Leadership;
 use store::reservation::Reservation;
 use transport::{BoxFuture, GroupId};
+use wal::{ClusterVersion, Settings};
 
 /// The handles to the parts of one replica's consensus, each of which uses only those before it.
 /// It has no state of its own, and other parts take it only when they start.
@@ -238,6 +240,8 @@ impl RaftGroup {
         let progress = Arc::clone(&self.progress);
         let judging = lost_quorum::watch(consensus(), progress, env.endpoint.clone(), health());
         tasks.spawn("detect a lost quorum", judging);
+        let following = follow_cluster_version(consensus(), store.settings.watch(), health());
+        tasks.spawn("follow the cluster version", following);
         tasks.spawn("connect", keep_connections(consensus()));
         if !env.endpoint.certificates().is_empty() {
             tasks.spawn(
@@ -332,6 +336,22 @@ fn network(
         quorum,
         health: Arc::clone(&env.health),
         tasks: env.tasks.clone(),
+    }
+}
+
+/// Adopts the cluster version of this release once the settings have it.
+async fn follow_cluster_version(
+    consensus: Arc<Consensus>,
+    mut settings: watch::Receiver<Settings>,
+    health: Arc<Health>,
+) {
+    let version = ClusterVersion::CURRENT;
+    let raised = settings.wait_for(|settings| settings.cluster_version == version);
+    if raised.await.is_err() {
+        return;
+    }
+    if let Err(error) = consensus.adopt_cluster_version(version).await {
+        health.fail(format!("cannot save the cluster version: {error}"));
     }
 }
 

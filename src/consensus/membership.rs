@@ -28,7 +28,7 @@ use runtime::error::Error;
 use runtime::health::Health;
 use store::identity::{Identity, random_u64};
 use transport::{Endpoint, TransportError};
-use wal::ClusterId;
+use wal::{ClusterId, ClusterVersion};
 
 /// Why this node cannot adopt a cluster id.
 #[derive(Debug, thiserror::Error)]
@@ -54,6 +54,8 @@ impl From<AdoptError> for Error {
 pub struct Membership {
     dir: PathBuf,
     identity: Mutex<Identity>,
+    /// Orders the writes of a running replica's identity, which must not block its readers.
+    file_lock: Mutex<()>,
     /// The name, addresses and role that this node advertises.
     pub member: Member,
     /// How this node looks for its cluster.
@@ -91,6 +93,7 @@ impl Membership {
         Arc::new(Self {
             dir,
             identity: Mutex::new(identity),
+            file_lock: Mutex::default(),
             member,
             search,
             rejections: Mutex::default(),
@@ -153,8 +156,21 @@ impl Membership {
 
     /// See [`Identity::repair`]. Blocks.
     pub fn repair_identity(&self) -> Result<bool, Error> {
+        let _guard = self.file_lock.lock();
         let identity = self.identity.lock().clone();
         identity.repair(&self.dir)
+    }
+
+    /// Makes older releases than `version` reject the data directory. Blocks.
+    pub(crate) fn save_cluster_version(&self, version: ClusterVersion) -> Result<(), Error> {
+        let _guard = self.file_lock.lock();
+        let mut identity = self.identity.lock().clone();
+        if identity.cluster_version < version {
+            identity.cluster_version = version;
+            identity.save(&self.dir)?;
+            self.identity.lock().cluster_version = version;
+        }
+        Ok(())
     }
 
     fn assign_cluster(&self, cluster: u128, is_bootstrapper: bool) -> Result<(), AdoptError> {

@@ -21,3 +21,4 @@ pub(crate) mod scrub;
 pub(crate) mod statements;
 pub(crate) mod statistics;
 pub(crate) mod syntax;
+pub(crate) mod upgrade;

@@ -14,8 +14,8 @@ use store::applied_state::AppliedStateTracker;
 use store::gate::Origin;
 use store::open::Store;
 use wal::{
-    Chunk, DatabaseHash, DeltaHeader, DeltaWriter, Encoding, PageCount, PageHash, PageNumber,
-    Settings,
+    Chunk, ClusterVersion, DatabaseHash, DeltaHeader, DeltaWriter, Encoding, PageCount, PageHash,
+    PageNumber, Settings,
 };
 
 /// Proposes the first delta of a group.
@@ -69,8 +69,12 @@ impl Genesis {
     }
 
     async fn propose_genesis(&self, restore: &Restore, origin: Origin, leader: LeaderId) {
-        let awaits_restore = self.options.membership == MembershipPolicy::SelfManaged
-            && restore.is_restore_requested().await;
+        let defines_cluster = self.options.membership == MembershipPolicy::SelfManaged;
+        let awaits_restore = defines_cluster && restore.is_restore_requested().await;
+        let mut settings = Settings::genesis(origin.cluster, awaits_restore);
+        if defines_cluster && self.consensus.outdated_member().is_none() {
+            settings.cluster_version = ClusterVersion::CURRENT;
+        }
         let page_size = self.options.page_size;
         let image = genesis_page(page_size, AutoVacuum::None);
         let hash = DatabaseHash::default().with(PageHash::of(PageNumber::FIRST, &image));
@@ -89,7 +93,7 @@ impl Genesis {
             time: self.applied_state.clock.now(),
         };
         let mut delta = DeltaWriter::new(header, Encoding::Raw);
-        delta.set_metadata(&Settings::genesis(origin.cluster, awaits_restore).to_metadata(&[]));
+        delta.set_metadata(&settings.to_metadata(&[]));
         delta.push(PageNumber::FIRST, &image);
         let (responder, outcome) = ProposalResponder::channel();
         let proposal = self.consensus.propose(leader, delta.finish(), responder);

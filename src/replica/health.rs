@@ -36,7 +36,7 @@ use consensus::{Consensus, lost_quorum};
 use raft_log::log::Log;
 use runtime::active_requests::ActiveRequests;
 use runtime::checks::{Check, Problem};
-use runtime::config::DatabaseConfig;
+use runtime::config::{DatabaseConfig, MembershipPolicy};
 use runtime::environment::Environment;
 use runtime::health::Health;
 use runtime::health_report::ClusterHealth;
@@ -51,6 +51,7 @@ use store::transactions::Transactions;
 use store::watches::Watches;
 use store::write::WriteQueue;
 use transport::Endpoint;
+use wal::ClusterVersion;
 
 /// Judges the health of this replica, and combines it with the reports of the other members.
 pub(crate) struct HealthMonitor {
@@ -129,6 +130,7 @@ impl HealthMonitor {
         let waiting_since = self.writes.activity().waiting_since;
         let mut health = ClusterHealth {
             write_wait: waiting_since.map_or(Duration::ZERO, |since| since.elapsed()),
+            notes: Vec::from_iter(self.upgrade_note()),
             ..ClusterHealth::default()
         };
         let mut members = self.consensus.known_members();
@@ -192,15 +194,24 @@ impl HealthMonitor {
                 health.add_pending(check, &member.name);
             }
         }
-        for flag in &self.backup_flags {
-            health
-                .backup_arguments
-                .extend_from_slice(flag.arguments(&backups));
-        }
+        let flags = self.backup_flags.iter();
+        let arguments = flags.flat_map(|flag| flag.arguments(&backups));
+        health.backup_arguments = arguments.cloned().collect();
         health
+    }
+
+    fn upgrade_note(&self) -> Option<String> {
+        let has_version = self.options.membership == MembershipPolicy::SelfManaged
+            && self.watches.database_bytes() > 0;
+        let version = self.settings.get().cluster_version;
+        (has_version && version < ClusterVersion::CURRENT).then(|| NOT_FINALIZED.to_owned())
     }
 }
 
 pub(crate) fn add(health: &mut ClusterHealth, check: Check, node: &str, problem: Problem) {
     health.add(check.name(), node, None, problem);
 }
+
+const NOT_FINALIZED: &str = "The upgrade is not finalized: a node can still return to 0.4.0, and a \
+    new or wiped one needs space for two copies of a database. When all nodes are upgraded, run \
+    `wallaby members finalize`.";

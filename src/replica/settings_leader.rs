@@ -26,7 +26,7 @@ use store::open::Store;
 use store::settings::{Change, SettingsStore};
 use store::transactions::Transactions;
 use store::write::WriteQueue;
-use wal::SessionSecret;
+use wal::{ClusterVersion, SessionSecret};
 
 /// Commits changes of the settings while this node is the leader.
 pub(crate) struct SettingsLeader {
@@ -76,12 +76,17 @@ impl SettingsLeader {
         request: SettingsRequest,
         timeout: Duration,
     ) -> Result<SettingsReply, LeaderError> {
-        if request != SettingsRequest::Report {
+        if !matches!(
+            request,
+            SettingsRequest::Report | SettingsRequest::AdoptClusterVersion
+        ) {
             self.consensus.leading().ok_or(LeaderError::NotLeader)?;
             self.restore.check_restored()?;
         }
         match request {
             SettingsRequest::Report => {}
+            SettingsRequest::FinalizeUpgrade => self.finalize_upgrade(timeout).await?,
+            SettingsRequest::AdoptClusterVersion => self.adopt_cluster_version().await?,
             SettingsRequest::Capture(true) => self.enable_capture(timeout).await?,
             SettingsRequest::Capture(false) => self.disable_capture(timeout).await?,
             SettingsRequest::StartWebhook => self.commit(Change::StartWebhook, timeout).await?,
@@ -222,6 +227,62 @@ impl SettingsLeader {
         }
     }
 
+    /// Checks that every member responds, and runs this release. Works on any node.
+    pub(crate) async fn check_upgraded(&self) -> Result<(), RequestError> {
+        let reason = if let Some(name) = self.ask_others(SettingsRequest::Report).await {
+            format!("node {name} does not respond; start it, or remove it from the cluster")
+        } else if let Some(MemberStatus { name, .. }) = self.consensus.outdated_member() {
+            format!("node {name} runs the previous release; upgrade it first")
+        } else {
+            return Ok(());
+        };
+        Err(RequestError::Failed(format!(
+            "cannot finalize the upgrade: {reason}"
+        )))
+    }
+
+    async fn finalize_upgrade(&self, timeout: Duration) -> Result<(), LeaderError> {
+        self.check_upgraded().await?;
+        self.commit(Change::FinalizeUpgrade, timeout).await?;
+        // A member that lags may need the new version to catch up, so it cannot wait for the entry.
+        self.adopt_cluster_version().await?;
+        match self.ask_others(SettingsRequest::AdoptClusterVersion).await {
+            None => Ok(()),
+            Some(name) => Err(LeaderError::Rejected(RequestError::Failed(format!(
+                "the upgrade is finalized, but node {name} has not confirmed that; check the node, \
+                 and run the command again"
+            )))),
+        }
+    }
+
+    async fn adopt_cluster_version(&self) -> Result<(), RequestError> {
+        let adopted = self
+            .consensus
+            .adopt_cluster_version(ClusterVersion::CURRENT);
+        adopted
+            .await
+            .map_err(|error| RequestError::Failed(error.to_string()))
+    }
+
+    /// Sends `request` to the other members, and returns the name of one that has not served it.
+    async fn ask_others(&self, request: SettingsRequest) -> Option<String> {
+        let mut members = self.consensus.known_members();
+        members.retain(|member| member.name != self.consensus.member().name);
+        let replies = join_all(members.iter().map(|member| self.ask(member, request))).await;
+        // A wiped node's former Raft ID stays a member until the node has caught up.
+        let has_replied = |name: &str| {
+            let mut replies = members.iter().zip(&replies);
+            replies.any(|(member, reply)| member.name == name && reply.is_some())
+        };
+        Some(
+            members
+                .iter()
+                .find(|member| !has_replied(&member.name))?
+                .name
+                .clone(),
+        )
+    }
+
     fn own_report(&self) -> SettingsReply {
         SettingsReply {
             has_webhook: self.options.changes.has_webhook,
@@ -235,8 +296,12 @@ impl SettingsLeader {
         if member.raft_id == self.consensus.raft_id() {
             return Some(self.own_report());
         }
+        self.ask(member, SettingsRequest::Report).await
+    }
+
+    async fn ask(&self, member: &MemberStatus, request: SettingsRequest) -> Option<SettingsReply> {
         let peer = self.consensus.peer(member);
-        let work = Operation::Settings(SettingsRequest::Report);
+        let work = Operation::Settings(request);
         let request = ForwardedRequest::new(work, PEER_TIMEOUT, None);
         match call(&peer, &request, PEER_TIMEOUT).await {
             Ok(Ok(OperationResult::Settings(report))) => Some(report),

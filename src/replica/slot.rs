@@ -119,6 +119,7 @@ impl Slot {
             identity,
         } = claimed;
         let endpoint = resources.endpoint.for_replica(id, identity.raft_id);
+        endpoint.set_cluster_version(identity.cluster_version);
         let member = identity.member(&node, &options);
         let search = ClusterSearch::of(&options);
         let health = Arc::new(Health::of_slot(&resources.health, resources.tenant.clone()));

@@ -3,7 +3,7 @@
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | `8E 57 4C 42 49 44 0A 1A` |
-//! | 8 | 4 | version | 2 |
+//! | 8 | 4 | version | 2, or 3 from cluster version 0.5 |
 //! | 12 | 4 | name length | bytes, at most 1024 |
 //! | 16 | 8 | Raft ID | random, never zero, never reused |
 //! | 24 | 16 | cluster ID | zero while the node belongs to no cluster |
@@ -31,7 +31,7 @@ use raft_log::{Member, Role};
 use runtime::config::{DatabaseConfig, NodeConfig};
 use runtime::error::{Error, REBUILD};
 use transport::GroupId;
-use wal::ClusterId;
+use wal::{ClusterId, ClusterVersion};
 
 /// The durable identity of a node.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -45,6 +45,8 @@ pub struct Identity {
     pub is_bootstrapper: bool,
     /// The value of `-node-id`, or the advertised Raft address at the first start.
     pub name: String,
+    /// The cluster version that this node has adopted. Older releases reject the directory.
+    pub cluster_version: ClusterVersion,
 }
 
 impl Identity {
@@ -91,6 +93,7 @@ impl Identity {
                     cluster: None,
                     is_bootstrapper: false,
                     name: name.unwrap_or(fallback).to_owned(),
+                    cluster_version: ClusterVersion::default(),
                 };
                 identity.save(dir)?;
                 Ok(identity)
@@ -117,7 +120,11 @@ impl Identity {
         let name = self.name.as_bytes();
         let mut bytes = Vec::with_capacity(HEAD_BYTES + name.len() + 4);
         bytes.extend_from_slice(&MAGIC);
-        bytes.extend_from_slice(&VERSION.to_le_bytes());
+        let version = match self.cluster_version {
+            ClusterVersion::V0_4 => VERSION_0_4,
+            ClusterVersion::V0_5 => VERSION,
+        };
+        bytes.extend_from_slice(&version.to_le_bytes());
         let name_bytes = u32::try_from(name.len()).expect("names are at most 1024 bytes");
         bytes.extend_from_slice(&name_bytes.to_le_bytes());
         bytes.extend_from_slice(&self.raft_id.to_le_bytes());
@@ -147,9 +154,12 @@ impl Identity {
         let mut fields = &bytes[8..];
         let version = fields.get_u32_le();
         let (body, crc) = bytes.split_at(bytes.len() - 4);
-        // If the checksum is right for this version, then the version field itself is corrupt.
-        let as_current = [&MAGIC[..], &VERSION.to_le_bytes(), &body[12..]].concat();
-        if !(1..=VERSION).contains(&version) && crc32fast::hash(&as_current).to_le_bytes() != crc {
+        // If the checksum is right for a known version, then the version field itself is corrupt.
+        let is_intact_as = |known: u32| {
+            let body = [&MAGIC[..], &known.to_le_bytes(), &body[12..]].concat();
+            crc32fast::hash(&body).to_le_bytes() == crc
+        };
+        if !(1..=VERSION).contains(&version) && !(VERSION_0_4..=VERSION).any(is_intact_as) {
             return Err(Error::Configuration(format!(
                 "{} has unsupported format version {version} (expected {VERSION}); use the \
                  Wallaby release that wrote it",
@@ -159,9 +169,11 @@ impl Identity {
         if crc32fast::hash(body).to_le_bytes() != crc {
             return Err(corrupt("checksum mismatch"));
         }
-        if version < VERSION {
-            return Err(Error::Obsolete(file.to_owned()));
-        }
+        let cluster_version = match version {
+            VERSION => ClusterVersion::V0_5,
+            VERSION_0_4 => ClusterVersion::V0_4,
+            _ => return Err(Error::Obsolete(file.to_owned())),
+        };
         let name_bytes = fields.get_u32_le();
         let name = &body[HEAD_BYTES..];
         if name.len() as u64 != u64::from(name_bytes) || name.len() > NAME_BYTES_MAX {
@@ -181,6 +193,7 @@ impl Identity {
             cluster,
             is_bootstrapper,
             name,
+            cluster_version,
         })
     }
 }
@@ -222,7 +235,8 @@ pub fn write_durably(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), Error> 
 /// The name of the identity file in the data directory.
 pub const FILE: &str = "identity";
 const MAGIC: [u8; 8] = [0x8e, b'W', b'L', b'B', b'I', b'D', b'\n', 0x1a];
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
+const VERSION_0_4: u32 = 2;
 const HEAD_BYTES: usize = 44;
 
 /// Maximum length of a node name in bytes.
@@ -238,6 +252,7 @@ mod tests {
             cluster: Some(ClusterId(7)),
             is_bootstrapper: true,
             name: "n1".to_owned(),
+            cluster_version: ClusterVersion::CURRENT,
         }
     }
 

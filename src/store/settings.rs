@@ -31,8 +31,8 @@ use runtime::config::DatabaseConfig;
 use runtime::error::{Error, REBUILD};
 use sql::{Capture, CaptureLimits};
 use wal::{
-    CatalogLocation, CommitTime, Delta, Departures, MountLease, RestoredFrom, SessionSecret,
-    Settings,
+    CatalogLocation, ClusterVersion, CommitTime, Delta, Departures, MountLease, RestoredFrom,
+    SessionSecret, Settings,
 };
 
 /// A change to the settings.
@@ -63,6 +63,8 @@ pub enum Change {
     },
     /// Replaces the record of the voters that were reaped or have left.
     Departures(Option<Departures>),
+    /// Raises the cluster version to that of this release.
+    FinalizeUpgrade,
     /// Data is loaded. What was on in its archive is turned on, and nothing is turned off. The
     /// lease of the mounts gets a new epoch, which fences and restarts the holder's command.
     Load {
@@ -118,6 +120,7 @@ impl Change {
             Self::Catalog { from, .. } if from != settings.catalog => {}
             Self::Catalog { to, .. } => settings.catalog = Some(to),
             Self::Departures(departures) => settings.departures = departures,
+            Self::FinalizeUpgrade => settings.cluster_version = ClusterVersion::CURRENT,
             Self::Load {
                 foreign_keys,
                 capture,

@@ -63,7 +63,7 @@ impl Peer {
     /// The protocol version of the open connection. Without one, the newest that this node offers.
     #[must_use]
     pub fn version(&self) -> ProtocolVersion {
-        let newest = self.endpoint.versions.newest();
+        let newest = self.endpoint.versions().newest();
         self.remote().map_or(newest, |remote| remote.version)
     }
 
@@ -352,10 +352,10 @@ impl Link {
         self.live().is_some()
     }
 
-    pub(super) fn close_if_unassigned(&self, reason: &[u8]) {
+    pub(super) fn close_if(&self, reason: &[u8], is_outdated: impl Fn(&PeerIdentity) -> bool) {
         let mut state = self.state.lock();
         if let LinkState::Up(live) = &*state
-            && live.identity.cluster.is_none()
+            && is_outdated(&live.identity)
         {
             live.connection.close(CloseCode::Reassigned.into(), reason);
             *state = LinkState::Down(None);
@@ -403,7 +403,7 @@ struct Live {
 
 fn hello_for(endpoint: &EndpointState, link: &Link) -> Hello {
     Hello {
-        versions: endpoint.versions,
+        versions: endpoint.versions(),
         cluster: endpoint.cluster(),
         node: endpoint.node,
         expected: link.expected,
@@ -411,7 +411,7 @@ fn hello_for(endpoint: &EndpointState, link: &Link) -> Hello {
     }
 }
 
-/// Makes one connection attempt, and another if the node was assigned to a cluster meanwhile.
+/// Makes one connection attempt, and another if the node's cluster or its version has changed.
 async fn connect(endpoint: Arc<EndpointState>, link: Arc<Link>, sender: watch::Sender<Outcome>) {
     loop {
         let hello = hello_for(&endpoint, &link);
@@ -425,9 +425,10 @@ async fn connect(endpoint: Arc<EndpointState>, link: Arc<Link>, sender: watch::S
             Ok(live)
         });
         if let Ok(live) = &outcome
-            && endpoint.cluster() != hello.cluster
+            && (endpoint.cluster() != hello.cluster
+                || !endpoint.versions().contains(live.identity.version))
         {
-            let reason = b"the node was assigned to a cluster";
+            let reason = b"the node's cluster or its version has changed";
             live.connection.close(CloseCode::Reassigned.into(), reason);
             continue;
         }

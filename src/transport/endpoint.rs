@@ -12,7 +12,7 @@ use quinn::{ConnectionId, ConnectionIdGenerator, IdleTimeout, TransportConfig, V
 use quinn_proto::InvalidCid;
 use ring::hmac;
 use tokio::runtime::Handle;
-use wal::ClusterId;
+use wal::{ClusterId, ClusterVersion};
 
 use super::certificate::{self, ANY_NODE};
 use super::client::{Link, Peer};
@@ -20,6 +20,7 @@ use super::error::{CloseCode, TransportError};
 use super::hello::DialerRole;
 use super::limits;
 use super::misdirected::MisdirectedDial;
+use super::peer_identity::PeerIdentity;
 use super::pem::Validity;
 use super::rejection_log::RejectionLog;
 use super::reload::CertificateReloader;
@@ -209,6 +210,23 @@ impl Endpoint {
         self.inner.cluster()
     }
 
+    /// The cluster version that this node has durably adopted.
+    #[must_use]
+    pub fn cluster_version(&self) -> ClusterVersion {
+        *self.inner.cluster_version.lock()
+    }
+
+    /// Rejects the releases before `version`. Connections to such peers close now, and connections
+    /// from them at their next request.
+    pub fn set_cluster_version(&self, version: ClusterVersion) {
+        if self.is_default() {
+            *self.inner.cluster_version.lock() = version;
+            let offered = self.inner.versions();
+            self.inner
+                .close_links(RELEASE_EXCLUDED, |peer| !offered.contains(peer.version));
+        }
+    }
+
     /// Sets the role that this node states when it dials a peer.
     pub fn set_role(&self, role: DialerRole) {
         if self.is_default() {
@@ -290,7 +308,8 @@ impl Endpoint {
 pub(super) struct EndpointState {
     pub(super) runtime: Handle,
     pub(super) node: u64,
-    pub(super) versions: VersionRange,
+    versions: VersionRange,
+    cluster_version: Mutex<ClusterVersion>,
     version_mismatch: Mutex<Option<(TransportError, Instant)>>,
     pub(super) connect_timeout: Duration,
     pub(super) resolver: Resolver,
@@ -341,6 +360,11 @@ struct Registry {
 pub(super) struct CountedRequest<'a>(&'a AtomicUsize, usize);
 
 impl EndpointState {
+    /// The protocol versions that this node offers now.
+    pub(super) fn versions(&self) -> VersionRange {
+        self.versions.offered_at(*self.cluster_version.lock())
+    }
+
     /// The number of databases for which a new connection has streams.
     pub(super) fn databases_max(&self) -> u16 {
         self.databases_max
@@ -382,6 +406,7 @@ impl EndpointState {
             runtime,
             node: options.node,
             versions: options.versions,
+            cluster_version: Mutex::default(),
             version_mismatch: Mutex::default(),
             connect_timeout: options.connect_timeout,
             resolver: sockets.resolver(),
@@ -578,11 +603,15 @@ impl EndpointState {
             }
         }
         drop(registry);
+        self.close_links(again, |peer| peer.cluster.is_none());
+        Ok(())
+    }
+
+    fn close_links(&self, reason: &[u8], is_outdated: impl Fn(&PeerIdentity) -> bool) {
         let links: Vec<_> = self.links.lock().values().cloned().collect();
         for link in links {
-            link.close_if_unassigned(again);
+            link.close_if(reason, &is_outdated);
         }
-        Ok(())
     }
 }
 
@@ -717,6 +746,7 @@ impl ConnectionIdGenerator for ConnectionIds {
     }
 }
 
+pub(super) const RELEASE_EXCLUDED: &[u8] = b"the cluster version excludes the peer's release";
 /// The close reason sent to a peer whose certificate fails verification after a reload.
 const NO_LONGER_TRUSTED: &str = "the certificate presented on this connection is no longer trusted";
 

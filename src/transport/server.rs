@@ -9,7 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::endpoint::{EndpointState, Registration};
+use super::endpoint::{EndpointState, RELEASE_EXCLUDED, Registration};
 use super::error::{CloseCode, TransportError};
 use super::frame::{Header, Role};
 use super::hello::{self, HelloReply, HelloVerdict};
@@ -179,7 +179,7 @@ impl Session {
             .await
             .map_err(HandshakeError::Lost)?;
         let node = self.endpoint.node;
-        let versions = self.endpoint.versions;
+        let versions = self.endpoint.versions();
         let certified = self.endpoint.certified(connection);
         let peer_cluster = hello.ok().and_then(|hello| hello.cluster);
         let mut validated = Err(HelloVerdict::Malformed);
@@ -244,6 +244,9 @@ impl Session {
             tokio::select! {
                 accepted = connection.accept_bi() => {
                     let Ok((send, recv)) = accepted else { break };
+                    if !self.endpoint.versions().contains(peer.version) {
+                        return connection.close(CloseCode::Reassigned.into(), RELEASE_EXCLUDED);
+                    }
                     let exchange = Exchange {
                         endpoint: self.endpoint.clone(),
                         handler: self.handler.clone(),

@@ -1,13 +1,27 @@
 //! Versions of the protocol between nodes.
 //!
 //! Each side of a connection offers a range in its hello, and both use the highest common version.
-//! A release that changes a message adds a version, and keeps offering that of the release before.
+//! A release that changes a message adds a version, and keeps offering that of the release before
+//! until the cluster version excludes that release.
 
 use std::fmt;
+
+use wal::ClusterVersion;
 
 /// One version of the protocol.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct ProtocolVersion(pub u32);
+
+impl ProtocolVersion {
+    /// The oldest protocol version that a member of a cluster at `version` may use.
+    #[must_use]
+    pub const fn required_by(version: ClusterVersion) -> Self {
+        match version {
+            ClusterVersion::V0_4 => Self(4),
+            ClusterVersion::V0_5 => Self(5),
+        }
+    }
+}
 
 /// The consecutive protocol versions that a node offers.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -20,8 +34,8 @@ pub struct VersionRange {
 impl VersionRange {
     /// The versions of this release.
     pub const SUPPORTED: Self = Self {
-        newest: 4,
-        older: 0,
+        newest: 5,
+        older: 1,
     };
 
     /// The range of `newest` and the `older` versions before it. Returns `None` unless all of them
@@ -42,6 +56,18 @@ impl VersionRange {
     pub fn negotiate(self, other: Self) -> Option<ProtocolVersion> {
         let version = self.newest.min(other.newest);
         (version >= self.oldest().max(other.oldest())).then_some(ProtocolVersion(version))
+    }
+
+    /// The part of the range that a node offers in a cluster at `version`.
+    pub(super) const fn offered_at(self, version: ClusterVersion) -> Self {
+        match version {
+            ClusterVersion::V0_4 => self,
+            ClusterVersion::V0_5 => Self { older: 0, ..self },
+        }
+    }
+
+    pub(super) fn contains(self, version: ProtocolVersion) -> bool {
+        (self.oldest()..=self.newest).contains(&version.0)
     }
 
     pub(super) const fn older(self) -> u8 {

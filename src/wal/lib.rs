@@ -48,6 +48,7 @@ pub use leb128::VarintError;
 pub use page::{PageCount, PageNumber, PageSize};
 pub use position::{ClusterId, CommitTime, Position};
 pub use settings::{
-    CatalogLocation, MountLease, RestoredFrom, SessionSecret, Settings, SettingsError,
+    CatalogLocation, ClusterVersion, MountLease, RestoredFrom, SessionSecret, Settings,
+    SettingsError,
 };
 pub use walker::{End, Stop, Transaction, TransactionFrame, Transactions, Walker};

@@ -20,6 +20,7 @@
 //! | 11 | 32 | `catalog.cluster`, `catalog.group` |
 //! | 12 | 16 or 28 | `restored_from.cluster`, and any `restored_from.commit` |
 //! | 13 | 153 | `departures`; see [`Departures`] |
+//! | 14 | 1 | `cluster_version`: 5 |
 //!
 //! A later release adds tags. The decoder skips those that it does not know, and the next change by
 //! such a leader drops them. A release may therefore rely on a tag only if all members know it.
@@ -62,6 +63,24 @@ pub struct Settings {
     /// In the default database: the voters that were reaped or have left. Without the field, the
     /// intended size is the number of voters.
     pub departures: Option<Departures>,
+    /// In the default database: the release whose formats the whole cluster may use.
+    pub cluster_version: ClusterVersion,
+}
+
+/// The oldest release that may run in a cluster. It enables all formats and requests of that
+/// release, and never falls.
+#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub enum ClusterVersion {
+    /// Nodes write only what 0.4.0 can read.
+    #[default]
+    V0_4,
+    /// Nodes install a snapshot without a second copy.
+    V0_5,
+}
+
+impl ClusterVersion {
+    /// The version of a new cluster, and of one whose upgrade is finalized.
+    pub const CURRENT: Self = Self::V0_5;
 }
 
 /// The history that a restored or recovered database continues.
@@ -166,6 +185,10 @@ impl Settings {
                 .map(u128::to_le_bytes)
                 .concat()
         };
+        let version = match self.cluster_version {
+            ClusterVersion::V0_4 => None,
+            ClusterVersion::V0_5 => Some(vec![5]),
+        };
         let fields = [
             (1, self.foreign_keys.map(|is_on| vec![is_on.into()])),
             (2, time(self.foreign_keys_time)),
@@ -183,6 +206,7 @@ impl Settings {
             (11, self.catalog.map(ids)),
             (12, self.restored_from.map(RestoredFrom::encode)),
             (13, self.departures.map(Departures::encode)),
+            (14, version),
         ];
         let mut bytes = Vec::new();
         for (tag, value) in fields {
@@ -233,7 +257,8 @@ impl Settings {
                     settings.restored_from = Some(RestoredFrom::decode(value).ok_or(invalid)?);
                 }
                 (13, _) => settings.departures = Some(Departures::decode(value).ok_or(invalid)?),
-                (1 | 7, _) => return Err(invalid),
+                (14, [5]) => settings.cluster_version = ClusterVersion::V0_5,
+                (1 | 7 | 14, _) => return Err(invalid),
                 _ => {}
             }
             bytes = rest;

@@ -421,6 +421,19 @@ paths:
         '500': {$ref: '#/components/responses/Failed'}
         '503': {$ref: '#/components/responses/Unavailable'}
         '504': {$ref: '#/components/responses/TimedOut'}
+  /finalize:
+    post:
+      operationId: finalize
+      summary: Finalize an upgrade; 500 if a member is down or runs the previous release
+      security: [basic: [remove], {}]
+      parameters:
+        - $ref: '#/components/parameters/timeout'
+      responses:
+        '200': {description: Every member has the cluster version of this release.}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '500': {$ref: '#/components/responses/Failed'}
+        '503': {$ref: '#/components/responses/Unavailable'}
+        '504': {$ref: '#/components/responses/TimedOut'}
   /remove:
     delete:
       operationId: remove

@@ -114,6 +114,7 @@ fn is_administrative(endpoint: Endpoint, method: &Method) -> bool {
         | At::Changes
         | At::DownloadSnapshot
         | At::Dump
+        | At::Finalize
         | At::Load
         | At::Mount
         | At::Promote

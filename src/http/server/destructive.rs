@@ -34,7 +34,9 @@ pub(crate) fn validate(
 ) -> Result<(), UrlError> {
     let used = match route.endpoint {
         Endpoint::Load => "tables, replace, timeout, redirect, pretty, timings",
-        Endpoint::Boot | Endpoint::Promote | Endpoint::SetCapture(_) => "timeout",
+        Endpoint::Boot | Endpoint::Finalize | Endpoint::Promote | Endpoint::SetCapture(_) => {
+            "timeout"
+        }
         Endpoint::Remove => "timeout, redirect",
         Endpoint::Snapshot => "trailing_logs",
         Endpoint::Reap => "no parameters",

@@ -33,7 +33,7 @@ use crate::auth::origin::OriginError;
 use crate::console::{user, web};
 use crate::handlers::{
     active_requests, backup, changes, databases, download_snapshot, leader, load, maintenance,
-    mount, nodes, promotion, readiness, removal, scrub, statements, statistics, syntax,
+    mount, nodes, promotion, readiness, removal, scrub, statements, statistics, syntax, upgrade,
 };
 use crate::server::activity::RequestContext;
 use crate::server::audit::AuditedRequest;
@@ -577,6 +577,7 @@ async fn dispatch_other(
         Endpoint::OpenApi => openapi::handle(),
         Endpoint::Probe => respond::empty(StatusCode::OK),
         Endpoint::Profile => web::profile(),
+        Endpoint::Finalize => upgrade::finalize(server, parameters, caller).await,
         Endpoint::Promote => promotion::handle(server, parameters, request, caller).await,
         Endpoint::Ready => readiness::handle(server, parameters).await,
         Endpoint::Reap => maintenance::reap(server).await,

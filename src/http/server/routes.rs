@@ -38,6 +38,7 @@ pub(crate) enum Endpoint {
     Databases,
     Dump,
     Events,
+    Finalize,
     History,
     Hrana(Api),
     /// Responds with 200 and no body.
@@ -171,7 +172,7 @@ impl Route {
             | At::Statistics
             | At::Status => Scope::Database,
             At::Probe | At::Version => Scope::Constant,
-            At::Promote | At::Remove | At::Scrub => Scope::Membership,
+            At::Finalize | At::Promote | At::Remove | At::Scrub => Scope::Membership,
             At::Console
             | At::Databases
             | At::Events
@@ -257,7 +258,7 @@ const UNIFIED: Endpoint = Endpoint::Statements(RequestKind::Unified);
 
 /// All routes, in the order in which they are tried.
 #[rustfmt::skip]
-pub const ROUTES: [Route; 45] = [
+pub const ROUTES: [Route; 46] = [
     exact("/", &[], &[], Endpoint::Root),
     prefix("/console", &["GET", "HEAD"], &[Permission::Ui], Endpoint::Console),
     prefix("/db/execute", &["POST"], &[Permission::Execute], EXECUTE).json(),
@@ -290,6 +291,7 @@ pub const ROUTES: [Route; 45] = [
         .json(),
     prefix("/remove", &["DELETE"], &[Permission::Remove], Endpoint::Remove),
     exact("/promote", &["POST"], &[Permission::Join], Endpoint::Promote),
+    exact("/finalize", &["POST"], &[Permission::Remove], Endpoint::Finalize),
     prefix("/statements", &["GET", "DELETE"], &[], Endpoint::ActiveRequests).json(),
     exact("/statistics", &["GET", "DELETE"], &[Permission::Statements], Endpoint::Statistics)
         .json(),

@@ -161,6 +161,30 @@ impl<'a> Admin<'a> {
         })
     }
 
+    /// Raises the cluster version to that of this release, unless it is there.
+    ///
+    /// # Errors
+    ///
+    /// See [`RequestError`]; `Failed` if a member does not respond or runs the previous release.
+    pub fn finalize_upgrade(
+        self,
+        timeout: Duration,
+        caller: Option<Credentials>,
+    ) -> BoxFuture<'a, Result<(), RequestError>> {
+        Box::pin(async move {
+            // A leader of the previous release could not decode the request.
+            self.slot
+                .replica()?
+                .settings_leader
+                .check_upgraded()
+                .await?;
+            let work = Operation::Settings(SettingsRequest::FinalizeUpgrade);
+            run_on_leader(self.slot, work, timeout, caller)
+                .await
+                .map(drop)
+        })
+    }
+
     /// Lists the active requests of all nodes that reply within `timeout`, oldest first. With
     /// `cancel`, cancels and lists only the requests that have this id. Users can list and cancel
     /// their own requests, or all requests with the `statements` permission.

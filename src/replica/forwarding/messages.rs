@@ -76,7 +76,7 @@ pub(crate) enum Operation {
 /// A request that concerns the replicated settings.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) enum SettingsRequest {
-    /// Enable or disable change data capture. Clients can request only this.
+    /// Enable or disable change data capture.
     Capture(bool),
     /// Enable capture for a member that has a webhook.
     StartWebhook,
@@ -86,6 +86,10 @@ pub(crate) enum SettingsRequest {
     CreateSecret,
     /// Change nothing. Every member serves this.
     Report,
+    /// Raise the cluster version for an operator. Needs protocol version 5, as does the next.
+    FinalizeUpgrade,
+    /// Adopt the cluster version that the leader has just committed. Every member serves this.
+    AdoptClusterVersion,
 }
 
 /// The state of the member that has served a [`SettingsRequest`].
@@ -225,6 +229,7 @@ impl Operation {
             Self::StepDown { .. } => (&[LeaderOps], "stepdown"),
             Self::Promote { .. } => (&[Join], "promote"),
             Self::Settings(SettingsRequest::Capture(_)) => (&[Permission::ChangesAdmin], "changes"),
+            Self::Settings(SettingsRequest::FinalizeUpgrade) => (&[Remove], "finalize"),
             Self::Settings(_) => (&[], "settings"),
             // Each statement is authorized separately.
             Self::Session(_) => (&[], "session"),

@@ -38,6 +38,7 @@ fn destructive_endpoints_reject_mistyped_urls() {
         ("/boot?dry_run", "unknown parameter"),
         ("/snapshot?trailing_log=100", "unknown parameter"),
         ("/reap?dry_run", "unknown parameter"),
+        ("/finalize?dry_run", "unknown parameter"),
         ("/promote?dry_run", "unknown parameter"),
         ("/leader?id=node2", "unknown parameter"),
     ] {

@@ -12,7 +12,7 @@ use wal_tests::process::{binary, run};
 use wal_tests::scratch;
 
 /// A command line that succeeds, and a JSON pointer into its last result. They run in this order.
-const EXAMPLES: [(&str, &str); 46] = [
+const EXAMPLES: [(&str, &str); 47] = [
     ("version", "/formats/protocol"),
     ("serve -version", "/sqlite"),
     ("help cluster", "/title"),
@@ -48,6 +48,7 @@ const EXAMPLES: [(&str, &str); 46] = [
     ("restore -yes ARCHIVE", "/restored/index"),
     ("members", "/1/id"),
     ("members add", "/join/0"),
+    ("members finalize -yes", "/finalized"),
     ("members promote node2", "/promoted"),
     ("leader move", "/id"),
     ("members -yes remove node1", "/removed"),

@@ -4,7 +4,8 @@
 //! `WAL_ROUNDS=10 cargo test-optimized --test process rolling_restart -- --nocapture` sets the number of
 //! rounds (default 1).
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
@@ -139,7 +140,7 @@ fn rolling_restart_fails_no_request() {
     assert_no_warnings(&cluster);
 }
 
-/// Upgrades a cluster from `WAL_OLD_BINARY` and downgrades it again; see `README.md`.
+/// Upgrades a cluster from `WAL_OLD_BINARY`, downgrades it, and upgrades it for good.
 #[test]
 #[ignore = "run before a release, with WAL_OLD_BINARY; see wal-tests/README.md"]
 fn upgrade_and_downgrade_lose_no_write_by_hand() {
@@ -182,6 +183,9 @@ fn upgrade_and_downgrade_lose_no_write_by_hand() {
                 assert!(gate.status.success(), "{printed}");
             }
             replace_and_lead(&mut cluster, node);
+            for host in addresses.iter().filter(|_| node < 2) {
+                assert!(!finalize(host).status.success(), "the versions are mixed");
+            }
             clients.wait_progress(&mut cluster, &[&writers[0].1, &writers[1].1, &reader]);
             program.wait_progress(&mut cluster, &[&writer]);
             steps += 1;
@@ -194,6 +198,7 @@ fn upgrade_and_downgrade_lose_no_write_by_hand() {
         assert!(mount.stop().success());
         mount.command_line[0] = binary.display().to_string();
     }
+    upgrade_and_finalize(&mut cluster, &previous);
     clients.stop.store(true, Ordering::Relaxed);
     reader.join().unwrap().unwrap();
     for (name, writer) in writers {
@@ -210,6 +215,38 @@ fn upgrade_and_downgrade_lose_no_write_by_hand() {
     cluster.assert_healthy_logs();
     // A rebuild would hide that one version cannot read the files of the other.
     assert!((0..3).all(|node| !cluster.log_text(node).contains("new Raft ID")));
+}
+
+fn finalize(host: &str) -> Output {
+    process::run(&["members", "finalize", "-yes", "-host", host])
+}
+
+/// Upgrades all nodes for good, and checks that `previous` then rejects a directory unchanged.
+fn upgrade_and_finalize(cluster: &mut ProcessCluster, previous: &Path) {
+    cluster.use_binary(process::binary());
+    for node in 0..3 {
+        replace_and_lead(cluster, node);
+    }
+    let finalized = finalize(cluster.address(0));
+    assert!(finalized.status.success(), "{finalized:?}");
+    assert!(cluster.stop(1).success());
+    let stamps = |dir: &Path| {
+        let listed = Command::new("ls")
+            .args(["-lR", "--full-time"])
+            .arg(dir)
+            .output();
+        String::from_utf8(listed.unwrap().stdout).unwrap()
+    };
+    let before = stamps(cluster.data_dir(1));
+    let rejected = Command::new(previous)
+        .args(cluster.arguments(1))
+        .output()
+        .unwrap();
+    let printed = String::from_utf8_lossy(&rejected.stderr);
+    assert!(printed.contains("unsupported format version"), "{printed}");
+    assert_eq!(stamps(cluster.data_dir(1)), before);
+    cluster.start_node(1);
+    cluster.wait_ready(1);
 }
 
 /// Restarts a node, which has to catch up from a snapshot, and makes it the leader.

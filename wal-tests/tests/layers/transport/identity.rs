@@ -136,6 +136,22 @@ async fn highest_common_version_is_used() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn cluster_version_ends_the_connections_of_an_older_release() {
+    let (old, new) = ((3, 4), (4, 5));
+    for (dialing, accepting) in [(old, new), (new, old), (new, new)] {
+        let (bob, _observed) = serving(&offering(BOB, accepting));
+        let alice = Endpoint::bind(&offering(ALICE, dialing)).unwrap();
+        let peer = alice.peer(&bob.local_addr().to_string(), Some(BOB));
+        echo(&peer, b"before").await.unwrap();
+        let finalized = if dialing == new { &alice } else { &bob };
+        finalized.set_cluster_version(wal::ClusterVersion::V0_5);
+        for attempt in [b"on the connection", b"on a new one, too"] {
+            assert_eq!(echo(&peer, attempt).await.is_ok(), dialing == accepting);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn disjoint_versions_are_reported_on_both_sides() {
     let (old, new) = (((2, 2), "version 2"), ((3, 4), "versions 3 to 4"));
     for (dialing, accepting) in [(old, new), (new, old)] {

@@ -166,7 +166,14 @@ fn tenant_cannot_administer() {
         assert_denied(header, "GET", API);
         assert_denied(header, "POST", &format!("{API}/acme/auth/tokens"));
         assert_denied(header, "DELETE", "/remove");
-        for path in ["/leader", "/promote", "/reap", "/scrub", "/snapshot"] {
+        for path in [
+            "/finalize",
+            "/leader",
+            "/promote",
+            "/reap",
+            "/scrub",
+            "/snapshot",
+        ] {
             assert_denied(header, "POST", path);
         }
         let status = parse(&send(address, "GET /d/acme/status", &[header]));

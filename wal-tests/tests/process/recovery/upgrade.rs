@@ -55,6 +55,34 @@ fn directory_that_0_3_0_upgraded_opens_and_replicates() {
     }
 }
 
+#[test]
+fn upgraded_cluster_keeps_its_version_until_it_is_finalized() {
+    let example = unpack("0.3.0-upgraded");
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Join, &["-confirm-move"]);
+    copy(&example.path().join("node"), cluster.data_dir(0));
+    cluster.start_all(&Formation::Join);
+    // Release 0.4.0 reads only version 2 of the identity file.
+    let formats = |cluster: &ProcessCluster| {
+        [0, 1, 2].map(|node| fs::read(cluster.data_dir(node).join("identity")).unwrap()[8])
+    };
+    let host = cluster.address(1).to_owned();
+    let finalize = || printed(&run(&["members", "finalize", "-yes", "-host", &host]));
+    let status = || printed(&run(&["status", "-wait-seconds=60", "-host", &host])).unwrap();
+    assert_contains(&status(), "wallaby members finalize");
+
+    assert!(cluster.stop(2).success());
+    assert_contains(&finalize().unwrap_err(), "node3 does not respond");
+    assert_eq!(formats(&cluster), [2; 3]);
+
+    cluster.start_node(2);
+    assert_contains(&status(), "The cluster is healthy");
+    assert_contains(&finalize().unwrap(), "The upgrade is finalized.");
+    assert_eq!(formats(&cluster), [3; 3]);
+    assert!(!status().contains("finalize"));
+    insert(&mut cluster, 6);
+    check_data(&mut cluster, 6);
+}
+
 /// Version 0.3 converts the identity and the settings, and may have got to only one of them.
 #[test]
 fn directory_of_0_2_is_rejected_unchanged() {

@@ -15,7 +15,7 @@ const METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD"];
 const CHALLENGE: Option<&str> = Some("Basic realm=\"rqlite\"");
 
 /// The permissions required for each path: rqlite's, plus those of Wallaby's own endpoints.
-const REQUIRED: [(&str, &[&str]); 45] = [
+const REQUIRED: [(&str, &[&str]); 46] = [
     ("/", &[]),
     ("/boot", &["load"]),
     ("/console", &["ui"]),
@@ -31,6 +31,7 @@ const REQUIRED: [(&str, &[&str]); 45] = [
     ("/debug/pprof", &["status"]),
     ("/debug/vars", &["status"]),
     ("/dump", &["backup"]),
+    ("/finalize", &["remove"]),
     ("/health", &[]),
     ("/leader", &["leader-ops"]),
     ("/licenses", &["status"]),
