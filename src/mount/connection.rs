@@ -140,14 +140,16 @@ impl Connection {
         };
         // The path names even the default database, because the credentials or the host name could
         // otherwise select another.
-        let mut head = Request::post(format!("/d/{database}{PATH}?version={version}{reclaim}"))
-            .header(
-                HOST,
-                url.authority().map_or("", |authority| authority.as_str()),
-            )
-            .header(CONTENT_TYPE, "application/octet-stream")
-            // A node that rejects the request must not wait for the end of its body.
-            .header(EXPECT, "100-continue");
+        let mut head = Request::post(format!(
+            "/d/{database}{PATH}?version={version}&reports{reclaim}"
+        ))
+        .header(
+            HOST,
+            url.authority().map_or("", |authority| authority.as_str()),
+        )
+        .header(CONTENT_TYPE, "application/octet-stream")
+        // A node that rejects the request must not wait for the end of its body.
+        .header(EXPECT, "100-continue");
         if let Some(authorization) = &*authentication.authorization.borrow() {
             head = head.header(AUTHORIZATION, authorization);
         }

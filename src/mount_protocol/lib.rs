@@ -4,7 +4,8 @@
 //! continue until either side closes the connection. Each is a sequence of frames: a length (4
 //! bytes, little-endian) and a message in bincode's standard encoding. A follower responds with 301
 //! or 503. The parameter `reclaim` announces that the mount lost its connection during a
-//! transaction.
+//! transaction. With `reports`, a mount promises to report the errors of its programs. Release 0.4
+//! does so without the parameter, and cannot be told from 0.3, which does not.
 //!
 //! After `Hello` and `Welcome`, a connection can carry these exchanges:
 //!

@@ -60,6 +60,8 @@ pub(crate) struct ConnectedMount {
     pub(crate) writes: bool,
     pub(crate) wants_lease: bool,
     pub(crate) rejection: Option<(String, Instant)>,
+    /// Whether it has promised a control connection for the errors of its programs.
+    pub(crate) reports: bool,
     report: Option<Report>,
     /// The mount to which this holder is about to be asked to yield.
     pub(crate) successor: Option<String>,
@@ -88,6 +90,7 @@ impl ConnectedMount {
             writes: writes && may_write,
             wants_lease: false,
             rejection: None,
+            reports: false,
             report: None,
             successor: None,
         }
@@ -251,6 +254,17 @@ impl MountRegistry {
     pub(crate) fn has_control(&self, id: MountId) -> bool {
         self.find(|mount| mount.id == id && mount.is_control)
             .is_some()
+    }
+
+    /// The name of a mount that neither has a control connection nor has promised one.
+    pub(crate) fn unmonitored(&self) -> Option<String> {
+        let all = self.mounts.borrow().clone();
+        let mut mounts = all.into_values();
+        Some(
+            mounts
+                .find(|mount| !mount.reports && !self.has_control(mount.id))?
+                .name,
+        )
     }
 
     /// Has the holder asked to yield to `successor`. Returns whether it can be asked.

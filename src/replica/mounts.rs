@@ -41,6 +41,7 @@ use store::watches::Watches;
 use store::write::WriteQueue;
 use store::writer_thread::WriterHandle;
 use transport::BoxFuture;
+use wal::ClusterVersion;
 
 /// A mount's connection to this node.
 pub struct MountRequest {
@@ -50,6 +51,8 @@ pub struct MountRequest {
     pub is_control: bool,
     /// Whether the mount lost its last connection during a transaction.
     pub reclaims: bool,
+    /// Whether the mount promises to report the errors of its programs.
+    pub reports: bool,
     /// The bytes that the mount sends.
     pub input: BoxStream<'static, Bytes>,
     /// Completes when the connection should end, after the current transaction.
@@ -126,6 +129,13 @@ impl Mounts {
     /// What the mounts report about their commands and their programs.
     pub(crate) fn claims(&self) -> Vec<Claim> {
         self.mount_registry.claims(self.settings.get().mount_lease)
+    }
+
+    /// The name of a mount whose programs might get errors without a report. Mounts are upgraded
+    /// after the nodes, so none counts until the upgrade is finalized.
+    pub(crate) fn unmonitored(&self) -> Option<String> {
+        let is_finalized = self.consensus.cluster_version() >= ClusterVersion::V0_5;
+        self.mount_registry.unmonitored().filter(|_| is_finalized)
     }
 
     /// Whether a quorum confirms that this node still leads as `leader`.

@@ -39,6 +39,7 @@ pub(crate) async fn handle(
         client,
         is_control,
         reclaims: parameters.flag("reclaim"),
+        reports: parameters.flag("reports"),
         input: input.scan((), |(), bytes| ready(bytes.ok())).boxed(),
         stop: Box::pin(async move {
             tokio::select! {

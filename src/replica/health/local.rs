@@ -166,8 +166,10 @@ impl HealthMonitor {
 
     fn check_mounts(&self) -> [(Check, Option<Problem>); 3] {
         match self.mounts_status() {
-            Some(status) => mounts::check(&status, &self.mounts.claims()),
-            None => mounts::check(&MountsStatus::default(), &[]),
+            Some(status) => {
+                mounts::check(&status, &self.mounts.claims(), self.mounts.unmonitored())
+            }
+            None => mounts::check(&MountsStatus::default(), &[], None),
         }
     }
 

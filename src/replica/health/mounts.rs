@@ -7,13 +7,18 @@ use mount_protocol::CommandState;
 use runtime::checks::{Check, Problem};
 use runtime::mounts::{MountState, MountStatus, MountsStatus};
 
-pub(super) fn check(status: &MountsStatus, claims: &[Claim]) -> [(Check, Option<Problem>); 3] {
+pub(super) fn check(
+    status: &MountsStatus,
+    claims: &[Claim],
+    unmonitored: Option<String>,
+) -> [(Check, Option<Problem>); 3] {
     let mounts = || status.mounts.iter();
     let lag = mounts().find_map(lag).or_else(|| silence(status));
     let commit = claims
         .iter()
         .find_map(failure)
-        .or_else(|| mounts().find_map(rejection));
+        .or_else(|| mounts().find_map(rejection))
+        .or_else(|| unmonitored.map(|name| outdated(&name)));
     let lease = holder(status, claims).or_else(|| claims.iter().find_map(standby));
     [
         (Check::MountLag, lag),
@@ -63,6 +68,13 @@ fn rejection(mount: &MountStatus) -> Option<Problem> {
         ),
         "Remove the cause, and repeat the transaction. Its program saw only a disk I/O error.",
     ))
+}
+
+fn outdated(name: &str) -> Problem {
+    Problem::warning(
+        format!("The mount {name} is older than the cluster, and might not report its errors."),
+        "Restart that mount with the binary of the nodes. It keeps working meanwhile.",
+    )
 }
 
 fn failure(claim: &Claim) -> Option<Problem> {

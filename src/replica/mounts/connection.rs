@@ -87,13 +87,14 @@ async fn serve(mounts: Arc<Mounts>, leader: LeaderId, request: MountRequest, out
     let Ok(Ok((page_size, MountMessage::Hello { id, name, writes }))) = greeted else {
         return tracing::debug!("a mount connected without a valid greeting");
     };
-    let mount = ConnectedMount::new(
+    let mut mount = ConnectedMount::new(
         id,
         &name,
         writes,
         (&request.client, request.is_control),
         mounts.last_commit(),
     );
+    mount.reports = request.reports;
     let link = Link {
         mounts: &mounts,
         leader,

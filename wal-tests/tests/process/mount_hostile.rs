@@ -5,7 +5,7 @@ mod raw_mount;
 
 use std::time::Duration;
 
-use mount_protocol::{MountMessage, Page, Submission, frame};
+use mount_protocol::{LeaderMessage, MountMessage, Page, Submission, frame};
 use serde_json::json;
 use wal_tests::client::{Client, Snapshot};
 use wal_tests::cluster::{Formation, ProcessCluster};
@@ -149,6 +149,22 @@ fn random_message(random: &mut Random, index: u64) -> MountMessage {
             lease_epoch: random.chance(20).then_some(long),
         }),
     }
+}
+
+#[test]
+fn mount_that_promises_no_reports_is_not_healthy() {
+    let (mut cluster, _) = start(1);
+    cluster.wait("a warning about the mount", |cluster| {
+        // The request and the greeting are those of release 0.3.
+        let mut mount = RawMount::connect(cluster.address(0)).unwrap();
+        mount.send(&hello(1, "old")).unwrap();
+        while !matches!(mount.receive().unwrap(), LeaderMessage::Heartbeat { .. }) {}
+        let path = "/status?key=health.problems";
+        let problems = cluster.client().json(cluster.address(0), path)?.to_string();
+        let is_reported = problems.contains("The mount old is older than the cluster");
+        is_reported.then_some(()).ok_or(problems)
+    });
+    crate::health::wait_problems(&mut cluster, &[]);
 }
 
 #[test]
