@@ -291,13 +291,19 @@ impl RaftHandler {
         replies: &mut FrameWriter,
     ) -> Result<WireVote, SnapshotReceiveError> {
         self.validator.leader(&self.consensus, peer, &vote)?;
-        let validate = |manifest: &Manifest| self.validator.snapshot(peer, &vote, manifest);
+        let admit = |manifest: Manifest| async move {
+            self.validator.snapshot(peer, &vote, &manifest)?;
+            // A new node learns the cluster version here, and needs it to install with one copy.
+            let version = manifest.settings.cluster_version;
+            self.consensus.adopt_cluster_version(version).await?;
+            Ok(self.consensus.cluster_version())
+        };
         let arriving = self.snapshots.receive(
             (&self.writer_thread, &self.reply_cache),
             transfer,
             frames,
             replies,
-            validate,
+            admit,
         );
         let received = arriving.await?;
         let health = &self.health;

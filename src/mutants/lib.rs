@@ -45,6 +45,8 @@ pub enum Bug {
     PagesBeforeRecord,
     /// The WAL is restarted while the durable checkpoint record still depends on it.
     RestartBeforeRecord,
+    /// An installation truncates the snapshot spool before the copied pages are durable.
+    SpoolTruncatedBeforeSync,
     /// The log is purged up to the applied index instead of the checkpoint record's index.
     PurgedBeforeRecord,
     /// The checkpoint lock is not held, so other processes can run checkpoints.
@@ -127,7 +129,7 @@ pub enum Bug {
 
 impl Bug {
     /// Every bug, in declaration order.
-    pub const ALL: [Self; 49] = [
+    pub const ALL: [Self; 50] = [
         Self::AckBeforeSync,
         Self::AckBeforeWrite,
         Self::VoteNotSynced,
@@ -138,6 +140,7 @@ impl Bug {
         Self::RecordBeforePages,
         Self::PagesBeforeRecord,
         Self::RestartBeforeRecord,
+        Self::SpoolTruncatedBeforeSync,
         Self::PurgedBeforeRecord,
         Self::CheckpointerNotExcluded,
         Self::CaptureAtWrite,
@@ -190,9 +193,10 @@ impl Bug {
             Self::TruncateAtFirstCorruption => ("layers", "log::mid_log_corruption_is_rejected"),
             Self::SegmentNameTrusted => ("layers", "log::misnamed_segment_is_rejected"),
             Self::WriteFailureIgnored => ("layers", "log_crash::any_io_error_latches"),
-            Self::RecordBeforePages | Self::PagesBeforeRecord | Self::RestartBeforeRecord => {
-                ("crashes", "crash_at_any_call")
-            }
+            Self::RecordBeforePages
+            | Self::PagesBeforeRecord
+            | Self::RestartBeforeRecord
+            | Self::SpoolTruncatedBeforeSync => ("crashes", "crash_at_any_call"),
             Self::PurgedBeforeRecord => ("process", "kill::log_retains_entries_after"),
             Self::CheckpointerNotExcluded => ("layers", "not_write_or_checkpoint"),
             Self::CaptureAtWrite => ("layers", "invisible_until_gate_releases_it"),

@@ -3,7 +3,7 @@
 //!
 //! An earlier attempt may have been interrupted, so the main file can hold any mixture of the
 //! checkpoint record's state and the snapshot. The snapshot has a full image of every page in which
-//! the two differ, so installation is idempotent.
+//! the two differ, and the caller keeps each until it is synced, so an installation can be resumed.
 //!
 //! The main file is inconsistent during installation, and a crash would release the lock that keeps
 //! other processes out. The header is therefore given a format version that SQLite cannot read
@@ -18,17 +18,16 @@ use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
 use super::checkpoint_record::CheckpointRecord;
 use super::disk_calls::{DiskTarget, disk_call, disk_sync};
 use super::error::Error;
-use super::inject::{Change, expect_hash};
+use super::inject::expect_hash;
 use super::overlay;
 use super::page_hashes::PageHashes;
-use super::page_order::PageOrder;
 use super::start_lock::StartLock;
 
 /// A snapshot installation in progress, holding the start lock.
 pub struct Installation {
     lock: StartLock,
     hashes: PageHashes,
-    expected: DatabaseHash,
+    unsynced_bytes: u64,
     /// The format versions to restore in the header when the installation completes.
     versions: [u8; 2],
 }
@@ -57,12 +56,12 @@ impl Installation {
         Ok(Self {
             lock,
             hashes,
-            expected: record.hash,
+            unsynced_bytes: 0,
             versions: WAL_MODE,
         })
     }
 
-    /// Deletes the WAL and starts from an empty database. The next change must supply every page.
+    /// Deletes the WAL and starts from an empty database. The snapshot must supply every page.
     ///
     /// # Errors
     ///
@@ -73,46 +72,55 @@ impl Installation {
         Ok(Self {
             lock,
             hashes: PageHashes::new(page_size),
-            expected: DatabaseHash::default(),
+            unsynced_bytes: 0,
             versions: WAL_MODE,
         })
     }
 
-    /// Writes the snapshot's pages. `hash_before` must match the starting state. `hash_after` is
-    /// not verified until [`finish`](Self::finish).
+    /// Gives the database the snapshot's size. New pages take no disk space until they are written.
     ///
     /// # Errors
     ///
-    /// Returns `HashMismatch` if the change is based on a different state, `InvalidChange` or
-    /// `Delta` if its pages are invalid, and `Io` if a read or write fails.
-    pub fn apply(&mut self, change: Change<'_, '_>) -> Result<(), Error> {
-        expect_hash(change.hash_before, self.expected)?;
+    /// Returns `Io` if the length of the file cannot be set.
+    pub fn resize(&mut self, page_count: PageCount) -> Result<(), Error> {
+        self.hashes.resize(page_count);
+        self.set_page_count(page_count)
+    }
+
+    /// Writes one of the snapshot's pages. They may come in any order.
+    ///
+    /// # Errors
+    ///
+    /// Returns `InvalidChange` if the database has no such page, and `Io` if the write fails.
+    pub fn write(&mut self, page: PageNumber, mut image: Vec<u8>) -> Result<(), Error> {
         let page_size = self.hashes.page_size();
-        let mut order = PageOrder::new(page_size, self.hashes.page_count(), change.page_count);
-        let mut last = None;
-        self.hashes.resize(change.page_count);
-        mark_unreadable(&self.lock)?;
-        self.set_page_count(change.page_count)?;
-        for item in change.pages {
-            let (page, mut image) = item?;
-            order.check(page, &image)?;
-            self.hashes.replace(page, PageHash::of(page, &image));
-            if page == PageNumber::FIRST {
-                let versions = &mut image.to_mut()[VERSIONS];
-                self.versions.copy_from_slice(versions);
-                versions.copy_from_slice(&UNREADABLE);
-            }
-            let file = self.lock.file();
-            let offset = page.offset(page_size);
-            disk_call(DiskTarget::Database, || file.write_all_at(&image, offset))
-                .map_err(|e| Error::io("write", self.lock.path(), e))?;
-            last = Some(page);
+        let exists = self.hashes.page_count().contains(page) && page != page_size.lock_byte_page();
+        if !exists || image.len() != page_size.len() {
+            return Err(Error::change("the page does not fit the snapshot", page));
         }
-        if let Some(page) = last {
-            order.finish(page)?;
+        self.hashes.replace(page, PageHash::of(page, &image));
+        if page == PageNumber::FIRST {
+            self.versions.copy_from_slice(&image[VERSIONS]);
+            image[VERSIONS].copy_from_slice(&UNREADABLE);
         }
-        self.expected = change.hash_after;
-        Ok(())
+        self.unsynced_bytes += u64::from(page_size.bytes());
+        let write = || {
+            self.lock
+                .file()
+                .write_all_at(&image, page.offset(page_size))
+        };
+        disk_call(DiskTarget::Database, write).map_err(|e| Error::io("write", self.lock.path(), e))
+    }
+
+    /// Makes the written pages durable. A resumed installation need not write them again.
+    ///
+    /// # Errors
+    ///
+    /// Returns `Io` if the sync fails, after which the installation must be dropped.
+    pub fn sync(&mut self) -> Result<(), Error> {
+        let bytes = std::mem::take(&mut self.unsynced_bytes);
+        disk_sync(DiskTarget::Database, bytes, || self.lock.file().sync_all())
+            .map_err(|e| Error::io("sync", self.lock.path(), e))
     }
 
     /// Verifies the page hashes against the snapshot's database hash, and syncs the main file.
@@ -120,23 +128,19 @@ impl Installation {
     /// # Errors
     ///
     /// Returns `HashMismatch` if the result differs from the snapshot, and `Io` if a write fails.
-    pub fn finish(mut self) -> Result<(StartLock, PageHashes), Error> {
-        self.set_page_count(self.hashes.page_count())?;
+    pub fn finish(mut self, expected: DatabaseHash) -> Result<(StartLock, PageHashes), Error> {
         self.mark_readable()?;
         self.hashes.recompute_sum();
-        if self.expected != self.hashes.sum() {
+        if expected != self.hashes.sum() {
+            // An interrupted attempt has not saved the hashes of the pages that it wrote.
             let found = hashes_of(&self.lock, self.hashes.page_size())?;
-            if let Err(error) = expect_hash(self.expected, found.sum()) {
+            if let Err(error) = expect_hash(expected, found.sum()) {
                 mark_unreadable(&self.lock)?;
                 return Err(error);
             }
-            tracing::warn!("the page hashes were corrupt and have been rebuilt");
             self.hashes = found;
         }
-        let page_bytes = u64::from(self.hashes.page_size().bytes());
-        let bytes = u64::from(self.hashes.page_count().0) * page_bytes;
-        disk_sync(DiskTarget::Database, bytes, || self.lock.file().sync_all())
-            .map_err(|e| Error::io("sync", self.lock.path(), e))?;
+        self.sync()?;
         Ok((self.lock, self.hashes))
     }
 

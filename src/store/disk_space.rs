@@ -45,6 +45,7 @@ pub struct DiskSpace {
     advertised_bytes_max: u64,
     /// See [`reserve`].
     reserve_bytes: u64,
+    install_step_bytes: u64,
     limits: Mutex<Limits>,
     /// The size of the database's free pages.
     reusable_bytes: AtomicU64,
@@ -152,6 +153,7 @@ impl DiskSpace {
             data_dir,
             advertised_bytes_max: options.transaction_bytes_max.saturating_mul(5),
             reserve_bytes: reserve(options),
+            install_step_bytes: install_step_bytes(options),
             limits: Mutex::new(Limits::UNLIMITED),
             reusable_bytes: AtomicU64::new(0),
             purge_requests: PurgeRequests::default(),
@@ -476,8 +478,13 @@ impl DiskSpace {
             .saturating_sub(self.others_bytes().saturating_add(UNOFFERED_BYTES))
     }
 
-    /// Checks that a snapshot of `database_bytes` can be installed if it takes `more_bytes` beside
-    /// its `spooled_bytes` and the main file. Blocks.
+    /// How much an installation copies to the main file before it frees that part of the spool.
+    pub const fn install_step_bytes(&self) -> u64 {
+        self.install_step_bytes
+    }
+
+    /// Checks that a snapshot can be installed if it takes `more_bytes` beside its `spooled_bytes`,
+    /// while the main file grows to `database_bytes`. Blocks.
     pub fn check_snapshot(
         &self,
         database_bytes: u64,
@@ -626,6 +633,11 @@ fn free(dir: &Path) -> (u64, Option<u64>) {
 #[must_use]
 pub const fn reserve(options: &DatabaseConfig) -> u64 {
     options.log_segment_bytes * SEGMENTS_RESERVED + BYTES_RESERVED
+}
+
+/// See [`DiskSpace::install_step_bytes`]. A step is a small part of the [`reserve`].
+pub(crate) const fn install_step_bytes(options: &DatabaseConfig) -> u64 {
+    options.log_segment_bytes / 4
 }
 
 /// The log allocates whole segments, some of them in advance.

@@ -304,7 +304,7 @@ pub(crate) fn load(dir: &Path, name: &str) -> Result<Option<String>, Error> {
 
 pub(crate) const PLAN_FILE: &str = "rebuild";
 /// The durable state that a rebuild moves aside.
-const QUARANTINED_FILES: [&str; 11] = [
+const QUARANTINED_FILES: [&str; 12] = [
     "log",
     "checkpoint",
     "pages.hash",
@@ -314,6 +314,7 @@ const QUARANTINED_FILES: [&str; 11] = [
     "db.sqlite-shm",
     crate::settings::FILE,
     crate::spool::INSTALLING,
+    crate::spool::INSTALLING_MANIFEST,
     crate::scrub_files::SCRUBBED,
     crate::scrub_files::NEEDS_REPAIR,
 ];

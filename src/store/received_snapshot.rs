@@ -1,16 +1,20 @@
-//! A snapshot that has been received and verified but not yet installed.
+//! A snapshot that has been received and verified, and its installation into the main file.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use tokio::sync::OwnedMutexGuard;
 
+use crate::disk_space::install_step_bytes;
 use crate::manifest::Manifest;
+use crate::settings::SettingsStore;
 use crate::snapshot::PinnedSnapshot;
 use crate::spool::{IncomingPages, Spool};
-use pages::DatabaseSnapshot;
+use pages::{CheckpointRecord, DatabaseSnapshot, Installation, PageHashes, StartLock};
+use raft_log::codec::encode_membership;
+use runtime::config::DatabaseConfig;
 use runtime::error::Error;
-use wal::PageNumber;
+use wal::{ClusterVersion, PageNumber};
 
 /// Local pages that failed their hash check and must be included in the next transfer.
 pub type SuspectPages = BTreeSet<PageNumber>;
@@ -24,6 +28,8 @@ pub struct ReceivedSnapshot {
     pub pages: IncomingPages,
     /// The local state that supplies the other pages, if there is a database.
     pub base: Option<PinnedSnapshot>,
+    /// The cluster version that this node had adopted when it checked the disk space.
+    pub version: ClusterVersion,
     /// Grants exclusive access to the spool file.
     pub suspect_pages: OwnedMutexGuard<SuspectPages>,
 }
@@ -42,6 +48,7 @@ impl ReceivedSnapshot {
             manifest,
             mut pages,
             base,
+            version,
             mut suspect_pages,
         } = self;
         if let Some((base, current)) = base.as_ref().zip(current) {
@@ -69,8 +76,41 @@ impl ReceivedSnapshot {
             }
         }
         drop(base);
-        let spool = pages.finalize(dir, manifest)?;
+        let spool = pages.finalize(dir, manifest, version)?;
         suspect_pages.clear();
         Ok(spool)
     }
+}
+
+/// Writes the spooled pages over the main file as of `record`, and saves a checkpoint record of the
+/// result. Without a usable `record`, they form the whole database. Blocks.
+pub(crate) fn install_in_place(
+    options: &DatabaseConfig,
+    lock: StartLock,
+    spool: Spool,
+    record: Option<&CheckpointRecord>,
+    settings: &SettingsStore,
+) -> Result<(StartLock, PageHashes), Error> {
+    let manifest = spool.manifest().clone();
+    let mut installation = match record.filter(|record| record.page_size == manifest.page_size) {
+        Some(record) => Installation::begin(lock, record)?,
+        None => Installation::replace(lock, manifest.page_size)?,
+    };
+    spool.install(
+        &mut installation,
+        &options.data_dir,
+        install_step_bytes(options),
+    )?;
+    let (lock, mut hashes) = installation.finish(manifest.hash)?;
+    settings.install_snapshot(&manifest);
+    settings.sync()?;
+    let membership = encode_membership(&manifest.membership);
+    CheckpointRecord::save(
+        &lock,
+        &mut hashes,
+        manifest.applied,
+        manifest.data,
+        &membership,
+    )?;
+    Ok((lock, hashes))
 }

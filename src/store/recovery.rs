@@ -16,13 +16,14 @@ use openraft::EntryPayload;
 use openraft::storage::RaftLogStorage as _;
 
 use crate::applied_state::AppliedLogState;
+use crate::received_snapshot::install_in_place;
 use crate::redo_start::RedoStart;
 use crate::replay::Replay;
 use crate::reply_cache::ReplyCache;
 use crate::settings::SettingsStore;
-use crate::spool::Spool;
+use crate::spool::{Spool, remove_installed};
 use crate::watched_files::Watched;
-use pages::{Change, CheckpointRecord, Installation, PageHashes, StartLock, is_remnant};
+use pages::{CheckpointRecord, PageHashes, StartLock, is_remnant};
 use pages::{DiskTarget, disk_call};
 use raft_log::codec::{decode_membership, encode_membership};
 use raft_log::log::{Files, Log, LogIdentity, RealFiles};
@@ -169,7 +170,8 @@ fn recover_database(
     let force_verify = verifies_pages || last_copy || pending.is_some();
     let record = match (pending, record) {
         (Some(spool), record) => {
-            lock = install(lock, &spool, record.as_ref(), &settings)?;
+            tracing::info!("resuming an interrupted snapshot installation");
+            lock = install_in_place(options, lock, spool, record.as_ref(), &settings)?.0;
             CheckpointRecord::load(dir)?.expect("the installation was recorded")
         }
         (None, Some(record)) => record,
@@ -213,6 +215,7 @@ fn recover_database(
     } else {
         redo.finish(applied, fence.last_data, &encode_membership(&membership))?
     };
+    tracing::debug!("the checkpoint record covers the replayed entries");
     remove_installed(dir)?;
     Ok(Recovered {
         log,
@@ -373,47 +376,5 @@ fn without_database(
         corrupted: Vec::new(),
         was_closed: true,
         discarded: None,
-    }
-}
-
-/// Finishes an interrupted snapshot installation. The spooled pages are written over the main file
-/// as of `record`, or form the whole database if there is no usable record.
-fn install(
-    lock: StartLock,
-    spool: &Spool,
-    record: Option<&CheckpointRecord>,
-    settings: &SettingsStore,
-) -> Result<StartLock, Error> {
-    let manifest = spool.manifest();
-    tracing::info!(applied = %manifest.applied, "resuming an interrupted snapshot installation");
-    let record = record.filter(|record| record.page_size == manifest.page_size);
-    let mut installation = match record {
-        Some(record) => Installation::begin(lock, record)?,
-        None => Installation::replace(lock, manifest.page_size)?,
-    };
-    let mut pages = spool.pages();
-    installation.apply(Change {
-        page_count: manifest.page_count,
-        hash_before: record.map_or(DatabaseHash::default(), |record| record.hash),
-        hash_after: manifest.hash,
-        pages: &mut pages,
-    })?;
-    let (lock, mut hashes) = installation.finish()?;
-    let applied = manifest.applied;
-    let data = manifest.data;
-    let membership = encode_membership(&manifest.membership);
-    settings.install_snapshot(manifest);
-    settings.sync()?;
-    CheckpointRecord::save(&lock, &mut hashes, applied, data, &membership)?;
-    Ok(lock)
-}
-
-/// Deletes the snapshot spool, which a checkpoint record now covers.
-fn remove_installed(dir: &Path) -> Result<(), Error> {
-    tracing::debug!("the checkpoint record covers the replayed entries");
-    match fs::remove_file(dir.join(crate::spool::INSTALLING)) {
-        Ok(()) => Ok(()),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(Error::io("remove the installed snapshot")(error)),
     }
 }

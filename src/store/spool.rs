@@ -4,7 +4,7 @@
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | `8E 57 4C 42 53 50 0A 1A` |
-//! | 8 | 4 | version | 2 |
+//! | 8 | 4 | version | 2, or 3 if the spool may be consumed |
 //! | 12 | 4 | page size | bytes |
 //! | 16 | ... | records | one per page, in any order |
 //! | ... | ... | trailer | only when complete |
@@ -28,6 +28,10 @@
 //! restart, and its pages are not sent again. Once complete and verified, it is synced and renamed
 //! to `installing`. From then on it is durable state: a node that finds it at startup finishes the
 //! installation first.
+//!
+//! An installation into the main file *consumes* a spool of version 3, so that the node needs space
+//! for only one copy. It saves the manifest as `installing-manifest`, and then repeatedly copies
+//! the last records, syncs the main file, and truncates them. The length is the only cursor.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -36,12 +40,14 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use crate::identity::write_durably;
 use crate::manifest::{Manifest, ManifestError};
 use crate::scratch::is_scratch_file;
 use crate::snapshot::PageImage;
-use pages::{DiskTarget, disk_call, disk_sync};
+use mutants::Bug;
+use pages::{DiskTarget, Installation, disk_call, disk_sync};
 use runtime::error::{Error, REBUILD};
-use wal::{PageHash, PageNumber, PageSize};
+use wal::{ClusterVersion, PageHash, PageNumber, PageSize};
 
 /// The location and hash of a spooled page.
 #[derive(Clone, Copy, Debug)]
@@ -71,7 +77,7 @@ impl IncomingPages {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(context(error)),
         };
-        let Ok(page_size) = read_header(&file) else {
+        let Ok((page_size, _)) = read_header(&file) else {
             return Ok(None);
         };
         let mut found = Self {
@@ -92,7 +98,7 @@ impl IncomingPages {
     /// `Io` if the file cannot be read, and `Corrupt` if its header is invalid.
     pub fn read_only(path: &Path) -> Result<Self, Error> {
         let file = File::open(path).map_err(Error::io(format!("open {}", path.display())))?;
-        let page_size = read_header(&file).map_err(|error| Error::Corrupt {
+        let (page_size, _) = read_header(&file).map_err(|error| Error::Corrupt {
             what: error.to_string(),
             file: path.to_owned(),
             advice: REBUILD,
@@ -137,7 +143,7 @@ impl IncomingPages {
                 .write(true)
                 .mode(0o600)
                 .open(&path)?;
-            file.write_all_at(&header(page_size), 0)?;
+            file.write_all_at(&header(page_size, ClusterVersion::V0_4), 0)?;
             Ok(file)
         };
         let file = write().map_err(Error::io(format!("write {}", path.display())))?;
@@ -194,7 +200,7 @@ impl IncomingPages {
     /// Rereads and verifies the file header. Blocks.
     pub fn check_header(&self) -> Result<(), HeaderError> {
         match read_header(&self.file)? {
-            size if size == self.page_size => Ok(()),
+            (size, _) if size == self.page_size => Ok(()),
             _ => Err(HeaderError::PageSizeChanged),
         }
     }
@@ -225,8 +231,13 @@ impl IncomingPages {
     /// Appends the manifest, syncs the file and renames it to `installing`. Blocks.
     ///
     /// Applied to the database as of the last checkpoint record, the pages must produce the
-    /// database that `manifest` describes.
-    pub(crate) fn finalize(self, dir: &Path, manifest: Manifest) -> Result<Spool, Error> {
+    /// database that `manifest` describes. `version` selects the format.
+    pub(crate) fn finalize(
+        self,
+        dir: &Path,
+        manifest: Manifest,
+        version: ClusterVersion,
+    ) -> Result<Spool, Error> {
         let installing = dir.join(INSTALLING);
         let encoded = manifest.encode();
         let mut trailer = vec![0; 4];
@@ -236,6 +247,8 @@ impl IncomingPages {
         let count = u32::try_from(self.slots.len()).expect("page numbers are 32 bits");
         let end = record_offset(count, self.page_size);
         let finalize = || -> io::Result<()> {
+            self.file
+                .write_all_at(&header(self.page_size, version), 0)?;
             self.file.write_all_at(&trailer, end)?;
             self.file.set_len(end + trailer.len() as u64)?;
             disk_call(DiskTarget::Temporary, || self.file.sync_all())?;
@@ -279,25 +292,44 @@ impl IncomingPages {
     }
 
     fn read(&self, page: PageNumber, slot: Slot) -> Result<Vec<u8>, pages::Error> {
-        let offset = record_offset(slot.ordinal, self.page_size);
+        match self.record(slot.ordinal)? {
+            (found, image) if found == page => Ok(image),
+            _ => Err(self.unreadable(corrupt_record(slot.ordinal))),
+        }
+    }
+
+    /// Reads a record, and verifies its checksum.
+    fn record(&self, ordinal: u32) -> Result<(PageNumber, Vec<u8>), pages::Error> {
+        let offset = record_offset(ordinal, self.page_size);
         let mut record = vec![0; RECORD_HEAD_BYTES + self.page_size.len()];
-        let failed = |source| pages::Error::Io {
+        let read = || self.file.read_exact_at(&mut record, offset);
+        disk_call(DiskTarget::Temporary, read).map_err(|error| self.unreadable(error))?;
+        let (page, crc) = parse_head(&record);
+        let image = record.split_off(RECORD_HEAD_BYTES);
+        match page {
+            Some(page) if checksum(page, offset, &image) == crc => Ok((page, image)),
+            _ => Err(self.unreadable(corrupt_record(ordinal))),
+        }
+    }
+
+    fn unreadable(&self, source: io::Error) -> pages::Error {
+        pages::Error::Io {
             what: "read",
             file: self.path.clone(),
             source,
-        };
-        disk_call(DiskTarget::Temporary, || {
-            self.file.read_exact_at(&mut record, offset)
-        })
-        .map_err(failed)?;
-        let (found, crc) = parse_head(&record);
-        let image = record.split_off(RECORD_HEAD_BYTES);
-        if found != Some(page) || checksum(page, offset, &image) != crc {
-            let what = format!("the record of page {page} is corrupt");
-            return Err(failed(io::Error::new(io::ErrorKind::InvalidData, what)));
         }
-        Ok(image)
     }
+
+    fn is_consumable(&self) -> bool {
+        read_header(&self.file).is_ok_and(|(_, version)| version >= ClusterVersion::V0_5)
+    }
+}
+
+fn corrupt_record(ordinal: u32) -> io::Error {
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("record {ordinal} is corrupt"),
+    )
 }
 
 /// A finalized spool, with all pages needed to turn the local database into a verified snapshot.
@@ -332,7 +364,7 @@ impl Spool {
             file: path.clone(),
             advice: REBUILD,
         };
-        let manifest = pages.trailer().map_err(|error| match error {
+        let manifest = pages.manifest().map_err(|error| match error {
             TrailerError::Manifest(ManifestError::Obsolete) => Error::Obsolete(path.clone()),
             error => corrupt(error.to_string()),
         })?;
@@ -367,15 +399,71 @@ impl Spool {
                 Ok((*page, Cow::Owned(image)))
             })
     }
+
+    /// Writes the pages to the main file in `dir`. If the spool may be consumed, both together
+    /// grow by at most `step_bytes`. Blocks.
+    pub(crate) fn install(
+        self,
+        installation: &mut Installation,
+        dir: &Path,
+        step_bytes: u64,
+    ) -> Result<(), Error> {
+        let Self { pages, manifest } = self;
+        let is_consumable = pages.is_consumable();
+        if is_consumable {
+            write_durably(dir, INSTALLING_MANIFEST, &manifest.encode())?;
+        }
+        installation.resize(manifest.page_count)?;
+        let step = step_bytes / u64::from(pages.page_size.bytes());
+        let step = u32::try_from(step).unwrap_or(u32::MAX).max(1);
+        let mut end = u32::try_from(pages.len()).expect("page numbers are 32 bits");
+        while end > 0 {
+            let start = end.saturating_sub(step);
+            for ordinal in start..end {
+                let (page, image) = pages.record(ordinal)?;
+                // An earlier transfer may have sent the page before the database shrank.
+                if manifest.page_count.contains(page) {
+                    tracing::trace!(page = page.number(), "installing a received page");
+                    installation.write(page, image)?;
+                }
+            }
+            if !mutants::is(Bug::SpoolTruncatedBeforeSync) {
+                installation.sync()?;
+            }
+            if is_consumable {
+                pages.truncate(start)?;
+            }
+            end = start;
+        }
+        Ok(())
+    }
 }
 
 impl IncomingPages {
-    /// Reads the manifest that follows the last record.
+    /// Frees the records from `ordinal` on. If a crash brings them back, they are copied again.
+    fn truncate(&self, ordinal: u32) -> Result<(), Error> {
+        let bytes = record_offset(ordinal, self.page_size);
+        let truncate = || File::options().write(true).open(&self.path)?.set_len(bytes);
+        disk_call(DiskTarget::Temporary, truncate)
+            .map_err(Error::io(format!("truncate {}", self.path.display())))
+    }
+
+    /// Reads the manifest of a complete spool. Once its consumption has begun, only the database
+    /// hash can tell a lost record from an installed one.
     ///
     /// # Errors
     ///
     /// [`TrailerError`] if the spool is incomplete or corrupt.
-    pub fn trailer(&self) -> Result<Manifest, TrailerError> {
+    pub fn manifest(&self) -> Result<Manifest, TrailerError> {
+        self.trailer().or_else(|error| {
+            match fs::read(self.path.with_file_name(INSTALLING_MANIFEST)) {
+                Ok(saved) if self.is_consumable() => Ok(Manifest::decode(&saved)?),
+                _ => Err(error),
+            }
+        })
+    }
+
+    fn trailer(&self) -> Result<Manifest, TrailerError> {
         let count = u32::try_from(self.slots.len()).expect("page numbers are 32 bits");
         let offset = record_offset(count, self.page_size);
         let mut head = [0; 8];
@@ -435,15 +523,19 @@ pub enum TrailerError {
     Missing(#[source] io::Error),
 }
 
-fn header(page_size: PageSize) -> [u8; HEADER_BYTES] {
+fn header(page_size: PageSize, version: ClusterVersion) -> [u8; HEADER_BYTES] {
+    let version = match version {
+        ClusterVersion::V0_4 => VERSION_0_4,
+        ClusterVersion::V0_5 => VERSION,
+    };
     let mut header = [0; HEADER_BYTES];
     header[..8].copy_from_slice(&MAGIC);
-    header[8..12].copy_from_slice(&VERSION.to_le_bytes());
+    header[8..12].copy_from_slice(&version.to_le_bytes());
     header[12..].copy_from_slice(&page_size.bytes().to_le_bytes());
     header
 }
 
-fn read_header(file: &File) -> Result<PageSize, HeaderError> {
+fn read_header(file: &File) -> Result<(PageSize, ClusterVersion), HeaderError> {
     let mut found = [0; HEADER_BYTES];
     file.read_exact_at(&mut found, 0)
         .map_err(HeaderError::Truncated)?;
@@ -451,11 +543,13 @@ fn read_header(file: &File) -> Result<PageSize, HeaderError> {
     if m != MAGIC {
         return Err(HeaderError::BadMagic);
     }
-    let version = u32::from_le_bytes([v0, v1, v2, v3]);
-    if version != VERSION {
-        return Err(HeaderError::UnsupportedVersion(version));
-    }
-    PageSize::new(u32::from_le_bytes([s0, s1, s2, s3])).ok_or(HeaderError::InvalidPageSize)
+    let version = match u32::from_le_bytes([v0, v1, v2, v3]) {
+        VERSION_0_4 => ClusterVersion::V0_4,
+        VERSION => ClusterVersion::V0_5,
+        other => return Err(HeaderError::UnsupportedVersion(other)),
+    };
+    let page_size = PageSize::new(u32::from_le_bytes([s0, s1, s2, s3]));
+    Ok((page_size.ok_or(HeaderError::InvalidPageSize)?, version))
 }
 
 fn record_offset(ordinal: u32, page_size: PageSize) -> u64 {
@@ -479,6 +573,18 @@ fn parse_head(record: &[u8]) -> (Option<PageNumber>, u32) {
     (PageNumber::new(word(0)), word(4))
 }
 
+/// Deletes the complete spool in `dir`, if any. A checkpoint record must cover it. Blocks.
+pub(crate) fn remove_installed(dir: &Path) -> Result<(), Error> {
+    let remove = |name| match fs::remove_file(dir.join(name)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        // A consumed spool that outlived its manifest would count as corrupt.
+        removed => removed.and_then(|()| File::open(dir)?.sync_all()),
+    };
+    let mut names = [INSTALLING, INSTALLING_MANIFEST].into_iter();
+    disk_call(DiskTarget::Directory, || names.try_for_each(remove))
+        .map_err(Error::io("remove the installed snapshot"))
+}
+
 /// Deletes the scratch files that a crash left behind.
 pub(crate) fn remove_scratch_files(dir: &Path) -> Result<(), Error> {
     let context = || format!("clean {}", dir.display());
@@ -493,10 +599,12 @@ pub(crate) fn remove_scratch_files(dir: &Path) -> Result<(), Error> {
 
 /// The file name of a complete spool.
 pub const INSTALLING: &str = "installing";
+pub(crate) const INSTALLING_MANIFEST: &str = "installing-manifest";
 /// The file name of a spool that is still being received.
 pub const INCOMING: &str = "incoming-pages";
 const MAGIC: [u8; 8] = [0x8e, b'W', b'L', b'B', b'S', b'P', b'\n', 0x1a];
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
+const VERSION_0_4: u32 = 2;
 const HEADER_BYTES: usize = 16;
 const RECORD_HEAD_BYTES: usize = 8;
 const MANIFEST_BYTES_MAX: u32 = 2 << 20;

@@ -17,7 +17,6 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OwnedMutexGuard;
 
-use super::invalid_message::InvalidMessage;
 use super::snapshot_error::SnapshotReceiveError;
 use super::snapshot_frame::{self as frame, Pages, ReceiverFrame, SenderFrame};
 use super::transfers::{Transfer, Transfers};
@@ -34,7 +33,7 @@ use store::snapshot::PinnedSnapshot;
 use store::spool::{INCOMING, IncomingPages};
 use store::writer_thread::WriterHandle;
 use transport::{FrameReader, FrameWriter};
-use wal::{DatabaseHash, PageHash, PageNumber};
+use wal::{ClusterVersion, DatabaseHash, PageCount, PageHash, PageNumber};
 
 /// Receives snapshots, one at a time.
 pub struct SnapshotReceiver {
@@ -55,6 +54,7 @@ struct ReceiveState {
     pages: IncomingPages,
     base: Option<PinnedSnapshot>,
     manifest: Manifest,
+    version: ClusterVersion,
     suspect_pages: OwnedMutexGuard<SuspectPages>,
     last: u32,
     received: u64,
@@ -97,15 +97,15 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Receives and verifies a snapshot whose manifest passes `validate`. The caller installs the
-    /// snapshot and sends the result frame.
-    pub async fn receive(
+    /// Receives and verifies a snapshot. `admit` validates its manifest, and returns this node's
+    /// cluster version. The caller installs the snapshot and sends the result frame.
+    pub async fn receive<F: Future<Output = Result<ClusterVersion, SnapshotReceiveError>>>(
         &self,
         (writer_thread, reply_cache): (&WriterHandle, &Arc<ReplyCache>),
         transfer: &Transfer,
         frames: &mut FrameReader,
         replies: &mut FrameWriter,
-        validate: impl Fn(&Manifest) -> Result<(), InvalidMessage> + Send,
+        admit: impl FnOnce(Manifest) -> F,
     ) -> Result<ReceivedSnapshot, SnapshotReceiveError> {
         let suspect_pages = Arc::clone(&self.suspect_pages).lock_owned().await;
         tracing::debug!("snapshot transfer requested by peer");
@@ -123,7 +123,7 @@ impl SnapshotReceiver {
             return Err(SnapshotReceiveError::MissingManifest);
         };
         let manifest = Manifest::decode(&manifest)?;
-        validate(&manifest)?;
+        let version = admit(manifest.clone()).await?;
         transfer.at(manifest.applied.index, None);
         transfer.phase("comparing");
         let pages = manifest.page_count.0;
@@ -147,6 +147,7 @@ impl SnapshotReceiver {
             pages: pages?,
             base: base.filter(|base| base.page_size() == size),
             manifest,
+            version,
             suspect_pages,
             last: 0,
             received: 0,
@@ -310,7 +311,13 @@ impl ReceiveState {
         let own = self.base.as_ref().map_or(0, |base| base.page_count().0);
         let bytes_after = |page| Reservation::of(all.0.saturating_sub(page).into(), size).log;
         let more_bytes = bytes_after(own.max(self.pages.last()))..=bytes_after(self.last);
-        disk_space.check_snapshot(all.file_bytes(size), self.pages.file_bytes(), more_bytes)
+        let mut main_bytes = all.file_bytes(size);
+        if self.version >= ClusterVersion::V0_5 {
+            // The new pages move out of the spool, so only those of one step exist twice.
+            let own_bytes = PageCount(own).file_bytes(size);
+            main_bytes = main_bytes.min(own_bytes + disk_space.install_step_bytes());
+        }
+        disk_space.check_snapshot(main_bytes, self.pages.file_bytes(), more_bytes)
     }
 
     /// Writes a pages frame to the spool. Returns the last page number in the frame, the page count
@@ -383,6 +390,7 @@ impl ReceiveState {
             manifest: self.manifest,
             pages: self.pages,
             base: self.base,
+            version: self.version,
             suspect_pages: self.suspect_pages,
         })
     }

@@ -58,7 +58,9 @@ fn resumes_and_keeps_latest_page_version() {
         incoming.file_bytes(),
         incoming.file.metadata().unwrap().len()
     );
-    let spool = incoming.finalize(dir.path(), manifest()).unwrap();
+    let spool = incoming
+        .finalize(dir.path(), manifest(), ClusterVersion::CURRENT)
+        .unwrap();
     assert_eq!(
         found(&spool),
         [(2, 2), (5, 5), (7, 7)],
@@ -74,7 +76,9 @@ fn resumes_and_keeps_latest_page_version() {
 fn spool_of_0_2_is_not_corrupt() {
     let dir = tempfile::tempdir().unwrap();
     let incoming = IncomingPages::create(dir.path(), SIZE).unwrap();
-    let spool = incoming.finalize(dir.path(), manifest()).unwrap();
+    let spool = incoming
+        .finalize(dir.path(), manifest(), ClusterVersion::CURRENT)
+        .unwrap();
     let mut bytes = fs::read(spool.path()).unwrap();
     let start = bytes.len() - manifest().encode().len();
     bytes.truncate(bytes.len() - 4);
@@ -119,7 +123,9 @@ fn corrupt_spool_resumes_valid_prefix_but_is_not_installed() {
     for number in 1..=3 {
         incoming.put(page(number), &image(7)).unwrap();
     }
-    let _ = incoming.finalize(dir.path(), manifest()).unwrap();
+    let _ = incoming
+        .finalize(dir.path(), manifest(), ClusterVersion::CURRENT)
+        .unwrap();
     let whole = fs::read(dir.path().join(INSTALLING)).unwrap();
     let record = RECORD_HEAD_BYTES + SIZE.len();
     for length in (0..whole.len()).step_by(509).chain([whole.len() - 1]) {
@@ -147,5 +153,72 @@ fn corrupt_spool_resumes_valid_prefix_but_is_not_installed() {
             left.map_or(0, |left| left.len()),
             if header { 0 } else { expected }
         );
+    }
+}
+
+fn install(dir: &Path, spool: Spool) -> Result<(), Error> {
+    let lock = pages::StartLock::acquire(dir, std::time::Duration::ZERO)?;
+    let hash = spool.manifest().hash;
+    let mut installation = Installation::replace(lock, SIZE)?;
+    spool.install(&mut installation, dir, 2 * u64::from(SIZE.bytes()))?;
+    Ok(installation.finish(hash).map(drop)?)
+}
+
+/// Finalizes a spool whose 8 pages are filled with their number plus 1, which gives page 1 the
+/// format versions of WAL mode. A ninth is left from a larger database.
+fn complete(dir: &Path, version: ClusterVersion) -> Spool {
+    let mut incoming = IncomingPages::create(dir, SIZE).unwrap();
+    let mut hash = DatabaseHash::default();
+    for number in [5_u8, 8, 2, 9, 4, 3, 7, 1, 6] {
+        incoming
+            .put(page(number.into()), &image(number + 1))
+            .unwrap();
+        if number < 9 {
+            hash = hash.with(PageHash::of(page(number.into()), &image(number + 1)));
+        }
+    }
+    incoming
+        .finalize(dir, Manifest { hash, ..manifest() }, version)
+        .unwrap()
+}
+
+fn assert_installed(dir: &Path) {
+    let expected: Vec<u8> = (2..10).flat_map(image).collect();
+    assert!(fs::read(dir.join(pages::StartLock::FILE_NAME)).unwrap() == expected);
+}
+
+#[test]
+fn spool_stays_whole_for_the_previous_release() {
+    let dir = tempfile::tempdir().unwrap();
+    let spool = complete(dir.path(), ClusterVersion::V0_4);
+    let before = fs::read(spool.path()).unwrap();
+    install(dir.path(), spool).unwrap();
+    assert_installed(dir.path());
+    assert_eq!(before[8], 2);
+    assert!(fs::read(dir.path().join(INSTALLING)).unwrap() == before);
+    assert!(!dir.path().join(INSTALLING_MANIFEST).exists());
+}
+
+#[test]
+fn consumed_spool_resumes_unless_a_record_is_lost() {
+    for is_lost in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let spool = complete(dir.path(), ClusterVersion::CURRENT);
+        let file = spool.pages.file.try_clone().unwrap();
+        let offset = record_offset(2, SIZE) + 100;
+        file.write_all_at(&[0], offset).unwrap();
+        install(dir.path(), spool).unwrap_err();
+        assert_eq!(file.metadata().unwrap().len(), record_offset(3, SIZE));
+
+        if !is_lost {
+            file.write_all_at(&[3], offset).unwrap();
+        }
+        let resumed = install(dir.path(), Spool::pending(dir.path()).unwrap().unwrap());
+        if is_lost {
+            assert!(crate::rebuild::is_corruption(&resumed.unwrap_err()));
+        } else {
+            resumed.unwrap();
+            assert_installed(dir.path());
+        }
     }
 }

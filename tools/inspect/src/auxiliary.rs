@@ -171,7 +171,7 @@ pub(super) fn spool(printer: &mut Printer<'_>, path: &Path, all: bool) -> Comman
             .with("page_size", pages.page_size().bytes())
             .with("pages_received", pages.contents().count()),
     )?;
-    match pages.trailer() {
+    match pages.manifest() {
         Ok(manifest) => show_manifest(printer, &manifest)?,
         Err(error) => printer.note(format!("the spool is incomplete: {error}"))?,
     }

@@ -187,7 +187,7 @@ impl Installing {
             Ok(pages) => pages,
             Err(error) => return Ok(Some(Err(error.into()))),
         };
-        let manifest = pages.trailer().map_err(SpoolError::from);
+        let manifest = pages.manifest().map_err(SpoolError::from);
         Ok(Some(manifest.map(|manifest| Self { pages, manifest })))
     }
 

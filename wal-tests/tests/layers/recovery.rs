@@ -410,15 +410,21 @@ fn interrupted_installation_leaves_unopenable_file() {
         let lock = StartLock::acquire(dir.path(), Duration::ZERO).unwrap();
         Installation::begin(lock, &record).unwrap()
     };
+    let write = |installation: &mut Installation, change: Change<'_, '_>| {
+        installation.resize(change.page_count).unwrap();
+        for (page, image) in change.pages.flatten() {
+            installation.write(page, image.into_owned()).unwrap();
+        }
+    };
     let mut interrupted = begin();
-    one_page(&deltas[0], |change| drop(interrupted.apply(change)));
+    one_page(&deltas[0], |change| write(&mut interrupted, change));
     drop(interrupted);
     let error = agree(&path).unwrap_err();
     let code = error.sqlite_error_code();
     assert_eq!(code, Some(ErrorCode::NotADatabase), "{error}");
     let mut again = begin();
-    with_change(&deltas[0], |change| again.apply(change)).unwrap();
-    drop(again.finish().unwrap());
+    with_change(&deltas[0], |change| write(&mut again, change));
+    drop(again.finish(deltas[0].header().hash_after).unwrap());
     assert!(std::fs::read(&path).unwrap() == expected.concat());
     assert!(agree(&path).unwrap());
 }

@@ -2,14 +2,14 @@
 
 use super::{DatabaseState, Storage};
 use crate::chunks::{StagedChunks, all_pages, base_pages, first_hash, has_patches};
-use crate::received_snapshot::ReceivedSnapshot;
-use crate::spool::Spool;
+use crate::received_snapshot::{ReceivedSnapshot, install_in_place};
+use crate::spool::{Spool, remove_installed};
 use crate::watches::DurableCheckpoint;
-use pages::{Change, CorruptPage, Database, DiskTarget, Installation, disk_call};
+use pages::{Change, CorruptPage, Database, DiskTarget, disk_call};
 use raft_log::codec::encode_membership;
 use runtime::counters::NodeCounter;
 use runtime::error::Error;
-use wal::{DatabaseHash, Delta, Fence, PageNumber, Position};
+use wal::{Delta, Fence, PageNumber, Position};
 
 impl Storage<'_> {
     /// Injects an accepted delta, retrying after page repairs, and advances the applied state.
@@ -106,9 +106,9 @@ impl Storage<'_> {
                 .reopen("a snapshot is being installed in place, to save disk space");
             return Ok(());
         }
-        self.settings.install_snapshot(&manifest);
-        let mut pages = spool.pages();
         if let DatabaseState::Open(open) = &mut self.state {
+            self.settings.install_snapshot(&manifest);
+            let mut pages = spool.pages();
             let hash_before = open.database.hash();
             if !spool.is_empty() || hash_before != manifest.hash {
                 let change = Change {
@@ -122,18 +122,9 @@ impl Storage<'_> {
             open.installed = Some(spool.path().to_owned());
         } else {
             let lock = self.take_lock()?;
-            let mut installation = Installation::replace(lock, manifest.page_size)?;
-            installation.apply(Change {
-                page_count: manifest.page_count,
-                hash_before: DatabaseHash::default(),
-                hash_after: manifest.hash,
-                pages: &mut pages,
-            })?;
-            let (lock, hashes) = installation.finish()?;
+            let (lock, hashes) = install_in_place(self.options, lock, spool, None, self.settings)?;
+            remove_installed(&dir)?;
             self.open(lock, &hashes, &[])?;
-            if let DatabaseState::Open(open) = &mut self.state {
-                open.installed = Some(spool.path().to_owned());
-            }
         }
         if let Some(data) = manifest.data {
             self.hash_chain.record(data, manifest.hash);

@@ -30,8 +30,8 @@ enum Expected {
 fn steps_to_a_restart(random: &mut Random) -> Vec<(Halt, Expected)> {
     use Expected::{Incoming, Installing, NotInstalling, Nothing};
     let frame = 1 + random.below(FRAMES / 2);
-    // The startup has to write every page.
-    let pages = usize::try_from(MEBIBYTES << 20).unwrap() / 4096;
+    // A startup writes only the pages that the one before has left.
+    let pages = usize::try_from(MEBIBYTES << 20).unwrap() / 4096 / 2;
     let (page, other) = (1 + random.below(pages), 1 + random.below(pages));
     let at = Halt::at;
     vec![
