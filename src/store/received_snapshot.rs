@@ -57,7 +57,7 @@ impl ReceivedSnapshot {
             let mut image = vec![0; size.len()];
             for number in 1..=manifest.page_count.0.min(base.page_count().0) {
                 let page = PageNumber::new(number).expect("page numbers start at 1");
-                if page == size.lock_byte_page() || pages.hash(page).is_some() {
+                if page == size.lock_byte_page() || pages.contains(page) {
                     continue;
                 }
                 let [expected] = base.hashes(number..=number).map_err(failed)?[..] else {

@@ -33,8 +33,9 @@
 //! for only one copy. It saves the manifest as `installing-manifest`, and then repeatedly copies
 //! the last records, syncs the main file, and truncates them. The length is the only cursor.
 
+mod index;
+
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
@@ -42,20 +43,13 @@ use std::path::{Path, PathBuf};
 
 use crate::identity::write_durably;
 use crate::manifest::{Manifest, ManifestError};
-use crate::scratch::is_scratch_file;
+use crate::scratch::{Scratch, is_scratch_file};
 use crate::snapshot::PageImage;
+use index::Index;
 use mutants::Bug;
-use pages::{DiskTarget, Installation, disk_call, disk_sync};
+use pages::{DiskTarget, Installation, SpooledBytes, disk_call, disk_sync};
 use runtime::error::{Error, REBUILD};
 use wal::{ClusterVersion, PageHash, PageNumber, PageSize};
-
-/// The location and hash of a spooled page.
-#[derive(Clone, Copy, Debug)]
-struct Slot {
-    /// Zero-based position of the record in the file.
-    ordinal: u32,
-    hash: [u8; 16],
-}
 
 /// The pages of a snapshot that is being received.
 #[derive(Debug)]
@@ -63,7 +57,9 @@ pub struct IncomingPages {
     file: File,
     path: PathBuf,
     page_size: PageSize,
-    slots: BTreeMap<PageNumber, Slot>,
+    index: Index,
+    /// The hash of each record, by ordinal. `None` once no transfer can need them.
+    hashes: Option<SpooledBytes>,
 }
 
 impl IncomingPages {
@@ -84,7 +80,8 @@ impl IncomingPages {
             file,
             path,
             page_size,
-            slots: BTreeMap::new(),
+            index: Index::default(),
+            hashes: Some(no_hashes(dir)?),
         };
         found.scan().map_err(context)?;
         Ok(Some(found))
@@ -107,19 +104,18 @@ impl IncomingPages {
             file,
             path: path.to_owned(),
             page_size,
-            slots: BTreeMap::new(),
+            index: Index::default(),
+            hashes: None,
         };
         let scanned = found.scan();
         scanned.map_err(Error::io(format!("read {}", path.display())))?;
         Ok(found)
     }
 
-    /// Iterates over the page number, record offset and hash of each page, in page order.
-    pub fn contents(&self) -> impl Iterator<Item = (PageNumber, u64, PageHash)> + '_ {
-        self.slots.iter().map(|(page, slot)| {
-            let offset = record_offset(slot.ordinal, self.page_size);
-            (*page, offset, PageHash(u128::from_le_bytes(slot.hash)))
-        })
+    /// Iterates over the number and the record offset of each page, in page order.
+    pub fn contents(&self) -> impl Iterator<Item = (PageNumber, u64)> + '_ {
+        let records = self.index.iter();
+        records.map(|(page, ordinal)| (page, record_offset(ordinal, self.page_size)))
     }
 
     /// Reads a page, or returns `None` if it is not in the spool. Blocks.
@@ -128,8 +124,7 @@ impl IncomingPages {
     ///
     /// `Io` if the record cannot be read or fails its checksum.
     pub fn image(&self, page: PageNumber) -> Option<Result<Vec<u8>, pages::Error>> {
-        let slot = self.slots.get(&page)?;
-        Some(self.read(page, *slot))
+        Some(self.read(page, self.index.get(page)?))
     }
 
     /// Creates an empty spool, replacing any existing one. Blocks.
@@ -151,7 +146,8 @@ impl IncomingPages {
             file,
             path,
             page_size,
-            slots: BTreeMap::new(),
+            index: Index::default(),
+            hashes: Some(no_hashes(dir)?),
         })
     }
 
@@ -164,25 +160,41 @@ impl IncomingPages {
     /// The number of spooled pages.
     #[expect(clippy::len_without_is_empty, reason = "no caller asks that")]
     pub fn len(&self) -> usize {
-        self.slots.len()
+        self.index.len() as usize
     }
 
     /// The highest spooled page number, or 0 if the spool is empty.
     pub fn last(&self) -> u32 {
-        let last = self.slots.last_key_value();
-        last.map_or(0, |(page, _)| page.number())
+        self.index.last()
     }
 
-    /// The hash of `page`, if it is in the spool.
-    pub fn hash(&self, page: PageNumber) -> Option<PageHash> {
-        let slot = self.slots.get(&page)?;
-        Some(PageHash(u128::from_le_bytes(slot.hash)))
+    pub(crate) fn contains(&self, page: PageNumber) -> bool {
+        self.index.get(page).is_some()
+    }
+
+    /// The hash that `page` had when it was written, if a transfer has spooled it. Blocks.
+    pub fn hash(&self, page: PageNumber) -> io::Result<Option<PageHash>> {
+        let Some((ordinal, hashes)) = self.index.get(page).zip(self.hashes.as_ref()) else {
+            return Ok(None);
+        };
+        let mut hash = [0; 16];
+        hashes.read_at(&mut hash, u64::from(ordinal) * HASH_BYTES)?;
+        Ok(Some(PageHash(u128::from_le_bytes(hash))))
+    }
+
+    /// Adds the record at `ordinal` to the index and the hashes.
+    fn register(&mut self, ordinal: u32, page: PageNumber, image: &[u8]) -> io::Result<()> {
+        if let Some(hashes) = &mut self.hashes {
+            let hash = PageHash::of(page, image).0.to_le_bytes();
+            hashes.write_at(&hash, u64::from(ordinal) * HASH_BYTES)?;
+        }
+        self.index.insert(page);
+        Ok(())
     }
 
     /// Writes a page, replacing any earlier version. Blocks.
     pub fn put(&mut self, page: PageNumber, image: &[u8]) -> Result<(), Error> {
-        let next = u32::try_from(self.slots.len()).expect("page numbers are 32 bits");
-        let ordinal = self.slots.get(&page).map_or(next, |slot| slot.ordinal);
+        let ordinal = self.index.get(page).unwrap_or(self.index.len());
         let offset = record_offset(ordinal, self.page_size);
         let mut record = Vec::with_capacity(RECORD_HEAD_BYTES + image.len());
         record.extend_from_slice(&page.number().to_le_bytes());
@@ -191,10 +203,8 @@ impl IncomingPages {
         disk_call(DiskTarget::Temporary, || {
             self.file.write_all_at(&record, offset)
         })
-        .map_err(Error::io(format!("write {}", self.path.display())))?;
-        let hash = PageHash::of(page, image).0.to_le_bytes();
-        self.slots.insert(page, Slot { ordinal, hash });
-        Ok(())
+        .and_then(|()| self.register(ordinal, page, image))
+        .map_err(Error::io(format!("write {}", self.path.display())))
     }
 
     /// Rereads and verifies the file header. Blocks.
@@ -207,11 +217,8 @@ impl IncomingPages {
 
     /// Rereads `page` from the file and returns its hash. Fails if the record is corrupt. Blocks.
     pub fn reread(&self, page: PageNumber) -> Result<Option<PageHash>, pages::Error> {
-        let Some(slot) = self.slots.get(&page) else {
-            return Ok(None);
-        };
-        let image = self.read(page, *slot)?;
-        Ok(Some(PageHash::of(page, &image)))
+        let image = self.image(page).transpose()?;
+        Ok(image.map(|image| PageHash::of(page, &image)))
     }
 
     /// Syncs the pages without marking the snapshot as complete. Blocks.
@@ -224,8 +231,7 @@ impl IncomingPages {
 
     /// The size of the file in bytes.
     pub fn file_bytes(&self) -> u64 {
-        let records = u32::try_from(self.slots.len()).unwrap_or(u32::MAX);
-        record_offset(records, self.page_size)
+        record_offset(self.index.len(), self.page_size)
     }
 
     /// Appends the manifest, syncs the file and renames it to `installing`. Blocks.
@@ -244,8 +250,7 @@ impl IncomingPages {
         let length = u32::try_from(encoded.len()).expect("manifests are small");
         trailer.extend_from_slice(&length.to_le_bytes());
         trailer.extend_from_slice(&encoded);
-        let count = u32::try_from(self.slots.len()).expect("page numbers are 32 bits");
-        let end = record_offset(count, self.page_size);
+        let end = self.file_bytes();
         let finalize = || -> io::Result<()> {
             self.file
                 .write_all_at(&header(self.page_size, version), 0)?;
@@ -260,6 +265,7 @@ impl IncomingPages {
         Ok(Spool {
             pages: Self {
                 path: installing,
+                hashes: None,
                 ..self
             },
             manifest,
@@ -282,19 +288,18 @@ impl IncomingPages {
                 return Ok(());
             };
             // Each page is written to one record only, so a duplicate is corruption.
-            if self.slots.contains_key(&page) {
+            if self.contains(page) {
                 return Ok(());
             }
-            let hash = PageHash::of(page, image).0.to_le_bytes();
-            self.slots.insert(page, Slot { ordinal, hash });
+            self.register(ordinal, page, image)?;
         }
         Ok(())
     }
 
-    fn read(&self, page: PageNumber, slot: Slot) -> Result<Vec<u8>, pages::Error> {
-        match self.record(slot.ordinal)? {
+    fn read(&self, page: PageNumber, ordinal: u32) -> Result<Vec<u8>, pages::Error> {
+        match self.record(ordinal)? {
             (found, image) if found == page => Ok(image),
-            _ => Err(self.unreadable(corrupt_record(slot.ordinal))),
+            _ => Err(self.unreadable(corrupt_record(ordinal))),
         }
     }
 
@@ -323,6 +328,11 @@ impl IncomingPages {
     fn is_consumable(&self) -> bool {
         read_header(&self.file).is_ok_and(|(_, version)| version >= ClusterVersion::V0_5)
     }
+}
+
+fn no_hashes(dir: &Path) -> Result<SpooledBytes, Error> {
+    let path = Scratch::name(dir)?.path().to_owned();
+    Ok(SpooledBytes::new(path, HASHES_MEMORY_BYTES_MAX))
 }
 
 fn corrupt_record(ordinal: u32) -> io::Error {
@@ -383,20 +393,20 @@ impl Spool {
 
     /// Whether the spool has no pages, because the database already matches the snapshot.
     pub fn is_empty(&self) -> bool {
-        self.pages.slots.is_empty()
+        self.pages.len() == 0
     }
 
     /// Iterates in order over the pages that are within the snapshot's page count.
     pub fn pages(&self) -> impl Iterator<Item = Result<PageImage<'static>, pages::Error>> + '_ {
         let count = self.manifest.page_count;
         self.pages
-            .slots
+            .index
             .iter()
-            .filter(move |(page, _)| count.contains(**page))
-            .map(|(page, slot)| {
-                let image = self.pages.read(*page, *slot)?;
+            .filter(move |(page, _)| count.contains(*page))
+            .map(|(page, ordinal)| {
+                let image = self.pages.read(page, ordinal)?;
                 tracing::trace!(page = page.number(), "installing a received page");
-                Ok((*page, Cow::Owned(image)))
+                Ok((page, Cow::Owned(image)))
             })
     }
 
@@ -416,7 +426,7 @@ impl Spool {
         installation.resize(manifest.page_count)?;
         let step = step_bytes / u64::from(pages.page_size.bytes());
         let step = u32::try_from(step).unwrap_or(u32::MAX).max(1);
-        let mut end = u32::try_from(pages.len()).expect("page numbers are 32 bits");
+        let mut end = pages.index.len();
         while end > 0 {
             let start = end.saturating_sub(step);
             for ordinal in start..end {
@@ -464,8 +474,7 @@ impl IncomingPages {
     }
 
     fn trailer(&self) -> Result<Manifest, TrailerError> {
-        let count = u32::try_from(self.slots.len()).expect("page numbers are 32 bits");
-        let offset = record_offset(count, self.page_size);
+        let offset = self.file_bytes();
         let mut head = [0; 8];
         let truncated = TrailerError::Missing;
         self.file
@@ -607,6 +616,8 @@ const VERSION: u32 = 3;
 const VERSION_0_4: u32 = 2;
 const HEADER_BYTES: usize = 16;
 const RECORD_HEAD_BYTES: usize = 8;
+const HASH_BYTES: u64 = 16;
+const HASHES_MEMORY_BYTES_MAX: usize = 64 << 10;
 const MANIFEST_BYTES_MAX: u32 = 2 << 20;
 
 #[cfg(test)]

@@ -294,7 +294,8 @@ impl ReceiveState {
         hashes.resize(length, PageHash::default());
         for (page, hash) in run.zip(&mut hashes) {
             let page = PageNumber::new(page).expect("page numbers start at 1");
-            if let Some(kept) = self.pages.hash(page) {
+            let kept = self.pages.hash(page);
+            if let Some(kept) = kept.map_err(SnapshotReceiveError::ReadHashes)? {
                 *hash = kept;
             } else if self.suspect_pages.contains(&page) {
                 *hash = PageHash::default();

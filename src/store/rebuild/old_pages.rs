@@ -106,7 +106,7 @@ mod tests {
         assert_eq!((kept.len(), kept.last()), (2, 2));
         let second = PageNumber::new(2).unwrap();
         let hash = PageHash::of(second, &[2; 4096]);
-        assert_eq!(kept.hash(second), Some(hash));
+        assert_eq!(kept.hash(second).unwrap(), Some(hash));
         for (offset, byte) in [(0, b'T'), (16, 3)] {
             let mut foreign = bytes.clone();
             foreign[offset] = byte;

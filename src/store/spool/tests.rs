@@ -50,7 +50,7 @@ fn resumes_and_keeps_latest_page_version() {
     let mut incoming = IncomingPages::resume(dir.path()).unwrap().unwrap();
     assert_eq!((incoming.len(), incoming.last()), (3, 9));
     assert_eq!(
-        incoming.hash(page(5)),
+        incoming.hash(page(5)).unwrap(),
         Some(PageHash::of(page(5), &image(5)))
     );
     incoming.put(page(7), &image(7)).unwrap();
@@ -70,6 +70,28 @@ fn resumes_and_keeps_latest_page_version() {
     assert_eq!(found(&spool), [(2, 2), (5, 5), (7, 7)]);
     assert_eq!(*spool.manifest(), manifest());
     assert!(IncomingPages::resume(dir.path()).unwrap().is_none());
+}
+
+#[test]
+fn pages_are_found_when_their_hashes_are_on_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut incoming = IncomingPages::create(dir.path(), PageSize::new(512).unwrap()).unwrap();
+    let mut expected = std::collections::BTreeMap::new();
+    let numbers = (1..9000).rev().chain([u32::MAX - 1, 8999, 128, 1]);
+    for (number, byte) in numbers.zip((0..=250).cycle()) {
+        incoming.put(page(number), &[byte; 512]).unwrap();
+        expected.insert(page(number), PageHash::of(page(number), &[byte; 512]));
+    }
+    for spool in [
+        incoming,
+        IncomingPages::resume(dir.path()).unwrap().unwrap(),
+    ] {
+        let found = spool
+            .contents()
+            .map(|(page, _)| (page, spool.hash(page).unwrap().unwrap()));
+        assert!(found.eq(expected.clone()));
+        assert_eq!(spool.hash(page(9000)).unwrap(), None);
+    }
 }
 
 #[test]

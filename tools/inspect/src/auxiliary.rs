@@ -176,7 +176,11 @@ pub(super) fn spool(printer: &mut Printer<'_>, path: &Path, all: bool) -> Comman
         Err(error) => printer.note(format!("the spool is incomplete: {error}"))?,
     }
     if all {
-        for (page, offset, hash) in pages.contents() {
+        for (page, offset) in pages.contents() {
+            let hash = match pages.reread(page) {
+                Ok(hash) => hash.unwrap_or_default(),
+                Err(error) => return printer.corruption(error),
+            };
             printer.row(
                 Row::new("received")
                     .with("page", page.number())
