@@ -13,7 +13,7 @@ use crate::election::Elections;
 use crate::install_snapshot::install;
 use crate::peers::snapshot_error::SnapshotReceiveError;
 use crate::peers::snapshot_frame::ReceiverFrame;
-use crate::peers::snapshot_receiver::SnapshotReceiver;
+use crate::peers::snapshot_receiver::{SnapshotReceiver, with_progress};
 use crate::peers::transfers::Transfer;
 use crate::peers::wire::{
     AppendReply, Heartbeat, SnapshotStream, TransferMessage, VoteMessage, VoteResult, WireVote,
@@ -305,10 +305,14 @@ impl RaftHandler {
             replies,
             admit,
         );
-        let received = arriving.await?;
+        let mut received = arriving.await?;
+        transfer.phase("installing");
+        let done = received.pages.count_reads();
+        let all = received.pages.len() as u64;
         let health = &self.health;
         let was_serving = health.failure().is_none();
-        match install(self.consensus.raft(), vote, received).await {
+        let installing = install(self.consensus.raft(), vote, received);
+        match with_progress(installing, (&done, all), transfer, replies).await {
             // This snapshot is durable, and Raft has stopped for its installation. After an error,
             // the leader would send another one instead of the log.
             Err(_) if was_serving && health.is_reopening_planned() => Ok(vote.into()),

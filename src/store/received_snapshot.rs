@@ -16,8 +16,14 @@ use runtime::config::DatabaseConfig;
 use runtime::error::Error;
 use wal::{ClusterVersion, PageNumber};
 
-/// Local pages that failed their hash check and must be included in the next transfer.
-pub type SuspectPages = BTreeSet<PageNumber>;
+/// What one attempt at a transfer leaves for the next. Its lock also guards the spool file.
+#[derive(Default)]
+pub struct Resumption {
+    /// Local pages that failed their hash check and must be included in the next transfer.
+    pub suspect_pages: BTreeSet<PageNumber>,
+    /// The open spool. Indexing it again would read all of it, while the leader's WAL grows.
+    pub pages: Option<IncomingPages>,
+}
 
 /// A complete, verified snapshot: the received pages, plus a pinned local snapshot that supplies
 /// the pages that were not sent.
@@ -31,7 +37,7 @@ pub struct ReceivedSnapshot {
     /// The cluster version that this node had adopted when it checked the disk space.
     pub version: ClusterVersion,
     /// Grants exclusive access to the spool file.
-    pub suspect_pages: OwnedMutexGuard<SuspectPages>,
+    pub resumption: OwnedMutexGuard<Resumption>,
 }
 
 impl ReceivedSnapshot {
@@ -49,7 +55,7 @@ impl ReceivedSnapshot {
             mut pages,
             base,
             version,
-            mut suspect_pages,
+            mut resumption,
         } = self;
         if let Some((base, current)) = base.as_ref().zip(current) {
             let size = manifest.page_size;
@@ -77,7 +83,7 @@ impl ReceivedSnapshot {
         }
         drop(base);
         let spool = pages.finalize(dir, manifest, version)?;
-        suspect_pages.clear();
+        resumption.suspect_pages.clear();
         Ok(spool)
     }
 }

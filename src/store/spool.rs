@@ -40,6 +40,8 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::identity::write_durably;
 use crate::manifest::{Manifest, ManifestError};
@@ -60,6 +62,7 @@ pub struct IncomingPages {
     index: Index,
     /// The hash of each record, by ordinal. `None` once no transfer can need them.
     hashes: Option<SpooledBytes>,
+    reads: Arc<AtomicU64>,
 }
 
 impl IncomingPages {
@@ -81,6 +84,7 @@ impl IncomingPages {
             path,
             page_size,
             index: Index::default(),
+            reads: Arc::default(),
             hashes: Some(no_hashes(dir)?),
         };
         found.scan().map_err(context)?;
@@ -105,6 +109,7 @@ impl IncomingPages {
             path: path.to_owned(),
             page_size,
             index: Index::default(),
+            reads: Arc::default(),
             hashes: None,
         };
         let scanned = found.scan();
@@ -147,6 +152,7 @@ impl IncomingPages {
             path,
             page_size,
             index: Index::default(),
+            reads: Arc::default(),
             hashes: Some(no_hashes(dir)?),
         })
     }
@@ -166,6 +172,12 @@ impl IncomingPages {
     /// The highest spooled page number, or 0 if the spool is empty.
     pub fn last(&self) -> u32 {
         self.index.last()
+    }
+
+    /// Returns a counter of the pages that are read from now on, such as by an installation.
+    pub fn count_reads(&mut self) -> Arc<AtomicU64> {
+        self.reads = Arc::default();
+        Arc::clone(&self.reads)
     }
 
     pub(crate) fn contains(&self, page: PageNumber) -> bool {
@@ -309,6 +321,7 @@ impl IncomingPages {
         let mut record = vec![0; RECORD_HEAD_BYTES + self.page_size.len()];
         let read = || self.file.read_exact_at(&mut record, offset);
         disk_call(DiskTarget::Temporary, read).map_err(|error| self.unreadable(error))?;
+        self.reads.fetch_add(1, Ordering::Relaxed);
         let (page, crc) = parse_head(&record);
         let image = record.split_off(RECORD_HEAD_BYTES);
         match page {

@@ -10,6 +10,7 @@
 //!   cached replies           ------->
 //!                            <-------  acknowledged: bytes written to files so far
 //!   end                      ------->
+//!                            <-------  acknowledged, with any count: the installation advances
 //!                            <-------  result: installed, or the error
 //! ```
 //!

@@ -9,8 +9,10 @@
 //! read again and checked against its hash, and the sum of the hashes is checked against the
 //! manifest. A local page that fails the check is requested in the next attempt.
 
-use std::path::PathBuf;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -26,7 +28,7 @@ use runtime::counters::{Counters, NodeCounter};
 use runtime::error::Error;
 use store::disk_space::{DiskSpace, SnapshotShortage};
 use store::manifest::Manifest;
-use store::received_snapshot::{ReceivedSnapshot, SuspectPages};
+use store::received_snapshot::{ReceivedSnapshot, Resumption};
 use store::reply_cache::ReplyCache;
 use store::reservation::Reservation;
 use store::snapshot::PinnedSnapshot;
@@ -42,8 +44,7 @@ pub struct SnapshotReceiver {
     /// The progress of the snapshots that this node sends and receives.
     pub transfers: Arc<Transfers>,
     counters: Arc<Counters<NodeCounter>>,
-    /// Guards the spool. Holds the local pages that an earlier attempt found to be corrupt.
-    suspect_pages: Arc<tokio::sync::Mutex<SuspectPages>>,
+    resumption: Arc<tokio::sync::Mutex<Resumption>>,
 }
 
 /// The reply stream, shared by the futures that send hashes and acknowledgements.
@@ -51,11 +52,11 @@ type Replies<'a> = tokio::sync::Mutex<&'a mut FrameWriter>;
 
 /// The state of a transfer while pages are being received.
 struct ReceiveState {
-    pages: IncomingPages,
     base: Option<PinnedSnapshot>,
     manifest: Manifest,
     version: ClusterVersion,
-    suspect_pages: OwnedMutexGuard<SuspectPages>,
+    /// Has the spool until it is verified, so that an interrupted attempt leaves it open.
+    resumption: OwnedMutexGuard<Resumption>,
     last: u32,
     received: u64,
 }
@@ -72,22 +73,23 @@ impl SnapshotReceiver {
             disk_space,
             transfers: Arc::default(),
             counters,
-            suspect_pages: Arc::default(),
+            resumption: Arc::default(),
         }
     }
 
     /// Removes the spool of an interrupted transfer if it was last written more than `max_age`
     /// ago, in which case the node has caught up by other means.
     pub async fn remove_stale_spool(&self, max_age: Duration) {
-        let suspect_pages = Arc::clone(&self.suspect_pages).try_lock_owned();
+        let resumption = Arc::clone(&self.resumption).try_lock_owned();
         let path = self.dir.join(INCOMING);
         let remove = move || {
-            let Ok(_guard) = suspect_pages else {
+            let Ok(mut resumption) = resumption else {
                 return Ok(());
             };
             let modified = std::fs::metadata(&path).and_then(|found| found.modified());
             let age = modified.ok().and_then(|modified| modified.elapsed().ok());
             if age.is_some_and(|age| age > max_age) {
+                resumption.pages = None;
                 std::fs::remove_file(&path)?;
             }
             std::io::Result::Ok(())
@@ -107,16 +109,14 @@ impl SnapshotReceiver {
         replies: &mut FrameWriter,
         admit: impl FnOnce(Manifest) -> F,
     ) -> Result<ReceivedSnapshot, SnapshotReceiveError> {
-        let suspect_pages = Arc::clone(&self.suspect_pages).lock_owned().await;
+        let resumption = Arc::clone(&self.resumption).lock_owned().await;
         tracing::debug!("snapshot transfer requested by peer");
         let disk_space = Arc::clone(&self.disk_space);
         blocking(move || disk_space.check_snapshot_retry()).await?;
         let dir = self.dir.clone();
-        let (kept, suspect_pages) =
-            blocking(move || (IncomingPages::resume(&dir), suspect_pages)).await;
-        let kept = kept?;
+        let mut resumption = blocking(move || open_kept(&dir, resumption)).await?;
         let base = writer_thread.pin_snapshot().await;
-        let count = kept.as_ref().map_or(0, IncomingPages::len);
+        let count = resumption.pages.as_ref().map_or(0, IncomingPages::len);
         let count = u32::try_from(count).expect("page numbers are 32 bits");
         send(replies, &ReceiverFrame::Ready { kept: count }).await?;
         let SenderFrame::Manifest(manifest) = next(frames).await? else {
@@ -132,23 +132,22 @@ impl SnapshotReceiver {
             pages, kept = count, applied = %manifest.applied,
             "receiving snapshot from the leader"
         );
-        let kept = kept.filter(|kept| kept.page_size() == size);
-        if kept.as_ref().is_some_and(|kept| kept.len() > 0) {
+        if resumption.pages.as_ref().map(IncomingPages::page_size) != Some(size) {
+            let dir = self.dir.clone();
+            let create = move || {
+                resumption.pages = None;
+                resumption.pages = Some(IncomingPages::create(&dir, size)?);
+                Ok::<_, Error>(resumption)
+            };
+            resumption = blocking(create).await?;
+        } else if count > 0 {
             self.counters.count(NodeCounter::TransfersResumed);
         }
-        let (pages, suspect_pages) = match kept {
-            Some(kept) => (Ok(kept), suspect_pages),
-            None => {
-                let dir = self.dir.clone();
-                blocking(move || (IncomingPages::create(&dir, size), suspect_pages)).await
-            }
-        };
         let state = Arc::new(Mutex::new(ReceiveState {
-            pages: pages?,
             base: base.filter(|base| base.page_size() == size),
             manifest,
             version,
-            suspect_pages,
+            resumption,
             last: 0,
             received: 0,
         }));
@@ -157,18 +156,8 @@ impl SnapshotReceiver {
             send_hashes(&state, &replies),
             self.receive_pages((&state, reply_cache), transfer, frames, &replies),
         )?;
-        transfer.phase("verifying");
         let state = Arc::into_inner(state).expect("both futures have completed");
-        let state = state.into_inner();
-        let received = state.received;
-        let applied = state.manifest.applied;
-        let started = Instant::now();
-        let verified = blocking(move || state.verify()).await?;
-        let elapsed = started.elapsed();
-        let bytes = transfer.bytes();
-        tracing::info!(received, bytes, %applied, ?elapsed, "snapshot verified");
-        transfer.phase("installing");
-        Ok(verified)
+        verify(state.into_inner(), transfer, replies.into_inner()).await
     }
 
     /// Purges the log if the rest of the transfer and the installation need its space. If they
@@ -195,7 +184,8 @@ impl SnapshotReceiver {
         let path = self.dir.join(INCOMING);
         let removed = blocking(move || {
             // The next transfer must not begin before this, even if the future is dropped.
-            let _state = lock(&state);
+            let mut state = lock(&state);
+            state.resumption.pages = None;
             disk_call(DiskTarget::Temporary, || std::fs::remove_file(path))
         });
         removed
@@ -254,6 +244,62 @@ impl SnapshotReceiver {
     }
 }
 
+/// Opens the spool of an interrupted transfer, unless it is open. The result is kept even if the
+/// leader has stopped waiting. Blocks.
+fn open_kept(
+    dir: &Path,
+    mut resumption: OwnedMutexGuard<Resumption>,
+) -> Result<OwnedMutexGuard<Resumption>, Error> {
+    if resumption.pages.is_none() || !dir.join(INCOMING).exists() {
+        resumption.pages = IncomingPages::resume(dir)?;
+    }
+    Ok(resumption)
+}
+
+async fn verify(
+    state: ReceiveState,
+    transfer: &Transfer,
+    replies: &mut FrameWriter,
+) -> Result<ReceivedSnapshot, SnapshotReceiveError> {
+    transfer.phase("verifying");
+    let received = state.received;
+    let applied = state.manifest.applied;
+    let all = state.manifest.page_count.0.into();
+    let started = Instant::now();
+    let done = Arc::<AtomicU64>::default();
+    let counter = Arc::clone(&done);
+    let verifying = blocking(move || state.verify(&counter));
+    let verified = with_progress(verifying, (&done, all), transfer, replies).await?;
+    let elapsed = started.elapsed();
+    let bytes = transfer.bytes();
+    tracing::info!(received, bytes, %applied, ?elapsed, "snapshot verified");
+    Ok(verified)
+}
+
+/// Awaits `work`, which counts the pages that it has `done` of `all`. While the count rises,
+/// repeated acknowledgements keep the sender from giving up.
+pub(crate) async fn with_progress<T>(
+    work: impl Future<Output = T>,
+    (done, all): (&AtomicU64, u64),
+    transfer: &Transfer,
+    replies: &mut FrameWriter,
+) -> T {
+    let mut work = std::pin::pin!(work);
+    let mut reported = 0;
+    loop {
+        if let Ok(result) = tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await {
+            return result;
+        }
+        let done = done.load(Ordering::Relaxed);
+        if done > reported {
+            reported = done;
+            transfer.advance(done, all, 0);
+            // Sending the result reports a broken stream.
+            drop(send(replies, &ReceiverFrame::Acknowledged(transfer.bytes())).await);
+        }
+    }
+}
+
 /// Sends the hashes of the local pages in runs, followed by an empty run.
 async fn send_hashes(
     state: &Arc<Mutex<ReceiveState>>,
@@ -277,11 +323,19 @@ async fn send_hashes(
 }
 
 impl ReceiveState {
+    /// The highest spooled page. A shortage of space removes the spool while hashes are being sent.
+    fn last_spooled(&self) -> u32 {
+        self.resumption
+            .pages
+            .as_ref()
+            .map_or(0, IncomingPages::last)
+    }
+
     /// Returns the run of page hashes that starts at page `first`. A spooled page takes precedence
     /// over the local page, and a missing or corrupt page has the zero hash.
     fn hashes(&self, first: u32) -> Result<ReceiverFrame, SnapshotReceiveError> {
         let own = self.base.as_ref().map_or(0, |base| base.page_count().0);
-        let last = own.max(self.pages.last()).min(self.manifest.page_count.0);
+        let last = own.max(self.last_spooled()).min(self.manifest.page_count.0);
         let count = u32::try_from(frame::HASHES_MAX).expect("a small constant");
         let run = first..=last.min(first.saturating_add(count - 1));
         let length = run.clone().count();
@@ -294,10 +348,12 @@ impl ReceiveState {
         hashes.resize(length, PageHash::default());
         for (page, hash) in run.zip(&mut hashes) {
             let page = PageNumber::new(page).expect("page numbers start at 1");
-            let kept = self.pages.hash(page);
-            if let Some(kept) = kept.map_err(SnapshotReceiveError::ReadHashes)? {
+            let spool = self.resumption.pages.as_ref();
+            let kept = spool.map_or(Ok(None), |spool| spool.hash(page));
+            // A page whose hash cannot be read is requested again.
+            if let Some(kept) = kept.unwrap_or(Some(PageHash::default())) {
                 *hash = kept;
-            } else if self.suspect_pages.contains(&page) {
+            } else if self.resumption.suspect_pages.contains(&page) {
                 *hash = PageHash::default();
             }
         }
@@ -311,14 +367,15 @@ impl ReceiveState {
         let all = self.manifest.page_count;
         let own = self.base.as_ref().map_or(0, |base| base.page_count().0);
         let bytes_after = |page| Reservation::of(all.0.saturating_sub(page).into(), size).log;
-        let more_bytes = bytes_after(own.max(self.pages.last()))..=bytes_after(self.last);
+        let more_bytes = bytes_after(own.max(self.last_spooled()))..=bytes_after(self.last);
         let mut main_bytes = all.file_bytes(size);
         if self.version >= ClusterVersion::V0_5 {
             // The new pages move out of the spool, so only those of one step exist twice.
             let own_bytes = PageCount(own).file_bytes(size);
             main_bytes = main_bytes.min(own_bytes + disk_space.install_step_bytes());
         }
-        disk_space.check_snapshot(main_bytes, self.pages.file_bytes(), more_bytes)
+        let spool = self.resumption.pages.as_ref().expect(HAS_SPOOL);
+        disk_space.check_snapshot(main_bytes, spool.file_bytes(), more_bytes)
     }
 
     /// Writes a pages frame to the spool. Returns the last page number in the frame, the page count
@@ -326,6 +383,7 @@ impl ReceiveState {
     fn take(&mut self, bytes: &Bytes) -> Result<(u32, u32, u64), SnapshotReceiveError> {
         let size = self.manifest.page_size;
         let all = self.manifest.page_count;
+        let spool = self.resumption.pages.as_mut().expect(HAS_SPOOL);
         let mut count = 0;
         for (number, image) in Pages::decode(bytes, size)?.iter() {
             let page = PageNumber::new(number).filter(|page| {
@@ -333,7 +391,7 @@ impl ReceiveState {
             });
             let page = page.ok_or(SnapshotReceiveError::UnexpectedPage(number))?;
             self.last = number;
-            self.pages.put(page, image)?;
+            spool.put(page, image)?;
             count += 1;
         }
         self.received += count;
@@ -342,22 +400,24 @@ impl ReceiveState {
 
     /// Syncs the spool, then reads every spooled and local page again to verify that together they
     /// form the database that the manifest describes.
-    fn verify(mut self) -> Result<ReceivedSnapshot, SnapshotReceiveError> {
+    fn verify(mut self, done: &AtomicU64) -> Result<ReceivedSnapshot, SnapshotReceiveError> {
         let size = self.manifest.page_size;
-        self.pages.sync()?;
+        let pages = self.resumption.pages.take().expect(HAS_SPOOL);
+        pages.sync()?;
         tracing::debug!("snapshot spool synced");
         // If the spool is corrupt, the next attempt keeps the pages that are still intact.
-        let header = self.pages.check_header();
+        let header = pages.check_header();
         header.map_err(SnapshotReceiveError::CorruptSpoolHeader)?;
         let mut sum = DatabaseHash::default();
         let mut image = vec![0; size.len()];
-        let mut corrupt = SuspectPages::new();
+        let mut corrupt = BTreeSet::new();
         for number in 1..=self.manifest.page_count.0 {
             let page = PageNumber::new(number).expect("page numbers start at 1");
             if page == size.lock_byte_page() {
                 continue;
             }
-            let spooled = self.pages.reread(page);
+            done.store(number.into(), Ordering::Relaxed);
+            let spooled = pages.reread(page);
             let spooled = spooled.map_err(SnapshotReceiveError::CorruptSpoolPage)?;
             if let Some(hash) = spooled {
                 sum = sum.with(hash);
@@ -381,7 +441,7 @@ impl ReceiveState {
                 count,
                 "local pages are corrupt; requesting them in the next snapshot transfer"
             );
-            self.suspect_pages.append(&mut corrupt);
+            self.resumption.suspect_pages.append(&mut corrupt);
             return Err(SnapshotReceiveError::CorruptPage(first));
         }
         if sum != self.manifest.hash {
@@ -389,10 +449,10 @@ impl ReceiveState {
         }
         Ok(ReceivedSnapshot {
             manifest: self.manifest,
-            pages: self.pages,
+            pages,
             base: self.base,
             version: self.version,
-            suspect_pages: self.suspect_pages,
+            resumption: self.resumption,
         })
     }
 }
@@ -416,3 +476,5 @@ async fn send(
 
 /// How long the spool of an interrupted transfer is kept. Retries normally start within seconds.
 pub const SPOOL_RETENTION: Duration = Duration::from_secs(600);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+const HAS_SPOOL: &str = "no page is received after the spool is removed";

@@ -349,11 +349,12 @@ const WINDOW_MIN: u64 = 512 << 10;
 const WINDOW_MAX: u64 = 8 << 20;
 /// The number of frames that are read and compressed ahead of the frame being sent.
 const FRAMES_AHEAD: usize = 2;
-/// The peer may first have to read the spool of an interrupted transfer.
+/// A restarted peer first reads its spool. If that takes longer, a later attempt finds it done.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The peer reads its hashes from memory.
 const HASHES_TIMEOUT: Duration = Duration::from_secs(30);
-/// Verifying and installing several GiB takes minutes on a slow disk.
+/// The longest time without progress. A peer reports none during a sync, and 0.4.0 none after the
+/// last page.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// A receiver that accepts no data for this long is stuck; a dead connection times out sooner.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);

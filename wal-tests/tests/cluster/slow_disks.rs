@@ -100,6 +100,36 @@ fn assert_failovers<const NODES: usize>(rounds: &[[u64; NODES]]) {
 
 #[test]
 #[ignore = "long: cargo test-all"]
+fn transfer_lasts_while_the_installation_advances() {
+    simulated(|| {
+        // With these segments, the installation syncs after every fourth page.
+        let mut cluster = InProcessCluster::start(1, 1, |options| {
+            options.database.log_segment_bytes = 64 << 10;
+            options.database.log_tail_bytes = 0;
+        });
+        let _ = cluster.commit(0, &[TABLE, "INSERT INTO t VALUES(zeroblob(4000000))"]);
+        let purging = cluster.at(0, |node| async move { node.admin().snapshot(0).await });
+        cluster.join(purging).unwrap();
+        cluster.start_node(1);
+        cluster.set_disk_speed(1, DiskSpeed::Delayed(Duration::from_secs(3)));
+        let installed_percent = |node| {
+            let transfer = cluster.status(node).transfers.pop()?;
+            (transfer.phase == "installing").then_some(transfer.percent)
+        };
+        // The sender gives up after 600 s without progress.
+        let mut percents = Vec::new();
+        for _ in 0..80 {
+            sleep(Duration::from_secs(10));
+            percents.extend(installed_percent(0).and(installed_percent(1)));
+        }
+        assert!(percents.len() > 63 && percents.is_sorted(), "{percents:?}");
+        assert!(percents.last() > Some(&80), "{percents:?}");
+        assert_rows(&cluster, 1);
+    });
+}
+
+#[test]
+#[ignore = "long: cargo test-all"]
 fn three_nodes_fail_over_at_any_sync_delay() {
     simulated(|| {
         assert_failovers(&[
