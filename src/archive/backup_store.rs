@@ -101,8 +101,8 @@ pub struct BackupStore {
     runtime: StoreRuntime,
     objects: ObjectClient,
     path: Path,
-    /// False for a directory, where the label is stored in a separate file.
-    has_metadata: bool,
+    /// The backup in a directory, where the label is stored in a separate file.
+    file: Option<PathBuf>,
     upload_bytes: usize,
 }
 
@@ -119,7 +119,10 @@ impl BackupStore {
             runtime,
             objects,
             path: Path::parse(path).map_err(|error| open_error(address, &error))?,
-            has_metadata: !matches!(address, BackupAddress::Directory { .. }),
+            file: match address {
+                BackupAddress::Directory { dir, name } => Some(dir.join(name)),
+                _ => None,
+            },
             upload_bytes: usize::MAX,
         })
     }
@@ -131,6 +134,12 @@ impl BackupStore {
             upload_bytes,
             ..self
         }
+    }
+
+    /// The path of the backup, if it is a local file.
+    #[must_use]
+    pub fn file(&self) -> Option<&std::path::Path> {
+        self.file.as_deref()
     }
 
     /// The key of the backup whose file name has this prefix.
@@ -162,7 +171,7 @@ impl BackupStore {
             label: None,
             is_modified: false,
         };
-        if self.has_metadata {
+        if self.file.is_none() {
             let label = head.attributes.get(&Attribute::Metadata(LABEL.into()));
             stored.label = label.map(|label| label.as_ref().to_owned());
         } else if let Some(file) = self.find(&self.label_path(prefix), false)? {
@@ -202,9 +211,9 @@ impl BackupStore {
         write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> Result<(), Error> {
         let path = self.prefixed(prefix);
-        let mut multipart = self.begin(&path, label.filter(|_| self.has_metadata), bytes)?;
+        let mut multipart = self.begin(&path, label.filter(|_| self.file.is_none()), bytes)?;
         write(&mut multipart).map_err(Error::file(path.as_ref().as_ref()))?;
-        let file_label = label.filter(|_| !self.has_metadata);
+        let file_label = label.filter(|_| self.file.is_some());
         // A crash must not leave a first backup without an owner.
         if let Some(label) = file_label
             && self.find(&path, true)?.is_none()

@@ -316,6 +316,7 @@ impl Cluster {
                         unavailable = Some(error);
                     }
                     Attempt::Draining(left) => return Err(ClientError::Draining(left)),
+                    Attempt::Unreadable(error) => return Err(unknown_outcome.unwrap_or(error)),
                     Attempt::NotSent(source) => failures.push((url, source)),
                     Attempt::Interrupted(source) => {
                         is_interrupted = true;

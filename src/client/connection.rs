@@ -37,6 +37,8 @@ pub(crate) enum Attempt<T> {
     Rejected(StatusCode, String),
     /// The member that is to be removed still has this many replicas of named databases.
     Draining(u64),
+    /// The body could not be read to its end, so the node has not executed the request.
+    Unreadable(ClientError),
     /// The request certainly did not reach the node.
     NotSent(ConnectionError),
     /// The request may have reached the node, but no complete response arrived.
@@ -141,6 +143,10 @@ impl Connection {
                     Err(error) => Attempt::Interrupted(ConnectionError::Http(error.into())),
                 },
                 Ok(response) => rejection(response),
+                Err(ureq::Error::Io(error)) => match error.downcast() {
+                    Ok(error) => Attempt::Unreadable(error),
+                    Err(error) => classify(ureq::Error::Io(error)),
+                },
                 Err(error) => classify(error),
             };
             // The receiver is gone if the request was cancelled or abandoned.

@@ -267,16 +267,6 @@ pub enum UsageError {
     /// The temporary directory for a restored database cannot be created.
     #[error("cannot create a temporary directory: {0}; name a writable one with --scratch")]
     ScratchDir(io::Error),
-    /// The database file to load has a non-empty WAL.
-    #[error(
-        "{path}: some changes are only in {path}-wal; stop the program that uses the database, or \
-         checkpoint it: sqlite3 {path} 'PRAGMA wal_checkpoint(TRUNCATE)'",
-        path = file.display()
-    )]
-    UncheckpointedWal {
-        /// The database file.
-        file: PathBuf,
-    },
     /// `members finalize` was given a node.
     #[error("an upgrade is finalized for the whole cluster; omit the node")]
     UnexpectedNode,

@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use archive::SourceFile;
 use flate2::read::GzDecoder;
 use serde_json::{Value, json};
 
@@ -155,7 +156,7 @@ pub(crate) fn upload(
     Ok((response.node, json!(notices)))
 }
 
-/// Rejects a file that is not a regular file, is empty, or has changes that are only in its WAL.
+/// Rejects a file that is not a regular file, is empty, or has an unusable WAL or journal.
 pub(crate) fn check(file: &Path) -> Result<(), ClientError> {
     let metadata = fs::metadata(file).map_err(ClientError::file(file))?;
     if !metadata.is_file() {
@@ -164,15 +165,9 @@ pub(crate) fn check(file: &Path) -> Result<(), ClientError> {
     if metadata.len() == 0 {
         return Err(UsageError::EmptyFile(file.to_owned()).into());
     }
-    let mut wal = file.to_owned().into_os_string();
-    wal.push("-wal");
-    let wal = PathBuf::from(wal);
-    // A header alone has no changes. The copy of a mounted WAL has that size.
-    if fs::metadata(&wal).is_ok_and(|found| found.len() > wal::format::WAL_HEADER_BYTES as u64) {
-        let file = file.to_owned();
-        return Err(UsageError::UncheckpointedWal { file }.into());
-    }
-    Ok(())
+    SourceFile::open(file)
+        .map(drop)
+        .map_err(ClientError::file(file))
 }
 
 /// Whether a file starts with the SQLite header, after gzip decompression if necessary.

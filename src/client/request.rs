@@ -1,9 +1,10 @@
 //! An HTTP request that can be sent repeatedly, to different nodes.
 
-use std::fs::File;
-use std::path::PathBuf;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use archive::SourceFile;
 use indicatif::ProgressBar;
 use serde_json::Value;
 use ureq::http::header::CONTENT_TYPE;
@@ -125,12 +126,32 @@ impl Request {
             }
             Content::File(path, bar) => {
                 bar.set_position(0);
-                let file = bar.wrap_read(File::open(path)?);
+                let file = SourceFile::open(&path).map_err(|error| unreadable(&path, error))?;
+                bar.set_length(file.size_bytes());
+                let file = bar.wrap_read(FileBody { file, path });
                 let request = request.header(CONTENT_TYPE, "application/octet-stream");
                 agent.run(request.body(ureq::SendBody::from_owned_reader(file))?)
             }
         }
     }
+}
+
+/// A file in a request, whose errors can be told from those of the connection.
+struct FileBody {
+    file: SourceFile,
+    path: PathBuf,
+}
+
+impl Read for FileBody {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.file
+            .read(buffer)
+            .map_err(|error| unreadable(&self.path, error))
+    }
+}
+
+fn unreadable(path: &Path, error: io::Error) -> io::Error {
+    io::Error::other(ClientError::file(path)(error))
 }
 
 /// Reads the whole response body as text.

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::time::Duration;
 
-use archive::{BackupStore, Catalog, ClusterName, Store, Tag, TagKind, Target};
+use archive::{BackupStore, Catalog, ClusterName, SourceFile, Store, Tag, TagKind, Target};
 use host::DatabaseId;
 use tokio::runtime::Handle;
 use wal::{CatalogLocation, ClusterId, Settings};
@@ -126,8 +126,11 @@ impl Task {
         );
         ClusterName::check(self.recorded_name()?.as_ref(), self.name.as_ref())?;
         match &self.source {
-            RestoreSource::File(path) => self.load(File::open(path)?, None, watchdog)?,
-            RestoreSource::BackupStore(store) => self.load(store.get()?, None, watchdog)?,
+            RestoreSource::File(path) => self.load(SourceFile::open(path)?, None, watchdog)?,
+            RestoreSource::BackupStore(store) => match store.file() {
+                Some(path) => self.load(SourceFile::open(path)?, None, watchdog)?,
+                None => self.load(store.get()?, None, watchdog)?,
+            },
             RestoreSource::Archive(store) => {
                 let (file, settings) =
                     self.download(&Catalog::load(&store.cached())?, &watchdog)?;

@@ -34,6 +34,7 @@ mod page_check;
 mod readers;
 mod recovery;
 mod shrink;
+mod source_file;
 mod statistics;
 mod submitted;
 mod tidy;

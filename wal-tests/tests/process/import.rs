@@ -51,6 +51,60 @@ fn create_file(dir: &Path, name: &str, statements: &str) -> PathBuf {
 }
 
 #[test]
+fn every_entrance_includes_the_commits_in_the_wal() {
+    let dir = scratch::on_disk();
+    let setup = "PRAGMA journal_mode = WAL; CREATE TABLE t(v); INSERT INTO t VALUES(100); \
+                 CREATE TABLE last(v)";
+    let file = create_file(dir.path(), "app.db", setup);
+    let program = Connection::open(&file).unwrap();
+    program.execute_batch("INSERT INTO t VALUES(400)").unwrap();
+    let contents =
+        || ["app.db", "app.db-wal"].map(|name| std::fs::read(dir.path().join(name)).unwrap());
+    let before = contents();
+    let config = dir.path().join("restore.json");
+    let location = json!({ "dir": dir.path(), "name": "app.db" });
+    let text = json!({ "version": 1, "type": "file", "sub": location }).to_string();
+    std::fs::write(&config, text).unwrap();
+
+    for (source, command) in [
+        (&file, ["import", "-replace"]),
+        (&config, ["restore", "-yes"]),
+    ] {
+        let flags = ["-auto-restore", source.to_str().unwrap()];
+        let cluster = ProcessCluster::start(1, &Formation::Join, &flags);
+        assert_eq!(rows(&cluster, "SELECT sum(v) FROM t"), json!([[500]]));
+        let address = cluster.address(0);
+        let _ = cluster
+            .client()
+            .execute_sql(address, "DROP TABLE t")
+            .expect_success();
+        let loaded = run(&[&command[..], &["-host", address, file.to_str().unwrap()]].concat());
+        assert!(loaded.status.success(), "{loaded:?}");
+        assert_eq!(rows(&cluster, "SELECT sum(v) FROM t"), json!([[500]]));
+    }
+    assert!(contents() == before);
+
+    // This defect shows only during the upload.
+    std::fs::write(&file, &before[0][..9000]).unwrap();
+    let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let failed = run(&[
+        "import",
+        "-host",
+        cluster.address(0),
+        file.to_str().unwrap(),
+    ]);
+    let printed = String::from_utf8_lossy(&failed.stderr);
+    assert!(
+        printed.contains("lacks pages") && !printed.contains("unknown"),
+        "{printed}"
+    );
+    assert_eq!(
+        rows(&cluster, "SELECT count(*) FROM sqlite_schema"),
+        json!([[0]])
+    );
+}
+
+#[test]
 fn foreign_files_load_with_remarks() {
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let dir = scratch::on_disk();

@@ -64,6 +64,21 @@ fn copies_under_a_busy_writer_are_valid_and_complete() {
     }
 }
 
+#[test]
+fn mounted_file_is_a_source_for_a_load_while_a_program_commits() {
+    let Some(fixture) = Fixture::start(1, &[]) else {
+        return;
+    };
+    fixture.write(FILL);
+    for (commits, mount) in (0..).zip([fixture.mount(), fixture.mount_directory()]) {
+        let mut source = archive::SourceFile::open(&mount.dir().join("mnt/default.db")).unwrap();
+        assert_eq!(shell(&mount).run(COMMIT), "");
+        let mut copy = File::create(mount.dir().join("copy.db")).unwrap();
+        std::io::copy(&mut source, &mut copy).unwrap();
+        assert_eq!(counter_in(&mount, "copy.db"), commits);
+    }
+}
+
 /// Python's `tarfile` and Go's `archive/tar` work like this.
 #[test]
 fn copy_fits_the_size_that_was_seen_before_the_open() {
