@@ -16,7 +16,7 @@ use crate::error::{DatabaseError, Result};
 use crate::operations::ArchiveView;
 use crate::operations::Commit;
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
-use runtime::checks::{Check, Effect, Problem};
+use runtime::checks::{Check, Effect, Problem, Severity};
 use runtime::health_report::{ScrubAges, VerificationAges};
 use transport::{GroupId, Priority};
 
@@ -354,10 +354,17 @@ pub(crate) struct DatabaseProblem {
 
 impl DatabaseProblem {
     /// Orders the problems that the node `own` knows. Those on which a quorum depends come first,
-    /// and among them its own, so that every impaired replica is reported by some node.
-    pub(crate) fn priority(&self, own: &str) -> (bool, bool) {
+    /// and among them its own, so that every impaired replica is reported by some node. A mere
+    /// warning never hides a problem that breaks a promise.
+    pub(crate) fn priority(&self, own: &str) -> (bool, bool, bool, bool) {
         let effect = Check::effect_of(&self.check, Some(self.problem.severity));
-        (!effect.is_some_and(Effect::impairs), self.node != own)
+        let is_warning = self.problem.severity == Severity::Warning;
+        (
+            !effect.is_some_and(Effect::impairs),
+            effect.is_none(),
+            self.node != own,
+            is_warning,
+        )
     }
 }
 
@@ -382,6 +389,21 @@ mod tests {
         let bytes = encode(&call.to_request());
         assert_eq!(decode::<Value>(&bytes).unwrap(), *expected);
         assert_eq!(encode(&decode::<Request>(&bytes).unwrap()), bytes);
+    }
+
+    #[test]
+    fn warning_ranks_below_a_broken_promise() {
+        let priority = |check: Check| {
+            let problem = DatabaseProblem {
+                database: "acme".to_owned(),
+                node: "1".to_owned(),
+                check: check.name().to_owned(),
+                problem: Problem::warning("", ""),
+            };
+            problem.priority("1")
+        };
+        assert!(priority(Check::DiskSlow) < priority(Check::MountLease));
+        assert!(priority(Check::MountLease) < priority(Check::MountCommit));
     }
 
     #[test]
