@@ -303,6 +303,7 @@ impl RaftHandler {
             transfer,
             frames,
             replies,
+            self.consensus.cluster_version(),
             admit,
         );
         let mut received = arriving.await?;

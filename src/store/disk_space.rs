@@ -511,6 +511,11 @@ impl DiskSpace {
         }
     }
 
+    /// Ends that report, and allows the next transfer.
+    pub fn clear_snapshot_shortage(&self) {
+        *self.snapshot_shortage.lock() = None;
+    }
+
     /// Rejects a transfer that would only fill the disk again. Blocks.
     pub fn check_snapshot_retry(&self) -> Result<(), SnapshotShortage> {
         let last = *self.snapshot_shortage.lock();
@@ -520,7 +525,7 @@ impl DiskSpace {
                 self.purge_requests.request(shortage.retry_bytes);
                 return Err(shortage);
             }
-            *self.snapshot_shortage.lock() = None;
+            self.clear_snapshot_shortage();
         }
         Ok(())
     }
@@ -552,7 +557,7 @@ impl DiskSpace {
 
     /// Releases the reservations of all entries up to and including `index`.
     pub fn release(&self, index: u64) {
-        *self.snapshot_shortage.lock() = None;
+        self.clear_snapshot_shortage();
         let mut reservations = self.reservations.lock();
         reservations.release(index);
         self.accepted.set(reservations.sum.all());

@@ -23,6 +23,8 @@ pub struct Resumption {
     pub suspect_pages: BTreeSet<PageNumber>,
     /// The open spool. Indexing it again would read all of it, while the leader's WAL grows.
     pub pages: Option<IncomingPages>,
+    /// The cluster version of the last attempt, which decides how much disk space it needs.
+    pub version: ClusterVersion,
 }
 
 /// A complete, verified snapshot: the received pages, plus a pinned local snapshot that supplies
@@ -34,8 +36,6 @@ pub struct ReceivedSnapshot {
     pub pages: IncomingPages,
     /// The local state that supplies the other pages, if there is a database.
     pub base: Option<PinnedSnapshot>,
-    /// The cluster version that this node had adopted when it checked the disk space.
-    pub version: ClusterVersion,
     /// Grants exclusive access to the spool file.
     pub resumption: OwnedMutexGuard<Resumption>,
 }
@@ -54,7 +54,6 @@ impl ReceivedSnapshot {
             manifest,
             mut pages,
             base,
-            version,
             mut resumption,
         } = self;
         if let Some((base, current)) = base.as_ref().zip(current) {
@@ -82,7 +81,7 @@ impl ReceivedSnapshot {
             }
         }
         drop(base);
-        let spool = pages.finalize(dir, manifest, version)?;
+        let spool = pages.finalize(dir, manifest, resumption.version)?;
         resumption.suspect_pages.clear();
         Ok(spool)
     }

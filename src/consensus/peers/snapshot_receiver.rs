@@ -54,7 +54,6 @@ type Replies<'a> = tokio::sync::Mutex<&'a mut FrameWriter>;
 struct ReceiveState {
     base: Option<PinnedSnapshot>,
     manifest: Manifest,
-    version: ClusterVersion,
     /// Has the spool until it is verified, so that an interrupted attempt leaves it open.
     resumption: OwnedMutexGuard<Resumption>,
     last: u32,
@@ -99,18 +98,23 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Receives and verifies a snapshot. `admit` validates its manifest, and returns this node's
-    /// cluster version. The caller installs the snapshot and sends the result frame.
+    /// Receives and verifies a snapshot. `admit` validates its manifest, and may raise this
+    /// node's `version`. The caller installs the snapshot and sends the result frame.
     pub async fn receive<F: Future<Output = Result<ClusterVersion, SnapshotReceiveError>>>(
         &self,
         (writer_thread, reply_cache): (&WriterHandle, &Arc<ReplyCache>),
         transfer: &Transfer,
         frames: &mut FrameReader,
         replies: &mut FrameWriter,
+        version: ClusterVersion,
         admit: impl FnOnce(Manifest) -> F,
     ) -> Result<ReceivedSnapshot, SnapshotReceiveError> {
-        let resumption = Arc::clone(&self.resumption).lock_owned().await;
+        let mut resumption = Arc::clone(&self.resumption).lock_owned().await;
         tracing::debug!("snapshot transfer requested by peer");
+        // What did not fit before an upgrade was finalized may fit now.
+        if std::mem::replace(&mut resumption.version, version) < version {
+            self.disk_space.clear_snapshot_shortage();
+        }
         let disk_space = Arc::clone(&self.disk_space);
         blocking(move || disk_space.check_snapshot_retry()).await?;
         let dir = self.dir.clone();
@@ -123,7 +127,7 @@ impl SnapshotReceiver {
             return Err(SnapshotReceiveError::MissingManifest);
         };
         let manifest = Manifest::decode(&manifest)?;
-        let version = admit(manifest.clone()).await?;
+        resumption.version = admit(manifest.clone()).await?;
         transfer.at(manifest.applied.index, None);
         transfer.phase("comparing");
         let pages = manifest.page_count.0;
@@ -146,7 +150,6 @@ impl SnapshotReceiver {
         let state = Arc::new(Mutex::new(ReceiveState {
             base: base.filter(|base| base.page_size() == size),
             manifest,
-            version,
             resumption,
             last: 0,
             received: 0,
@@ -369,7 +372,7 @@ impl ReceiveState {
         let bytes_after = |page| Reservation::of(all.0.saturating_sub(page).into(), size).log;
         let more_bytes = bytes_after(own.max(self.last_spooled()))..=bytes_after(self.last);
         let mut main_bytes = all.file_bytes(size);
-        if self.version >= ClusterVersion::V0_5 {
+        if self.resumption.version >= ClusterVersion::V0_5 {
             // The new pages move out of the spool, so only those of one step exist twice.
             let own_bytes = PageCount(own).file_bytes(size);
             main_bytes = main_bytes.min(own_bytes + disk_space.install_step_bytes());
@@ -451,7 +454,6 @@ impl ReceiveState {
             manifest: self.manifest,
             pages,
             base: self.base,
-            version: self.version,
             resumption: self.resumption,
         })
     }

@@ -8,12 +8,13 @@ use serde_json::{Value, json};
 use wal_tests::client::Outcome;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::{self, run};
-use wal_tests::scratch;
 use wal_tests::third_party::copy;
+use wal_tests::{databases, scratch};
 
 use super::fixture::{
     Archive, assert_contains, insert, kill_all, printed, rows, start, wait_healthy, wait_problem,
 };
+use crate::disk_full::Disk;
 use crate::security::raw;
 
 #[test]
@@ -58,7 +59,8 @@ fn directory_that_0_3_0_upgraded_opens_and_replicates() {
 #[test]
 fn upgraded_cluster_keeps_its_version_until_it_is_finalized() {
     let example = unpack("0.3.0-upgraded");
-    let mut cluster = ProcessCluster::prepare(3, &Formation::Join, &["-confirm-move"]);
+    let flags = ["-confirm-move", "-log-segment=1048576", "-log-tail=0"];
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Join, &flags);
     copy(&example.path().join("node"), cluster.data_dir(0));
     cluster.start_all(&Formation::Join);
     // Release 0.4.0 reads only version 2 of the identity file.
@@ -74,8 +76,27 @@ fn upgraded_cluster_keeps_its_version_until_it_is_finalized() {
     assert_contains(&finalize().unwrap_err(), "node3 does not respond");
     assert_eq!(formats(&cluster), [2; 3]);
 
+    // The node returns with an empty disk, which is too small for two copies.
+    databases::execute(&host, "default", "CREATE TABLE large(v)");
+    for _ in 0..12 {
+        databases::execute(
+            &host,
+            "default",
+            "INSERT INTO large VALUES(zeroblob(4000000))",
+        );
+    }
+    for address in &cluster.addresses()[..2] {
+        cluster
+            .client()
+            .post(address, "/snapshot", "", b"")
+            .unwrap();
+    }
+    let disk = Disk::mount(cluster.data_dir(2), 84 << 20);
     cluster.start_node(2);
-    assert_contains(&status(), "The cluster is healthy");
+    match disk {
+        Some(_) => cluster.wait_log(2, "cannot catch up"),
+        None => cluster.wait_ready(2),
+    }
     assert_contains(&finalize().unwrap(), "The upgrade is finalized.");
     assert_eq!(formats(&cluster), [3; 3]);
     assert!(!status().contains("finalize"));
