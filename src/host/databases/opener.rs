@@ -144,9 +144,10 @@ impl Opener {
             return Ok(DatabaseGuard::new(&replica, purpose));
         }
         if if_broken == IfBroken::Fail && self.inventory.is_broken(key) {
-            return Err(DatabaseError::unavailable(
-                "the replica on this node awaits its repair",
-            ));
+            return Err(DatabaseError::Unavailable(format!(
+                "the replica on node {} awaits its repair",
+                self.nodes.own()
+            )));
         }
         let place = match key.uuid {
             DatabaseId::CATALOG => None,
