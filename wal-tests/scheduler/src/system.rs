@@ -9,6 +9,8 @@
 #![allow(missing_docs)]
 
 use std::ffi::{CStr, c_char, c_int, c_long, c_uint, c_void};
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
 use std::ptr;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
@@ -33,6 +35,23 @@ macro_rules! real {
         let found = unsafe { std::mem::transmute::<*mut c_void, $type>(found) };
         found
     }};
+}
+
+/// Executes this program again without address space randomization, if that is on and the system
+/// permits it. Libraries that hash addresses would otherwise let two runs of one seed differ.
+pub fn restart_with_fixed_addresses() {
+    const QUERY: libc::c_ulong = 0xffff_ffff;
+    // SAFETY: this argument changes nothing.
+    let current = unsafe { libc::personality(QUERY) };
+    let fixed = current | libc::ADDR_NO_RANDOMIZE;
+    // SAFETY: the flag affects only later executions.
+    if fixed != current && unsafe { libc::personality(fixed.cast_unsigned().into()) } != -1 {
+        let program = std::env::current_exe().expect("failed to locate the current executable");
+        let error = Command::new(program)
+            .args(std::env::args_os().skip(1))
+            .exec();
+        panic!("failed to restart the simulation: {error}");
+    }
 }
 
 fn find(known: &AtomicPtr<c_void>, name: &CStr) -> *mut c_void {

@@ -146,6 +146,7 @@ pub fn main(arguments: impl IntoIterator<Item = String>) -> ExitCode {
 }
 
 fn run_single(options: &Options) -> ExitCode {
+    scheduler::system::restart_with_fixed_addresses();
     // A watchdog outside the simulation ends a run that blocks in real time.
     std::thread::spawn(|| {
         std::thread::sleep(TIMEOUT);
