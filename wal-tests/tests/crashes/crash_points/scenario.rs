@@ -432,8 +432,10 @@ pub(crate) fn multi_node() -> Vec<NodeTrace> {
     }
     scenario.without_writes(
         |cluster| {
+            purge_log(cluster);
             cluster.start_node(2);
             cluster.wait_ready(2);
+            cluster.wait_log(2, "snapshot verified");
         },
         |_| (),
     );
@@ -468,6 +470,18 @@ pub(crate) fn multi_node() -> Vec<NodeTrace> {
     });
     scenario.sql(&rows("t", 3000, 4, 300));
     scenario.end()
+}
+
+/// Purges the start of the first node's log, so that a new node needs a snapshot.
+fn purge_log(cluster: &mut ProcessCluster) {
+    cluster.wait("the log to be purged", |cluster| {
+        let (client, address) = (cluster.client(), cluster.address(0));
+        drop(client.post(address, "/snapshot?trailing_logs=0", "", b""));
+        let purged = client.json(address, "/status?key=wallaby.purged_index")?;
+        (purged.as_u64() > Some(0))
+            .then_some(())
+            .ok_or(purged.to_string())
+    });
 }
 
 fn wait_voter(cluster: &mut ProcessCluster, name: &str) {
