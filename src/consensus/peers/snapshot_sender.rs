@@ -351,7 +351,7 @@ const WINDOW_MAX: u64 = 8 << 20;
 const FRAMES_AHEAD: usize = 2;
 /// A restarted peer first reads its spool. If that takes longer, a later attempt finds it done.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The peer reads its hashes from memory.
+/// Applies to each run of hashes, for which the peer reads no pages.
 const HASHES_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest time without progress. A peer reports none during a sync, and 0.4.0 none after the
 /// last page.
