@@ -11,7 +11,7 @@
 
 pub mod batch;
 mod lanes;
-pub mod mount_lock;
+pub mod submit_lock;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -28,7 +28,6 @@ use crate::waiters::{Waiter, Waiters, WriteResult};
 use crate::writer_thread::{Job, Load, LoadKind, WriterHandle};
 use batch::{Executed, LockRequest, Outcome, Pending, Turn, WriteBatch, waiters_of};
 use lanes::Lanes;
-use mount_lock::MountTurn;
 use mutants::{self, Bug};
 use raft_log::LeaderId;
 use runtime::active_requests;
@@ -39,6 +38,7 @@ use runtime::pool::{Permit, Share};
 use runtime::requests::{LeaderError, RequestError, SqlResponse};
 use runtime::tasks::Tasks;
 use sql::{CancelToken, Program, Reply};
+use submit_lock::SubmitTurn;
 
 /// The entry point of the write path.
 pub struct WriteQueue {
@@ -62,9 +62,9 @@ struct State {
     deferred: Vec<Pending>,
     /// When the running batch started, and its waiters.
     running: Option<(Instant, Waiters)>,
-    /// Whether a `Job::Writes` is queued or running on the writer thread, or a mount has the turn.
+    /// Whether a `Job::Writes` is queued or running on the writer thread, or the turn is lent.
     is_scheduled: bool,
-    mount_turn: Option<MountTurn>,
+    submit_turn: Option<SubmitTurn>,
     is_closed: bool,
     delay: GroupCommitDelay,
 }
@@ -351,7 +351,7 @@ impl WriteQueue {
     /// Has the writer thread take a turn, behind its other jobs, if anything is queued.
     fn schedule(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
         let has_requests = state.lanes.writes() + state.lanes.begins() > 0;
-        if has_requests && let Some(turn) = &mut state.mount_turn {
+        if has_requests && let Some(turn) = &mut state.submit_turn {
             turn.recall();
         }
         let is_due = !state.is_scheduled && has_requests;
@@ -436,7 +436,7 @@ impl WriteQueue {
 
     fn start_locked_turn(self: &Arc<Self>, request: LockRequest) -> Option<Turn> {
         let turn = match (self.leadership.leading(), request) {
-            (Some(leader), LockRequest::Mount(client, grantee)) => {
+            (Some(leader), LockRequest::Submit(client, grantee)) => {
                 self.grant(leader, client, grantee);
                 return None;
             }

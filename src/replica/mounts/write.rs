@@ -19,7 +19,7 @@ use runtime::blocking::blocking;
 use runtime::requests::LeaderError;
 use store::disk_space::reserve;
 use store::hold_timer::HoldTimer;
-use store::write::mount_lock::MountLock;
+use store::write::submit_lock::SubmitLock;
 use store::writer_thread::Job;
 use store::writer_thread::submit::{Rejection, Submit};
 use wal::PageNumber;
@@ -60,7 +60,7 @@ fn record(link: &Link<'_>, rejection: &Rejection) -> String {
     rejection.to_string()
 }
 
-async fn acquire(link: &Link<'_>, reclaims: bool) -> Result<MountLock, Disconnect> {
+async fn acquire(link: &Link<'_>, reclaims: bool) -> Result<SubmitLock, Disconnect> {
     let mounts = link.mounts;
     if reclaims {
         mounts.settings_leader.apply_flags().await?;
@@ -68,7 +68,7 @@ async fn acquire(link: &Link<'_>, reclaims: bool) -> Result<MountLock, Disconnec
         mounts.settings_leader.check_writable().await?;
     }
     let (grantee, granted) = oneshot::channel();
-    if mounts.writes.lock_for_mount(link.client.key(), grantee)
+    if mounts.writes.lock_for_submit(link.client.key(), grantee)
         || mounts.transactions.lock_holder().is_some()
     {
         notify(link, LockEvent::Queued)?;
@@ -79,7 +79,7 @@ async fn acquire(link: &Link<'_>, reclaims: bool) -> Result<MountLock, Disconnec
 /// Serves transactions until the mount returns the lock, or exceeds a limit while others wait.
 async fn hold(
     link: &Link<'_>,
-    lock: &Arc<MountLock>,
+    lock: &Arc<SubmitLock>,
     messages: &mut mpsc::Receiver<MountMessage>,
 ) -> Result<(), Disconnect> {
     let recall = link.mounts.mount_registry.recall.notified();
@@ -157,7 +157,7 @@ async fn revocation(
 
 async fn commit(
     link: &Link<'_>,
-    lock: &Arc<MountLock>,
+    lock: &Arc<SubmitLock>,
     submission: Submission,
     upload: PageUpload,
 ) -> Result<(), Disconnect> {

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::mount_lock::Grantee;
+use super::submit_lock::Grantee;
 use crate::hold_timer::HoldTimer;
 use crate::reply_cache::{CacheLookup, ReplyCache};
 use crate::transaction::TransactionJob;
@@ -38,15 +38,15 @@ pub(crate) struct Pending {
 pub enum LockRequest {
     /// A session begins an interactive transaction.
     Transaction(Box<Begin>),
-    /// A mount of this client wants to write.
-    Mount(ClientKey, Grantee),
+    /// A mount or a load of this client has pages to commit.
+    Submit(ClientKey, Grantee),
 }
 
 impl LockRequest {
     pub(super) fn client(&self) -> ClientKey {
         match self {
             Self::Transaction(begin) => begin.job.guard.transaction.client_key(),
-            Self::Mount(client, _) => *client,
+            Self::Submit(client, _) => *client,
         }
     }
 
@@ -54,21 +54,21 @@ impl LockRequest {
     pub(super) fn weight(&self) -> usize {
         match self {
             Self::Transaction(begin) => begin.job.segment.weight(),
-            Self::Mount(..) => 0,
+            Self::Submit(..) => 0,
         }
     }
 
     pub(super) fn is_cancelled(&self) -> bool {
         match self {
             Self::Transaction(begin) => begin.job.guard.cancel_token.is_cancelled(),
-            Self::Mount(_, grantee) => grantee.is_closed(),
+            Self::Submit(_, grantee) => grantee.is_closed(),
         }
     }
 
     pub(super) fn fail(self, error: LeaderError) {
         match self {
             Self::Transaction(begin) => begin.job.finish(Err(error)),
-            Self::Mount(_, grantee) => drop(grantee.send(Err(error))),
+            Self::Submit(_, grantee) => drop(grantee.send(Err(error))),
         }
     }
 }

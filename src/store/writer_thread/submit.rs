@@ -12,7 +12,7 @@ use crate::gate::GateState;
 use crate::reply_cache::{CacheLookup, ReplyCache, batch_metadata};
 use crate::settings::SettingsStore;
 use crate::waiters::Waiters;
-use crate::write::mount_lock::MountLock;
+use crate::write::submit_lock::SubmitLock;
 use crate::writer_thread::setup::WriterSetup;
 use mount_protocol::{MountId, Submission};
 use mutants::Bug;
@@ -30,7 +30,7 @@ pub struct Submit {
     /// Even after an error, only the writer thread can tell that no earlier attempt has committed.
     pub pages: Result<SubmittedPages, Rejection>,
     /// Held until the outcome is decided, even if the mount disconnects.
-    pub lock: Arc<MountLock>,
+    pub lock: Arc<SubmitLock>,
 }
 
 /// The index of the commit, or `None` if the mount must ask the next leader.

@@ -1,4 +1,4 @@
-//! The write lock of a mount: a turn of the write queue that lasts until the mount returns it.
+//! The write lock of a mount or a load: a turn of the write queue that lasts until it is returned.
 //!
 //! The writer thread is free meanwhile, so checkpoints continue. The lock only prevents conflicts.
 //! Safety comes from the base of each transaction, which the writer thread and the fence check.
@@ -16,9 +16,9 @@ use runtime::client::ClientKey;
 use runtime::requests::LeaderError;
 
 /// Keeps all other writes out until it is dropped.
-pub struct MountLock {
+pub struct SubmitLock {
     pub(crate) queue: Arc<WriteQueue>,
-    /// The only leadership under which the mount can commit.
+    /// The only leadership under which the holder can commit.
     pub leader: LeaderId,
     /// Notified once another writer waits.
     pub wanted: Arc<Notify>,
@@ -26,18 +26,18 @@ pub struct MountLock {
 }
 
 /// Receives the lock.
-pub type Grantee = oneshot::Sender<Result<MountLock, LeaderError>>;
+pub type Grantee = oneshot::Sender<Result<SubmitLock, LeaderError>>;
 
-/// The queue's side of a [`MountLock`].
+/// The queue's side of a [`SubmitLock`].
 #[derive(Default)]
-pub(super) struct MountTurn {
+pub(super) struct SubmitTurn {
     wanted: Arc<Notify>,
     wanted_since: Option<Instant>,
-    /// Loads bypass the lanes, and wait here.
+    /// Imports bypass the lanes, and wait here.
     postponed: Vec<Job>,
 }
 
-impl MountTurn {
+impl SubmitTurn {
     pub(super) fn recall(&mut self) {
         self.wanted_since.get_or_insert_with(Instant::now);
         self.wanted.notify_one();
@@ -45,25 +45,25 @@ impl MountTurn {
 }
 
 impl WriteQueue {
-    /// Queues a mount for the write lock. Returns whether other writes are ahead of it.
-    pub fn lock_for_mount(self: &Arc<Self>, client: ClientKey, grantee: Grantee) -> bool {
+    /// Queues a request for the lock. Returns whether other writes are ahead of it.
+    pub fn lock_for_submit(self: &Arc<Self>, client: ClientKey, grantee: Grantee) -> bool {
         let mut state = self.state.lock();
         // A mount that reconnects leaves a request behind each time.
         state.lanes.remove_cancelled();
         let is_contended = state.is_scheduled;
         drop(state);
-        // The number of mounts has a limit of its own.
-        self.request_lock(LockRequest::Mount(client, grantee), usize::MAX);
+        // The numbers of mounts and loads have limits of their own.
+        self.request_lock(LockRequest::Submit(client, grantee), usize::MAX);
         is_contended
     }
 
-    /// Gives the current turn to a mount.
+    /// Gives the current turn to `grantee`.
     pub(super) fn grant(self: &Arc<Self>, leader: LeaderId, client: ClientKey, grantee: Grantee) {
         let mut state = self.state.lock();
-        let wanted = Arc::clone(&state.mount_turn.insert(MountTurn::default()).wanted);
+        let wanted = Arc::clone(&state.submit_turn.insert(SubmitTurn::default()).wanted);
         self.schedule(state);
-        // If the mount has gone, this ends the turn.
-        drop(grantee.send(Ok(MountLock {
+        // If the grantee has gone, this ends the turn.
+        drop(grantee.send(Ok(SubmitLock {
             queue: Arc::clone(self),
             leader,
             wanted,
@@ -71,10 +71,10 @@ impl WriteQueue {
         })));
     }
 
-    /// Returns the job if it can run now. Otherwise it is submitted again after the mount's turn.
+    /// Returns the job if it can run now. Otherwise it is submitted again after the turn.
     pub(crate) fn unless_locked(&self, job: Job) -> Option<Job> {
         let mut state = self.state.lock();
-        let Some(turn) = &mut state.mount_turn else {
+        let Some(turn) = &mut state.submit_turn else {
             return Some(job);
         };
         turn.postponed.push(job);
@@ -83,10 +83,10 @@ impl WriteQueue {
     }
 }
 
-impl Drop for MountLock {
+impl Drop for SubmitLock {
     fn drop(&mut self) {
         let mut state = self.queue.state.lock();
-        let turn = state.mount_turn.take().unwrap_or_default();
+        let turn = state.submit_turn.take().unwrap_or_default();
         // A mount keeps a lock that no writer wants, and is not charged for that time.
         let since = turn.wanted_since.unwrap_or_else(Instant::now);
         state.lanes.release(self.client, since);
