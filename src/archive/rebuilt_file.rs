@@ -139,6 +139,15 @@ impl RebuiltFile {
         Ok(())
     }
 
+    /// Removes what an unfinished load had appended, which leaves the state before that load.
+    pub(crate) fn remove_trailing_pages(&mut self) -> Result<(), Error> {
+        self.flush()?;
+        let mut image = vec![0; self.hashes.page_size().len()];
+        let read = self.file.as_file().read_exact_at(&mut image, 0);
+        read.map_err(Error::file(self.file.path()))?;
+        self.resize(pages::header_page_count(&image, self.hashes.page_count()))
+    }
+
     /// Syncs the file and renames it to `name`.
     pub(crate) fn finish(mut self, name: &Path) -> Result<(), Error> {
         self.flush()?;

@@ -72,7 +72,8 @@ pub fn restore(
         progress,
         excluded: Vec::new(),
     };
-    let database = replay.run(timeline, index)?;
+    let mut database = replay.run(timeline, index)?;
+    database.pages.remove_trailing_pages()?;
     warnings.extend(
         replay
             .excluded
@@ -80,13 +81,14 @@ pub fn restore(
             .map(|(.., defect)| format!("{defect}; the same data was restored from other objects")),
     );
     let state = database.state;
+    let hash = database.pages.hash();
     let bytes = database.pages.bytes();
     database.pages.finish(file)?;
     Ok(Restored {
         timeline: timeline.id(),
         index,
         time: state.time,
-        hash: state.hash,
+        hash,
         settings: state.settings,
         bytes,
         warnings,

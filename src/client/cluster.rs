@@ -326,7 +326,9 @@ impl Cluster {
                         } else {
                             failures.push((url, source));
                         }
-                        if !request.is_idempotent() {
+                        let may_have_expired =
+                            request.is_write() && started.elapsed() > RETRY_AGE_MAX;
+                        if !request.is_idempotent() || may_have_expired {
                             break;
                         }
                     }
@@ -353,4 +355,6 @@ fn parse_json(response: NodeResponse<String>) -> Result<NodeResponse<Value>, Cli
 
 /// How long a request is retried. Longer than an election takes.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Repeating a longer upload could outlast its idempotency key, and then overwrite newer writes.
+const RETRY_AGE_MAX: Duration = Duration::from_secs(240);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);

@@ -18,6 +18,7 @@ use runtime::health::Health;
 use runtime::timers::Timer;
 use store::disk_space::{BlockedOperation, DiskSpace, reserve};
 use store::open::Store;
+use store::watches::Watches;
 
 /// Keeps leadership away from a full disk.
 pub(crate) struct DiskMonitor {
@@ -27,6 +28,7 @@ pub(crate) struct DiskMonitor {
     options: Arc<DatabaseConfig>,
     health: Arc<Health>,
     log: Log,
+    watches: Watches,
     disk_space: Arc<DiskSpace>,
 }
 
@@ -44,6 +46,7 @@ impl DiskMonitor {
             leadership_transfer: Arc::clone(leadership_transfer),
             options: Arc::clone(&env.options),
             health: Arc::clone(&env.health),
+            watches: store.watches.clone(),
             log: store.log.clone(),
             disk_space: Arc::clone(&store.disk_space),
         })
@@ -75,6 +78,10 @@ impl DiskMonitor {
     /// Transfers leadership to a responsive voter with enough disk space, if there is one. Without
     /// that condition, nodes that are all low on space would pass leadership around forever.
     async fn step_down_for_disk_space(&self) {
+        // The file of a running load fills this disk, and would fill the successor's as well.
+        if self.watches.has_trailing_pages() {
+            return;
+        }
         let me = self.consensus.raft_id();
         let config = membership(self.consensus.raft());
         // Disks of the same size fill up together, so the successor must be well above its reserve.

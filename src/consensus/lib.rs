@@ -48,7 +48,7 @@ pub mod membership;
 mod monitor;
 pub mod peers;
 pub mod progress;
-mod quorum_space;
+pub mod quorum_space;
 pub mod raft;
 mod raft_config;
 pub mod reaping;

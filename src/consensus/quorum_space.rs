@@ -50,10 +50,12 @@ struct Demand {
     required: Reservation,
     /// The new size of the database if it grows, and otherwise 0.
     database_bytes: u64,
+    /// Whether the leader's growth takes the place of a file that it deletes.
+    is_load: bool,
 }
 
 /// Admits the leader's transactions by the disk space of the voters.
-pub(crate) struct QuorumSpace {
+pub struct QuorumSpace {
     consensus: Arc<Consensus>,
     progress: Arc<MembersProgress>,
     tasks: Tasks,
@@ -62,7 +64,8 @@ pub(crate) struct QuorumSpace {
 }
 
 impl QuorumSpace {
-    pub(crate) fn new(
+    /// Judges the voters of `consensus` by their reports in `progress`.
+    pub fn new(
         env: &Environment,
         store: &Store,
         consensus: &Arc<Consensus>,
@@ -94,11 +97,31 @@ impl QuorumSpace {
             self.progress.spend(required);
             return Ok(());
         }
+        let voters = self.survey(required, database_bytes, false);
+        if voters.is_short() {
+            return Err(voters.rejection(&self.consensus, required));
+        }
+        self.disk_space.claimed.set(required.all());
+        self.progress.spend(required);
+        Ok(())
+    }
+
+    /// Names the voters that lack the space for a load, if no quorum has it. The load's largest
+    /// transaction has `required`, and it ends with `database_bytes`. Blocks.
+    pub fn lacking_for_load(&self, required: Reservation, database_bytes: u64) -> Option<String> {
+        let voters = self.survey(required, database_bytes, true);
+        voters.is_short().then(|| voters.describe(&self.consensus))
+    }
+
+    /// Finds the voters that have the space, after asking and purging as far as that can help.
+    fn survey(&self, required: Reservation, database_bytes: u64, is_load: bool) -> Voters {
+        let is_small = required.log <= LARGE_BYTES;
         self.disk_space.measure();
         let grows = database_bytes > self.watches.database_bytes();
         let demand = Demand {
             required,
             database_bytes: if grows { database_bytes } else { 0 },
+            is_load,
         };
         if self.progress.is_outdated() {
             let asking = Arc::clone(&self.progress);
@@ -125,12 +148,7 @@ impl QuorumSpace {
             self.disk_space.measure();
             voters = Voters::known(&self.consensus, &self.progress, demand);
         }
-        if voters.is_short() {
-            return Err(voters.rejection(&self.consensus, required));
-        }
-        self.disk_space.claimed.set(required.all());
-        self.progress.spend(required);
-        Ok(())
+        voters
     }
 
     fn block_on(&self, work: impl Future<Output = ()> + Send + 'static) {
@@ -174,7 +192,8 @@ impl Voters {
                 progress.offered(id)
             };
             let Some(offer) = offered else { continue };
-            let fits = demand.database_bytes <= offer.database_bytes_max;
+            let fits = demand.database_bytes <= offer.database_bytes_max
+                || (demand.is_load && id == leader);
             if fits && offer.space.holds(demand.required) {
                 voters.with_space.insert(id);
             } else {
@@ -196,7 +215,7 @@ impl Voters {
         !self.without_space.is_empty() && !self.has_quorum()
     }
 
-    fn rejection(&self, consensus: &Consensus, required: Reservation) -> QuorumSpaceError {
+    fn describe(&self, consensus: &Consensus) -> String {
         let describe = |(id, offer): (&u64, &Offer)| {
             format!(
                 "{} ({} MiB free)",
@@ -206,7 +225,11 @@ impl Voters {
         };
         let mut nodes: Vec<String> = self.without_space.iter().map(describe).collect();
         nodes.sort_unstable();
-        let nodes = nodes.join(" and ");
+        nodes.join(" and ")
+    }
+
+    fn rejection(&self, consensus: &Consensus, required: Reservation) -> QuorumSpaceError {
+        let nodes = self.describe(consensus);
         let mut offers = self.without_space.values();
         let error = if offers.all(|offer| offer.space.holds(required)) {
             QuorumSpaceError::Growth { nodes }

@@ -28,6 +28,7 @@ use store::directory_probe::DirectoryProbe;
 use store::disk_space::DiskSpace;
 use store::members::is_quorum;
 use store::open::Store;
+use store::watches::Watches;
 
 /// Keeps the evidence about the host's disk recent, also without writes. Runs until the log closes
 /// or fails.
@@ -112,6 +113,7 @@ pub(crate) struct SlowLeader {
     leadership_transfer: Arc<LeadershipTransfer>,
     health: Arc<Health>,
     applied_state: Arc<AppliedStateTracker>,
+    watches: Watches,
 }
 
 impl SlowLeader {
@@ -128,6 +130,7 @@ impl SlowLeader {
             leadership_transfer: Arc::clone(leadership_transfer),
             health: Arc::clone(&env.health),
             applied_state: Arc::clone(&store.applied_state),
+            watches: store.watches.clone(),
         })
     }
 
@@ -161,7 +164,8 @@ impl SlowLeader {
 
     /// The fastest voter, if this node leads with a slow disk and a quorum is clearly faster.
     fn faster_successor(&self) -> Option<u64> {
-        if !self.health.disk.is_slow() || self.health.host.is_writing_back() {
+        let is_busy = self.health.host.is_writing_back() || self.watches.has_trailing_pages();
+        if !self.health.disk.is_slow() || is_busy {
             return None;
         }
         self.consensus.leading()?;

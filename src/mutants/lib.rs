@@ -47,6 +47,8 @@ pub enum Bug {
     RestartBeforeRecord,
     /// An installation truncates the snapshot spool before the copied pages are durable.
     SpoolTruncatedBeforeSync,
+    /// A backup includes the pages that an unfinished load has appended.
+    TrailingPagesBackedUp,
     /// The log is purged up to the applied index instead of the checkpoint record's index.
     PurgedBeforeRecord,
     /// The checkpoint lock is not held, so other processes can run checkpoints.
@@ -129,7 +131,7 @@ pub enum Bug {
 
 impl Bug {
     /// Every bug, in declaration order.
-    pub const ALL: [Self; 50] = [
+    pub const ALL: [Self; 51] = [
         Self::AckBeforeSync,
         Self::AckBeforeWrite,
         Self::VoteNotSynced,
@@ -141,6 +143,7 @@ impl Bug {
         Self::PagesBeforeRecord,
         Self::RestartBeforeRecord,
         Self::SpoolTruncatedBeforeSync,
+        Self::TrailingPagesBackedUp,
         Self::PurgedBeforeRecord,
         Self::CheckpointerNotExcluded,
         Self::CaptureAtWrite,
@@ -197,6 +200,7 @@ impl Bug {
             | Self::PagesBeforeRecord
             | Self::RestartBeforeRecord
             | Self::SpoolTruncatedBeforeSync => ("crashes", "crash_at_any_call"),
+            Self::TrailingPagesBackedUp => ("process", "unfinished_load_is_invisible"),
             Self::PurgedBeforeRecord => ("process", "kill::log_retains_entries_after"),
             Self::CheckpointerNotExcluded => ("layers", "not_write_or_checkpoint"),
             Self::CaptureAtWrite => ("layers", "invisible_until_gate_releases_it"),

@@ -12,7 +12,7 @@ use wal::{CatalogLocation, ClusterId, Settings};
 
 use super::auto_backup::ownership::Label;
 use super::background::{BackgroundThread, StopSignal};
-use replica::{Content, Database};
+use replica::{Content, Database, Upload};
 use runtime::checks::{Check, Problem};
 use runtime::reported::Watchdog;
 use runtime::requests::RequestError;
@@ -125,29 +125,32 @@ impl Task {
             Problem::critical(cause, REMEDY),
         );
         ClusterName::check(self.recorded_name()?.as_ref(), self.name.as_ref())?;
-        match &self.source {
-            RestoreSource::File(path) => self.load(SourceFile::open(path)?, None, watchdog)?,
+        let (upload, archived) = match &self.source {
+            RestoreSource::File(path) => (self.copy(SourceFile::open(path)?, &watchdog)?, None),
             RestoreSource::BackupStore(store) => match store.file() {
-                Some(path) => self.load(SourceFile::open(path)?, None, watchdog)?,
-                None => self.load(store.get()?, None, watchdog)?,
+                Some(path) => (self.copy(SourceFile::open(path)?, &watchdog)?, None),
+                None => (self.copy(store.get()?, &watchdog)?, None),
             },
             RestoreSource::Archive(store) => {
-                let (file, settings) =
-                    self.download(&Catalog::load(&store.cached())?, &watchdog)?;
-                self.load(file, Some(settings), watchdog)?;
+                self.download(&Catalog::load(&store.cached())?, &watchdog)?
             }
             RestoreSource::OwnArchive(store) => {
                 let catalog = Catalog::load(&store.cached())?;
                 if catalog.is_empty() {
                     tracing::info!("the archive is empty; starting with an empty database");
                     // The load tells the other nodes that the restore is over.
-                    return self.load(&*replica::Archiving::empty_database(), None, watchdog);
+                    let empty = self.copy(&*replica::Archiving::empty_database(), &watchdog)?;
+                    drop(watchdog);
+                    return self.load(empty, None);
                 }
-                let (file, settings) = self.download(&catalog, &watchdog)?;
+                let downloaded = self.download(&catalog, &watchdog)?;
                 self.record_branch_point(&catalog)?;
-                self.load(file, Some(settings), watchdog)?;
+                downloaded
             }
-        }
+        };
+        // The load itself has a timeout that scales with its size.
+        drop(watchdog);
+        self.load(upload, archived)?;
         let restoring = self.database.restoring();
         restoring.record_event("restored by -auto-restore");
         let foreign_keys = self.database.monitor().status().foreign_keys;
@@ -174,25 +177,31 @@ impl Task {
         }
     }
 
-    /// Restores the default timeline into a file that is deleted when it is closed.
+    /// Restores the default timeline into an upload.
     fn download(
         &self,
         catalog: &Catalog,
         watchdog: &Watchdog,
-    ) -> Result<(File, Settings), AutoRestoreError> {
+    ) -> Result<(Upload, Option<Settings>), AutoRestoreError> {
         let path = self.database.config().data_dir.join(SCRATCH);
+        // A failed attempt may have left the file.
+        drop(std::fs::remove_file(&path));
         let restored = archive::restore(catalog, None, Target::Newest, &path, &mut |_| {
             watchdog.reset();
         })?;
-        let file = File::open(&path);
-        std::fs::remove_file(&path)?;
+        let upload = self
+            .runtime
+            .block_on(self.database.restoring().adopt(path))?;
         for warning in &restored.warnings {
             tracing::warn!("-auto-restore: {warning}");
         }
         let timeline = restored.timeline;
         let last_commit = archive::timestamp::text(restored.time);
         tracing::info!(%timeline, last_commit, "downloaded the archived database");
-        Ok((file?, catalog.with_origin(restored.settings)))
+        Ok((
+            upload.verified(),
+            Some(catalog.with_origin(restored.settings)),
+        ))
     }
 
     /// Tells the leader that starts this cluster's timeline, possibly another node, its parent.
@@ -224,25 +233,21 @@ impl Task {
         Ok(settings)
     }
 
-    /// Loads a backup in one transaction, together with the settings if it comes from an archive.
-    fn load(
-        &self,
-        mut backup: impl Read,
-        archived: Option<Settings>,
-        watchdog: Watchdog,
-    ) -> Result<(), AutoRestoreError> {
+    fn copy(&self, mut backup: impl Read, watchdog: &Watchdog) -> Result<Upload, AutoRestoreError> {
         let mut upload = self.runtime.block_on(self.database.upload())?;
         let mut chunk = vec![0; 1 << 20];
         loop {
             let bytes = backup.read(&mut chunk)?;
             if bytes == 0 {
-                break;
+                return Ok(upload);
             }
             upload = self.runtime.block_on(upload.push(&chunk[..bytes]))?;
             watchdog.reset();
         }
-        // The load itself has a timeout that scales with its size.
-        drop((backup, watchdog));
+    }
+
+    /// Loads a backup, together with the settings if it comes from an archive.
+    fn load(&self, upload: Upload, archived: Option<Settings>) -> Result<(), AutoRestoreError> {
         let upload = self.runtime.block_on(upload.finish())?;
         if upload.content()? == Content::Empty {
             return Err(AutoRestoreError::Empty);

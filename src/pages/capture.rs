@@ -41,6 +41,7 @@ pub struct Captured<'a> {
     pub(super) page_count: PageCount,
     pub(super) hashes_before: &'a PageHashes,
     pub(super) hash_after: DatabaseHash,
+    pub(super) is_load: bool,
     pub(super) shim: &'a Shim,
     pub(super) source: &'a Source,
 }
@@ -55,10 +56,10 @@ impl Captured<'_> {
         DatabaseSnapshot::freeze(self.shim.main, self.source, self.hashes_before)
     }
 
-    /// Returns whether the transaction replaces the whole database, whose pages may be corrupt.
+    /// Returns whether the pages come from a loaded file. Those that they replace may be corrupt.
     #[must_use]
-    pub const fn replaces_database(&self) -> bool {
-        self.shim.ignores_corruption()
+    pub const fn is_load(&self) -> bool {
+        self.is_load
     }
 
     /// Returns the page size.

@@ -1,5 +1,6 @@
 //! The node's open database, written by SQL on a single connection and by injected changes.
 
+use std::cell::Cell;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -20,12 +21,14 @@ use super::draft::{Flusher, RecordDraft};
 use super::error::Error;
 use super::heap::HeapLimitExemption;
 use super::inject::{self, Change};
+use super::load_file::header_page_count;
 use super::overlay::Overlay;
 use super::page_check::{Attached, PageCheck};
 use super::page_hashes::PageHashes;
 use super::published::Published;
 use super::shim::{CommitDecision, Gate, WriterState};
 use super::snapshot::{DatabaseSnapshot, SnapshotCounter, Source};
+use super::spooled_bytes::SpooledBytes;
 use super::start_lock::StartLock;
 use super::submitted::{SubmitError, SubmittedPages};
 use super::unreadable_schema::with_any_schema;
@@ -84,6 +87,8 @@ pub struct Database {
     attached: Attached,
     lock: StartLock,
     page_size: PageSize,
+    /// The hash of page 1 when it was last read, and the page count in it.
+    header: Cell<(Option<PageHash>, PageCount)>,
 }
 
 impl Database {
@@ -122,6 +127,7 @@ impl Database {
         vfs::register()?;
         let page_size = hashes.page_size();
         let page_count = hashes.page_count();
+        let first_hash = hashes.get(PageNumber::FIRST);
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags_and_vfs(lock.path(), flags, vfs::NAME)?;
         let shim = vfs::shim_of(&connection)?;
@@ -138,7 +144,7 @@ impl Database {
             .map_err(failed("lock the WAL-index"))?;
         lock.release()?;
         connection.busy_timeout(OPEN_TIMEOUT)?;
-        with_any_schema(&connection, || {
+        let header_page_count = with_any_schema(&connection, || {
             configure(&connection, &lock)?;
             check_pages(&connection, &lock, page_size, page_count)
         })?;
@@ -161,6 +167,7 @@ impl Database {
             attached,
             lock,
             page_size,
+            header: Cell::new((first_hash, header_page_count)),
         })
     }
 
@@ -168,12 +175,6 @@ impl Database {
     #[must_use]
     pub const fn connection(&self) -> &Connection {
         &self.connection
-    }
-
-    /// Returns the write connection mutably, as SQLite's backup API requires.
-    #[must_use]
-    pub const fn connection_mut(&mut self) -> &mut Connection {
-        &mut self.connection
     }
 
     /// Applies a change that was executed elsewhere. The change becomes visible atomically.
@@ -196,8 +197,8 @@ impl Database {
         })
     }
 
-    /// Commits a transaction that a mount executed on the current state, through the [`Gate`].
-    /// `hash_after` is the database hash that the mount expects afterwards.
+    /// Commits pages that were prepared for the current state, through the [`Gate`].
+    /// `hash_after` is the database hash that the caller expects afterwards.
     ///
     /// A failure after the gate's decision latches the database, and the decision is returned. A
     /// panic in the gate does so too, and counts as `Discard`.
@@ -216,6 +217,44 @@ impl Database {
         pages.commit(&self.shim, page_count, hash_after)
     }
 
+    /// Commits the removal of the trailing pages that an interrupted load has left; see
+    /// [`LoadFile`](crate::LoadFile).
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::commit_submitted`].
+    pub fn remove_trailing_pages(&mut self) -> Result<CommitDecision, SubmitError> {
+        // A commit needs at least one page, so page 1 is written again.
+        let image = self.first_page().map_err(SubmitError::Local)?;
+        let memory = SpooledBytes::new(self.lock.dir().join("load.spool"), 2 * image.len());
+        let mut pages = SubmittedPages::of_load(self.page_size, memory);
+        pages.push(PageNumber::FIRST, &image)?;
+        self.commit_submitted(&pages, header_page_count(&image, self.page_count()), None)
+    }
+
+    /// Returns the size of the database without trailing pages. While page 1 is corrupt, this is
+    /// the last size that is known.
+    #[must_use]
+    pub fn header_page_count(&self) -> PageCount {
+        let hash = self
+            .shim
+            .with_writer(|writer| writer.hashes.get(PageNumber::FIRST));
+        if self.header.get().0 != hash
+            && let Ok(image) = self.first_page()
+        {
+            self.header
+                .set((hash, header_page_count(&image, self.page_count())));
+        }
+        self.header.get().1
+    }
+
+    fn first_page(&self) -> Result<Vec<u8>, Error> {
+        self.ensure_not_latched()?;
+        let mut image = vec![0; self.page_size.len()];
+        self.published()?.read(PageNumber::FIRST, &mut image)?;
+        Ok(image)
+    }
+
     /// Returns a reader for the pages of the last published commit.
     ///
     /// # Errors
@@ -231,7 +270,7 @@ impl Database {
         self.shim.with_writer(|writer| writer.hashes.sum())
     }
 
-    /// Returns the database size in pages.
+    /// Returns the size of the database file in pages, including trailing pages.
     #[must_use]
     pub fn page_count(&self) -> PageCount {
         self.shim.with_writer(|writer| writer.hashes.page_count())
@@ -310,11 +349,6 @@ impl Database {
     pub fn defer_above(&self, bytes: Option<u64>) {
         self.shim
             .with_writer(|writer| writer.frames.deferral_bytes = bytes);
-    }
-
-    /// Disables or re-enables page verification, for a transaction that replaces every page.
-    pub fn set_ignore_corruption(&self, ignore_corruption: bool) {
-        self.shim.set_ignore_corruption(ignore_corruption);
     }
 
     /// Copies the WAL to the main file. The durable checkpoint record must cover every frame, and
@@ -612,22 +646,23 @@ fn configure(connection: &Connection, lock: &StartLock) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks that the file has the expected page size and page count.
+/// Checks that the file has the expected page size and no missing pages. Returns the page count
+/// of its header.
 fn check_pages(
     connection: &Connection,
     lock: &StartLock,
     page_size: PageSize,
     page_count: PageCount,
-) -> Result<(), Error> {
+) -> Result<PageCount, Error> {
     let size: u32 = connection.query_row("PRAGMA page_size", (), |row| row.get(0))?;
     let count: u32 = connection.query_row("PRAGMA page_count", (), |row| row.get(0))?;
     if size != page_size.bytes() {
         return Err(Error::corrupt("unexpected page size", lock.path(), 16));
     }
-    if count != page_count.0 {
+    if count > page_count.0 {
         return Err(Error::corrupt("unexpected page count", lock.path(), 28));
     }
-    Ok(())
+    Ok(PageCount(count))
 }
 
 /// Opens a second descriptor for the WAL. This is safe because SQLite holds no locks on that file.

@@ -63,7 +63,7 @@ impl<'a> Published<'a> {
             _ => (false, self.shim.main, page.offset(self.page_size)),
         };
         let read_failed = failed("read a base page");
-        let Some(location) = self.shim.known_location(is_wal, offset, image.len()) else {
+        let Some(location) = self.shim.location(is_wal, offset, image.len()) else {
             return file.read(image, offset).map_err(read_failed);
         };
         let read = self.shim.read_verified(file, location, offset, image);

@@ -122,8 +122,6 @@ pub(super) struct Shim {
     /// The first corrupt page that this connection has read since `take_corruption` was last
     /// called.
     corruption: Cell<Option<CorruptPage>>,
-    /// Skips verification, because every page is about to be replaced.
-    ignore_corruption: Cell<bool>,
 }
 
 /// The state that only the write connection has.
@@ -173,7 +171,6 @@ impl Shim {
             page_check: OnceCell::new(),
             counted: OnceCell::new(),
             corruption: Cell::new(None),
-            ignore_corruption: Cell::new(false),
         }
     }
 
@@ -214,28 +211,8 @@ impl Shim {
         self.corruption.take()
     }
 
-    pub(super) fn set_ignore_corruption(&self, ignore_corruption: bool) {
-        self.ignore_corruption.set(ignore_corruption);
-    }
-
-    pub(super) const fn ignores_corruption(&self) -> bool {
-        self.ignore_corruption.get()
-    }
-
-    /// Returns the location to verify for a read, or `None` if its hash is unknown or verification
-    /// is disabled.
-    pub(super) fn location(&self, is_wal: bool, offset: u64, bytes: usize) -> Option<PageLocation> {
-        self.known_location(is_wal, offset, bytes)
-            .filter(|_| !self.ignore_corruption.get())
-    }
-
     /// Returns the location that a read addresses, if its hash is known.
-    pub(super) fn known_location(
-        &self,
-        is_wal: bool,
-        offset: u64,
-        bytes: usize,
-    ) -> Option<PageLocation> {
+    pub(super) fn location(&self, is_wal: bool, offset: u64, bytes: usize) -> Option<PageLocation> {
         let page_check = self.page_check.get()?;
         if is_wal {
             page_check.location_in_wal(offset, bytes)
@@ -443,6 +420,7 @@ impl Shim {
         let source = writer.source.as_ref().ok_or(ResultCode::IOERR_FSYNC)?;
         let decision = prepared.map(|hashes| {
             let captured = Captured {
+                is_load: false,
                 frames: &writer.frames,
                 last: &last,
                 page_count: commit.page_count,

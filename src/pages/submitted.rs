@@ -1,4 +1,4 @@
-//! Submitted pages: a transaction that a mount's SQLite executed, and that the leader commits.
+//! Submitted pages: a mount's transaction, or a step of a load, for the leader to commit.
 //!
 //! The pages are buffered as WAL frames, so the [`Gate`](super::Gate) sees them like a captured
 //! transaction. Once the gate releases them, the leader injects them as a follower does.
@@ -48,6 +48,7 @@ pub struct SubmittedPages {
     order: PageOrder,
     /// The start of page 1, if that page was submitted.
     header: Option<[u8; HEADER_BYTES]>,
+    is_load: bool,
 }
 
 impl SubmittedPages {
@@ -66,6 +67,17 @@ impl SubmittedPages {
             hashes: Vec::new(),
             order: PageOrder::new(page_size, unknown, unknown),
             header: None,
+            is_load: false,
+        }
+    }
+
+    /// Like [`Self::new`], for the pages of a [`LoadFile`](crate::LoadFile). They may be trailing
+    /// pages, and the caller limits their number.
+    #[must_use]
+    pub fn of_load(page_size: PageSize, spool: SpooledBytes) -> Self {
+        Self {
+            is_load: true,
+            ..Self::new(page_size, spool, u64::MAX)
         }
     }
 
@@ -160,7 +172,8 @@ impl SubmittedPages {
             return Err(Error::change(what, page_size.lock_byte_page()));
         }
         // The current header is valid, and stays so for as long as its page count does.
-        if self.header.is_none() && page_count != before.page_count() {
+        let is_trailing = self.is_load && page_count > before.page_count();
+        if self.header.is_none() && page_count != before.page_count() && !is_trailing {
             let what = "the page count changes but the database header does not";
             return Err(Error::change(what, PageNumber::FIRST));
         }
@@ -183,6 +196,7 @@ impl SubmittedPages {
             page_count: commit.page_count,
             hashes_before: &writer.hashes,
             hash_after,
+            is_load: self.is_load,
             shim,
             source: writer.source.as_ref().expect("the database is open"),
         }))

@@ -44,6 +44,12 @@ pub use rustix::process::Signal;
 /// The name of the operating system in Go's `GOOS`, which rqlite's clients expect.
 pub const GO_OS_NAME: &str = system::GO_OS_NAME;
 
+/// Frees the disk space of a range of a file, if the file system can. The content of the range is
+/// undefined afterwards.
+pub fn punch_hole(file: &File, range: Range<u64>) {
+    system::punch_hole(file, range);
+}
+
 /// Reserves disk space for a range of a file without changing the file's size. The space before
 /// the range must already be allocated. Does nothing if the file system cannot reserve space.
 ///

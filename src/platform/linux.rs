@@ -39,6 +39,11 @@ pub(crate) fn preallocate(file: &File, range: Range<u64>) -> io::Result<()> {
     }
 }
 
+pub(crate) fn punch_hole(file: &File, range: Range<u64>) {
+    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    let _ = fallocate(file, flags, range.start, range.end - range.start);
+}
+
 pub(crate) fn evict_from_page_cache(file: &File) {
     let _ = fadvise(file, 0, None, Advice::DontNeed);
 }

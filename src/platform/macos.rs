@@ -50,6 +50,8 @@ pub(crate) fn preallocate(file: &File, range: Range<u64>) -> io::Result<()> {
     }
 }
 
+pub(crate) const fn punch_hole(_: &File, _: Range<u64>) {}
+
 pub(crate) const fn evict_from_page_cache(_: &File) {}
 
 pub(crate) const fn prepare_for_many_threads() {}

@@ -2,16 +2,17 @@
 //!
 //! The receiving node stores the upload in a file. A follower forwards the file to the leader on a
 //! dedicated stream, and the leader also stores it completely before inspecting it. A SQLite file
-//! is validated in isolation. Valid data goes through the write connection as one transaction,
-//! which is replicated in chunks like any large transaction.
+//! is validated in isolation. It then replaces the database in `steps`. SQL and selected tables go
+//! through the write connection as one transaction.
 //!
 //! | Point of failure | Outcome |
 //! |---|---|
 //! | during forwarding | no effect; the load is retried until the timeout |
-//! | during validation | no effect on any node |
+//! | during validation, or before the last step | no effect |
 //! | later | as for any write: committed, not committed, or unknown |
 
-pub(crate) mod preparation;
+mod preparation;
+mod steps;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,12 +22,16 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::forwarding::messages::{ForwardedReply, ForwardedRequest, LoadStream};
 use crate::forwarding::peer_error::PeerError;
-use crate::loads::preparation::Preparation;
+use crate::loads::preparation::{Preparation, Prepared};
+use crate::loads::steps::FileLoad;
+use crate::maintenance::Maintenance;
 use crate::reads::Reads;
 use crate::restore::Restore;
-use crate::settings_leader::SettingsLeader;
+use crate::settings_leader::{SettingsLeader, WRITE_TIMEOUT};
 use consensus::Consensus;
+use consensus::group::RaftGroup;
 use consensus::peers::wire;
+use consensus::quorum_space::QuorumSpace;
 use raft_log::LeaderId;
 use runtime::blocking::{blocking, isolated};
 use runtime::call::open;
@@ -35,7 +40,8 @@ use runtime::config::DatabaseConfig;
 use runtime::environment::Environment;
 use runtime::idempotency_key::IdempotencyKey;
 use runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
-use sql::{Program, RequestKind, StatementResult, Value};
+use runtime::timers::{Timer, Timers};
+use sql::{CancelToken, Program, RequestKind, StatementResult, Value};
 use store::disk_space::{DiskSpace, reserve};
 use store::open::Store;
 use store::reply_cache::{CacheLookup, ReplyCache};
@@ -43,7 +49,7 @@ use store::settings::SettingsStore;
 use store::upload::{Upload, failed};
 use store::watches::Watches;
 use store::write::{WriteQueue, served};
-use store::writer_thread::LoadKind;
+use store::writer_thread::{Load, LoadKind, LoadSource, WriterHandle};
 use transport::{Endpoint, FrameReader, FrameWriter, TransportError};
 use wal::Settings;
 
@@ -61,23 +67,28 @@ pub(crate) struct Loads {
     reads: Arc<Reads>,
     settings_leader: Arc<SettingsLeader>,
     writes: Arc<WriteQueue>,
+    writer_thread: Arc<WriterHandle>,
+    quorum_space: Arc<QuorumSpace>,
+    maintenance: Arc<Maintenance>,
     /// Allows one load at a time.
     permits: Arc<Semaphore>,
 }
 
 impl Loads {
+    #[expect(clippy::too_many_arguments, reason = "each has a type of its own")]
     pub(crate) fn new(
         env: &Environment,
         store: &Store,
-        consensus: &Arc<Consensus>,
+        group: &RaftGroup,
         restore: &Arc<Restore>,
         reads: &Arc<Reads>,
         settings_leader: &Arc<SettingsLeader>,
         writes: &Arc<WriteQueue>,
+        maintenance: &Arc<Maintenance>,
     ) -> Arc<Self> {
         Arc::new(Self {
             permits: Arc::new(Semaphore::new(1)),
-            consensus: Arc::clone(consensus),
+            consensus: Arc::clone(&group.consensus),
             options: Arc::clone(&env.options),
             disk_space: Arc::clone(&store.disk_space),
             endpoint: env.endpoint.clone(),
@@ -89,6 +100,9 @@ impl Loads {
             reads: Arc::clone(reads),
             settings_leader: Arc::clone(settings_leader),
             writes: Arc::clone(writes),
+            writer_thread: Arc::clone(&store.writer_thread),
+            quorum_space: QuorumSpace::new(env, store, &group.consensus, &group.progress),
+            maintenance: Arc::clone(maintenance),
         })
     }
 
@@ -142,6 +156,56 @@ impl Loads {
         let deadline = Instant::now() + timeout;
         let cancel_token = client::cancel_token();
         let _cancel_on_drop = cancel_token.drop_guard();
+        let preparing = self.prepare(permit, upload, options, archived, &cancel_token, timeout);
+        let (prepared, source, notices) = preparing.await?;
+        let source = Arc::new(source);
+        let (mut reply, raft_index) = match prepared {
+            Prepared::File {
+                path,
+                only_if_empty,
+            } => {
+                let load = FileLoad {
+                    loads: self,
+                    source,
+                    leader,
+                    key,
+                    timeout,
+                    deadline,
+                };
+                load.run(path, only_if_empty).await?
+            }
+            Prepared::Import(import) => {
+                let kind = LoadKind::Import(import);
+                let load = Load {
+                    kind,
+                    cancel_token,
+                    source,
+                };
+                self.writes
+                    .write_alone(leader, load, key, timeout, deadline)
+                    .await?
+            }
+        };
+        if reply.error.is_none() {
+            reply.add_notices(notices);
+        }
+        Ok(served(
+            reply,
+            raft_index,
+            &self.consensus.member().http_addr,
+        ))
+    }
+
+    async fn prepare(
+        &self,
+        permit: OwnedSemaphorePermit,
+        upload: &Arc<Upload>,
+        options: &LoadOptions,
+        archived: Option<Settings>,
+        cancel_token: &CancelToken,
+        timeout: Duration,
+    ) -> Result<(Prepared, LoadSource, Vec<String>), RequestError> {
+        let deadline = Instant::now() + timeout;
         // The constraints and indexes of a file run the client's SQL.
         let allowance = upload.load_time_max() * SLOW_CHECK_FACTOR;
         let time_max = cancel_token
@@ -150,6 +214,7 @@ impl Loads {
         let preparation = Preparation {
             upload: Arc::clone(upload),
             options: options.clone(),
+            archived,
             foreign_keys: self.settings.enforces_foreign_keys(),
             // A load that replaces the database must not wait for a schema that never ends.
             is_empty: options.replace != Some(true) && self.is_empty(deadline).await,
@@ -165,41 +230,30 @@ impl Loads {
         };
         let prepared = isolated(
             self.tenant.clone(),
-            cancel_token,
+            cancel_token.clone(),
             "checking an upload",
             move || preparation.run(permit),
         );
         let prepared =
             tokio::time::timeout_at(deadline.min(Instant::now() + time_max).into(), prepared).await;
         let late = |_| format!("the request did not finish within {time_max:?}");
-        let (mut load, notices) = prepared
+        prepared
             .map_err(late)
             .map_err(RequestError::NotCommitted)?
-            .flatten()?;
-        load.archived = archived;
-        let is_database = matches!(load.kind, LoadKind::Database { .. });
-        let written = self
-            .writes
-            .write_alone(leader, load, key, timeout, deadline);
-        let (mut reply, raft_index) = written.await?;
-        if reply.error.is_none() {
-            reply.add_notices(notices);
-        }
-        let has_size_limit = self.disk_space.size_limit.lock().is_some();
-        match reply.error {
-            Some(reason)
-                if is_database && has_size_limit && reason.code == sql::ErrorCode::FULL =>
+            .flatten()
+    }
+
+    /// Frees the space of an interrupted load, which the writer thread does before any write.
+    pub(crate) async fn clean_up(self: Arc<Self>, timers: Timers) {
+        loop {
+            timers.wait(Timer::Health).await;
+            if self.watches.has_trailing_pages()
+                && !self.is_running()
+                && self.consensus.leading().is_some()
             {
-                Err(RequestError::TooLarge(reason.message).into())
+                // The next round repeats a failed attempt.
+                drop(self.settings_leader.write_nothing(WRITE_TIMEOUT).await);
             }
-            Some(reason) if is_database => {
-                Err(LeaderError::Rejected(RequestError::Failed(reason.message)))
-            }
-            _ => Ok(served(
-                reply,
-                raft_index,
-                &self.consensus.member().http_addr,
-            )),
         }
     }
 
@@ -309,6 +363,9 @@ async fn send(mut writer: FrameWriter, upload: &Arc<Upload>) -> Result<(), PeerE
         sending.map_err(|_| PeerError::Stalled(STALL_TIMEOUT))??;
     }
     writer.finish();
+    // This node needs the space for the pages that the leader is about to replicate.
+    let upload = Arc::clone(upload);
+    blocking(move || upload.consume()).await;
     Ok(())
 }
 

@@ -77,6 +77,8 @@ impl Replica {
         tasks.spawn("await restore", Arc::clone(&self.restore).monitor());
         let expiry = Arc::clone(&self.transactions).expire_transactions(Arc::clone(&self.router));
         tasks.spawn("expire transactions", expiry);
+        let cleanup = Arc::clone(&self.loads).clean_up(env.health.timers.clone());
+        tasks.spawn("clean up after loads", cleanup);
         tasks.spawn("purge", Arc::clone(&self.maintenance).purge_log());
         let discard = Arc::clone(&self.maintenance).discard_corrupt_log(Arc::clone(&self.scrubber));
         tasks.spawn("discard corrupt log", discard);

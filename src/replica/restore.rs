@@ -82,7 +82,7 @@ impl Restore {
     }
 
     pub(crate) fn page_count(&self) -> u32 {
-        self.watches.db_stats.borrow().page_count
+        self.watches.db_stats.borrow().header_page_count
     }
 
     /// Rejects a request while this node awaits a restore.

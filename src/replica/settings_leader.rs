@@ -158,7 +158,7 @@ impl SettingsLeader {
         Err(RequestError::NotCommitted(reason.to_owned()).into())
     }
 
-    async fn write_nothing(&self, timeout: Duration) -> Result<(), LeaderError> {
+    pub(crate) async fn write_nothing(&self, timeout: Duration) -> Result<(), LeaderError> {
         let empty = Program::new(RequestKind::Execute, []);
         let written = self.writes.write(empty, None, timeout);
         written.await.map(drop)

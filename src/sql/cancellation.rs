@@ -52,14 +52,6 @@ impl CancelToken {
         Self { shared }
     }
 
-    /// Creates a token for a request that may commit at any time.
-    #[must_use]
-    pub fn uncancellable() -> Self {
-        let token = Self::default();
-        token.make_uncancellable();
-        token
-    }
-
     pub(crate) fn is_of_client(&self) -> bool {
         self.shared.client.is_some()
     }

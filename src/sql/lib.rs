@@ -26,7 +26,7 @@
 //! | `result_space`, `packed_rows`, `detached_rows` | the storage of results |
 //! | `tokens`, `syntax` | the SQL lexer and syntax checks |
 //! | `normalize`, `statistics` | SQL without its values, and what each statement costs |
-//! | `load`, `validate`, `integrity`, `dump`, `rebuild`, `reindex`, `private` | whole databases |
+//! | `validate`, `integrity`, `dump`, `rebuild`, `reindex`, `private` | whole databases |
 //! | `script`, `splitter`, `tables`, `violations`, `schema` | loading SQL scripts and tables |
 //!
 //! This crate accesses the live database's files only through SQLite, and has no knowledge of other
@@ -52,7 +52,6 @@ mod functions;
 mod integrity;
 mod limits;
 mod linear;
-mod load;
 mod normalize;
 mod orphans;
 mod packed_rows;
@@ -133,7 +132,9 @@ pub use syntax::{SyntaxChecker, SyntaxError};
 pub use tables::Tables;
 pub use temporary::set_temp_directory;
 pub use tokens::{Token, Tokens, split_at_semicolons};
-pub use validate::{HeaderError, MAGIC, ValidatedFile, ValidationError, validate};
+pub use validate::{
+    HeaderError, MAGIC, ValidatedFile, ValidationError, needs_conversion, validate,
+};
 pub use values::{Outcome, Parameter, Reply, RequestKind, Rows, Statement, StatementResult, Value};
 pub use vector::{Vector, VectorError};
 pub use violations::ForeignKeyError;

@@ -49,6 +49,12 @@ pub enum ValidationError {
     /// The database header is invalid or contradicts the file size.
     #[error("the SQLite file is corrupt: {0}")]
     InvalidHeader(#[from] HeaderError),
+    /// The file must be converted, and the caller has no space for the result.
+    #[error(
+        "not enough disk space to convert the SQLite file, which needs a second copy; enlarge the \
+         leader's disk, or give the file UTF-8 and the page size of the database first"
+    )]
+    NoSpace,
     /// Validation exceeded its timeout.
     #[error("the SQLite file took too long to check; load it as several smaller SQL files")]
     Timeout,
@@ -154,7 +160,7 @@ pub struct ValidatedFile {
 /// See [`ValidationError`].
 pub fn validate(
     path: &Path,
-    converted: &Path,
+    converted: Option<&Path>,
     page_bytes: u32,
     extensions: &Extensions,
     timeout: Duration,
@@ -191,13 +197,14 @@ pub fn validate(
         header = Header::read(path)?;
     }
     let mut notices = [repairs.notices, notices(report)].concat();
-    if header.page_bytes == page_bytes && !header.is_utf16 && !repairs.has_dropped_tables {
+    if !header.needs_conversion(page_bytes) && !repairs.has_dropped_tables {
         return Ok(ValidatedFile {
             path: path.to_owned(),
             bytes: header.bytes,
             notices,
         });
     }
+    let converted = converted.ok_or(ValidationError::NoSpace)?;
     if header.is_utf16 {
         let skipped = rebuild::convert_to_utf8(path, converted, page_bytes, extensions, timeout)?;
         notices.extend(skipped);
@@ -211,6 +218,15 @@ pub fn validate(
             .map_err(|source| ValidationError::Internal(Error::io("read", converted, source)))?,
         notices,
     })
+}
+
+/// Whether a database with pages of `page_bytes` cannot take the pages of this file as they are.
+///
+/// # Errors
+///
+/// The header is invalid, or cannot be read.
+pub fn needs_conversion(path: &Path, page_bytes: u32) -> Result<bool, ValidationError> {
+    Ok(Header::read(path)?.needs_conversion(page_bytes))
 }
 
 /// SQLite ignores the case of a type when it reads the schema, but not in its own queries. A table
@@ -267,6 +283,10 @@ struct Header {
 }
 
 impl Header {
+    const fn needs_conversion(&self, page_bytes: u32) -> bool {
+        self.page_bytes != page_bytes || self.is_utf16
+    }
+
     fn read(path: &Path) -> Result<Self, ValidationError> {
         let fail = |source| ValidationError::Internal(Error::io("read", path, source));
         let file = File::open(path).map_err(fail)?;

@@ -325,7 +325,7 @@ impl GateState {
         let sequence = split.header.sequence;
         let chunks = self.proposer.begin(sequence, ticket);
         // A load must also succeed on a follower that cannot read its old pages.
-        let has_patches = !transaction.replaces_database();
+        let has_patches = !transaction.is_load();
         // Without a snapshot, the chunks merely have full page images.
         let base = has_patches.then(|| transaction.snapshot().ok()).flatten();
         split.with_chunks(base.as_ref(), |encoded| {

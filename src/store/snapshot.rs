@@ -128,6 +128,14 @@ impl PinnedSnapshot {
         self.page_count
     }
 
+    /// The number of pages without the trailing pages of a load. Blocks.
+    pub fn header_page_count(&self) -> io::Result<PageCount> {
+        Ok(pages::header_page_count(
+            &self.pages(1, 1)?,
+            self.page_count,
+        ))
+    }
+
     /// Whether the snapshot was revoked before its user released it.
     pub fn is_revoked(&self) -> bool {
         !self.is_released.load(Ordering::Acquire) && self.with_image(|_| Ok(())).is_err()
@@ -341,15 +349,17 @@ impl SnapshotReader {
         self.manifest.hash.to_string()
     }
 
-    /// SQLite's schema cookie (offset 40 of page 1), which is incremented on every schema change.
+    /// Whether the database is still in its initial state. Its size alone is not enough: a backup
+    /// without tables also has one page, but loading it changes the schema cookie at offset 40.
     ///
     /// # Errors
     ///
     /// Fails like [`Self::read`].
-    pub fn schema_cookie(&self) -> io::Result<u32> {
+    pub fn is_untouched(&self) -> io::Result<bool> {
         let mut page = vec![0; self.manifest().page_size.len()];
         self.read(PageNumber::FIRST, &mut page)?;
-        Ok(u32::from_be_bytes([page[40], page[41], page[42], page[43]]))
+        let page_count = pages::header_page_count(&page, self.manifest.page_count);
+        Ok(page[40..44] == [0; 4] && page_count == PageCount(1))
     }
 
     /// Returns the next run of consecutive pages, or `None` after the last page.

@@ -65,6 +65,9 @@ impl<'a> Split<'a> {
 
     /// Encodes a transaction that has a single chunk.
     pub(crate) fn encode_whole(&self, transaction: &Captured<'_>) -> io::Result<Bytes> {
+        if transaction.is_load() {
+            return self.encode(1, None);
+        }
         transaction.patches_into(self.writer(1)?)
     }
 

@@ -3,9 +3,10 @@
 //! An upload never uses the disk space that is reserved for the Raft log.
 
 use std::fs::File;
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _, Seek as _, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use flate2::read::MultiGzDecoder;
@@ -39,31 +40,22 @@ pub struct Upload {
     bytes: u64,
     /// CRC-32 of the bytes written so far.
     checksum: crc32fast::Hasher,
-    limits: Limits,
+    /// Bytes that must stay free on the disk.
+    spare_bytes: u64,
     space: TemporarySpace,
     /// Bytes not yet written, so that small pieces do not cost a system call each.
     buffer: Vec<u8>,
-}
-
-/// The size limits of an upload.
-#[derive(Clone, Copy, Debug)]
-struct Limits {
-    /// The maximum transaction size, because a load is one transaction.
-    bytes_max: u64,
-    /// Bytes that must stay free on the disk.
-    spare_bytes: u64,
+    is_verified: bool,
+    is_consumed: AtomicBool,
 }
 
 impl Upload {
     /// Creates the file in the data directory. Fails with `Busy` if disk space is insufficient.
     pub async fn begin(options: &DatabaseConfig, tenant: &Tenant) -> Result<Self, RequestError> {
         let dir = options.data_dir.clone();
-        let limits = Limits {
-            bytes_max: options.transaction_bytes_max,
-            spare_bytes: reserve(options),
-        };
+        let spare_bytes = reserve(options);
         let tenant = tenant.clone();
-        blocking(move || Self::create(dir, limits, tenant)).await
+        blocking(move || Self::create(dir, spare_bytes, tenant)).await
     }
 
     /// Takes over a file on the same file system, without copying it.
@@ -75,15 +67,53 @@ impl Upload {
         let mut upload = Self::begin(options, tenant).await?;
         let adopted = blocking(move || {
             std::fs::rename(path, upload.path())?;
-            upload.file = File::open(upload.path())?;
+            upload.file = File::options().read(true).write(true).open(upload.path())?;
             upload.bytes = upload.file.metadata()?.len();
             io::Result::Ok(upload)
         });
         adopted.await.map_err(|error| failed(&error))
     }
 
-    fn create(dir: PathBuf, limits: Limits, tenant: Tenant) -> Result<Self, RequestError> {
-        check_space_with_reserve(&dir, 0, limits.spare_bytes)?;
+    /// Marks a copy of a replicated database whose page hashes have been verified. SQLite's
+    /// integrity check could take hours, and could only reject what a cluster has held.
+    #[must_use]
+    pub const fn verified(mut self) -> Self {
+        self.is_verified = true;
+        self
+    }
+
+    /// See [`Self::verified`].
+    pub const fn is_verified(&self) -> bool {
+        self.is_verified
+    }
+
+    /// Returns whether the caller is to free the data that it has used. Only a small upload on a
+    /// disk with ample space is kept, for another attempt after a failover. Blocks.
+    pub fn begin_consuming(&self) -> bool {
+        let spare_bytes = self.spare_bytes;
+        if self.bytes > spare_bytes
+            || check_space_with_reserve(&self.dir, 3 * self.bytes, 2 * spare_bytes).is_err()
+        {
+            self.is_consumed.store(true, Ordering::Release);
+        }
+        self.is_consumed()
+    }
+
+    /// Frees all data, subject to [`Self::begin_consuming`]. Blocks.
+    pub fn consume(&self) {
+        if self.begin_consuming() {
+            // After an error, the space is freed when the upload is dropped.
+            drop(self.file.set_len(0));
+        }
+    }
+
+    /// Whether the data may be incomplete, so that it must not be loaded again.
+    pub fn is_consumed(&self) -> bool {
+        self.is_consumed.load(Ordering::Acquire)
+    }
+
+    fn create(dir: PathBuf, spare_bytes: u64, tenant: Tenant) -> Result<Self, RequestError> {
+        check_space_with_reserve(&dir, 0, spare_bytes)?;
         let scratch = Scratch::name(&dir).map_err(|error| failed(&error))?;
         let file = scratch.create().map_err(|error| failed(&error))?;
         Ok(Self {
@@ -92,8 +122,10 @@ impl Upload {
             dir,
             bytes: 0,
             checksum: crc32fast::Hasher::new(),
-            limits,
+            spare_bytes,
             buffer: Vec::new(),
+            is_verified: false,
+            is_consumed: AtomicBool::new(false),
             space: TemporarySpace::new(tenant),
         })
     }
@@ -102,12 +134,9 @@ impl Upload {
     ///
     /// # Errors
     ///
-    /// `TooLarge` if the upload exceeds the maximum transaction size, `Busy` if disk space is low,
+    /// `TooLarge` if the database's size limit does not allow it, `Busy` if disk space is low,
     /// and `Failed` if the file cannot be written.
     pub async fn push(mut self, bytes: &[u8]) -> Result<Self, RequestError> {
-        if self.bytes + (self.buffer.len() + bytes.len()) as u64 > self.limits.bytes_max {
-            return Err(too_large(self.limits.bytes_max));
-        }
         self.buffer.extend_from_slice(bytes);
         if self.buffer.len() < BUFFER_BYTES {
             return Ok(self);
@@ -129,7 +158,7 @@ impl Upload {
         let grown = self.space.grow_to(self.bytes + bytes.len() as u64);
         grown
             .map_err(|error| RequestError::TooLarge(format!("cannot store the upload: {error}")))?;
-        let spare_bytes = self.limits.spare_bytes;
+        let spare_bytes = self.spare_bytes;
         check_space_with_reserve(&self.dir, bytes.len() as u64, spare_bytes)?;
         self.file.write_all(bytes).map_err(|error| failed(&error))?;
         self.bytes += bytes.len() as u64;
@@ -146,7 +175,7 @@ impl Upload {
         digest
     }
 
-    /// Completes the upload. Gzip data is decompressed, subject to the same size limit.
+    /// Completes the upload. Gzip data is decompressed.
     ///
     /// # Errors
     ///
@@ -173,9 +202,10 @@ impl Upload {
     }
 
     fn uncompressed(self) -> Result<Self, RequestError> {
-        let mut plain = Self::create(self.dir.clone(), self.limits, self.tenant().clone())?;
+        let mut plain = Self::create(self.dir.clone(), self.spare_bytes, self.tenant().clone())?;
         let source = File::open(self.path()).map_err(|error| failed(&error))?;
-        let mut gzip = MultiGzDecoder::new(io::BufReader::new(source));
+        let mut gzip = MultiGzDecoder::new(io::BufReader::new(&source));
+        let mut freed_bytes = 0;
         let mut chunk = vec![0; BUFFER_BYTES];
         while !sql::watchdog::interrupts() {
             let count = gzip.read(&mut chunk).map_err(|error| {
@@ -184,10 +214,14 @@ impl Upload {
             if count == 0 {
                 return Ok(plain);
             }
-            if plain.bytes + count as u64 > plain.limits.bytes_max {
-                return Err(too_large(plain.limits.bytes_max));
-            }
             plain.append(&chunk[..count])?;
+            let read_bytes = (&source)
+                .stream_position()
+                .map_err(|error| failed(&error))?;
+            if read_bytes >= freed_bytes + FREE_BYTES {
+                platform::punch_hole(&self.file, freed_bytes..freed_bytes + FREE_BYTES);
+                freed_bytes += FREE_BYTES;
+            }
         }
         Err(failed(&"the request was cancelled"))
     }
@@ -244,18 +278,13 @@ impl Upload {
     }
 }
 
-fn too_large(bytes_max: u64) -> RequestError {
-    RequestError::TooLarge(format!(
-        "cannot load more than {bytes_max} bytes: a load is a single transaction; raise \
-         -max-transaction-bytes on all nodes, or load less data at a time"
-    ))
-}
-
 /// The client's error for an upload that could not be stored.
 pub fn failed(error: &dyn std::fmt::Display) -> RequestError {
     RequestError::Failed(format!("failed to store the uploaded data: {error}"))
 }
 
+/// Compressed data is freed in pieces of this size, so that the disk need not hold both forms.
+const FREE_BYTES: u64 = 4 << 20;
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// The size of one file write, and of one frame when the upload is forwarded. Every connection can
 /// hold this much.
@@ -268,17 +297,12 @@ mod tests {
     #[test]
     fn upload_leaves_disk_reserve_free() {
         let dir = tempfile::tempdir().unwrap();
-        let start_upload = |spare_bytes| {
-            let limits = Limits {
-                bytes_max: 100,
-                spare_bytes,
-            };
-            Upload::create(dir.path().to_owned(), limits, Tenant::default())
-        };
+        let start_upload =
+            |spare_bytes| Upload::create(dir.path().to_owned(), spare_bytes, Tenant::default());
         let mut upload = start_upload(0).unwrap();
         assert_eq!(upload.append(b"SELECT 1"), Ok(()));
         // No disk has this much free space.
-        upload.limits.spare_bytes = u64::MAX;
+        upload.spare_bytes = u64::MAX;
         assert!(matches!(
             upload.append(b"SELECT 1"),
             Err(RequestError::Busy(_))

@@ -14,7 +14,7 @@ use runtime::requests::{LeaderError, RequestError};
 use sql::{CancelToken, Reply};
 
 /// The reply to a write, with the index of its log entry if it has one.
-pub(crate) type WriteResult = Result<(Reply, Option<u64>), LeaderError>;
+pub type WriteResult = Result<(Reply, Option<u64>), LeaderError>;
 
 /// The client's side of one write.
 pub struct Waiter {

@@ -17,6 +17,8 @@ pub struct DatabaseStats {
     pub wal_bytes: u64,
     /// The number of pages, or 0 before the database exists.
     pub page_count: u32,
+    /// The same without the trailing pages of a load.
+    pub header_page_count: u32,
     /// The size of a page in bytes, or 0 before the database exists.
     pub page_size: u32,
     /// The hash of all pages.
@@ -68,6 +70,12 @@ impl Watches {
     pub fn readers(&self) -> Result<&Readers, RequestError> {
         let missing = || RequestError::NotReady("the database does not exist yet".to_owned());
         self.readers.get().ok_or_else(missing)
+    }
+
+    /// Whether a load is appending pages, or has been interrupted at that.
+    pub fn has_trailing_pages(&self) -> bool {
+        let db_stats = *self.db_stats.borrow();
+        db_stats.header_page_count < db_stats.page_count
     }
 
     /// Returns the size of the database in bytes.

@@ -24,8 +24,9 @@ use tokio::time::timeout_at;
 use crate::group_commit::GroupCommitDelay;
 use crate::proposer::{Leadership, Ticket};
 use crate::stages::{Stage, Stages};
-use crate::waiters::{Waiter, Waiters, WriteResult};
-use crate::writer_thread::{Job, Load, LoadKind, WriterHandle};
+pub use crate::waiters::WriteResult;
+use crate::waiters::{Waiter, Waiters};
+use crate::writer_thread::{Job, Load, WriterHandle};
 use batch::{Executed, LockRequest, Outcome, Pending, Turn, WriteBatch, waiters_of};
 use lanes::Lanes;
 use mutants::{self, Bug};
@@ -180,7 +181,7 @@ impl WriteQueue {
         Ok(written)
     }
 
-    /// Runs a load as a transaction of its own. It bypasses the queue, but the writer thread still
+    /// Runs one transaction of a load. It bypasses the queue, but the writer thread still
     /// serializes it with batches.
     pub async fn write_alone(
         self: &Arc<Self>,
@@ -191,11 +192,7 @@ impl WriteQueue {
         deadline: Instant,
     ) -> WriteResult {
         self.stages.add(Stage::Grouped, 1);
-        let cancel_token = match &load.kind {
-            LoadKind::Import(_, cancel_token) => cancel_token.clone(),
-            // The copy may commit at any time.
-            LoadKind::Database { .. } => CancelToken::uncancellable(),
-        };
+        let cancel_token = load.cancel_token.clone();
         let _cancel_on_drop = cancel_token.drop_guard();
         let (waiter, receiver) = Waiter::new(key, &cancel_token, timeout);
         let waiters = Waiters([waiter].into());

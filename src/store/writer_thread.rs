@@ -54,7 +54,7 @@ use submit::{Submit, SubmitResult, SubmitRunner};
 use wal::{Delta, PageNumber, Position};
 
 pub use checkpoint_error::CheckpointError;
-pub use load::{Load, LoadKind};
+pub use load::{Load, LoadKind, LoadSource, LoadStep};
 
 /// A job for the writer thread. The result, if any, is sent to `done`.
 pub enum Job {
@@ -121,10 +121,12 @@ pub enum Job {
 }
 
 impl Job {
-    /// Keeps a load from invalidating the transaction of a mount.
+    /// Keeps an import from invalidating the transaction of a mount.
     fn unless_postponed(self) -> Option<Self> {
         match &self {
-            Self::Load { queue, .. } => Arc::clone(queue).unless_locked(self),
+            Self::Load { load, queue, .. } if matches!(load.kind, LoadKind::Import(_)) => {
+                Arc::clone(queue).unless_locked(self)
+            }
             _ => Some(self),
         }
     }
@@ -348,7 +350,8 @@ impl<'a> WriterThread<'a> {
             Job::Resume(queue) => queue.resume(),
             Job::ReleaseMemory => {}
             Job::Load { ref load, .. }
-                if self.checkpointer.is_wal_flooded() && load.files.0.bytes() > LARGE_BYTES =>
+                if self.checkpointer.is_wal_flooded()
+                    && load.source.upload.bytes() > LARGE_BYTES =>
             {
                 self.defer(job);
             }
@@ -361,6 +364,9 @@ impl<'a> WriterThread<'a> {
                 ticket,
                 queue,
             } => {
+                if matches!(load.kind, LoadKind::Import(_)) {
+                    self.remove_trailing_pages(&queue);
+                }
                 let executed = self.batches.run_load(&mut self.storage, &load, &ticket);
                 drop(load);
                 self.storage.publish_stats();
@@ -404,7 +410,20 @@ impl<'a> WriterThread<'a> {
         }
     }
 
+    /// Cleans up after an interrupted load. No load may hold the write lock.
+    fn remove_trailing_pages(&mut self, queue: &WriteQueue) {
+        if let Some(open) = self.storage.get_mut()
+            && open.database.header_page_count() < open.database.page_count()
+        {
+            self.batches.remove_trailing_pages(open, queue);
+            self.storage.publish_stats();
+            // The next attempt of the load needs the space.
+            self.checkpointer.force();
+        }
+    }
+
     fn take_turn(&mut self, queue: Arc<WriteQueue>) {
+        self.remove_trailing_pages(&queue);
         match queue.next_turn() {
             Some(Turn::Batch(batch)) => {
                 let is_flooded = self.checkpointer.is_wal_flooded();

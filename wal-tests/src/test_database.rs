@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pages::{
     AutoVacuum, Backfill, Captured, Change, Checkpoint, CheckpointRecord, CommitDecision, Database,
-    DatabaseOptions, Error, Gate, PageHashes, RecordDraft, Redo, SpooledBytes, StartLock,
+    DatabaseOptions, Error, Gate, LoadFile, PageHashes, RecordDraft, Redo, SpooledBytes, StartLock,
     SubmitError, SubmittedPages, create, genesis_page,
 };
 use rusqlite::Connection;
@@ -411,5 +411,32 @@ pub fn run(leader: &TestDatabase, sql: &str) -> Vec<Delta> {
 pub fn replicate(leader: &TestDatabase, follower: &mut TestDatabase, sql: &str) {
     for delta in run(leader, sql) {
         follower.inject(&delta).expect("failed to inject the delta");
+    }
+}
+
+/// Replaces a database with the SQLite file at `path`: appends its further pages, and switches.
+///
+/// # Panics
+///
+/// If the file cannot be read, or its pages are rejected.
+pub fn load(database: &mut Database, writer: &mut sql::Writer, path: &Path) {
+    let size = database.page_size();
+    let file = LoadFile::open(path, size, None).expect("a SQLite file");
+    let total = file.page_count();
+    let shared = database.page_count().min(total);
+    for (start, end, is_switch) in [(shared, total, false), (PageCount(0), shared, true)] {
+        let spool = SpooledBytes::new(path.with_extension("spool"), 1 << 20);
+        let mut pages = SubmittedPages::of_load(size, spool);
+        let mut image = vec![0; size.len()];
+        for page in file.pages_between(start, end) {
+            file.read(page, &mut image).expect("a page");
+            pages.push(page, &image).expect("a valid page");
+        }
+        if start < end {
+            let commit = || database.commit_submitted(&pages, total, None);
+            writer
+                .with_loaded_pages(is_switch, commit)
+                .expect("a valid step");
+        }
     }
 }

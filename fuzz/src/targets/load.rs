@@ -6,8 +6,11 @@
 use std::fs;
 use std::time::Duration;
 
+use pages::{AutoVacuum, DatabaseOptions};
 use rusqlite::Connection;
-use sql::{Extensions, SqlCommit, Writer, WriterOptions, validate};
+use sql::{Extensions, Writer, WriterOptions, validate};
+use wal::PageSize;
+use wal_tests::test_database::{self, TestDatabase};
 
 use crate::{Sample, Verdict, dirs};
 
@@ -23,7 +26,7 @@ pub fn load(data: &[u8]) -> Verdict {
     fs::write(&path, image).expect("write the upload");
     let converted = dir.join("converted");
     let extensions = Extensions::default();
-    let validated = validate(&path, &converted, page_bytes, &extensions, TIME_MAX);
+    let validated = validate(&path, Some(&converted), page_bytes, &extensions, TIME_MAX);
     for name in dirs::names(&dir) {
         assert!(name == "received" || name == "converted", "{name} appeared");
     }
@@ -34,15 +37,19 @@ pub fn load(data: &[u8]) -> Verdict {
         .expect("the file exists")
         .len();
     assert!(validated.bytes <= bytes && validated.bytes % u64::from(page_bytes) == 0);
-    let mut here = Connection::open(dir.join("db")).expect("a database");
-    let set_up =
-        format!("PRAGMA page_size = {page_bytes}; PRAGMA journal_mode = WAL; CREATE TABLE old(a);");
-    here.execute_batch(&set_up).expect("a database");
-    let mut writer = Writer::new(&here, &WriterOptions::default()).expect("a connection");
-    let end = writer.replace(&mut here, &validated.path, false);
-    assert_eq!(end.sql_commit, SqlCommit::Done);
-    assert_eq!(end.replies[0].error, None, "the file passed validation");
+    let size = PageSize::new(page_bytes).expect("a valid size");
+    let node_dir = dirs::empty_directory("load-node");
+    let mut node = TestDatabase::create(
+        &node_dir,
+        size,
+        AutoVacuum::None,
+        DatabaseOptions::default(),
+    );
+    test_database::run(&node, "CREATE TABLE old(a)");
+    let mut writer = Writer::new(node.sql(), &WriterOptions::default()).expect("a connection");
+    test_database::load(&mut node.database, &mut writer, &validated.path);
     drop(writer);
+    let here = node.sql();
     let verdict: Result<String, _> =
         here.query_row("PRAGMA integrity_check(1)", (), |row| row.get(0));
     let is_sound = verdict.as_deref() == Ok("ok");
@@ -51,11 +58,6 @@ pub fn load(data: &[u8]) -> Verdict {
         .query_row("PRAGMA journal_mode", (), |row| row.get(0))
         .expect("an open database");
     assert_eq!(mode, "wal");
-    drop(here);
-    for name in dirs::names(&dir) {
-        let known = ["received", "converted", "db", "db-wal", "db-shm"];
-        assert!(known.contains(&name.as_str()), "{name} appeared");
-    }
     Verdict::Accepted
 }
 

@@ -164,9 +164,7 @@ fn submit(leader: &mut TestDatabase, copy: &[u8], script: &mut Script<'_>) -> bo
 fn assert_replaceable(node: &mut TestDatabase, mut writer: Writer, sound: &Path) {
     read(node);
     node.checkpoint(Checkpoint::Passive).expect("a checkpoint");
-    let end = writer.replace(node.database.connection_mut(), sound, false);
-    assert_eq!(end.sql_commit, SqlCommit::Done);
-    assert_succeeded(&end.replies[0]);
+    wal_tests::test_database::load(&mut node.database, &mut writer, sound);
     let end = writer.run(node.sql(), &[program(RequestKind::Execute, WRITES[0])]);
     assert_succeeded(&end.replies[0]);
     assert_succeeded(&read(node));

@@ -99,7 +99,10 @@ impl Founder {
             {
                 guard.set_size_limit(limit_of(key.uuid));
             }
-            let upload = guard.restoring().adopt(file).await?;
+            let mut upload = guard.restoring().adopt(file).await?;
+            if !matches!(plan.source, Source::Survivor { .. }) {
+                upload = upload.verified();
+            }
             guard
                 .restoring()
                 .load(upload, settings, nodes.allow_for_syncs(LOAD_TIMEOUT))

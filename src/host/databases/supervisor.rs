@@ -266,7 +266,8 @@ impl Supervisor {
             let successor = members.find(|member| {
                 member.voter && member.reachable && !member.leader && leads_fewer(&member.name)
             });
-            if let Some(successor) = successor.filter(|_| !database.group().has_transactions()) {
+            let is_busy = database.group().has_transactions() || database.group().is_loading();
+            if let Some(successor) = successor.filter(|_| !is_busy) {
                 let transfer = async move {
                     database
                         .group()

@@ -122,9 +122,14 @@ fn start_timeline(
         }
         // The tag precedes the load, which may have failed.
         (None, Some(parent)) if !started_empty => {
-            let is_unchanged = state
-                .data()
-                .is_some_and(|commit| context.database.archiving().is_first_commit(commit));
+            let head = catalog
+                .choose(Some(parent.timeline))
+                .ok()
+                .and_then(|parent| parent.head?.state);
+            let is_unchanged = head.is_some_and(|head| head.hash == state.hash)
+                || state
+                    .data()
+                    .is_some_and(|commit| context.database.archiving().is_first_commit(commit));
             (Reason::Restore, Some(parent), !is_unchanged)
         }
         (None, _) => {

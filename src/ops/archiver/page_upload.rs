@@ -69,7 +69,9 @@ impl PageUploads {
             .failure
             .as_ref()
             .is_some_and(|(_, at)| at.elapsed() < RETRY_DELAY);
-        if self.running.is_some() || is_backing_off {
+        // A load would revoke the frozen state, and its pages may yet be removed.
+        let can_wait = session.is_restorable() && context.database.restoring().has_trailing_pages();
+        if self.running.is_some() || is_backing_off || can_wait {
             return Ok(());
         }
         let is_snapshot =

@@ -137,7 +137,7 @@ impl Backup {
     ///
     /// # Errors
     ///
-    /// `Failed` if the file cannot be written, or the disk lacks the space to load it as well.
+    /// `Failed` if the file cannot be written, or the disk lacks the space for it.
     pub fn keep_for_fork(self, path: &Path) -> Result<(), RequestError> {
         self.source.keep_for_fork(path)
     }

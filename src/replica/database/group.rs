@@ -142,6 +142,13 @@ impl<'a> Group<'a> {
         replica.is_some_and(|replica| !replica.store.transactions.all().is_empty())
     }
 
+    /// Whether this node is preparing or committing a load.
+    #[must_use]
+    pub fn is_loading(self) -> bool {
+        let replica = self.slot.cell.get();
+        replica.is_some_and(|replica| replica.loads.is_running())
+    }
+
     /// For how long all transactions have been idle. Zero while a statement waits for its turn.
     /// `None` during a load.
     #[must_use]

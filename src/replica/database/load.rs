@@ -1,16 +1,17 @@
 //! Has the leader load an upload.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use super::routing::{NoLeaderPolicy, route_to_leader};
 use crate::forwarding::messages::{ForwardedRequest, Operation};
 use crate::forwarding::request_key::RequestKey;
 use crate::forwarding::router::Route;
+use crate::replica::Replica;
 use crate::slot::Slot;
 use runtime::auth::Credentials;
 use runtime::idempotency_key::IdempotencyKey;
-use runtime::requests::{LoadOptions, RequestError, SqlResponse};
+use runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
 use sql::Reply;
 use store::upload::{Content, Upload};
 use store::write::served;
@@ -46,40 +47,43 @@ pub(super) async fn load(
         NoLeaderPolicy::Reject
     };
     let key = &RequestKey::new(key);
-    route_to_leader(
-        slot,
-        deadline,
-        policy,
-        key,
-        |replica, route, _| async move {
-            match route {
-                Route::Local => {
-                    replica
-                        .loads
-                        .load_as_leader(upload, options, key.known(), timeout)
-                        .await
-                }
-                Route::Remote { node, addr } => {
-                    let bytes = upload.bytes();
-                    let key = Some(key.get_or_generate(&replica.router.keys));
-                    let work = Operation::Load {
-                        bytes,
-                        options: options.clone(),
-                        key,
-                    };
-                    let request = ForwardedRequest::new(work, timeout, caller.clone());
-                    let served = replica
-                        .loads
-                        .send_load(node, &addr, upload, &request)
-                        .await?
-                        .into_sql_response()?;
+    let unknown_outcome = &OnceLock::new();
+    let attempt = |replica: Arc<Replica>, route, _| async move {
+        let loads = &replica.loads;
+        let loaded = match route {
+            Route::Local => {
+                loads
+                    .load_as_leader(upload, options, key.known(), timeout)
+                    .await
+            }
+            Route::Remote { node, addr } => {
+                let work = Operation::Load {
+                    bytes: upload.bytes(),
+                    options: options.clone(),
+                    key: Some(key.get_or_generate(&replica.router.keys)),
+                };
+                let request = ForwardedRequest::new(work, timeout, caller.clone());
+                let reply = loads.send_load(node, &addr, upload, &request).await;
+                reply.and_then(|reply| {
                     Ok(SqlResponse {
                         served_by: addr,
-                        ..served
+                        ..reply.into_sql_response()?
                     })
-                }
+                })
             }
-        },
-    )
-    .await
+        };
+        if let Err(LeaderError::Rejected(error @ RequestError::Unknown(_))) = &loaded {
+            unknown_outcome.get_or_init(|| error.clone());
+        }
+        let error = match loaded {
+            Err(LeaderError::Rejected(error)) if upload.is_consumed() => error,
+            Err(LeaderError::NotLeader) if upload.is_consumed() => {
+                RequestError::NotCommitted("the leader changed during the load".to_owned())
+            }
+            loaded => return loaded.map(Ok),
+        };
+        // Only the client still has the data, so the attempts end here.
+        Ok(Err(key.end(unknown_outcome.get(), error)))
+    };
+    route_to_leader(slot, deadline, policy, key, attempt).await?
 }

@@ -55,13 +55,13 @@ impl Restoring<'_> {
         Ok(served)
     }
 
-    /// Replaces the database with `file` if this node is the leader, as a client's load would.
+    /// Replaces the database with `file` from the archive, if this node is the leader.
     pub async fn replace(
         self,
         file: PathBuf,
         timeout: Duration,
     ) -> Result<SqlResponse, RequestError> {
-        let upload = Arc::new(self.adopt(file).await?);
+        let upload = Arc::new(self.adopt(file).await?.verified());
         let options = LoadOptions {
             replace: Some(true),
             ..LoadOptions::default()
@@ -86,15 +86,18 @@ impl Restoring<'_> {
         Upload::adopt(&self.slot.options, &self.slot.health.tenant, file).await
     }
 
-    /// Whether the database is still in its initial state. The page count alone is not enough: a
-    /// backup without tables also has one page, but loading it changes the schema cookie.
+    /// Whether the database is still in its initial state.
     pub async fn is_untouched(self) -> Result<bool, RequestError> {
         let snapshot = pin_snapshot(self.slot).await?;
-        blocking(move || match snapshot.schema_cookie() {
-            Ok(cookie) => Ok(cookie == 0 && snapshot.page_count() == 1),
-            Err(error) => Err(RequestError::Failed(error.to_string())),
-        })
-        .await
+        let is_untouched = blocking(move || snapshot.is_untouched()).await;
+        is_untouched.map_err(|error| RequestError::Failed(error.to_string()))
+    }
+
+    /// Whether a load is appending pages, or has been interrupted at that.
+    #[must_use]
+    pub fn has_trailing_pages(self) -> bool {
+        let replica = self.slot.cell.get();
+        replica.is_some_and(|replica| replica.store.watches.has_trailing_pages())
     }
 
     /// Returns `NotReady` while a restore is pending.

@@ -7,6 +7,7 @@
 //! | a SQLite file | a replacement for the database, if the file is valid |
 //! | a SQLite file with a selection of tables | one transaction that copies those tables |
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,12 +17,14 @@ use runtime::requests::{LoadOptions, RequestError};
 use sql::{CancelToken, Extensions, Import, Script, Tables, ValidationError};
 use store::scratch::{Scratch, check_space, free_bytes};
 use store::upload::{Content, Upload, failed};
-use store::writer_thread::{Load, LoadKind};
+use store::writer_thread::LoadSource;
+use wal::Settings;
 
 /// An upload and the context needed to prepare it for loading.
 pub(crate) struct Preparation {
     pub(crate) upload: Arc<Upload>,
     pub(crate) options: LoadOptions,
+    pub(crate) archived: Option<Settings>,
     /// Whether the cluster enforces foreign keys.
     pub(crate) foreign_keys: bool,
     /// Whether the database has no user-defined objects that a load could replace.
@@ -37,95 +40,105 @@ pub(crate) struct Preparation {
     pub(crate) cancel_token: CancelToken,
 }
 
+/// What is to be loaded.
+pub(crate) enum Prepared {
+    /// A valid SQLite file replaces the database.
+    File {
+        path: PathBuf,
+        only_if_empty: bool,
+    },
+    Import(Import),
+}
+
 impl Preparation {
-    /// Returns the job for the writer thread, and warnings about the loaded data. Blocks.
+    /// Returns what to load, its files, and warnings about the loaded data. Blocks.
     pub(crate) fn run(
         self,
         permit: OwnedSemaphorePermit,
-    ) -> Result<(Load, Vec<String>), RequestError> {
+    ) -> Result<(Prepared, LoadSource, Vec<String>), RequestError> {
+        let mut files = Vec::new();
+        let (prepared, notices) = self.prepare(&mut files)?;
+        if matches!(&prepared, Prepared::File { path, .. } if path != self.upload.path()) {
+            self.upload.consume();
+        }
+        let source = LoadSource {
+            upload: self.upload,
+            _converted: files,
+            archived: self.archived,
+            _permit: permit,
+        };
+        Ok((prepared, source, notices))
+    }
+
+    fn prepare(&self, files: &mut Vec<Scratch>) -> Result<(Prepared, Vec<String>), RequestError> {
         let dir = self.upload.dir();
-        let scratch = || Scratch::name(dir).map_err(|error| failed(&error));
+        let mut scratch = || {
+            let file = Scratch::name(dir).map_err(|error| failed(&error))?;
+            let path = file.path().to_owned();
+            files.push(file);
+            Ok::<_, RequestError>(path)
+        };
         let LoadOptions { tables, replace } = &self.options;
         let is_script = self.upload.content()? == Content::Script;
         let may_replace = replace.unwrap_or(!is_script || !tables.is_empty());
         let only_if_empty = !may_replace && tables.is_empty();
-        let mut files = Vec::new();
+        let whole = |path| Prepared::File {
+            path,
+            only_if_empty,
+        };
+        let mut path = self.upload.path().to_owned();
         let mut notices = Vec::new();
-        let source = if is_script {
-            let script = Script::scan(self.upload.path()).map_err(validation_error)?;
-            if !may_replace && tables.is_empty() && !script.writes_schema {
-                let kind = LoadKind::Import(Import::Script(script), self.cancel_token.clone());
-                return Ok((self.into_load(kind, files, permit), notices));
+        if is_script {
+            let script = Script::scan(&path).map_err(validation_error)?;
+            if only_if_empty && !script.writes_schema {
+                return Ok((Prepared::Import(Import::Script(script)), notices));
             }
             if only_if_empty && !self.is_empty {
                 return Err(RequestError::InvalidInput(WRITES_SCHEMA.to_owned()));
             }
-            let built = scratch()?;
-            let free = free_bytes(dir)?;
-            let available = free.saturating_sub(self.reserve_bytes) / (COPIES + 1);
-            let size = (self.page_bytes, self.bytes_max.min(available));
-            let into = built.path().to_owned();
-            let extensions = &self.extensions;
-            let result = sql::build(
+            path = scratch()?;
+            let available = free_bytes(dir)?.saturating_sub(self.reserve_bytes);
+            let built = sql::build(
                 &script,
-                &into,
-                size,
+                &path,
+                (self.page_bytes, self.bytes_max.min(available)),
                 self.foreign_keys,
-                extensions,
+                &self.extensions,
                 self.time_max,
                 &self.cancel_token,
             );
-            notices = result.map_err(validation_error)?;
-            files.push(built);
-            into
+            notices = built.map_err(validation_error)?;
         } else if only_if_empty && !self.is_empty {
             return Err(RequestError::InvalidInput(NOT_EMPTY.to_owned()));
-        } else {
-            check_space(dir, self.upload.bytes())?;
-            self.upload.path().to_owned()
-        };
+        } else if self.upload.is_verified()
+            && !sql::needs_conversion(&path, self.page_bytes).map_err(validation_error)?
+        {
+            return Ok((whole(path), notices));
+        }
         let converted = scratch()?;
-        let fit = sql::validate(
-            &source,
-            converted.path(),
+        let bytes = path.metadata().map_err(|error| failed(&error))?.len();
+        let valid = sql::validate(
+            &path,
+            check_space(dir, bytes).is_ok().then_some(&converted),
             self.page_bytes,
             &self.extensions,
             self.time_max,
         );
-        let fit = fit.map_err(validation_error)?;
-        files.push(converted);
-        check_space(dir, fit.bytes.saturating_mul(COPIES))?;
-        let kind = if tables.is_empty() {
-            LoadKind::Database {
-                path: fit.path,
-                only_if_empty,
-            }
-        } else {
-            // The foreign keys of these tables are checked against the live database instead.
-            notices.clear();
-            let tables = Tables::select(&fit.path, tables, may_replace, &self.extensions);
-            LoadKind::Import(
-                Import::Tables(tables.map_err(validation_error)?),
-                self.cancel_token.clone(),
-            )
-        };
-        notices.extend(fit.notices);
-        Ok((self.into_load(kind, files, permit), notices))
-    }
-
-    fn into_load(self, kind: LoadKind, files: Vec<Scratch>, permit: OwnedSemaphorePermit) -> Load {
-        Load {
-            kind,
-            archived: None,
-            files: (self.upload, files),
-            _permit: permit,
+        let valid = valid.map_err(validation_error)?;
+        if tables.is_empty() {
+            return Ok((whole(valid.path), [notices, valid.notices].concat()));
         }
+        // The foreign keys of these tables are checked against the live database instead.
+        let tables = Tables::select(&valid.path, tables, may_replace, &self.extensions);
+        let import = Import::Tables(tables.map_err(validation_error)?);
+        Ok((Prepared::Import(import), valid.notices))
     }
 }
 
 fn validation_error(validation_error: ValidationError) -> RequestError {
     match validation_error {
         ValidationError::Internal(error) => failed(&error),
+        error @ ValidationError::NoSpace => RequestError::Busy(error.to_string()),
         other => RequestError::InvalidInput(other.to_string()),
     }
 }
@@ -135,5 +148,3 @@ const WRITES_SCHEMA: &str = "this SQL writes the schema table, as dumps with ful
      tables do, so it cannot be added to a database that is not empty. Name the tables to load \
      (/db/load?tables=a,b or wallaby import -tables a,b), or replace the whole database \
      (/db/load?replace or wallaby import -replace)";
-/// A load needs disk space for the captured pages, the log, the WAL and the database file.
-pub(crate) const COPIES: u64 = 4;

@@ -150,16 +150,42 @@ impl Maintenance {
         Ok(())
     }
 
-    /// The highest index that can be purged without affecting the readers of the log.
-    pub(super) fn purge_limit(&self) -> u64 {
-        let log = &self.log;
+    /// How much of the log is kept for a reader that lags.
+    fn lag_bytes_max(&self) -> u64 {
         let options = &self.options;
-        let space_bytes = i128::from(log.bytes()) + self.disk_space.limits().log_slack_bytes();
+        let space_bytes = i128::from(self.log.bytes()) + self.disk_space.limits().log_slack_bytes();
         let space_bytes = u64::try_from(space_bytes.max(LAG_BYTES_MIN)).unwrap_or(u64::MAX);
         let bytes_max = options
             .log_tail_bytes
             .saturating_add(options.log_catch_up_bytes);
-        let bytes_max = bytes_max.min(space_bytes);
+        bytes_max.min(space_bytes)
+    }
+
+    /// Waits while a follower or the archive lags, so that a load does not outrun the retained log.
+    /// The index of a reader that makes no progress is added to `stalled`, and not awaited again.
+    pub(crate) async fn wait_for_readers(&self, stalled: &mut Vec<u64>) {
+        let mut awaited = (0, Instant::now());
+        loop {
+            let bytes_max = (self.lag_bytes_max() / 4).min(LOAD_LAG_BYTES_MAX);
+            // The archive is at index 0 until a restore is complete.
+            let lagging = self.needed_indexes().into_iter().filter(|index| {
+                *index > 0
+                    && !stalled.contains(index)
+                    && self.log.bytes_between(*index, u64::MAX) > bytes_max
+            });
+            match lagging.min() {
+                None => return,
+                Some(index) if index != awaited.0 => awaited = (index, Instant::now()),
+                Some(index) if awaited.1.elapsed() > READER_TIMEOUT => stalled.push(index),
+                Some(_) => tokio::time::sleep(READER_POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    /// The highest index that can be purged without affecting the readers of the log.
+    pub(super) fn purge_limit(&self) -> u64 {
+        let log = &self.log;
+        let bytes_max = self.lag_bytes_max();
         // A reader that is too far behind loses its entries, unless they are retained for the
         // others.
         let is_served = |index: &u64| log.bytes_between(*index, u64::MAX) <= bytes_max;
@@ -208,6 +234,10 @@ const LAG_BYTES_MIN: i128 = 4 << 20;
 pub(super) const NEW_SEGMENT_BYTES: u64 = 3 << 20;
 /// A shorter log is not worth the four syncs that replace it.
 const SLEEPING_BYTES_MAX: u64 = 128 << 10;
+/// The archive uploads once per second, so this is also about the most that is loaded in a second.
+const LOAD_LAG_BYTES_MAX: u64 = 256 << 20;
+const READER_TIMEOUT: Duration = Duration::from_secs(20);
+const READER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const CHECKPOINT_WAIT: Duration = Duration::from_secs(2);
 const PURGE_ENTRIES_MIN: u64 = 64;
 const SNAPSHOT_DELAY: Duration = Duration::from_millis(100);

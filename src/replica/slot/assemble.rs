@@ -132,7 +132,6 @@ impl Slot {
         let leader = SettingsLeader::new(&env, &store, consensus, registry, &restore, &writes);
         let transactions =
             TransactionService::new(&env, &store, consensus, &restore, &reads, &leader, &writes);
-        let loads = Loads::new(&env, &store, consensus, &restore, &reads, &leader, &writes);
         let changes = Changes::new(&env, &store, consensus);
         let mounts = Mounts::new(
             &env, &store, consensus, registry, &restore, &leader, &changes, &writes,
@@ -140,6 +139,16 @@ impl Slot {
         let has_member_list = self.id == transport::GroupId::DEFAULT;
         let scrubber = Scrubber::new(&env, &store, &self.membership, has_member_list);
         let maintenance = Maintenance::new(&env, &store, &group, archive(), &changes);
+        let loads = Loads::new(
+            &env,
+            &store,
+            &group,
+            &restore,
+            &reads,
+            &leader,
+            &writes,
+            &maintenance,
+        );
         let active_requests = Arc::clone(&self.active_requests);
         let monitor = HealthMonitor::new(
             &env,

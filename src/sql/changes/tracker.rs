@@ -117,6 +117,13 @@ impl Tracker {
         }
     }
 
+    /// Records that the next commit changes no row.
+    pub(crate) fn record_nothing(&self) {
+        if self.capture.is_enabled() {
+            self.capture.recorder().begin(Arc::default());
+        }
+    }
+
     /// Call this before a client's statement that may change the database.
     pub(crate) fn before_write(
         &mut self,

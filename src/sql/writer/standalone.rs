@@ -1,6 +1,5 @@
 //! The writer's work that cannot share a batch: loads, requests with a VACUUM, and bare commits.
 
-use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -17,7 +16,8 @@ use crate::failure::{Failure, NO_SPACE, explain_full};
 use crate::program::{Program, RqliteProgram};
 use crate::run_time::time_limit_exceeded;
 use crate::values::{Outcome, Reply, Statement, StatementResult};
-use crate::{load, temporary, tokens};
+use crate::{temporary, tokens};
+use pages::CommitDecision;
 
 impl Writer {
     /// Commits a transaction that changes no data, so that the caller can replicate metadata with
@@ -34,29 +34,24 @@ impl Writer {
         }
     }
 
-    /// Atomically replaces the whole database with the one at `source`, which must have passed
-    /// [`validate`](crate::validate()). Readers see either the old or the new database. Memory use
-    /// is a few bytes per page. The change counters are reset to zero. With `only_if_empty`, the
-    /// load fails if the database has a schema.
-    pub fn replace(
+    /// Runs `commit`, which commits pages of a loaded file past the connection. The change feed
+    /// gets a reset if they `replace` the database, and otherwise no event.
+    pub fn with_loaded_pages<E>(
         &mut self,
-        connection: &mut Connection,
-        source: &Path,
-        only_if_empty: bool,
-    ) -> BatchResult {
-        self.executor.tracker.record_load(&[]);
-        let copied = load::copy(source, connection, only_if_empty);
-        self.executor.tracker.discard();
-        match copied {
-            Ok(()) => {
-                self.executor.counters = CounterTracker::new();
-                BatchResult::single(Reply::default(), SqlCommit::Done)
-            }
-            Err(failure) if failure.code == ffi::SQLITE_IOERR_FSYNC => {
-                BatchResult::single(Reply::default(), SqlCommit::Rejected { partial: false })
-            }
-            Err(failure) => BatchResult::failed(explain_full(connection, failure)),
+        replace: bool,
+        commit: impl FnOnce() -> Result<CommitDecision, E>,
+    ) -> Result<(), E> {
+        if replace {
+            self.executor.tracker.record_load(&[]);
+        } else {
+            self.executor.tracker.record_nothing();
         }
+        let decision = commit();
+        self.executor.tracker.discard();
+        if decision? == CommitDecision::Release && replace {
+            self.executor.counters = CounterTracker::new();
+        }
+        Ok(())
     }
 
     /// Applies all of `import` or none of it. `before_commit` receives the reply before the COMMIT.

@@ -7,7 +7,7 @@ use super::super::gate::GateState;
 use super::super::proposer::Ticket;
 use super::super::reply_cache::{CacheLookup, batch_metadata};
 use super::super::settings::Change;
-use super::load::{Load, LoadKind};
+use super::load::{Load, LoadKind, LoadStep};
 use super::storage::{Open, Storage};
 use super::{LARGE_BYTES, audit};
 use crate::gate::BatchOutcome;
@@ -15,13 +15,14 @@ use crate::in_flight::Discard;
 use crate::repair::{Repairs, wait_for_repair};
 use crate::reply_cache::ReplyCache;
 use crate::settings::SettingsStore;
+use crate::waiters::Waiters;
 use crate::write::batch::{Executed, Outcome, Pending, WriteBatch, waiters_of};
 use crate::write::{WriteQueue, not_committed};
 use crate::writer_thread::setup::WriterSetup;
-use pages::CorruptPage;
+use pages::{CorruptPage, FullReason, SubmitError};
 use runtime::audit::AuditKind;
 use runtime::requests::{LeaderError, RequestError};
-use sql::{BatchResult, Member, Program, Reply, SqlCommit};
+use sql::{BatchResult, Import, Member, Program, Reply, SqlCommit};
 
 /// The error is a corrupt page that a transaction has read before it proposed anything.
 type Attempt = Result<Executed, CorruptPage>;
@@ -179,63 +180,127 @@ impl<'a> BatchRunner<'a> {
                 outcome: Outcome::NothingWritten,
             },
             // An operator's restore has no client.
-            _ if load.files.0.tenant().blocks_writes() && ticket.waiters.0[0].client.is_some() => {
+            _ if load.source.upload.tenant().blocks_writes()
+                && ticket.waiters.0[0].client.is_some() =>
+            {
                 Executed::rejected(
                     1,
                     RequestError::InvalidInput(sql::WRITES_BLOCKED.to_owned()),
                 )
             }
-            _ => self.with_repairs(storage, 1, |open, _| self.try_load(open, load, ticket)),
+            _ => self.with_repairs(storage, 1, |open, _| match &load.kind {
+                LoadKind::Step(step) => self.try_step(open, load, step, ticket),
+                LoadKind::Import(import) => self.try_import(open, load, import, ticket),
+            }),
         }
     }
 
-    fn try_load(&self, open: &mut Open, load: &Load, ticket: &Ticket) -> Attempt {
+    /// Adds the reply and the settings of a load to its commit.
+    fn annotate_load(&self, load: &Load, ticket: &Ticket, replies: &[Reply]) {
+        let key = ticket.waiters.0[0].key;
+        let mut metadata = batch_metadata(replies.iter().map(|reply| (key, false, reply)));
+        let change = Change::load(load.source.archived);
+        self.settings.annotate(&mut metadata, Some(change));
+        self.gate_state.annotate(metadata);
+    }
+
+    fn try_step(&self, open: &mut Open, load: &Load, step: &LoadStep, ticket: &Ticket) -> Attempt {
+        if !load.cancel_token.begin_commit() {
+            return Ok(Executed::rejected(1, LeaderError::NotLeader));
+        }
+        let replies = vec![Reply::default()];
+        let is_switch = step.final_hash.is_some();
+        self.gate_state.open(ticket.clone());
+        if is_switch {
+            self.annotate_load(load, ticket, &replies);
+        }
+        let proposed = open.writer.with_loaded_pages(is_switch, || {
+            open.database
+                .commit_submitted(&step.pages, step.page_count, step.final_hash)
+        });
+        let proposals = self.gate_state.close();
+        if let Err(error) = proposed {
+            return Ok(Executed::rejected(1, load_error(&error)));
+        }
+        if is_switch {
+            let client = ticket.waiters.0[0].client.as_ref();
+            audit::record(client, AuditKind::Load, "replace the database", &proposals);
+        }
+        let sql_commit = SqlCommit::Done;
+        judge(
+            BatchResult {
+                replies,
+                sql_commit,
+            },
+            proposals,
+            None,
+            false,
+        )
+    }
+
+    fn try_import(
+        &self,
+        open: &mut Open,
+        load: &Load,
+        import: &Import,
+        ticket: &Ticket,
+    ) -> Attempt {
         let gate_state = self.gate_state;
         let _ = open.database.take_corruption();
         let waiter = &ticket.waiters.0[0];
-        let kind = &load.kind;
-        let change = Change::load(load.archived);
-        let key = waiter.key;
         let client = waiter.client.as_ref();
         gate_state.open(ticket.clone());
-        let annotate = |replies: &[Reply]| {
-            let mut metadata = batch_metadata(replies.iter().map(|reply| (key, false, reply)));
-            self.settings.annotate(&mut metadata, Some(change));
-            gate_state.annotate(metadata);
-        };
-        let (end, corruption) = match kind {
-            LoadKind::Database {
-                path,
-                only_if_empty,
-            } => {
-                annotate(&[Reply::default()]);
-                // SQLite reads each page before it replaces it. The old content does not matter.
-                open.database.set_ignore_corruption(true);
-                let connection = open.database.connection_mut();
-                let end = open.writer.replace(connection, path, *only_if_empty);
-                open.database.set_ignore_corruption(false);
-                (end, None)
-            }
-            LoadKind::Import(import, cancel_token) => {
-                let connection = open.database.connection();
-                let mut end = open
-                    .writer
-                    .import(connection, import, cancel_token, &annotate);
-                // A load that changed nothing must still record its idempotency key.
-                let has_client_key = key.is_some_and(|key| !key.is_generated());
-                let is_done = end.sql_commit == SqlCommit::Done
-                    && end.replies.iter().all(|reply| reply.error.is_none());
-                if has_client_key && is_done && gate_state.has_metadata() {
-                    end.sql_commit = open.writer.touch(connection);
-                }
-                (end, open.database.take_corruption())
-            }
-        };
+        let annotate = |replies: &[Reply]| self.annotate_load(load, ticket, replies);
+        let connection = open.database.connection();
+        let mut end = open
+            .writer
+            .import(connection, import, &load.cancel_token, &annotate);
+        // A load that changed nothing must still record its idempotency key.
+        let has_client_key = waiter.key.is_some_and(|key| !key.is_generated());
+        let is_done = end.sql_commit == SqlCommit::Done
+            && end.replies.iter().all(|reply| reply.error.is_none());
+        if has_client_key && is_done && gate_state.has_metadata() {
+            end.sql_commit = open.writer.touch(connection);
+        }
+        let corruption = open.database.take_corruption();
         let proposals = gate_state.close();
-        audit::record(client, AuditKind::Load, kind.action(), &proposals);
+        let action = match import {
+            Import::Script(_) => "run an SQL script",
+            Import::Tables(_) => "load tables",
+        };
+        audit::record(client, AuditKind::Load, action, &proposals);
         audit::schema_changes(&open.writer.take_schema_changes(), |_| client, &proposals);
-        let is_full = matches!(kind, LoadKind::Import(..)) && open.writer.ran_out_of_space();
-        judge(end, proposals, corruption, is_full)
+        judge(end, proposals, corruption, open.writer.ran_out_of_space())
+    }
+
+    /// Commits the removal of trailing pages if this node leads. A failure only wastes their space
+    /// until the next attempt, because SQLite overwrites them as the database grows.
+    pub(super) fn remove_trailing_pages(&self, open: &mut Open, queue: &WriteQueue) {
+        let Some(leader) = queue.leadership.leading() else {
+            return;
+        };
+        self.gate_state
+            .open(queue.ticket(leader, Waiters::default()));
+        let remove = || open.database.remove_trailing_pages();
+        if let Err(error) = open.writer.with_loaded_pages(false, remove) {
+            tracing::warn!(%error, "cannot remove the pages of an interrupted load");
+        }
+        if self.gate_state.close().committed.is_some() {
+            tracing::info!("removed the pages of an interrupted load");
+        }
+    }
+}
+
+fn load_error(error: &SubmitError) -> RequestError {
+    match error {
+        SubmitError::Full(FullReason::SizeLimit { .. }) => {
+            RequestError::TooLarge(error.to_string())
+        }
+        SubmitError::Full(_) => RequestError::Busy(error.to_string()),
+        SubmitError::InvalidPages(cause) => {
+            RequestError::Failed(format!("the file cannot be loaded: {cause}"))
+        }
+        SubmitError::Header(_) | SubmitError::Local(_) => RequestError::Failed(error.to_string()),
     }
 }
 

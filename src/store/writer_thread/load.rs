@@ -1,47 +1,54 @@
-//! A load, which the writer thread runs as a transaction of its own.
+//! One transaction of a load, which the writer thread runs apart from the batches.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::super::scratch::Scratch;
-use super::super::upload::Upload;
+use crate::scratch::Scratch;
+use crate::upload::Upload;
+use crate::write::submit_lock::SubmitLock;
+use pages::SubmittedPages;
 use sql::{CancelToken, Import};
-use wal::Settings;
+use wal::{DatabaseHash, PageCount, Settings};
 
-/// A load that is ready to be applied.
+/// A transaction that is ready to run.
 pub struct Load {
-    /// How the data changes the database.
+    /// How it changes the database.
     pub kind: LoadKind,
+    /// Stops it, unless its commit has begun.
+    pub cancel_token: CancelToken,
+    /// The data of the load.
+    pub source: Arc<LoadSource>,
+}
+
+/// What all transactions of a load share. Dropping it deletes the files.
+pub struct LoadSource {
+    /// The data as it arrived.
+    pub upload: Arc<Upload>,
+    /// The files that were made from the upload.
+    pub _converted: Vec<Scratch>,
     /// The settings of the archive that the data comes from.
     pub archived: Option<Settings>,
-    /// The files that it reads. They are deleted when it is dropped.
-    pub files: (Arc<Upload>, Vec<Scratch>),
     /// Keeps other loads out until this one has ended, even if its client has disconnected.
     pub _permit: OwnedSemaphorePermit,
 }
 
-/// How a load changes the database.
+/// How a transaction of a load changes the database.
 pub enum LoadKind {
-    /// A validated SQLite file replaces the database.
-    Database {
-        /// The validated file.
-        path: PathBuf,
-        /// Whether to leave a database that is not empty as it is.
-        only_if_empty: bool,
-    },
-    /// SQL or tables are added, unless the load is cancelled first.
-    Import(Import, CancelToken),
+    /// Pages of a SQLite file are committed; see [`pages::LoadFile`].
+    Step(Box<LoadStep>),
+    /// SQL or tables are added.
+    Import(Import),
 }
 
-impl LoadKind {
-    /// Describes the load for the audit log.
-    pub(super) const fn action(&self) -> &'static str {
-        match self {
-            Self::Database { .. } => "replace the database",
-            Self::Import(Import::Script(_), _) => "run an SQL script",
-            Self::Import(Import::Tables(_), _) => "load tables",
-        }
-    }
+/// Some pages of a SQLite file.
+pub struct LoadStep {
+    /// The pages.
+    pub pages: SubmittedPages,
+    /// The size of the database file afterwards.
+    pub page_count: PageCount,
+    /// For the switch, the hash of the whole file. `None` if the step only appends trailing pages.
+    pub final_hash: Option<DatabaseHash>,
+    /// Held until the outcome is decided, even if the client disconnects.
+    pub _lock: Arc<SubmitLock>,
 }

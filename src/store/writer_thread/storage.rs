@@ -127,6 +127,7 @@ impl<'a> Storage<'a> {
             self.watch_senders.db_stats.send_replace(DatabaseStats {
                 wal_bytes: open.wal_bytes(),
                 page_count: open.database.page_count().0,
+                header_page_count: open.database.header_page_count().0,
                 page_size: open.database.page_size().bytes(),
                 hash: open.database.hash().0,
                 data_index: data.map_or(0, |data| data.index),

@@ -39,7 +39,7 @@ fn transactions_of_plain_sqlite_are_accepted() {
             let delta = Delta::decode(leader.decisions.take().remove(0)).unwrap();
             follower.inject(&delta).unwrap();
             for node in [&mut leader, &mut follower] {
-                assert!(*node.database.connection_mut().serialize(MAIN_DB).unwrap() == *after);
+                assert!(*node.reader().serialize(MAIN_DB).unwrap() == *after);
                 node.checkpoint(pages::Checkpoint::Passive).unwrap();
             }
         };

@@ -5,6 +5,7 @@
 //! skipped otherwise.
 
 mod backups;
+mod restores;
 mod snapshots;
 
 use std::io::Write as _;

@@ -3,6 +3,7 @@
 mod atomic;
 mod pending;
 mod round_trip;
+mod steps;
 mod tables;
 
 use std::io::Write as _;

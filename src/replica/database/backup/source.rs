@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{BackupFormat, failed};
-use crate::loads::preparation::COPIES;
+use mutants::Bug;
 use pages::DatabaseImage;
 use runtime::config::DatabaseConfig;
 use runtime::requests::RequestError;
@@ -37,7 +37,17 @@ impl Source {
             BackupFormat::Wal => JournalMode::Wal,
             _ => JournalMode::Delete,
         };
-        let image = SnapshotImage { pinned, mode };
+        let page_count = if mutants::is(Bug::TrailingPagesBackedUp) {
+            pinned.page_count()
+        } else {
+            pinned.header_page_count().map_err(failed)?
+        };
+        let bytes = page_count.file_bytes(pinned.page_size());
+        let image = SnapshotImage {
+            pinned,
+            mode,
+            bytes,
+        };
         let mut source = Self {
             file: Scratch::name(dir).map_err(failed)?,
             bytes: image.bytes(),
@@ -108,10 +118,10 @@ impl Source {
         snapshot.is_some_and(|image| image.pinned.is_revoked())
     }
 
-    /// Moves the file to `path`, if there is also space to load it into a fork. Blocks.
+    /// Moves the file to `path`. The fork takes its space as it is loaded. Blocks.
     pub(super) fn keep_for_fork(mut self, path: &Path) -> Result<(), RequestError> {
         let dir = path.parent().unwrap_or(path);
-        let copies = COPIES + u64::from(self.snapshot.is_some());
+        let copies = u64::from(self.snapshot.is_some());
         check_space(dir, self.bytes * copies).map_err(|error| {
             RequestError::Failed(format!(
                 "cannot fork the database: {error}; enlarge the disk"
@@ -166,6 +176,8 @@ impl Source {
 struct SnapshotImage {
     pinned: PinnedSnapshot,
     mode: JournalMode,
+    /// The size without the trailing pages of a load.
+    bytes: u64,
 }
 
 impl SnapshotImage {
@@ -184,7 +196,7 @@ impl SnapshotImage {
 
 impl DatabaseImage for SnapshotImage {
     fn bytes(&self) -> u64 {
-        self.pinned.page_count().file_bytes(self.pinned.page_size())
+        self.bytes
     }
 
     fn read_at(&self, mut buffer: &mut [u8], offset: u64) -> io::Result<()> {

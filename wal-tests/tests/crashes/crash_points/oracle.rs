@@ -210,12 +210,23 @@ impl Database {
         let is_known = hashes.range(at..).next().is_some();
         match hashes.get(&at) {
             Some(hash) if *hash == self.hash() => Ok(()),
-            None if !is_known => Ok(()),
+            None if !is_known || self.is_unfinished_load(hashes, at) => Ok(()),
             other => Err(format!(
                 "hash {} at entry {at}, expected {other:?}",
                 self.hash()
             )),
         }
+    }
+
+    /// Whether the pages that the header counts are exactly the state before entry `at`.
+    fn is_unfinished_load(&self, hashes: &Hashes, at: u64) -> bool {
+        let count = u32::from_be_bytes(self.pages[0][28..32].try_into().unwrap()) as usize;
+        let visible = self
+            .page_hashes()
+            .take(count)
+            .fold(DatabaseHash::default(), DatabaseHash::with);
+        let before = hashes.range(..at).next_back();
+        count < self.pages.len() && before.is_some_and(|(_, hash)| *hash == visible)
     }
 
     fn apply(&mut self, chunks: &[Delta], at: Position) -> Result<(), String> {

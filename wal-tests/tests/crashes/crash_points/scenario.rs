@@ -378,7 +378,7 @@ pub(crate) fn single_node() -> Vec<NodeTrace> {
          CREATE TABLE u(id INTEGER PRIMARY KEY, body TEXT);";
     scenario.load(&format!(
         "{loaded} {}; {}",
-        rows("t", 1, 20, 1500),
+        rows("t", 1, 100, 1500),
         rows("u", 5, 9, 100)
     ));
     for id in 400..404 {

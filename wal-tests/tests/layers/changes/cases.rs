@@ -158,11 +158,20 @@ fn load(fixture: &mut Fixture, command: &str, sql: &str) -> Vec<Commit> {
         _ => panic!("unknown command {command}"),
     };
     let (_, commits) = fixture.run(|leader| {
-        let (writer, connection) = (&mut leader.writer, leader.database.connection_mut());
-        match &import {
-            Some(import) => writer.import(connection, import, &CancelToken::default(), &|_| {}),
-            None => writer.replace(connection, &path, false),
-        }
+        let (writer, database) = (&mut leader.writer, &mut leader.database);
+        let Some(import) = &import else {
+            wal_tests::test_database::load(database, writer, &path);
+            return sql::BatchResult {
+                replies: Vec::new(),
+                sql_commit: sql::SqlCommit::Done,
+            };
+        };
+        writer.import(
+            database.connection(),
+            import,
+            &CancelToken::default(),
+            &|_| {},
+        )
     });
     commits
 }

@@ -1,0 +1,355 @@
+//! Replaces the database with a SQLite file of any size, while holding the write lock.
+//!
+//! 1. The pages that both have are compared. Those that differ must fit into one transaction.
+//! 2. The further pages of the file are appended in bounded steps, which no reader sees; see
+//!    [`LoadFile`]. Checkpoints and purges run between the steps, and the file shrinks.
+//! 3. The switch commits the differing pages, among them page 1.
+//!
+//! A load that ends before its switch needs no undo. Whichever node leads cuts the trailing pages
+//! off before its next write.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout_at};
+
+use super::Loads;
+use pages::{FullReason, LoadFile, SpooledBytes, SubmittedPages};
+use raft_log::LeaderId;
+use runtime::blocking::blocking;
+use runtime::client::ClientKey;
+use runtime::idempotency_key::IdempotencyKey;
+use runtime::requests::{LeaderError, RequestError};
+use sql::CancelToken;
+use store::reply_cache::CacheLookup;
+use store::reservation::Reservation;
+use store::snapshot::PinnedSnapshot;
+use store::upload::failed;
+use store::write::WriteResult;
+use store::write::submit_lock::SubmitLock;
+use store::writer_thread::{Load, LoadKind, LoadSource, LoadStep};
+use wal::format::frame_bytes;
+use wal::{ClusterVersion, DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
+
+/// One load of a file.
+pub(super) struct FileLoad<'a> {
+    pub(super) loads: &'a Loads,
+    pub(super) source: Arc<LoadSource>,
+    pub(super) leader: LeaderId,
+    pub(super) key: Option<IdempotencyKey>,
+    pub(super) timeout: Duration,
+    pub(super) deadline: Instant,
+}
+
+/// The result of comparing the file with the database.
+struct Plan {
+    file: Arc<LoadFile>,
+    page_size: PageSize,
+    old_page_count: PageCount,
+    /// The pages that the switch overwrites.
+    differing: Vec<PageNumber>,
+    /// The hash of the file's pages that the database has: the equal ones, and those appended.
+    hash: DatabaseHash,
+}
+
+impl FileLoad<'_> {
+    pub(super) async fn run(&self, path: PathBuf, only_if_empty: bool) -> WriteResult {
+        let loads = self.loads;
+        let lock = Arc::new(self.lock().await?);
+        // An earlier attempt may have committed while this one was being prepared.
+        if let Some(CacheLookup::Hit(reply, _)) = self.key.map(|key| loads.reply_cache.lookup(key))
+        {
+            return Ok((reply, None));
+        }
+        if only_if_empty && !loads.is_empty(self.deadline).await {
+            let reason = "the database is no longer empty; nothing was loaded";
+            return Err(RequestError::Failed(reason.to_owned()).into());
+        }
+        let mut plan = self.compare(path).await?;
+        let page_count = plan.file.page_count();
+        let appends = self.admit(&plan).await?;
+        let mut pages = std::mem::take(&mut plan.differing);
+        if appends {
+            // No outcome of a step makes the load take effect, so it can always be repeated.
+            self.append(&mut plan, &lock)
+                .await
+                .map_err(|error| match error {
+                    LeaderError::Rejected(RequestError::Unknown(_)) => LeaderError::NotLeader,
+                    error => error,
+                })?;
+        } else {
+            pages.extend(plan.file.pages_between(plan.old_page_count, page_count));
+        }
+        let (pages, hash) = self.read(&plan, pages).await?;
+        let switch = LoadStep {
+            pages,
+            page_count,
+            final_hash: Some(hash),
+            _lock: lock,
+        };
+        self.commit(switch, self.key, self.deadline).await
+    }
+
+    async fn lock(&self) -> Result<SubmitLock, LeaderError> {
+        let (grantee, granted) = oneshot::channel();
+        self.loads
+            .writes
+            .lock_for_submit(ClientKey::current(), grantee);
+        let granted = timeout_at(self.deadline.into(), granted).await;
+        let lock = granted.map_err(|_| self.late())?;
+        let lock = lock.map_err(|_| LeaderError::NotLeader)??;
+        self.check_running().map(|()| lock)
+    }
+
+    fn late(&self) -> LeaderError {
+        let reason = format!("the request did not finish within {:?}", self.timeout);
+        RequestError::NotCommitted(reason).into()
+    }
+
+    fn check_running(&self) -> Result<(), LeaderError> {
+        if self.loads.consensus.leading() != Some(self.leader) {
+            Err(LeaderError::NotLeader)
+        } else if Instant::now() >= self.deadline {
+            Err(self.late())
+        } else {
+            Ok(())
+        }
+    }
+
+    async fn compare(&self, path: PathBuf) -> Result<Plan, LeaderError> {
+        let snapshot = self.loads.writer_thread.pin_snapshot().await;
+        let snapshot = Arc::new(snapshot.ok_or(LeaderError::NotLeader)?);
+        let old = Arc::clone(&snapshot);
+        let opened = blocking(move || Plan::new(&path, &old)).await;
+        let mut plan = opened.map_err(|error| failed(&error))?;
+        let shared = plan.old_page_count.min(plan.file.page_count());
+        let mut start = PageCount(0);
+        while start < shared {
+            self.check_running()?;
+            let end = self.step_end(&plan, start).min(shared);
+            let old = Arc::clone(&snapshot);
+            let compared = blocking(move || plan.compare(&old, start, end).map(|()| plan)).await;
+            plan = compared.map_err(|error| failed(&error))?;
+            if plan.differing.len() as u64 > self.transaction_pages_max(&plan) {
+                let bytes_max = self.loads.options.transaction_bytes_max;
+                return Err(LeaderError::Rejected(RequestError::TooLarge(format!(
+                    "the load would overwrite more than {bytes_max} bytes of the current database \
+                     (-max-transaction-bytes). {EMPTY_FIRST}"
+                ))));
+            }
+            start = end;
+        }
+        Ok(plan)
+    }
+
+    /// Rejects a load that cannot fit. Returns whether it must append pages before its switch.
+    async fn admit(&self, plan: &Plan) -> Result<bool, RequestError> {
+        let loads = self.loads;
+        let new_bytes = plan.file.page_count().file_bytes(plan.page_size);
+        let added = u64::from(
+            plan.file
+                .page_count()
+                .0
+                .saturating_sub(plan.old_page_count.0),
+        );
+        let size_limit = *loads.disk_space.size_limit.lock();
+        if let Some(bytes_max) = size_limit.filter(|limit| added > 0 && new_bytes > *limit) {
+            let reason = FullReason::SizeLimit { bytes_max };
+            return Err(RequestError::TooLarge(reason.to_string()));
+        }
+        let differing = plan.differing.len() as u64;
+        let step = u64::from(self.step_pages(plan));
+        // 0.4 does not open a database with trailing pages.
+        let appends =
+            differing + added > step && loads.consensus.cluster_version() >= ClusterVersion::V0_5;
+        let switched = if appends {
+            differing
+        } else {
+            differing + added
+        };
+        if switched > self.transaction_pages_max(plan) {
+            return Err(RequestError::TooLarge(NOT_FINALIZED.to_owned()));
+        }
+        let required = Reservation::of(switched.max(added.min(step)), plan.page_size);
+        let space = Arc::clone(&loads.quorum_space);
+        let lacking = blocking(move || space.lacking_for_load(required, new_bytes)).await;
+        let Some(nodes) = lacking else {
+            return Ok(appends);
+        };
+        let needed_mib = (added * u64::from(plan.page_size.bytes()) + required.all()) >> 20;
+        let remedy = if differing > step {
+            EMPTY_FIRST
+        } else {
+            ENLARGE
+        };
+        Err(RequestError::Busy(format!(
+            "not enough disk space on {nodes}: the load needs {needed_mib} MiB and the reserve. \
+             {remedy}"
+        )))
+    }
+
+    async fn append(&self, plan: &mut Plan, lock: &Arc<SubmitLock>) -> Result<(), LeaderError> {
+        let loads = self.loads;
+        let total = plan.file.page_count();
+        let mut start = plan.old_page_count;
+        let mut progressed_at = Instant::now();
+        let mut stalled_readers = Vec::new();
+        while start < total {
+            loads
+                .maintenance
+                .wait_for_readers(&mut stalled_readers)
+                .await;
+            let end = self.step_end(plan, start).min(total);
+            let pages = plan.file.pages_between(start, end).collect();
+            let (pages, hash) = self.read(plan, pages).await?;
+            let step = LoadStep {
+                pages,
+                page_count: end,
+                final_hash: None,
+                _lock: Arc::clone(lock),
+            };
+            let deadline = self.deadline.min(Instant::now() + STEP_TIMEOUT);
+            match self.commit(step, None, deadline).await {
+                // A checkpoint may have to free the space of the earlier steps first.
+                Err(LeaderError::Rejected(RequestError::Busy(_)))
+                    if progressed_at.elapsed() < SPACE_TIMEOUT =>
+                {
+                    sleep(SPACE_RETRY_DELAY).await;
+                    continue;
+                }
+                committed => drop(committed?),
+            }
+            let file = Arc::clone(&plan.file);
+            let upload = Arc::clone(&self.source.upload);
+            blocking(move || {
+                if upload.begin_consuming() {
+                    file.discard(start, end);
+                }
+            })
+            .await;
+            (plan.hash, start, progressed_at) = (hash, end, Instant::now());
+        }
+        Ok(())
+    }
+
+    /// Reads pages of the file. Also returns the hash that the plan has once they are committed.
+    async fn read(
+        &self,
+        plan: &Plan,
+        pages: Vec<PageNumber>,
+    ) -> Result<(SubmittedPages, DatabaseHash), RequestError> {
+        let path = self.loads.options.data_dir.join("load.spool");
+        let spool = SpooledBytes::new(path, MEMORY_BYTES_MAX);
+        let mut submitted = SubmittedPages::of_load(plan.page_size, spool);
+        let mut image = vec![0; plan.page_size.len()];
+        let mut hash = plan.hash;
+        let file = Arc::clone(&plan.file);
+        // The permit keeps the next load from using the spool's path meanwhile.
+        let source = Arc::clone(&self.source);
+        blocking(move || {
+            let _source = source;
+            for page in pages {
+                file.read(page, &mut image)
+                    .map_err(|error| failed(&error))?;
+                submitted
+                    .push(page, &image)
+                    .map_err(|error| failed(&error))?;
+                hash = hash.with(PageHash::of(page, &image));
+            }
+            Ok((submitted, hash))
+        })
+        .await
+    }
+
+    async fn commit(
+        &self,
+        step: LoadStep,
+        key: Option<IdempotencyKey>,
+        deadline: Instant,
+    ) -> WriteResult {
+        self.check_running()?;
+        let load = Load {
+            kind: LoadKind::Step(Box::new(step)),
+            cancel_token: CancelToken::default(),
+            source: Arc::clone(&self.source),
+        };
+        let writes = &self.loads.writes;
+        writes
+            .write_alone(self.leader, load, key, self.timeout, deadline)
+            .await
+    }
+
+    fn transaction_pages_max(&self, plan: &Plan) -> u64 {
+        self.loads.options.transaction_bytes_max / frame_bytes(plan.page_size)
+    }
+
+    fn step_pages(&self, plan: &Plan) -> u32 {
+        let bytes = self
+            .loads
+            .disk_space
+            .install_step_bytes()
+            .min(STEP_BYTES_MAX);
+        let pages = bytes / u64::from(plan.page_size.bytes());
+        let pages = pages.min(self.transaction_pages_max(plan) / 2).max(1);
+        u32::try_from(pages).expect("a step has at most STEP_BYTES_MAX")
+    }
+
+    /// Where the step after `start` ends. A database file cannot end with the lock-byte page.
+    fn step_end(&self, plan: &Plan, start: PageCount) -> PageCount {
+        let end = start.0.saturating_add(self.step_pages(plan));
+        PageCount(end + u32::from(end == plan.page_size.lock_byte_page().number()))
+    }
+}
+
+impl Plan {
+    fn new(path: &Path, old: &PinnedSnapshot) -> io::Result<Self> {
+        let page_size = old.page_size();
+        let mut first_page = vec![0; page_size.len()];
+        let is_intact = old.page(PageNumber::FIRST, &mut first_page)?.is_some();
+        let file = LoadFile::open(path, page_size, is_intact.then_some(&first_page))?;
+        Ok(Self {
+            file: Arc::new(file),
+            page_size,
+            old_page_count: old.page_count(),
+            differing: Vec::new(),
+            hash: DatabaseHash::default(),
+        })
+    }
+
+    /// Compares a range of pages. A corrupt page counts as different, so that a load repairs it.
+    fn compare(
+        &mut self,
+        old: &PinnedSnapshot,
+        start: PageCount,
+        end: PageCount,
+    ) -> io::Result<()> {
+        let mut image = vec![0; self.page_size.len()];
+        for page in self.file.pages_between(start, end) {
+            self.file.read(page, &mut image)?;
+            let hash = PageHash::of(page, &image);
+            if old.hashes(std::iter::once(page.number()))? == [hash]
+                && old.page(page, &mut image)?.is_some()
+            {
+                self.hash = self.hash.with(hash);
+            } else {
+                self.differing.push(page);
+            }
+        }
+        Ok(())
+    }
+}
+
+const STEP_BYTES_MAX: u64 = 16 << 20;
+const MEMORY_BYTES_MAX: usize = 1 << 20;
+/// A step may wait for the checkpoint of a flooded WAL.
+const STEP_TIMEOUT: Duration = Duration::from_secs(300);
+const SPACE_TIMEOUT: Duration = Duration::from_secs(30);
+const SPACE_RETRY_DELAY: Duration = Duration::from_millis(500);
+const ENLARGE: &str = "Nothing was changed; free disk space there, or enlarge the disks";
+const EMPTY_FIRST: &str = "Nothing was changed. An empty database takes a file of any size, so use \
+    a new one, or empty this one first; see \"Replace a large database\" in `wallaby help backup`";
+const NOT_FINALIZED: &str = "the file exceeds -max-transaction-bytes; to load a file of any size, \
+    run `wallaby members finalize` first";

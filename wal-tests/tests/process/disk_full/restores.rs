@@ -1,0 +1,96 @@
+//! A database that fills most of its volumes is restored onto volumes of the same size.
+
+use std::io::Write as _;
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::process::run;
+use wal_tests::{databases, marked, scratch};
+
+use super::{Disk, MIB};
+
+/// The file has 64 MiB, and the reserve is 20 MiB.
+const ROWS: u64 = 8 << 10;
+const VOLUME_BYTES: u64 = 104 * MIB;
+
+fn start(flags: &[&str]) -> Option<(ProcessCluster, Vec<Disk>)> {
+    let limits = [
+        "-log-segment=1MiB",
+        "-max-transaction-bytes=4194304",
+        "-raft-election-timeout=2500ms",
+    ];
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &[&limits, flags].concat());
+    let disks = (0..3).map(|node| Disk::mount(cluster.data_dir(node), VOLUME_BYTES));
+    let disks = disks.collect::<Option<_>>()?;
+    cluster.start_all(&Formation::Expect);
+    Some((cluster, disks))
+}
+
+fn wait_complete(cluster: &mut ProcessCluster, name: &str, file: &[u8]) {
+    for address in cluster.addresses() {
+        cluster.wait("the restored database", |cluster| {
+            let address = databases::at(&address, name);
+            cluster
+                .client()
+                .query(&address, "none", "SELECT 1 FROM b LIMIT 1")?;
+            assert!(cluster.client().snapshot(&address)?.bytes[100..] == file[100..]);
+            Ok(())
+        });
+    }
+}
+
+fn restore_with_one_copy(name: &str) {
+    let dir = scratch::in_memory();
+    let url = format!("file://{}", dir.path().join("archive").display());
+    let Some((mut cluster, disks)) = start(&["-archive", &url]) else {
+        return;
+    };
+    let file = marked::file(dir.path(), 1, ROWS);
+    let backup = dir.path().join("backup.gz");
+    let mut gzip = GzEncoder::new(std::fs::File::create(&backup).unwrap(), Compression::none());
+    gzip.write_all(&file)
+        .and_then(|()| gzip.try_finish())
+        .unwrap();
+    let follower = (cluster.wait_leader() + 1) % 3;
+    let host = cluster.address(follower);
+    if name != "default" {
+        databases::create(host, name);
+    }
+    let restored = run(&[
+        "restore",
+        "-host",
+        host,
+        "-database",
+        name,
+        backup.to_str().unwrap(),
+    ]);
+    assert!(restored.status.success(), "{restored:?}");
+    wait_complete(&mut cluster, name, &file);
+    let copy = dir.path().join("copy.db");
+    cluster.wait("the archive", |_| {
+        drop(std::fs::remove_file(&copy));
+        let output = run(&["restore", "-database", name, &url, copy.to_str().unwrap()]);
+        let is_complete = copy
+            .metadata()
+            .is_ok_and(|it| it.len() == file.len() as u64);
+        is_complete.then_some(()).ok_or(format!("{output:?}"))
+    });
+    (0..3).for_each(|node| cluster.kill(node));
+    drop((disks, cluster));
+
+    let (mut cluster, _disks) = start(&["-archive", &url, "-auto-restore", &url]).unwrap();
+    wait_complete(&mut cluster, name, &file);
+    crate::health::wait_problems(&mut cluster, &[]);
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn default_database_is_restored_with_one_copy() {
+    restore_with_one_copy("default");
+}
+
+#[test]
+fn named_database_is_restored_with_one_copy() {
+    restore_with_one_copy("acme");
+}

@@ -1,0 +1,160 @@
+//! Files that exceed a transaction are loaded in steps, of which nothing shows before the last.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use archive::{Catalog, Store, Target};
+use serde_json::json;
+use wal_tests::client::Snapshot;
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::{marked, scratch};
+
+use super::{Node, assert_contains, client, sqlite3};
+
+/// A step has 64 KiB.
+const FLAGS: [&str; 3] = [
+    "-log-segment=262144",
+    "-max-transaction-bytes=1048576",
+    "-raft-election-timeout=2500ms",
+];
+const MARKS: &str = "SELECT count(*), min(mark), max(mark) FROM a";
+
+/// Starts a load of 16 MB, and leaves a follower alone with its first steps.
+fn interrupt_load(cluster: &mut ProcessCluster, file: &[u8]) -> usize {
+    let leader = cluster.wait_leader();
+    let follower = (leader + 1) % 3;
+    let node = Node::of(cluster, leader);
+    std::thread::scope(|scope| {
+        let loading = scope.spawn(|| client().post(&node.0, "/db/load", "", file));
+        wait_for_steps(cluster, follower);
+        cluster.pause((leader + 2) % 3);
+        cluster.kill(leader);
+        cluster.kill((leader + 2) % 3);
+        assert!(loading.join().unwrap().is_err());
+    });
+    follower
+}
+
+fn wait_for_steps(cluster: &ProcessCluster, node: usize) {
+    let bytes = |name| fs::metadata(cluster.data_dir(node).join(name)).map_or(0, |it| it.len());
+    for _ in 0..60_000 {
+        if bytes("db.sqlite") + bytes("db.sqlite-wal") > 1 << 20 {
+            return;
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    panic!("the load has not begun");
+}
+
+#[test]
+fn unfinished_load_is_invisible() {
+    let dir = scratch::on_disk();
+    let url = format!("file://{}", dir.path().join("archive").display());
+    let flags = [&FLAGS[..], &["-archive", &url]].concat();
+    let mut cluster = ProcessCluster::start(3, &Formation::Join, &flags);
+    cluster.wait_log(0, "started a new archive timeline");
+    let first = Node::of(&cluster, 0);
+    first.load("", marked::file(dir.path(), 1, 5)).unwrap();
+    first.command(&["changes", "enable"]).unwrap();
+    let old = cluster.assert_identical();
+    let file = marked::file(dir.path(), 2, 2000);
+
+    let survivor = interrupt_load(&mut cluster, &file);
+    assert!(cluster.stop(survivor).success());
+    cluster.start_node(survivor);
+    let node = Node::of(&cluster, survivor);
+    let check = "PRAGMA integrity_check";
+    let verdict = cluster.wait("a read", |_| client().query(&node.0, "none", check));
+    assert_eq!(verdict, [[json!("ok")]]);
+    assert!(client().snapshot(&node.0).unwrap().bytes.len() > old.bytes.len());
+    assert!(node.backup("noleader") == old.bytes);
+
+    (1..3).for_each(|offset| cluster.start_node((survivor + offset) % 3));
+    cluster.wait("the steps to be removed", |_| {
+        let hash = client().snapshot(&node.0)?.hash;
+        (hash == old.hash).then_some(()).ok_or(hash)
+    });
+    cluster.wait_all_ready();
+    let follower = (cluster.wait_leader() + 1) % 3;
+    Node::of(&cluster, follower).load("", &file).unwrap();
+    let new = cluster.assert_identical();
+    assert!(new.bytes[100..] == file[100..]);
+    let feed = client()
+        .get(&node.0, "/db/changes?from=start")
+        .unwrap()
+        .body;
+    assert_eq!(feed.matches("\"reset\"").count(), 1, "{feed}");
+    assert_archive_has_only(
+        &mut cluster,
+        &url,
+        &dir.path().join("restored"),
+        [&old, &new],
+    );
+    cluster.assert_healthy_logs();
+}
+
+fn assert_archive_has_only(
+    cluster: &mut ProcessCluster,
+    url: &str,
+    file: &Path,
+    [old, new]: [&Snapshot; 2],
+) {
+    let restore = |index| {
+        let catalog = Catalog::load(&Store::open(url)?)?;
+        let restored = archive::restore(&catalog, None, Target::Index(index), file, &mut |_| {})?;
+        let bytes = fs::read(file).unwrap();
+        fs::remove_file(file).unwrap();
+        Ok::<_, archive::Error>((restored.hash.to_string(), bytes))
+    };
+    let newest = cluster.wait("the archive", |_| {
+        restore(new.data_index).map_err(|error| error.to_string())
+    });
+    assert!(newest.1 == new.bytes);
+    // These cover the interrupted load, its removal, and the last step before the switch.
+    for index in (old.data_index..).take(40).chain([new.data_index - 1]) {
+        let (hash, bytes) = restore(index).unwrap();
+        assert!(hash == old.hash && bytes == old.bytes, "index {index}");
+    }
+}
+
+#[test]
+fn auto_restore_starts_again_after_a_failover() {
+    let dir = scratch::on_disk();
+    let _ = marked::file(dir.path(), 1, 2000);
+    let source = format!("-auto-restore={}", dir.path().join("1.db").display());
+    let flags = [&FLAGS[..], &[&source]].concat();
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &flags);
+    (0..3).for_each(|node| cluster.start_node(node));
+    (0..3).for_each(|node| wait_for_steps(&cluster, node));
+    let leader = cluster.wait_leader();
+    cluster.kill(leader);
+    let survivor = Node::of(&cluster, (leader + 1) % 3);
+    let tables = "SELECT count(*) FROM sqlite_schema";
+    let first_result = cluster.wait("the restore", |_| {
+        client().query(&survivor.0, "none", tables)
+    });
+    assert_eq!(first_result, [[json!(2)]]);
+    assert_eq!(survivor.rows(MARKS), json!([[2000, 1, 1]]));
+}
+
+#[test]
+fn replacement_is_limited_by_the_pages_that_differ() {
+    let dir = scratch::on_disk();
+    let cluster = ProcessCluster::start(1, &Formation::Join, &FLAGS);
+    let node = Node::of(&cluster, 0);
+    let [first, second] = [1, 2].map(|mark| marked::file(dir.path(), mark, 300));
+    node.load("", &first).unwrap();
+    node.execute("DROP TABLE a");
+    node.load("", &first).unwrap();
+
+    let index = client().snapshot(&node.0).unwrap().data_index;
+    assert_contains(&node.load("", &second).unwrap_err(), "empty this one first");
+    assert_eq!(client().snapshot(&node.0).unwrap().data_index, index);
+    assert_eq!(node.rows(MARKS), json!([[300, 1, 1]]));
+
+    let empty = sqlite3(dir.path(), "empty.db", "VACUUM");
+    node.command(&["restore", "-yes", &empty]).unwrap();
+    node.load("", &second).unwrap();
+    assert_eq!(node.rows(MARKS), json!([[300, 2, 2]]));
+}
