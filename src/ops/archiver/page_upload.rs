@@ -2,7 +2,8 @@
 //!
 //! Pages are read from a frozen state of the database, which prevents checkpoints. If the WAL grows
 //! too large meanwhile, the node revokes the frozen state. The next attempt then stages a copy of
-//! the database on local disk, and uploads a snapshot from there.
+//! the database on local disk, and uploads a snapshot from there. Without the space for a copy, it
+//! tries the frozen state again.
 
 use std::fs::File;
 use std::io;
@@ -11,7 +12,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use archive::{Name, PageFile, State, Tag, TagKind};
+use archive::{Name, PageFile, Tag, TagKind};
 use futures_util::future::{Either, select};
 use tokio::sync::watch;
 
@@ -22,6 +23,7 @@ use replica::files::Manifest;
 use replica::{Scratch, SnapshotReader};
 use runtime::counters::NodeCounter;
 use runtime::reported::Watchdog;
+use wal::PageNumber;
 
 /// The page file upload in progress, and the outcome of the previous one. Outlives sessions.
 #[derive(Default)]
@@ -30,6 +32,8 @@ pub(super) struct PageUploads {
     /// Whether the session that started the running upload has ended.
     pub(super) is_orphaned: bool,
     needs_staging: bool,
+    /// The part of the copy that was made before a revocation.
+    staged: Option<Staged>,
     /// Dropping this sender ends an upload that still waits for its turn.
     owner: watch::Sender<()>,
     /// The index of the last snapshot that was uploaded.
@@ -40,18 +44,14 @@ pub(super) struct PageUploads {
 
 enum Outcome {
     Stored(Name),
-    Revoked,
-    Failed(archive::Error),
+    Revoked(Option<Staged>),
+    Failed(ArchiveError),
 }
 
-/// The source of a page file's pages.
-pub(super) enum Source {
-    Frozen(SnapshotReader),
-    Staged {
-        file: File,
-        manifest: Manifest,
-        _scratch: Scratch,
-    },
+/// A local copy of the database.
+struct Staged {
+    file: File,
+    _scratch: Scratch,
 }
 
 impl PageUploads {
@@ -91,14 +91,7 @@ impl PageUploads {
         if is_snapshot && Some(session.state.index) <= requested.max(session.snapshot) {
             context.barrier()?;
         }
-        let (source, state) = if std::mem::take(&mut self.needs_staging) {
-            let failed =
-                |error: &ArchiveError| self.failure = Some((error.to_string(), Instant::now()));
-            stage(context).inspect_err(failed)?
-        } else {
-            let (snapshot, state) = context.freeze()?;
-            (Source::Frozen(snapshot), state)
-        };
+        let (snapshot, state) = context.freeze()?;
         session.append(context, Some(state.index), watchdog)?;
         // The archived log ends within a chunked transaction. The page file waits for its end.
         if state.index != session.state.index {
@@ -107,7 +100,7 @@ impl PageUploads {
         if state.hash != session.state.hash {
             return Err(ArchiveError::Detached);
         }
-        self.start(context, session, source, is_snapshot)
+        self.start(context, session, snapshot, is_snapshot)
     }
 
     pub(super) const fn is_running(&self) -> bool {
@@ -125,6 +118,7 @@ impl PageUploads {
         self.running.take_if(|thread| thread.is_finished());
         self.failure = None;
         self.needs_staging = false;
+        self.staged = None;
     }
 
     fn collect(&mut self, context: &Context, session: &mut Session) -> Result<(), ArchiveError> {
@@ -141,7 +135,7 @@ impl PageUploads {
                     self.stored_snapshot = Some(index);
                 }
             }
-            Outcome::Revoked => self.needs_staging = true,
+            Outcome::Revoked(staged) => (self.needs_staging, self.staged) = (true, staged),
             Outcome::Failed(error) => {
                 context
                     .database
@@ -158,7 +152,7 @@ impl PageUploads {
         &mut self,
         context: &Context,
         session: &mut Session,
-        source: Source,
+        snapshot: SnapshotReader,
         is_snapshot: bool,
     ) -> Result<(), ArchiveError> {
         if self.running.is_some() {
@@ -169,13 +163,12 @@ impl PageUploads {
             context.store_label()?;
         }
         let (name, changed) = session.begin_page_file(context, is_snapshot)?;
-        let (page_size, page_count) = match &source {
-            Source::Frozen(snapshot) => (
-                snapshot.manifest().page_size,
-                snapshot.manifest().page_count,
-            ),
-            Source::Staged { manifest, .. } => (manifest.page_size, manifest.page_count),
-        };
+        let staged = self.take_staged(context);
+        let Manifest {
+            page_size,
+            page_count,
+            ..
+        } = *snapshot.manifest();
         let file = PageFile {
             name,
             page_size,
@@ -199,29 +192,15 @@ impl PageUploads {
             let turn =
                 runtime.block_on(select(Box::pin(limit.acquire()), Box::pin(owner.changed())));
             let Either::Left((_permit, _)) = turn else {
-                return Outcome::Revoked;
+                return Outcome::Revoked(None);
             };
-            let mut result =
-                file.upload(
-                    &store,
-                    changed.as_ref(),
-                    &directory,
-                    |page, into| match &source {
-                        Source::Frozen(snapshot) => snapshot.read(page, into),
-                        Source::Staged { file, .. } => {
-                            file.read_exact_at(into, page.offset(page_size))
-                        }
-                    },
-                );
-            if is_first {
-                result =
-                    result.and_then(|()| Tag::create(&store, name.end(), TagKind::WindowStart));
-            }
-            match (result, source) {
-                (Ok(()), _) => Outcome::Stored(name),
-                (Err(_), Source::Frozen(snapshot)) if snapshot.is_revoked() => Outcome::Revoked,
-                (Err(error), _) => Outcome::Failed(error),
-            }
+            upload_from(snapshot, staged, |read| {
+                file.upload(&store, changed.as_ref(), &directory, read)?;
+                if is_first {
+                    Tag::create(&store, name.end(), TagKind::WindowStart)?;
+                }
+                Ok(name)
+            })
         };
         let thread = thread::Builder::new()
             .name("archive-pages".to_owned())
@@ -230,30 +209,58 @@ impl PageUploads {
         self.is_orphaned = false;
         Ok(())
     }
+
+    /// The file to copy the database to, if that is needed and possible.
+    fn take_staged(&mut self, context: &Context) -> Option<Staged> {
+        let create = || {
+            let scratch = context
+                .database
+                .archiving()
+                .scratch()
+                .map_err(io::Error::other)?;
+            Ok(Staged {
+                file: scratch.create()?,
+                _scratch: scratch,
+            })
+        };
+        if !std::mem::take(&mut self.needs_staging) {
+            return None;
+        }
+        let report = |error| {
+            self.failure = Some((ArchiveError::Staging(error).to_string(), Instant::now()));
+        };
+        self.staged.take().or_else(|| create().map_err(report).ok())
+    }
 }
 
-/// Copies the database to a scratch file. After a revocation, the next pass copies what changed.
-fn stage(context: &Context) -> Result<(Source, State), ArchiveError> {
-    let no_space = |error| ArchiveError::Staging(io::Error::other(error));
-    let scratch = context.database.archiving().scratch().map_err(no_space)?;
-    let file = scratch.create().map_err(ArchiveError::Staging)?;
-    loop {
-        let (snapshot, state) = context.freeze()?;
-        match snapshot.copy_to(&file) {
-            Err(error) if !snapshot.is_revoked() => return Err(ArchiveError::Staging(error)),
-            Err(_) => {}
+type ReadPage<'a> = &'a dyn Fn(PageNumber, &mut [u8]) -> io::Result<()>;
+
+/// Runs `upload` on the frozen state, or on a copy of it in `staged`.
+fn upload_from(
+    snapshot: SnapshotReader,
+    staged: Option<Staged>,
+    upload: impl FnOnce(ReadPage<'_>) -> Result<Name, ArchiveError>,
+) -> Outcome {
+    let error = match &staged {
+        None => match upload(&|page, into| snapshot.read(page, into)) {
+            Ok(name) => return Outcome::Stored(name),
+            Err(error) => error,
+        },
+        Some(Staged { file, .. }) => match snapshot.copy_to(file) {
             Ok(()) => {
-                let manifest = snapshot.manifest().clone();
-                return Ok((
-                    Source::Staged {
-                        file,
-                        manifest,
-                        _scratch: scratch,
-                    },
-                    state,
-                ));
+                let page_size = snapshot.manifest().page_size;
+                drop(snapshot);
+                let uploaded =
+                    upload(&|page, into| file.read_exact_at(into, page.offset(page_size)));
+                return uploaded.map_or_else(Outcome::Failed, Outcome::Stored);
             }
-        }
+            Err(error) => ArchiveError::Staging(error),
+        },
+    };
+    if snapshot.is_revoked() {
+        Outcome::Revoked(staged)
+    } else {
+        Outcome::Failed(error)
     }
 }
 

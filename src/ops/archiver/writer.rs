@@ -8,7 +8,7 @@ use archive::{Catalog, Mark, TagKind, Timeline};
 
 use super::attach::{Previous, attach};
 use super::context::{ArchiveError, Context, Progress};
-use super::page_upload::{PageUploads, Source};
+use super::page_upload::PageUploads;
 use super::session::Session;
 use super::{history, marks};
 use crate::idle_backoff::IdleBackoff;
@@ -171,8 +171,7 @@ impl Writer {
                 self.leader_probes.reset();
                 self.follower_probes.reset();
                 if let Some(snapshot) = first_state {
-                    self.pages
-                        .start(context, session, Source::Frozen(snapshot), true)?;
+                    self.pages.start(context, session, snapshot, true)?;
                 }
                 (session, catalog)
             }

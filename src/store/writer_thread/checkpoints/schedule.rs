@@ -145,9 +145,13 @@ impl Checkpointer<'_> {
         }
         let limits = self.disk_space.limits();
         let is_long = wal_bytes >= self.options.checkpoint_wal_bytes.min(limits.wal_bytes_max);
-        let grown_max = limits
-            .pinned_wal_bytes_max()
-            .min(self.options.snapshot_wal_bytes_max);
+        // Reading a larger database takes longer, so more is written meanwhile.
+        let database_bytes = open
+            .database
+            .page_count()
+            .file_bytes(open.database.page_size());
+        let wanted_bytes = self.options.snapshot_wal_bytes_max.max(database_bytes / 4);
+        let grown_max = limits.pinned_wal_bytes_max().min(wanted_bytes);
         if is_long && wal_bytes - self.unpinned_wal_bytes > grown_max {
             self.pinned_snapshots.revoke();
         }
