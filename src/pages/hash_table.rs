@@ -7,12 +7,21 @@ use std::sync::Arc;
 
 use wal::PageHash;
 
+use super::heap::PageHashCharge;
+
 /// Page hashes by index. Page 1 is at index 0.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HashTable {
     /// Every block except the last is full.
-    blocks: Vec<Arc<Vec<PageHash>>>,
+    blocks: Vec<Arc<Block>>,
     len: usize,
+}
+
+#[derive(Clone, Debug)]
+struct Block {
+    hashes: Vec<PageHash>,
+    /// The first block has none, because that of a small database stays almost empty.
+    _charge: Option<PageHashCharge>,
 }
 
 impl HashTable {
@@ -29,14 +38,14 @@ impl HashTable {
 
     pub(super) fn get(&self, index: usize) -> Option<PageHash> {
         let block = self.blocks.get(index / BLOCK_ENTRIES)?;
-        block.get(index % BLOCK_ENTRIES).copied()
+        block.hashes.get(index % BLOCK_ENTRIES).copied()
     }
 
     /// Replaces an entry. Does nothing if `index` is out of range.
     pub(super) fn set(&mut self, index: usize, hash: PageHash) {
         let block = self.blocks.get_mut(index / BLOCK_ENTRIES);
         if let Some(entry) =
-            block.and_then(|block| Arc::make_mut(block).get_mut(index % BLOCK_ENTRIES))
+            block.and_then(|block| Arc::make_mut(block).hashes.get_mut(index % BLOCK_ENTRIES))
         {
             *entry = hash;
         }
@@ -44,10 +53,14 @@ impl HashTable {
 
     pub(super) fn push(&mut self, hash: PageHash) {
         if self.len.is_multiple_of(BLOCK_ENTRIES) {
-            self.blocks.push(Arc::default());
+            let bytes = size_of::<[PageHash; BLOCK_ENTRIES]>() as u64;
+            self.blocks.push(Arc::new(Block {
+                hashes: Vec::new(),
+                _charge: (self.len > 0).then(|| PageHashCharge::new(bytes)),
+            }));
         }
         if let Some(block) = self.blocks.last_mut() {
-            Arc::make_mut(block).push(hash);
+            Arc::make_mut(block).hashes.push(hash);
             self.len += 1;
         }
     }
@@ -58,7 +71,7 @@ impl HashTable {
             self.blocks.truncate(len.div_ceil(BLOCK_ENTRIES));
             let left = len % BLOCK_ENTRIES;
             if let Some(block) = self.blocks.last_mut().filter(|_| left > 0) {
-                Arc::make_mut(block).truncate(left);
+                Arc::make_mut(block).hashes.truncate(left);
             }
             self.len = len;
         }
@@ -73,7 +86,7 @@ impl HashTable {
         let blocks = self.blocks.get(block..).unwrap_or_default();
         blocks
             .iter()
-            .flat_map(|block| block.iter().copied())
+            .flat_map(|block| block.hashes.iter().copied())
             .skip(skip)
     }
 }
@@ -107,6 +120,20 @@ mod tests {
                 assert_eq!(table.iter_from(from).collect::<Vec<_>>(), expected);
             }
         }
+    }
+
+    #[test]
+    fn memory_is_counted_until_the_last_clone_is_dropped() {
+        // The tables of the other tests stay far below this unit.
+        let counted = || crate::page_hash_bytes().0 >> 23;
+        let mut table = HashTable::new();
+        table.resize(130 * BLOCK_ENTRIES);
+        let frozen = table.clone();
+        assert_eq!(counted(), 1);
+        (0..130).for_each(|block| table.set(block * BLOCK_ENTRIES, hash(1)));
+        assert_eq!(counted(), 2);
+        drop((table, frozen));
+        assert_eq!(counted(), 0);
     }
 
     #[test]

@@ -22,6 +22,7 @@ use pressure::{Activity, Admission, Holding, Pressure};
 
 static BYTES_MAX: AtomicU64 = AtomicU64::new(0);
 static BYTES: AtomicU64 = AtomicU64::new(0);
+static PAGE_HASH_BYTES: AtomicU64 = AtomicU64::new(0);
 /// What each allocation reads and changes, without a lock.
 static ACCOUNTS: [Account; ACCOUNTS_MAX] = [const { Account::new() }; ACCOUNTS_MAX];
 /// The owners of the accounts after the server's. `None` stands for a closed account.
@@ -356,6 +357,45 @@ impl HeapCharge {
 impl Drop for HeapCharge {
     fn drop(&mut self) {
         self.0.refund(self.1);
+    }
+}
+
+/// The memory of the page hashes of all databases, and how much of it the heap makes room for.
+#[must_use]
+pub fn page_hash_bytes() -> (u64, Option<u64>) {
+    let bytes_max = heap_bytes_max().map(|heap_bytes| heap_bytes / 8 * 3);
+    (PAGE_HASH_BYTES.load(Relaxed), bytes_max)
+}
+
+/// Takes the memory of some page hashes from SQLite's heap. A commit cannot do without its hashes,
+/// so those beyond their share are only counted, and the health check `memory` reports them.
+#[derive(Debug)]
+pub(super) struct PageHashCharge {
+    bytes: u64,
+    _heap: Option<HeapCharge>,
+}
+
+impl PageHashCharge {
+    pub(super) fn new(bytes: u64) -> Self {
+        let total = PAGE_HASH_BYTES.fetch_add(bytes, Relaxed) + bytes;
+        let heap = (Some(total) <= page_hash_bytes().1).then(|| {
+            BYTES.fetch_add(bytes, Relaxed);
+            AccountId::SERVER.account().bytes.fetch_add(bytes, Relaxed);
+            HeapCharge(AccountId::SERVER, bytes)
+        });
+        Self { bytes, _heap: heap }
+    }
+}
+
+impl Clone for PageHashCharge {
+    fn clone(&self) -> Self {
+        Self::new(self.bytes)
+    }
+}
+
+impl Drop for PageHashCharge {
+    fn drop(&mut self) {
+        PAGE_HASH_BYTES.fetch_sub(self.bytes, Relaxed);
     }
 }
 

@@ -75,7 +75,7 @@ pub use ffi::use_global_allocator;
 pub use genesis::{AutoVacuum, create, genesis_page, is_remnant};
 pub use heap::{
     HeapAccount, HeapCharge, HeapLimitExemption, heap_bytes, heap_bytes_max, is_heap_pinned,
-    limit_heap,
+    limit_heap, page_hash_bytes,
 };
 pub use image::{DatabaseImage, open_image};
 pub use info::{PRAGMAS_SHOWN, library_version, pragmas};

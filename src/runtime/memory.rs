@@ -98,7 +98,7 @@ impl MemoryLimit {
         usize::try_from((self.0 - FIXED_BYTES) / parts).map_or(max, |part| part.min(max))
     }
 
-    /// SQLite's heap.
+    /// SQLite's heap, from which the page hashes take their memory too.
     #[must_use]
     pub fn heap_bytes(self) -> u64 {
         self.part(3, usize::MAX) as u64

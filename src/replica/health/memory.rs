@@ -52,6 +52,18 @@ impl MemoryMonitor {
                 format!("The process uses {resident_mib} MiB of its {limit_mib} MiB."),
                 "Raise -memory-limit, or remove the flags that override its defaults.",
             )
+        } else if let (bytes, Some(bytes_max)) = pages::page_hash_bytes()
+            && bytes > bytes_max
+            && self.covers_process
+        {
+            (
+                format!(
+                    "The hashes of the pages take {} MiB, of which the limit covers {} MiB.",
+                    bytes >> 20,
+                    bytes_max >> 20
+                ),
+                "Raise -memory-limit to a tenth of the size of the open databases.",
+            )
         } else if schema_bytes > schema_bytes_max / 10 * 9 {
             (
                 format!(
