@@ -31,7 +31,8 @@ pub struct StatusFlags {
     /// Like -wait, but give up after this time.
     #[arg(long, value_name = "SECONDS")]
     pub wait_seconds: Option<u64>,
-    /// Exit with status 0 only if this node can be stopped or wiped now. `.` is the node of -host.
+    /// Exit with status 0 only if this node can be stopped now, and say whether it can be wiped.
+    /// `.` is the node of -host.
     #[arg(long, value_name = "NODE")]
     pub stop: Option<String>,
 }

@@ -65,7 +65,7 @@ use runtime::idempotency_key::IdempotencyKey;
 use runtime::outcomes::Outcomes;
 use runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
 use status::Monitor;
-use store::disk_space::reserve;
+use store::disk_space::{reserve, upload_reserve};
 use store::scratch::free_bytes;
 use store::snapshot::SnapshotReader;
 use store::upload::Upload;
@@ -243,7 +243,7 @@ impl Database {
         let reserve = reserve(options);
         blocking(move || {
             let free = free_bytes(&dir)?;
-            let available = free.saturating_sub(reserve + reserve / 4);
+            let available = free.saturating_sub(upload_reserve(reserve));
             Ok(usize::try_from(available).unwrap_or(usize::MAX))
         })
         .await

@@ -82,7 +82,7 @@ pub struct Slot {
     pub(crate) options: DatabaseConfig,
     pub(crate) resources: Resources,
     /// The host's endpoint, as this replica uses it.
-    endpoint: Endpoint,
+    pub(crate) endpoint: Endpoint,
     pub(crate) membership: Arc<Membership>,
     gate: JoinAuthorizer,
     pub(crate) health: Arc<Health>,

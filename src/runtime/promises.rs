@@ -2,6 +2,8 @@
 
 use std::ops::{Index, IndexMut};
 
+use serde::{Deserialize, Serialize};
+
 /// A statement about every database of the cluster, and about the catalog.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Promise {
@@ -59,6 +61,19 @@ impl Verdict {
     pub fn passes(self) -> bool {
         self < Self::Unknown
     }
+}
+
+/// Whether a node could get its databases back onto an empty volume of the same size.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub enum Capacity {
+    /// It could, by a restore or by rejoining.
+    Sufficient,
+    /// Rejoining needs a second copy until the upgrade is finalized, and that may not fit. Nodes
+    /// of 0.4 report nothing, and count as this.
+    #[default]
+    NeedsFinalizing,
+    /// The volume lacks this many bytes.
+    Lacks(u64),
 }
 
 /// The worst verdict over many databases, and the first reason for it.

@@ -272,6 +272,15 @@ impl DiskSpace {
         (!has_free_pages).then(|| Problem::warning(cause, remedy))
     }
 
+    /// The space that the volume would have left if it held its databases and no log, less what a
+    /// restore must leave free. `database_bytes` is the size of this database.
+    pub fn restore_slack_bytes(&self, database_bytes: u64) -> i128 {
+        let limits = self.limits();
+        let capacity_bytes = i128::from(limits.database_bytes_max)
+            + i128::from(limits.working_bytes + UNOFFERED_BYTES);
+        capacity_bytes - i128::from(database_bytes + upload_reserve(self.reserve_bytes))
+    }
+
     /// The problem of a node that cannot receive the snapshot that it needs.
     pub fn snapshot_problem(&self) -> Option<Problem> {
         let shortage = (*self.snapshot_shortage.lock())?;
@@ -638,6 +647,12 @@ fn free(dir: &Path) -> (u64, Option<u64>) {
 #[must_use]
 pub const fn reserve(options: &DatabaseConfig) -> u64 {
     options.log_segment_bytes * SEGMENTS_RESERVED + BYTES_RESERVED
+}
+
+/// What large uploads leave free, so that small ones still fit beside the [`reserve`].
+#[must_use]
+pub const fn upload_reserve(reserve_bytes: u64) -> u64 {
+    reserve_bytes + reserve_bytes / 4
 }
 
 /// See [`DiskSpace::install_step_bytes`]. A step is a small part of the [`reserve`].

@@ -123,6 +123,7 @@ impl Assessor {
         judge.judge_shared(GroupId::DEFAULT);
         for (name, node) in &evidence {
             judge.judge_election_timeout(name, node.election_timeout);
+            judge.judge_capacity(name, node.capacity);
         }
         match self.catalog.key() {
             Some(_) if is_incomplete => {

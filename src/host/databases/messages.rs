@@ -18,6 +18,7 @@ use crate::operations::Commit;
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
 use runtime::checks::{Check, Effect, Problem, Severity};
 use runtime::health_report::{ScrubAges, VerificationAges};
+use runtime::promises::Capacity;
 use transport::{GroupId, Priority};
 
 pub(crate) const HOSTS: GroupId = GroupId(u128::MAX);
@@ -337,6 +338,8 @@ pub(crate) struct Evidence {
     pub(crate) scrubs: Option<ScrubAges>,
     /// The open groups, if they take all of the node's places.
     pub(crate) occupants: Option<Vec<GroupId>>,
+    #[serde(default)]
+    pub(crate) capacity: Capacity,
 }
 
 /// A failing check of a named database.

@@ -14,7 +14,7 @@ use crate::record::{DatabaseRecord, DatabaseState};
 use mutants::Bug;
 use runtime::checks::{Check, Effect, Problem};
 use runtime::health_report::{ClusterHealth, PendingCheck};
-use runtime::promises::{Judgement, Promise, Verdict};
+use runtime::promises::{Capacity, Judgement, Promise, Verdict};
 use transport::GroupId;
 
 /// What the operator has asked of the cluster.
@@ -125,6 +125,37 @@ impl<'a> Judge<'a> {
             self.health
                 .add(Promise::Redundant.name(), node, None, problem);
         }
+    }
+
+    /// A node that could not get its data back may be stopped, as the remedies need, but not wiped.
+    pub(super) fn judge_capacity(&mut self, node: &str, capacity: Capacity) {
+        let reason = match capacity {
+            Capacity::Sufficient => return,
+            Capacity::NeedsFinalizing => {
+                "until the upgrade is finalized, a wiped node needs space for two copies".to_owned()
+            }
+            Capacity::Lacks(bytes) => {
+                let mib = bytes.div_ceil(1 << 20);
+                format!("the volume of node {node} lacks {mib} MiB for restoring its databases")
+            }
+        };
+        if let Some(stop) = self.health.stop.get_mut(node) {
+            stop.lower(Verdict::NotIntended, || reason.clone());
+        }
+        let votes = self.nodes.0.get(node).is_some_and(|node| node.member.voter);
+        if !votes || capacity == Capacity::NeedsFinalizing {
+            return;
+        }
+        if !self.health.fails(Check::DiskSpace.name(), node) {
+            let problem = Problem::warning(
+                format!("Backups are not affected, but {reason}."),
+                "Enlarge the volume, remove other files from it, or run VACUUM after deleting \
+                 data. See: wallaby help limits",
+            );
+            self.health
+                .add(Promise::Recoverable.name(), node, None, problem);
+        }
+        self.health.promises[Promise::Recoverable].lower(Verdict::Broken, || reason);
     }
 
     /// Judges the default database or the catalog, of which every member has a replica.

@@ -127,6 +127,7 @@ impl Reporter {
             unreachable,
             has_current_inventory,
             replicas,
+            capacity: self.default.restoring().capacity(),
             scrubs: self.scrub_ages(),
             occupants: (open.len() >= self.open_max).then(|| occupants.collect()),
         }

@@ -110,6 +110,7 @@ pub(crate) fn section(health: &ClusterHealth) -> Value {
     let stop = health.stop.iter().map(|(node, judgement)| {
         let answer = json!({
             "safe": judgement.verdict.passes(),
+            "can_wipe": judgement.verdict == Verdict::Kept,
             "redundant": judgement.verdict.name(),
             "reason": judgement.reason,
         });

@@ -9,9 +9,10 @@ use super::backup::pin_snapshot;
 use crate::slot::Slot;
 use runtime::blocking::blocking;
 use runtime::events::EventKind;
+use runtime::promises::Capacity;
 use runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
 use store::upload::Upload;
-use wal::Settings;
+use wal::{ClusterVersion, Settings};
 
 /// Fills a new database from the backup of `-auto-restore`.
 #[derive(Clone, Copy)]
@@ -98,6 +99,26 @@ impl Restoring<'_> {
     pub fn has_trailing_pages(self) -> bool {
         let replica = self.slot.cell.get();
         replica.is_some_and(|replica| replica.store.watches.has_trailing_pages())
+    }
+
+    /// Judges the volume of the default database. Reads memory only.
+    #[must_use]
+    pub fn capacity(self) -> Capacity {
+        let replica = self.slot.cell.get();
+        let store = replica.as_ref().map(|replica| &replica.store);
+        let bytes = store.map_or(0, |store| store.watches.database_bytes());
+        let slack_bytes = self.slot.disk_space.restore_slack_bytes(bytes);
+        // The sizes of sleeping databases are not known.
+        let holds_second_copy = slack_bytes >= i128::from(bytes)
+            && store.is_some_and(|store| store.settings.get().catalog.is_none());
+        if let Ok(missing_bytes @ 1..) = u64::try_from(-slack_bytes) {
+            Capacity::Lacks(missing_bytes)
+        } else if holds_second_copy || self.slot.endpoint.cluster_version() >= ClusterVersion::V0_5
+        {
+            Capacity::Sufficient
+        } else {
+            Capacity::NeedsFinalizing
+        }
     }
 
     /// Returns `NotReady` while a restore is pending.

@@ -616,7 +616,9 @@ fn full_cluster_purges_its_logs_and_recovers_by_deleting() {
     execute("DROP TABLE t");
     create(&cluster, 1);
     assert_eq!(insert_rows(&cluster, 1, 100), rows(&cluster, 2));
-    wait_problems(&mut cluster, &[]);
+    // Writes reuse the free pages, but a restore would have to copy them too.
+    let too_small = ["node1", "node2", "node3"].map(|node| ["warning", "recoverable", node]);
+    wait_problems(&mut cluster, &too_small);
     let transfers = |node| {
         cluster
             .log_text(node)

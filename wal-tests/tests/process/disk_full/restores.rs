@@ -94,3 +94,31 @@ fn default_database_is_restored_with_one_copy() {
 fn named_database_is_restored_with_one_copy() {
     restore_with_one_copy("acme");
 }
+
+#[test]
+fn volume_that_is_too_small_for_a_restore_is_reported() {
+    let Some((mut cluster, disks)) = start(&[]) else {
+        return;
+    };
+    let host = cluster.address(0).to_owned();
+    let answer = |node| {
+        let output = run(&[
+            "status",
+            "-host",
+            &host,
+            "-stop",
+            node,
+            "-wait-seconds",
+            "30",
+        ]);
+        String::from_utf8(output.stdout).unwrap()
+    };
+    assert!(answer("node3").contains("can be stopped or wiped"));
+    disks[2].resize(24 * MIB);
+    super::wait_status(&mut cluster, 0, r#""recoverable":"no""#);
+    let text = answer("node3");
+    assert!(
+        text.contains("must return with its data: the volume"),
+        "{text}"
+    );
+}
