@@ -27,7 +27,7 @@
 //! | `tokens`, `syntax` | the SQL lexer and syntax checks |
 //! | `normalize`, `statistics` | SQL without its values, and what each statement costs |
 //! | `validate`, `integrity`, `dump`, `rebuild`, `reindex`, `private` | whole databases |
-//! | `script`, `splitter`, `tables`, `violations`, `schema` | loading SQL scripts and tables |
+//! | `script`, `splitter`, `long_literals`, `tables`, `violations`, `schema` | SQL and table loads |
 //!
 //! This crate accesses the live database's files only through SQLite, and has no knowledge of other
 //! nodes.
@@ -52,6 +52,7 @@ mod functions;
 mod integrity;
 mod limits;
 mod linear;
+mod long_literals;
 mod normalize;
 mod orphans;
 mod packed_rows;

@@ -14,12 +14,13 @@ use super::failure::Failure;
 use super::pragmas::{self, Treatment};
 use super::private;
 use super::run_time::time_limit_exceeded;
-use super::schema::{each_row, strings};
+use super::schema::{prepare, run_with, strings};
 use super::script::Script;
 use super::shadow_dependents;
 use super::temporary;
 use super::tokens::{self, Keyword};
 use super::validate::ValidationError;
+use super::values::Parameter;
 use super::vector::index::VectorIndex;
 use super::violations::Violations;
 use pages::Error;
@@ -54,15 +55,17 @@ pub fn build(
         if is_over() {
             return Err(Failure::new(ffi::SQLITE_INTERRUPT, "interrupted"));
         }
-        run_statement(&connection, &statement.sql).map_err(|failure: Failure| {
-            let sql: String = statement
-                .sql
-                .trim()
-                .chars()
-                .take(EXCERPT_CHARACTERS)
-                .collect();
-            Failure::new(failure.code, format!("{failure}, at: {sql}"))
-        })?;
+        run_statement(&connection, &statement.sql, &statement.parameters).map_err(
+            |failure: Failure| {
+                let sql: String = statement
+                    .sql
+                    .trim()
+                    .chars()
+                    .take(EXCERPT_CHARACTERS)
+                    .collect();
+                Failure::new(failure.code, format!("{failure}, at: {sql}"))
+            },
+        )?;
         Ok(!connection.is_autocommit())
     });
     let summary = summary.and_then(|summary| {
@@ -84,13 +87,17 @@ pub fn build(
     Ok(summary.notices)
 }
 
-fn run_statement(connection: &Connection, sql: &str) -> Result<(), Failure> {
+fn run_statement(
+    connection: &Connection,
+    sql: &str,
+    parameters: &[Parameter],
+) -> Result<(), Failure> {
     if let Some(index) = VectorIndex::parse(sql)?
         && let Some(sql) = index.rewrite(connection)?
     {
-        return run_statement(connection, &sql);
+        return run_statement(connection, &sql, &[]);
     }
-    each_row(connection, sql, |_| Ok::<_, Failure>(()))?;
+    run_with(prepare(connection, sql)?, parameters)?;
     if matches!(
         tokens::keyword(sql),
         Keyword::Define | Keyword::DefineVirtual

@@ -8,7 +8,7 @@ use rusqlite::{Connection, ffi};
 use super::failure::Failure;
 use super::raw::Prepared;
 use super::shadow_tables::{ShadowTables, suffixes};
-use super::values::Value;
+use super::values::{Parameter, Value};
 
 /// Quotes a name for use in SQL.
 pub(super) fn identifier(name: &str) -> String {
@@ -33,6 +33,15 @@ pub(super) fn each_row<E: From<Failure>>(
     while prepared.step()? {
         row(&prepared)?;
     }
+    Ok(())
+}
+
+/// Binds parameters by position, and runs the statement to its end.
+pub(super) fn run_with(mut prepared: Prepared, parameters: &[Parameter]) -> Result<(), Failure> {
+    for (index, parameter) in parameters.iter().enumerate() {
+        prepared.bind(index + 1, &parameter.value)?;
+    }
+    while prepared.step()? {}
     Ok(())
 }
 

@@ -11,6 +11,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ffi};
 
 use super::failure::Failure;
+use super::long_literals;
 use super::pragmas::is_on;
 use super::schema::prepare;
 use super::splitter::Splitter;
@@ -102,8 +103,10 @@ impl Script {
                 summary.notices = vec![VACUUM_SKIPPED.to_owned()];
                 continue;
             }
-            let parameters = Vec::new();
-            let statement = Statement { sql, parameters };
+            let statement = long_literals::to_parameters(sql);
+            if !statement.parameters.is_empty() {
+                splitter.refund();
+            }
             let changes_rows = matches!(keyword, Keyword::Change | Keyword::With);
             summary.enforces_foreign_keys |=
                 foreign_keys && (changes_rows || keyword == Keyword::Define);

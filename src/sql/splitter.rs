@@ -10,10 +10,11 @@ use pages::{HeapCharge, Tenant};
 
 const PIECE_BYTES: u64 = 256 << 10;
 
-/// The length of the longest statement. SQLite needs several times this much memory to run it.
+/// The length of the longest statement: enough for the digits of the largest BLOB that the heap
+/// lets a client store.
 fn statement_bytes_max() -> u64 {
     const BYTES_MAX: u64 = 256 << 20;
-    pages::heap_bytes_max().map_or(BYTES_MAX, |heap_bytes| BYTES_MAX.min(heap_bytes / 4))
+    pages::heap_bytes_max().map_or(BYTES_MAX, |heap_bytes| BYTES_MAX.min(heap_bytes / 8 * 5))
 }
 
 /// A reader of the statements in a file.
@@ -44,6 +45,11 @@ impl Splitter {
             sql.push_str(&segment);
         }
         Ok(Some(sql).filter(|sql| !sql.is_empty()))
+    }
+
+    /// Stops charging for the latest statement, once SQLite is charged for its values instead.
+    pub(super) fn refund(&mut self) {
+        self.charges.clear();
     }
 
     fn charge(&mut self) -> io::Result<()> {

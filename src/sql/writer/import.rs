@@ -13,7 +13,7 @@ use super::temporary_loss;
 use crate::authorizer::Mode;
 use crate::failure::Failure;
 use crate::result_rows::RowFormat;
-use crate::schema::table_names;
+use crate::schema::{run_with, table_names};
 use crate::script::{Script, Summary};
 use crate::statement::{Executor, Scope, no_statement, protection, terminate};
 use crate::tables::Tables;
@@ -138,9 +138,9 @@ fn apply_script(
         }
         let sql = &statement.sql;
         let sql_bytes_max = executor.limits.sql_bytes_max;
-        let is_long = i32::try_from(sql.len()).is_ok_and(|bytes| bytes > sql_bytes_max);
+        let is_long = i32::try_from(statement.weight()).is_ok_and(|bytes| bytes > sql_bytes_max);
         if is_long && tokens::keyword(sql) == Keyword::Change {
-            apply_long_statement(executor, connection, sql)?;
+            apply_long_statement(executor, connection, statement)?;
             return Ok(executor.has_open_transaction());
         }
         let mut space = executor.result_space();
@@ -155,14 +155,14 @@ fn apply_script(
     })
 }
 
-/// Runs a statement that is too long for a request: a dump has two characters per BLOB byte.
+/// Runs a statement that is too long for a request, or whose values are.
 fn apply_long_statement(
     executor: &mut Executor,
     connection: &Connection,
-    sql: &str,
+    statement: &Statement,
 ) -> Result<(), Failure> {
     executor.update_protection(connection)?;
-    let sql = terminate(sql)?;
+    let sql = terminate(&statement.sql)?;
     let guard = &executor.guard;
     let limits = &executor.limits;
     guard.set_mode(Mode::Write);
@@ -171,11 +171,10 @@ fn apply_long_statement(
         let value_bytes_max = connection.limit(Limit::SQLITE_LIMIT_LENGTH)?;
         connection.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, value_bytes_max)?;
         let (prepared, _) = protection::compile(connection, guard, &sql, 0)?;
-        let mut prepared = prepared.ok_or_else(no_statement)?;
+        let prepared = prepared.ok_or_else(no_statement)?;
         executor.admit(&prepared)?;
         guard.set_running(Mode::Write);
-        while prepared.step()? {}
-        Ok(())
+        run_with(prepared, &statement.parameters)
     });
     guard.set_mode(Mode::Server);
     limits.set_all(connection).and(result)

@@ -196,3 +196,17 @@ fn long_blob_literal_is_never_stored_as_null() {
         );
     }
 }
+
+#[test]
+fn dump_with_long_values_loads_with_little_memory() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &["-memory-limit=256MiB"]);
+    wal_tests::databases::create(cluster.address(0), "copy");
+    let node = Node::of(&cluster, 0);
+    node.execute("CREATE TABLE t(v); INSERT INTO t VALUES(randomblob(12000000))");
+    let dump = node.dump();
+    let copy = Node(wal_tests::databases::at(&node.0, "copy"));
+    for (target, query) in [(&copy, ""), (&node, "replace")] {
+        target.load(query, &dump).unwrap();
+        assert!(target.dump() == dump);
+    }
+}
