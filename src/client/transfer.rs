@@ -11,6 +11,7 @@ use ureq::http::Response;
 use crate::cluster::Cluster;
 use crate::completeness;
 use crate::error::ClientError;
+use crate::output::warn;
 
 /// Creates a progress bar for a transfer of `bytes`, or a spinner if the size is unknown.
 pub(crate) fn bar(bytes: Option<u64>) -> ProgressBar {
@@ -25,6 +26,9 @@ pub(crate) fn copy(
     bar: &ProgressBar,
     to: &mut impl Write,
 ) -> Result<io::Result<u64>, ureq::Error> {
+    if let Some(warning) = response.headers().get("x-wallaby-warning") {
+        bar.suspend(|| warn(String::from_utf8_lossy(warning.as_bytes())));
+    }
     let mut body = response.into_body();
     if let Some(length) = body.content_length() {
         bar.set_length(length);

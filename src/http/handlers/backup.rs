@@ -52,6 +52,10 @@ const DISPLACED: &str = "another database needed this backup's slot; retry later
 const CHUNKS_MAX: usize = 4;
 
 const CHANGES_POSITION: HeaderName = HeaderName::from_static("x-wallaby-changes-position");
+const WARNING: HeaderName = HeaderName::from_static("x-wallaby-warning");
+const OVERSIZED_DUMP: &str = "a cluster like this one may be unable to load this dump, whose one \
+    transaction is too large for -max-transaction-bytes or the disks; back up as a SQLite file, \
+    or make one from the dump with sqlite3";
 
 pub(crate) async fn handle(
     server: &Server,
@@ -141,12 +145,16 @@ async fn send(
 /// Creates the response that streams a backup and reports its position.
 fn stream_response(server: &Server, backup: Backup) -> Response<Body> {
     let position = backup.position();
+    let is_oversized_dump = backup.is_oversized_dump();
     let mut response = Response::new(body(
         backup,
         server.database.tenant().clone(),
         server.options.write_timeout,
     ));
     let headers = response.headers_mut();
+    if is_oversized_dump {
+        headers.insert(WARNING, HeaderValue::from_static(OVERSIZED_DUMP));
+    }
     headers.insert(RAFT_INDEX, HeaderValue::from(position.index()));
     let position = HeaderValue::try_from(position.to_string());
     headers.insert(

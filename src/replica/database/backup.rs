@@ -67,6 +67,8 @@ pub struct Backup {
     format: BackupFormat,
     is_compressed: bool,
     position: FeedPosition,
+    /// The size of the largest database that one transaction could create on an empty node.
+    transaction_bytes_max: u64,
     backups: Arc<Backups>,
     claim: Claim,
 }
@@ -83,6 +85,13 @@ impl Backup {
     #[must_use]
     pub const fn claim(&self) -> &Claim {
         &self.claim
+    }
+
+    /// Whether this is a dump of a database that may not fit into the transaction of its load.
+    #[must_use]
+    pub fn is_oversized_dump(&self) -> bool {
+        self.format == BackupFormat::Sql(Vec::new())
+            && self.source.bytes() > self.transaction_bytes_max
     }
 
     /// The size of the output, if it is known in advance.
@@ -189,6 +198,8 @@ pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup
     let position = FeedPosition::at(cluster, index, manifest.hash);
     let backups = Arc::clone(&slot.backups);
     let options = slot.options.clone();
+    let by_space = slot.disk_space.limits().database_bytes_max / DUMP_LOAD_COPIES;
+    let transaction_bytes_max = options.transaction_bytes_max.min(by_space);
     let BackupRequest {
         format,
         is_compressed,
@@ -207,6 +218,7 @@ pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup
                 format,
                 is_compressed,
                 position,
+                transaction_bytes_max,
                 backups,
                 claim,
             })
@@ -236,3 +248,6 @@ pub(super) async fn pin_snapshot(slot: &Slot) -> Result<SnapshotReader, RequestE
 fn failed(error: impl fmt::Display) -> RequestError {
     RequestError::Failed(format!("backup failed: {error}"))
 }
+
+/// The text of a dump takes up to twice the size of its database, and its transaction five times.
+const DUMP_LOAD_COPIES: u64 = 7;

@@ -158,3 +158,22 @@ fn replacement_is_limited_by_the_pages_that_differ() {
     node.load("", &second).unwrap();
     assert_eq!(node.rows(MARKS), json!([[300, 2, 2]]));
 }
+
+#[test]
+fn dump_beyond_the_transaction_limit_gets_a_warning() {
+    let dir = scratch::on_disk();
+    let cluster = ProcessCluster::start(1, &Formation::Join, &FLAGS);
+    let node = Node::of(&cluster, 0);
+    let dump = dir.path().join("dump.sql").display().to_string();
+    for (rows, is_too_large) in [(100, false), (300, true)] {
+        node.load("", marked::file(dir.path(), rows, rows)).unwrap();
+        let output = node
+            .command(&["backup", "-sql", "-replace", &dump])
+            .unwrap();
+        assert_eq!(output.contains("unable to load"), is_too_large, "{output}");
+        assert_eq!(
+            node.command(&["restore", "-yes", &dump]).is_err(),
+            is_too_large
+        );
+    }
+}
