@@ -129,7 +129,7 @@ impl Catalog {
     ///
     /// Returns [`Error::OutOfReach`] if timeline `id` does not exist. Without an `id`, returns
     /// [`Error::Empty`] if there is no candidate for the default, and [`Error::Ambiguous`] if there
-    /// are several.
+    /// are several. [`Error::Litestream`] means that the only one is not Wallaby's.
     pub fn choose(&self, id: Option<TimelineId>) -> Result<&Timeline, Error> {
         match (id, &*self.tips()) {
             (Some(id), _) => self.timelines.get(&id).ok_or_else(|| {
@@ -138,6 +138,7 @@ impl Catalog {
                 ))
             }),
             (None, []) => Err(Error::Empty),
+            (None, [only]) if is_foreign(only) => Err(Error::Litestream),
             (None, [only]) => Ok(only),
             (None, tips) => Err(Error::Ambiguous(
                 tips.iter().map(ToString::to_string).collect(),
@@ -295,6 +296,14 @@ impl Catalog {
             .next_back()
             .map_or(TimelineId(0), Timeline::id)
     }
+}
+
+/// Whether a timeline has page files, and nothing that only Wallaby writes.
+fn is_foreign(timeline: &Timeline) -> bool {
+    timeline.record.is_none()
+        && timeline.record_defect.is_none()
+        && timeline.tags.is_empty()
+        && timeline.head.is_some_and(|head| head.state.is_none())
 }
 
 fn last_commit(timeline: &Timeline) -> u64 {

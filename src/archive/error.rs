@@ -56,6 +56,12 @@ pub enum Error {
         /// The mismatch, and what to do.
         what: &'static str,
     },
+    /// The URL has only the page files that Litestream writes too.
+    #[error(
+        "this is a Litestream replica, not a Wallaby archive; to move its database here, run \
+         `litestream restore -o app.db URL`, and then `wallaby import app.db`"
+    )]
+    Litestream,
     /// The object with this key does not exist.
     #[error("{0} is missing")]
     Missing(String),

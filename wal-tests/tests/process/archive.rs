@@ -385,3 +385,26 @@ fn deleted_archive_is_recreated_with_last_commit() {
     assert!(restore(&[&url, name]).status.success());
     assert!(fs::read(&file).unwrap() == last.bytes);
 }
+
+#[test]
+fn litestream_replica_is_named() {
+    let dir = scratch::on_disk();
+    let level = dir.path().join("archive/ltx/9");
+    fs::create_dir_all(&level).unwrap();
+    fs::write(
+        level.join("0000000000000001-0000000000000001.ltx"),
+        [&b"LTX1"[..], &[0; 200]].concat(),
+    )
+    .unwrap();
+    let (url, file) = (url_of(dir.path()), dir.path().join("restored.db"));
+    for output in [
+        restore(&[&url, file.to_str().unwrap()]),
+        run(&["verify", &url]),
+    ] {
+        let text = format!("{output:?}");
+        assert!(
+            !output.status.success() && text.contains("litestream restore"),
+            "{text}"
+        );
+    }
+}
