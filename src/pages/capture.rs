@@ -175,7 +175,7 @@ pub(super) struct Limits {
 /// The bytes that SQLite has appended to the WAL but that are not in the WAL file yet.
 pub(super) struct Frames {
     pub(super) page_size: PageSize,
-    transaction_bytes_max: u64,
+    pub(super) transaction_bytes_max: u64,
     /// A temporary limit, beyond which a transaction is `Deferred`.
     pub(super) deferral_bytes: Option<u64>,
     /// The WAL offset of the first buffered byte.

@@ -510,6 +510,23 @@ impl Shim {
         Ok(())
     }
 
+    /// See [`check_transaction`](crate::check_transaction).
+    pub(super) fn check_transaction(&self, pages: u32, pages_min: u32) -> Result<(), FullReason> {
+        let mut writer = self.writer.borrow_mut();
+        let Some(writer) = writer.as_mut() else {
+            return Ok(());
+        };
+        let page_size = writer.hashes.page_size();
+        let bytes_max = writer.frames.transaction_bytes_max;
+        if u64::from(pages) * frame_bytes(page_size) > bytes_max {
+            return Err(FullReason::TooLarge { bytes_max });
+        }
+        let checked = writer
+            .gate
+            .check_space(pages_min as usize, PageCount(pages_min), page_size);
+        checked.map_err(FullReason::Rejected)
+    }
+
     /// Takes the cause of the last `SQLITE_FULL`, if this shim returned it.
     pub(super) fn take_full_reason(&self) -> Option<FullReason> {
         self.writer.borrow_mut().as_mut()?.frames.full_reason.take()

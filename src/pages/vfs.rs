@@ -167,6 +167,20 @@ pub fn take_full_reason(connection: &Connection) -> Option<FullReason> {
     shim_of(connection).ok()?.take_full_reason()
 }
 
+/// Checks that a transaction on the write connection may change `pages` pages, and that the cluster
+/// has the disk space for `pages_min` of them. Other connections pass.
+///
+/// # Errors
+///
+/// The reason for which such a transaction would fail.
+pub fn check_transaction(
+    connection: &Connection,
+    pages: u32,
+    pages_min: u32,
+) -> Result<(), FullReason> {
+    shim_of(connection).map_or(Ok(()), |shim| shim.check_transaction(pages, pages_min))
+}
+
 /// Returns whether a file was opened by this VFS.
 ///
 /// # Safety

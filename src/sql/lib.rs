@@ -26,7 +26,7 @@
 //! | `result_space`, `packed_rows`, `detached_rows` | the storage of results |
 //! | `tokens`, `syntax` | the SQL lexer and syntax checks |
 //! | `normalize`, `statistics` | SQL without its values, and what each statement costs |
-//! | `validate`, `integrity`, `dump`, `rebuild`, `reindex`, `private` | whole databases |
+//! | `validate`, `integrity`, `dump`, `rebuild`, `reindex`, `vacuum`, `private` | whole databases |
 //! | `script`, `splitter`, `long_literals`, `tables`, `violations`, `schema` | SQL and table loads |
 //!
 //! This crate accesses the live database's files only through SQLite, and has no knowledge of other
@@ -90,6 +90,7 @@ mod tables;
 mod temporary;
 mod time_slices;
 mod tokens;
+mod vacuum;
 mod validate;
 mod values;
 mod vector;

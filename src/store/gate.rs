@@ -29,6 +29,7 @@ use crate::traced::ProposalTimes;
 use mutants::{self, Bug};
 use pages::{self, Captured, CommitDecision, DatabaseSnapshot, Gate};
 use runtime::health::Health;
+use sql::CancelToken;
 use wal::{Chunk, ClusterId, DeltaHeader, Fence, PageCount, PageSize, Position};
 
 /// The combined outcome of the proposals of one batch.
@@ -71,6 +72,8 @@ pub(crate) struct GateState {
 struct BatchState {
     sequence: u64,
     ticket: Option<Ticket>,
+    /// The token of a request that stays cancellable until it reaches the gate.
+    cancel_token: Option<CancelToken>,
     /// When the batch started; `None` if tracing is disabled.
     started: Option<Instant>,
     /// The outcome of the proposal that SQLite is committing or rolling back.
@@ -125,6 +128,12 @@ impl GateState {
         state.metadata.clear();
     }
 
+    /// Lets the open batch be cancelled until its first commit is proposed. SQLite commits a VACUUM
+    /// by itself, so only the gate sees that moment.
+    pub(crate) fn allow_cancellation(&self, cancel_token: CancelToken) {
+        self.state.lock().cancel_token = Some(cancel_token);
+    }
+
     /// Sets the metadata that the next commit carries.
     pub(crate) fn annotate(&self, metadata: Vec<u8>) {
         self.state.lock().metadata = metadata;
@@ -140,6 +149,7 @@ impl GateState {
         self.settle();
         let mut state = self.state.lock();
         state.ticket = None;
+        state.cancel_token = None;
         std::mem::take(&mut state.batch_outcome)
     }
 
@@ -232,10 +242,12 @@ impl Gate for QuorumGate {
         let (sequence, ticket) = {
             let mut state = gate_state.state.lock();
             state.sequence += 1;
-            (state.sequence, state.ticket.clone())
+            let may_commit = |token: &CancelToken| token.is_uncancellable() || token.begin_commit();
+            let is_wanted = state.cancel_token.as_ref().is_none_or(may_commit);
+            (state.sequence, state.ticket.clone().filter(|_| is_wanted))
         };
         let Some(ticket) = ticket else {
-            let reason = Discard::NotCommitted("no batch is open".to_owned());
+            let reason = Discard::NotCommitted("no batch is open, or it was cancelled".to_owned());
             gate_state.state.lock().batch_outcome.discarded = Some(reason);
             return CommitDecision::Discard;
         };

@@ -9,6 +9,7 @@ use crate::raw::Prepared;
 use crate::result_space::ResultSpace;
 use crate::schema::strings;
 use crate::tokens::{Keyword, Token, Tokens};
+use crate::vacuum;
 use crate::values::{RequestKind, Statement, StatementResult};
 use crate::{schema_size, shadow_dependents};
 
@@ -153,6 +154,13 @@ impl Executor {
         text: (&Statement, Scope),
         space: &mut ResultSpace,
     ) -> Result<StatementResult, Failure> {
+        if single.keyword == Keyword::Vacuum
+            && !prepared.is_read_only()
+            && connection.is_autocommit()
+        {
+            self.guard.set_mode(Mode::Server);
+            vacuum::check_fits(connection)?;
+        }
         if !self.tracker.is_active() || prepared.is_read_only() && single.keyword != Keyword::Pragma
         {
             return self.run_single(connection, prepared, single, text, space);

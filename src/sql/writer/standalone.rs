@@ -140,8 +140,8 @@ impl Writer {
     }
 
     /// Runs each text that contains a VACUUM in autocommit mode, and the texts between them as
-    /// batches. The request commits in steps, so it is uncancellable from the start. A cancellation
-    /// still skips the texts that have not started.
+    /// batches. The caller's gate makes the request uncancellable when a VACUUM commits. A later
+    /// cancellation still skips the texts that have not started.
     fn run_in_parts(
         &mut self,
         connection: &Connection,
@@ -151,9 +151,7 @@ impl Writer {
         let cancel_token = member.cancel_token;
         let mut reply = Reply::default();
         let rejected = reject_request(&self.executor, request);
-        let is_cancelled =
-            cancel_token.is_some_and(|token| token.make_uncancellable() == Transition::Cancelled);
-        if let Some(rejected) = rejected.or_else(|| is_cancelled.then(cancelled_reply)) {
+        if let Some(rejected) = rejected.or_else(|| member.is_cancelled().then(cancelled_reply)) {
             return BatchResult::single(rejected, SqlCommit::Done);
         }
         let mut is_first = true;

@@ -118,6 +118,9 @@ impl<'a> BatchRunner<'a> {
         // Clear any corruption that earlier work found on this connection.
         let _ = open.database.take_corruption();
         gate_state.open(ticket);
+        if is_stepwise {
+            gate_state.allow_cancellation(requests[0].waiter.cancel_token.clone());
+        }
         let connection = open.database.connection();
         let is_set = Cell::new(false);
         let annotate = |replies: &[Reply], foreign_keys: Option<bool>| {

@@ -177,3 +177,36 @@ fn dump_beyond_the_transaction_limit_gets_a_warning() {
         );
     }
 }
+
+#[test]
+fn vacuum_beyond_the_transaction_limit_is_not_started() {
+    let dir = scratch::on_disk();
+    let cluster = ProcessCluster::start(1, &Formation::Join, &FLAGS);
+    let node = Node::of(&cluster, 0);
+    node.load("", marked::file(dir.path(), 1, 200)).unwrap();
+    assert_contains(
+        &node.command(&["shell", "VACUUM"]).unwrap_err(),
+        "was not started",
+    );
+    node.execute("DROP TABLE b; VACUUM");
+    assert_eq!(node.rows("PRAGMA freelist_count"), json!([[0]]));
+}
+
+#[test]
+fn vacuum_request_that_times_out_before_its_commit_is_not_committed() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let node = Node::of(&cluster, 0);
+    node.execute("CREATE TABLE t(v); INSERT INTO t VALUES(zeroblob(50000)); DELETE FROM t");
+    let endless =
+        "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i FROM n) SELECT max(i) FROM n";
+    let body = json!([format!("{endless}; VACUUM")]).to_string();
+    let response = client().post(
+        &node.0,
+        "/db/execute?timeout=1s",
+        "application/json",
+        body.as_bytes(),
+    );
+    assert_contains(&response.unwrap().body, "not committed");
+    node.execute("INSERT INTO t VALUES(1)");
+    assert_ne!(node.rows("PRAGMA freelist_count"), json!([[0]]));
+}

@@ -1,0 +1,32 @@
+//! Rejects a VACUUM that would block all writes for a long time, only to fail at its commit.
+
+use rusqlite::{Connection, ffi};
+
+use super::failure::Failure;
+use super::schema::strings;
+use pages::FullReason;
+
+/// Checks that the pages in use fit into one transaction.
+pub(crate) fn check_fits(connection: &Connection) -> Result<(), Failure> {
+    let count = |pragma| {
+        let text = strings(connection, pragma, &[])?.pop();
+        Ok::<u32, Failure>(text.and_then(|text| text.parse().ok()).unwrap_or(0))
+    };
+    let used =
+        count("PRAGMA main.page_count")?.saturating_sub(count("PRAGMA main.freelist_count")?);
+    // SQLite keeps its pages at least a third full. A full disk is where VACUUM is needed most, so
+    // only what cannot fit even then is rejected.
+    let cause = match pages::check_transaction(connection, used, used / 3) {
+        Ok(()) => return Ok(()),
+        Err(FullReason::TooLarge { bytes_max }) => {
+            format!("exceeds the {bytes_max} bytes of -max-transaction-bytes")
+        }
+        Err(_) => "needs four times its size in free disk space on each node".to_owned(),
+    };
+    let message = format!(
+        "VACUUM was not started: it rewrites the database in one transaction, which {cause}. Free \
+         pages are reused without it. To shrink the file, see \"Replace a large database\" in \
+         `wallaby help backup`"
+    );
+    Err(Failure::new(ffi::SQLITE_FULL, message))
+}
