@@ -232,7 +232,8 @@ impl Cluster {
     ) -> Result<Value, ClientError> {
         let body = statements.to_string();
         let has_vacuum = body.to_ascii_lowercase().contains("vacuum");
-        let mut request = Request::new(Method::POST, path, Content::Json(body.into()))?;
+        let mut request =
+            Request::new(Method::POST, path, Content::Json(body.into()))?.needing_leader();
         if !has_vacuum {
             request = request.with_idempotency_key();
         }
@@ -245,7 +246,9 @@ impl Cluster {
     /// Those of [`Self::request`].
     pub(crate) fn post_idempotent(&self, path: &str, body: &Value) -> Result<Value, ClientError> {
         let content = Content::Json(body.to_string().into());
-        let request = Request::new(Method::POST, path, content)?.idempotent();
+        let request = Request::new(Method::POST, path, content)?
+            .idempotent()
+            .needing_leader();
         parse_json(self.send(&request, request::read_text)?).map(|response| response.content)
     }
 

@@ -89,6 +89,7 @@ impl Connection {
         }
         let result = self.spawn(node, request, read);
         let mut last_probe = Instant::now();
+        let mut led_at = Instant::now();
         loop {
             match result.recv_timeout(CANCEL_POLL_INTERVAL) {
                 Ok(attempt) => return Ok(attempt),
@@ -112,6 +113,14 @@ impl Connection {
                     self.close_all();
                     return Ok(Attempt::Interrupted(ConnectionError::Unresponsive));
                 }
+                if !request.needs_leader() || self.may_have_leader(node) {
+                    led_at = Instant::now();
+                } else if led_at.elapsed() > LEADER_TIMEOUT {
+                    self.close_all();
+                    let url = node.to_owned();
+                    let source = ConnectionError::NoLeader;
+                    return Err(ClientError::OutcomeUnknown { url, source });
+                }
                 last_probe = Instant::now();
             }
         }
@@ -123,6 +132,11 @@ impl Connection {
         let (node, _) = address::split_database(node);
         let probe = Request::new(Method::GET, "/readyz?noleader", Content::Empty);
         probe.is_ok_and(|probe| self.status(node, &probe).is_some())
+    }
+
+    fn may_have_leader(&self, node: &str) -> bool {
+        let probe = Request::new(Method::GET, "/readyz", Content::Empty);
+        !probe.is_ok_and(|probe| self.status(node, &probe) == Some(StatusCode::SERVICE_UNAVAILABLE))
     }
 
     /// Sends a request on a new thread, and returns the channel for its outcome.
@@ -218,6 +232,8 @@ fn is_connect_error(error: &ureq::Error) -> bool {
 
 /// The timeout for connecting, and for the response to a liveness probe or a cancellation.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// A failover takes less than this.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the cancel flag is checked.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a request may be pending before, and between, liveness probes.

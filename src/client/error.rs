@@ -193,6 +193,9 @@ pub enum ConnectionError {
     /// Connecting, sending or receiving failed.
     #[error(transparent)]
     Http(Box<ureq::Error>),
+    /// The node has not been ready for a long time while the request was pending.
+    #[error("the node has no leader; see `wallaby status`")]
+    NoLeader,
     /// The response is not HTTP, as when a node with TLS rejects a plaintext request.
     #[error("{0}; if the node uses TLS, give its address as -host https://HOST:PORT")]
     NotHttp(Box<ureq::Error>),

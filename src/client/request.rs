@@ -25,6 +25,7 @@ pub(crate) struct Request {
     /// Whether sending the request again cannot repeat its effect.
     is_idempotent: bool,
     is_sent_once: bool,
+    needs_leader: bool,
 }
 
 /// The body of a request.
@@ -53,6 +54,7 @@ impl Request {
             id: format!("wallaby-{random:016x}"),
             has_idempotency_key: false,
             is_sent_once: false,
+            needs_leader: false,
         })
     }
 
@@ -79,6 +81,19 @@ impl Request {
             is_sent_once: true,
             ..self
         }
+    }
+
+    /// Gives up once the node has lacked a leader for some time, however long the timeout is.
+    pub(crate) fn needing_leader(self) -> Self {
+        Self {
+            needs_leader: true,
+            ..self
+        }
+    }
+
+    /// Whether [`Self::needing_leader`] applies.
+    pub(crate) fn needs_leader(&self) -> bool {
+        self.needs_leader
     }
 
     /// Whether [`Self::once`] applies.

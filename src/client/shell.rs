@@ -76,7 +76,8 @@ pub struct ShellFlags {
     #[arg(long, value_name = "LEVEL", default_value = "weak")]
     pub level: String,
     /// Statement timeout; inside a transaction, the timeout for the write lock and the commit.
-    #[arg(long, value_name = "DURATION", default_value = "30s")]
+    /// The server's -http-max-timeout limits it.
+    #[arg(long, value_name = "DURATION", default_value = session::DEFAULT_TIMEOUT)]
     pub timeout: String,
     /// SQL statements or dot commands to run instead of reading stdin.
     #[arg(value_name = "SQL")]

@@ -23,6 +23,9 @@ use crate::output::{diagnose, note};
 const SHARED_ROWID: &str = "Warning: outside a transaction, last_insert_rowid() may be 0 or belong \
     to another client. Use RETURNING, or put both statements between BEGIN and COMMIT.";
 
+/// Long enough that only Ctrl-C or the maximum of the server ends a statement.
+pub(super) const DEFAULT_TIMEOUT: &str = "168h";
+
 /// A shell session, interactive or scripted.
 pub(super) struct Session {
     pub(super) cluster: Cluster,
@@ -64,7 +67,7 @@ impl Session {
             cluster,
             format,
             level: "weak".to_owned(),
-            timeout: "30s".to_owned(),
+            timeout: DEFAULT_TIMEOUT.to_owned(),
             bail: false,
             shows_changes: false,
             shows_time: false,
