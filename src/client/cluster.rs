@@ -99,6 +99,15 @@ impl Cluster {
         })
     }
 
+    /// A client for the status of the same cluster, which does not take this one's Ctrl-C.
+    pub(crate) fn observer(&self) -> Self {
+        let node = address::split_database(&self.node()).0.to_owned();
+        Self {
+            connection: self.connection.detached(),
+            nodes: RefCell::new(vec![node]),
+        }
+    }
+
     /// The flag that cancels the active request when set.
     pub(crate) fn cancel_flag(&self) -> &Arc<AtomicBool> {
         self.connection.cancel_flag()

@@ -65,6 +65,11 @@ impl Connection {
         }
     }
 
+    /// A new pool with the same headers, and a cancel flag of its own.
+    pub(crate) fn detached(&self) -> Self {
+        Self::new(self.config.clone(), self.headers.clone())
+    }
+
     /// The flag that cancels the active request when set.
     pub(crate) fn cancel_flag(&self) -> &Arc<AtomicBool> {
         &self.cancel_flag

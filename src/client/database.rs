@@ -18,6 +18,7 @@ use crate::prompt::confirm;
 use crate::status::text;
 use crate::switch::switch;
 use crate::table::table;
+use crate::transfer::await_load;
 
 pub(crate) const DATABASES: &str = "/v1/organizations/default/databases";
 
@@ -141,7 +142,9 @@ pub fn run(flags: &DatabaseFlags) -> Result<(), ClientError> {
                 .transpose()?
                 .map(timestamp::text);
             let point = json!({ "timestamp": at, "position": position });
-            let reply = cluster.post_once(&path(name, "/restore")?, &point)?;
+            let reply = await_load(&cluster, || {
+                cluster.post_once(&path(name, "/restore")?, &point)
+            })?;
             let undo = format!(
                 "wallaby database restore {name} -position {}",
                 text(&reply["undo"]["position"])

@@ -136,9 +136,8 @@ pub(crate) fn upload(
 ) -> Result<(String, Value), ClientError> {
     let bytes = fs::metadata(file).map_err(ClientError::file(file))?.len();
     let bar = transfer::bar(Some(bytes));
-    let response = cluster.upload(path, file, &bar);
-    bar.finish_and_clear();
-    let response = response?;
+    let response =
+        transfer::with_load_progress(cluster, &bar, || cluster.upload(path, file, &bar))?;
     let results = response.content["results"].as_array().into_iter().flatten();
     let mut parts = std::iter::once(&response.content).chain(results.clone());
     if let Some(message) = parts.find_map(|part| part["error"].as_str()) {

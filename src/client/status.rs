@@ -4,6 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
+use indicatif::HumanDuration;
 use serde_json::{Value, json};
 use ureq::http::StatusCode;
 
@@ -204,6 +205,7 @@ impl Status {
         });
         let mut lines: Vec<String> = promises.into_iter().flatten().collect();
         lines.extend(items(&health["notes"]).iter().map(text));
+        lines.extend(loads(&health["loads"]));
         let mut sections = vec![lines.join("\n")];
         sections.extend(self.problems());
         let pending = items(&health["pending"])
@@ -241,6 +243,11 @@ impl Status {
     pub(crate) fn render(&self) -> String {
         let mut sections = self.assessment();
         sections.push(overview(&self.members));
+        sections.extend(
+            self.members
+                .iter()
+                .filter_map(|member| self.transfer(member)),
+        );
         sections.extend(self.space());
         sections.extend(databases(&self.databases));
         sections.extend(self.health.get("scrub").map(crate::scrub::summary));
@@ -269,6 +276,23 @@ impl Status {
         self.problems().is_empty() && self.members.iter().all(is_sound)
     }
 
+    /// The rate and the time left of the snapshot that a member is receiving.
+    fn transfer(&self, member: &Value) -> Option<String> {
+        let transfer = &member["wallaby"]["catch_up"];
+        let rate = transfer["bytes_per_second"].as_u64()?;
+        let percent_left = 100_u64.saturating_sub(transfer["percent"].as_u64()?);
+        let bytes = self.sizes["database_bytes"]
+            .as_u64()
+            .filter(|bytes| *bytes > 0)?;
+        let left = Duration::from_secs((bytes / 100 * percent_left).checked_div(rate)?);
+        let node = node_name("node", &text(&member["id"]));
+        Some(format!(
+            "Snapshot for {node}: {}/s, up to {} left",
+            ByteSize(rate),
+            HumanDuration(left)
+        ))
+    }
+
     /// The sizes on the node that responded, and the free space of every reachable member.
     fn space(&self) -> Option<String> {
         let size = |bytes: &Value| bytes.as_u64().map(ByteSize);
@@ -294,6 +318,18 @@ impl Status {
         }
         Some(lines)
     }
+}
+
+/// Describes each running load in `health.loads`.
+pub(crate) fn loads(loads: &Value) -> impl Iterator<Item = String> {
+    loads.as_object().into_iter().flatten().map(|(name, load)| {
+        let left = Duration::from_secs(load["seconds_left"].as_u64().unwrap_or(0));
+        format!(
+            "Loading database {name}: {}%, {} left",
+            load["percent"],
+            HumanDuration(left)
+        )
+    })
 }
 
 /// Credentials that are limited to some databases get only the size of the database.
@@ -416,7 +452,7 @@ fn archive(archive: &Value, database: Option<&str>) -> String {
     let age = archive["oldest_unarchived_seconds"].as_f64();
     let age = age.map_or_else(|| "none".to_owned(), |age| format!("{age:.1} s old"));
     let oldest = archive["oldest_verification_seconds"].as_u64();
-    let oldest = oldest.map(|seconds| indicatif::HumanDuration(Duration::from_secs(seconds)));
+    let oldest = oldest.map(|seconds| HumanDuration(Duration::from_secs(seconds)));
     let verified = match (archive["never_verified"].as_u64(), oldest) {
         (None, _) => "unknown".to_owned(),
         (_, None) => "never".to_owned(),

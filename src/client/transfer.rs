@@ -3,6 +3,8 @@
 use std::io::{self, Read, Write};
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
+use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use ureq::Body;
@@ -12,12 +14,42 @@ use crate::cluster::Cluster;
 use crate::completeness;
 use crate::error::ClientError;
 use crate::output::warn;
+use crate::status;
 
 /// Creates a progress bar for a transfer of `bytes`, or a spinner if the size is unknown.
 pub(crate) fn bar(bytes: Option<u64>) -> ProgressBar {
     // indicatif hides the bar if stderr is not a terminal.
     let bar = ProgressBar::with_draw_target(bytes, ProgressDrawTarget::stderr());
     bar.with_style(style(bytes.is_some()))
+}
+
+/// Runs `work`, and shows the progress of the cluster's loads below `bar` meanwhile.
+pub(crate) fn with_load_progress<T>(
+    cluster: &Cluster,
+    bar: &ProgressBar,
+    work: impl FnOnce() -> T,
+) -> T {
+    if !bar.is_hidden() {
+        let cluster = cluster.observer();
+        let bar = bar.clone();
+        thread::spawn(move || {
+            // A user who may not read the status sees no progress.
+            while !bar.is_finished()
+                && let Ok(loads) = cluster.json("/status?key=health.loads")
+            {
+                bar.set_message(status::loads(&loads).collect::<Vec<_>>().join("\n"));
+                thread::sleep(POLL_INTERVAL);
+            }
+        });
+    }
+    let result = work();
+    bar.finish_and_clear();
+    result
+}
+
+/// Like [`with_load_progress`], for a request whose data the cluster fetches by itself.
+pub(crate) fn await_load<T>(cluster: &Cluster, request: impl FnOnce() -> T) -> T {
+    with_load_progress(cluster, &ProgressBar::new_spinner(), request)
 }
 
 /// Copies a backup. The outer error is a failed or truncated download, the inner a failed write.
@@ -94,9 +126,11 @@ pub(crate) fn print(
 
 fn style(is_length_known: bool) -> ProgressStyle {
     let text = if is_length_known {
-        "{bar:40} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left"
+        "{bar:40} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left\n{msg}"
     } else {
         "{spinner} {bytes}, {bytes_per_sec}"
     };
     ProgressStyle::with_template(text).expect("both templates are valid")
 }
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);

@@ -14,10 +14,11 @@
 mod preparation;
 mod steps;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::forwarding::messages::{ForwardedReply, ForwardedRequest, LoadStream};
@@ -38,6 +39,7 @@ use runtime::call::open;
 use runtime::client;
 use runtime::config::DatabaseConfig;
 use runtime::environment::Environment;
+use runtime::health_report::LoadProgress;
 use runtime::idempotency_key::IdempotencyKey;
 use runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
 use runtime::timers::{Timer, Timers};
@@ -70,6 +72,8 @@ pub(crate) struct Loads {
     writer_thread: Arc<WriterHandle>,
     quorum_space: Arc<QuorumSpace>,
     maintenance: Arc<Maintenance>,
+    /// The running load holds the value, so none outlives it.
+    progress: Mutex<Weak<LoadProgress>>,
     /// Allows one load at a time.
     permits: Arc<Semaphore>,
 }
@@ -87,6 +91,7 @@ impl Loads {
         maintenance: &Arc<Maintenance>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            progress: Mutex::default(),
             permits: Arc::new(Semaphore::new(1)),
             consensus: Arc::clone(&group.consensus),
             options: Arc::clone(&env.options),
@@ -338,6 +343,10 @@ impl Loads {
             return Err(PeerError::UploadLength { actual, expected });
         }
         Ok(finished)
+    }
+
+    pub(crate) fn progress(&self) -> Option<LoadProgress> {
+        self.progress.lock().upgrade().as_deref().copied()
     }
 
     /// Whether a load is being prepared or executed.

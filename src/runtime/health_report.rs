@@ -143,6 +143,15 @@ impl ScrubAges {
     }
 }
 
+/// How far the leader has replicated a file.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub struct LoadProgress {
+    /// The part of the pages that is committed.
+    pub percent: u64,
+    /// The time that the other pages take at the same rate.
+    pub seconds_left: u64,
+}
+
 /// The health of the whole cluster, as seen from one node. A replica fills in only its checks, and
 /// the host judges the promises.
 #[derive(Clone, Debug, Default)]
@@ -155,6 +164,8 @@ pub struct ClusterHealth {
     pub databases: BTreeMap<String, (Verdict, Promise)>,
     /// Limits of this assessment, which are no problems.
     pub notes: Vec<String>,
+    /// The large loads that are running, by the name of their database.
+    pub loads: BTreeMap<String, LoadProgress>,
     /// The failing checks of all members, most severe first.
     pub findings: Vec<Finding>,
     /// The checks that have no result yet. The cluster is not known to be healthy until they have.

@@ -16,6 +16,7 @@ use crate::error::ClientError;
 use crate::import;
 use crate::output::warn;
 use crate::status::text;
+use crate::transfer::await_load;
 
 #[derive(clap::Args)]
 pub(super) struct CreateFlags {
@@ -51,7 +52,10 @@ pub(super) fn run(cluster: &Cluster, flags: &CreateFlags) -> Result<(String, Val
             .map(timestamp::text);
         request["seed"] = json!({ "type": "database", "name": source, "timestamp": at });
     }
-    let mut database = cluster.exchange(Method::POST, DATABASES, &request)?["database"].take();
+    let mut database = await_load(cluster, || {
+        cluster.exchange(Method::POST, DATABASES, &request)
+    })?["database"]
+        .take();
     if let Some(file) = &flags.from {
         upload(cluster, name, &database["DbId"], file)?;
         database["state"] = json!("ready");

@@ -17,7 +17,7 @@ use crate::operations::ArchiveView;
 use crate::operations::Commit;
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
 use runtime::checks::{Check, Effect, Problem, Severity};
-use runtime::health_report::{ScrubAges, VerificationAges};
+use runtime::health_report::{LoadProgress, ScrubAges, VerificationAges};
 use runtime::promises::Capacity;
 use transport::{GroupId, Priority};
 
@@ -340,6 +340,9 @@ pub(crate) struct Evidence {
     pub(crate) occupants: Option<Vec<GroupId>>,
     #[serde(default)]
     pub(crate) capacity: Capacity,
+    /// The loads that the node is replicating, by the name of their database.
+    #[serde(default)]
+    pub(crate) loads: BTreeMap<String, LoadProgress>,
 }
 
 /// A failing check of a named database.

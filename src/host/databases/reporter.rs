@@ -18,7 +18,7 @@ use crate::operations::Operations;
 use crate::record::DatabaseId;
 use crate::registry::Registry;
 use replica::Database;
-use runtime::health_report::{ScrubAges, VerificationAges};
+use runtime::health_report::{LoadProgress, ScrubAges, VerificationAges};
 use runtime::timers::Timer;
 use transport::GroupId;
 
@@ -128,9 +128,24 @@ impl Reporter {
             has_current_inventory,
             replicas,
             capacity: self.default.restoring().capacity(),
+            loads: self.loads(),
             scrubs: self.scrub_ages(),
             occupants: (open.len() >= self.open_max).then(|| occupants.collect()),
         }
+    }
+
+    fn loads(&self) -> BTreeMap<String, LoadProgress> {
+        let named = self.registry.all().into_iter().filter_map(|replica| {
+            let progress = replica.database().restoring().progress()?;
+            Some((
+                self.catalog.by_uuid(replica.key().uuid)?.name.to_string(),
+                progress,
+            ))
+        });
+        let default = self.default.restoring().progress();
+        named
+            .chain(default.map(|progress| (DEFAULT_NAME.to_owned(), progress)))
+            .collect()
     }
 
     fn scrub_ages(&self) -> Option<ScrubAges> {

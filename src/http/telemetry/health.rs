@@ -124,6 +124,7 @@ pub(crate) fn section(health: &ClusterHealth) -> Value {
         "promises": Value::from_iter(verdicts),
         "reasons": Value::from_iter(reasons),
         "stop": stop.collect::<Value>(),
+        "loads": health.loads,
         "notes": health.notes,
         "status": health.severity().map_or(passing, Severity::name),
         "pending": pending.collect::<Vec<_>>(),

@@ -9,6 +9,7 @@ use super::backup::pin_snapshot;
 use crate::slot::Slot;
 use runtime::blocking::blocking;
 use runtime::events::EventKind;
+use runtime::health_report::LoadProgress;
 use runtime::promises::Capacity;
 use runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
 use store::upload::Upload;
@@ -99,6 +100,12 @@ impl Restoring<'_> {
     pub fn has_trailing_pages(self) -> bool {
         let replica = self.slot.cell.get();
         replica.is_some_and(|replica| replica.store.watches.has_trailing_pages())
+    }
+
+    /// The progress of the load that this node is replicating in steps, if any.
+    #[must_use]
+    pub fn progress(self) -> Option<LoadProgress> {
+        self.slot.cell.get()?.loads.progress()
     }
 
     /// Judges the volume of the default database. Reads memory only.

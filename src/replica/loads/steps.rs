@@ -21,6 +21,7 @@ use pages::{FullReason, LoadFile, SpooledBytes, SubmittedPages};
 use raft_log::LeaderId;
 use runtime::blocking::blocking;
 use runtime::client::ClientKey;
+use runtime::health_report::LoadProgress;
 use runtime::idempotency_key::IdempotencyKey;
 use runtime::requests::{LeaderError, RequestError};
 use sql::CancelToken;
@@ -195,9 +196,17 @@ impl FileLoad<'_> {
         let loads = self.loads;
         let total = plan.file.page_count();
         let mut start = plan.old_page_count;
-        let mut progressed_at = Instant::now();
+        let started = Instant::now();
+        let mut progressed_at = started;
         let mut stalled_readers = Vec::new();
         while start < total {
+            let done = u64::from(start.0 - plan.old_page_count.0);
+            let left = u64::from(total.0 - start.0);
+            let progress = Arc::new(LoadProgress {
+                percent: 100 * done / (done + left),
+                seconds_left: started.elapsed().as_secs() * left / done.max(1),
+            });
+            *loads.progress.lock() = Arc::downgrade(&progress);
             loads
                 .maintenance
                 .wait_for_readers(&mut stalled_readers)
