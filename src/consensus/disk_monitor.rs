@@ -79,7 +79,7 @@ impl DiskMonitor {
     /// that condition, nodes that are all low on space would pass leadership around forever.
     async fn step_down_for_disk_space(&self) {
         // The file of a running load fills this disk, and would fill the successor's as well.
-        if self.watches.has_trailing_pages() {
+        if self.watches.load_progress().is_some() {
             return;
         }
         let me = self.consensus.raft_id();

@@ -164,7 +164,7 @@ impl SlowLeader {
 
     /// The fastest voter, if this node leads with a slow disk and a quorum is clearly faster.
     fn faster_successor(&self) -> Option<u64> {
-        let is_busy = self.health.host.is_writing_back() || self.watches.has_trailing_pages();
+        let is_busy = self.health.host.is_writing_back() || self.watches.load_progress().is_some();
         if !self.health.disk.is_slow() || is_busy {
             return None;
         }

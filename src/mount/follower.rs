@@ -307,7 +307,7 @@ impl Snapshot {
         };
         match self.frames {
             Some(frames) => copy.inject(frames, version)?,
-            // No page differs. Page 1 contains the database's size, so that is unchanged too.
+            // Only a leader of 0.4 sends no page, and then the size is unchanged too.
             None if copy.exists() => copy.version = version,
             None => copy.initialize(version)?,
         }

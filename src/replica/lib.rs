@@ -16,11 +16,11 @@
 //! | `settings_leader` | commits changes of the settings |
 //! | `intended_size` | removes members, and remembers the voters that were reaped or have left |
 //! | `transactions` | runs interactive transactions |
-//! | `loads` | validates and commits uploads |
 //! | `feed` | reads the log for feeds, and decides how long it is retained |
 //! | `mounts` | sends commits to mounts, and commits their pages |
 //! | `handover` | finishes the work of the features before a leadership transfer |
 //! | `scrub`, `maintenance` | verifies the files; checkpoints, and purges the log |
+//! | `loads` | validates and commits uploads |
 //! | `health` | evaluates the health checks |
 //! | `replica` | one opening of the database, composed of all the above |
 //! | `slot` | opens, reopens and closes the replica, and serves its peers |

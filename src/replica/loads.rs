@@ -7,18 +7,17 @@
 //!
 //! | Point of failure | Outcome |
 //! |---|---|
-//! | during forwarding | no effect; the load is retried until the timeout |
+//! | during forwarding | no effect; the load is retried while this node has the file |
 //! | during validation, or before the last step | no effect |
 //! | later | as for any write: committed, not committed, or unknown |
 
 mod preparation;
 mod steps;
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::forwarding::messages::{ForwardedReply, ForwardedRequest, LoadStream};
@@ -39,7 +38,6 @@ use runtime::call::open;
 use runtime::client;
 use runtime::config::DatabaseConfig;
 use runtime::environment::Environment;
-use runtime::health_report::LoadProgress;
 use runtime::idempotency_key::IdempotencyKey;
 use runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
 use runtime::timers::{Timer, Timers};
@@ -72,8 +70,6 @@ pub(crate) struct Loads {
     writer_thread: Arc<WriterHandle>,
     quorum_space: Arc<QuorumSpace>,
     maintenance: Arc<Maintenance>,
-    /// The running load holds the value, so none outlives it.
-    progress: Mutex<Weak<LoadProgress>>,
     /// Allows one load at a time.
     permits: Arc<Semaphore>,
 }
@@ -91,7 +87,6 @@ impl Loads {
         maintenance: &Arc<Maintenance>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            progress: Mutex::default(),
             permits: Arc::new(Semaphore::new(1)),
             consensus: Arc::clone(&group.consensus),
             options: Arc::clone(&env.options),
@@ -154,6 +149,10 @@ impl Loads {
         key: Option<IdempotencyKey>,
         timeout: Duration,
     ) -> Result<SqlResponse, LeaderError> {
+        let http_addr = &self.consensus.member().http_addr;
+        if let Some(CacheLookup::Hit(reply, _)) = key.map(|key| self.reply_cache.lookup(key)) {
+            return Ok(served(reply, None, http_addr));
+        }
         // The archive recognizes a restore only if it is the first commit.
         if self.restore.check_restored().is_ok() {
             self.settings_leader.apply_flags().await?;
@@ -194,11 +193,7 @@ impl Loads {
         if reply.error.is_none() {
             reply.add_notices(notices);
         }
-        Ok(served(
-            reply,
-            raft_index,
-            &self.consensus.member().http_addr,
-        ))
+        Ok(served(reply, raft_index, http_addr))
     }
 
     async fn prepare(
@@ -343,10 +338,6 @@ impl Loads {
             return Err(PeerError::UploadLength { actual, expected });
         }
         Ok(finished)
-    }
-
-    pub(crate) fn progress(&self) -> Option<LoadProgress> {
-        self.progress.lock().upgrade().as_deref().copied()
     }
 
     /// Whether a load is being prepared or executed.

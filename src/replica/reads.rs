@@ -330,7 +330,7 @@ impl Reads {
             return Ok(());
         }
         self.restore.check_readable()?;
-        match self.restore.page_count() {
+        match self.restore.header_page_count() {
             0 => {
                 return Err(RequestError::NotReady(
                     "the database does not exist yet".to_owned(),

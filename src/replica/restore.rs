@@ -69,19 +69,19 @@ impl Restore {
     /// Whether the cluster was created for a restore that is still pending, on whichever node.
     pub(crate) fn cluster_awaits_restore(&self) -> bool {
         !self.is_over.load(Ordering::Acquire)
-            && self.page_count() <= 1
+            && self.header_page_count() <= 1
             && self.settings.get().awaits_restore
     }
 
     /// Rejects a read while this node awaits a restore whose data has not arrived.
     pub(crate) fn check_readable(&self) -> Result<(), RequestError> {
         match self.check_restored() {
-            Err(_) if self.page_count() > 1 => Ok(()),
+            Err(_) if self.header_page_count() > 1 => Ok(()),
             checked => checked,
         }
     }
 
-    pub(crate) fn page_count(&self) -> u32 {
+    pub(crate) fn header_page_count(&self) -> u32 {
         self.watches.db_stats.borrow().header_page_count
     }
 

@@ -27,7 +27,7 @@
 //! | `tokens`, `syntax` | the SQL lexer and syntax checks |
 //! | `normalize`, `statistics` | SQL without its values, and what each statement costs |
 //! | `validate`, `integrity`, `dump`, `rebuild`, `reindex`, `vacuum`, `private` | whole databases |
-//! | `script`, `splitter`, `long_literals`, `tables`, `violations`, `schema` | SQL and table loads |
+//! | `script`, `splitter`, `long_literals`, `tables`, `violations`, `schema` | loads of SQL |
 //!
 //! This crate accesses the live database's files only through SQLite, and has no knowledge of other
 //! nodes.

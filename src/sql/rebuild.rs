@@ -139,6 +139,10 @@ pub(super) fn convert_to_utf8(
         skipped: Vec::new(),
     };
     dump::dump(from, None, &[], extensions, &mut runner).map_err(from_dump_error)?;
+    // If every object was skipped, the file does not have its first page yet.
+    connection
+        .execute_batch("BEGIN IMMEDIATE; COMMIT")
+        .map_err(|error| ValidationError::Internal(Error::Sqlite(error)))?;
     Ok(runner.skipped)
 }
 

@@ -69,8 +69,10 @@ impl ReceivedSnapshot {
                     unreachable!("one hash for one page");
                 };
                 // A page must be spooled if a later entry has changed it, or if it is only in the
-                // WAL.
-                if current.page_hash(page) == Some(expected) && !current.is_in_wal(page) {
+                // WAL. A snapshot that only cuts off trailing pages needs a page for its commit.
+                let resizes = number == 1 && current.page_count() != manifest.page_count;
+                if current.page_hash(page) == Some(expected) && !current.is_in_wal(page) && !resizes
+                {
                     continue;
                 }
                 if base.page(page, &mut image).map_err(failed)?.is_none() {

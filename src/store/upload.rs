@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use flate2::read::MultiGzDecoder;
 
-use crate::disk_space::reserve;
+use crate::disk_space::{reserve, upload_reserve};
 use crate::scratch::{Scratch, check_space_with_reserve};
 use pages::{TemporarySpace, Tenant};
 use runtime::blocking::{blocking, blocking_in_place, isolated};
@@ -64,7 +64,11 @@ impl Upload {
         tenant: &Tenant,
         path: PathBuf,
     ) -> Result<Self, RequestError> {
-        let mut upload = Self::begin(options, tenant).await?;
+        let dir = options.data_dir.clone();
+        let tenant = tenant.clone();
+        // The file has its space already, however full the disk is.
+        let mut upload = blocking(move || Self::create(dir, 0, tenant)).await?;
+        upload.spare_bytes = reserve(options);
         let adopted = blocking(move || {
             std::fs::rename(path, upload.path())?;
             upload.file = File::options().read(true).write(true).open(upload.path())?;
@@ -202,7 +206,9 @@ impl Upload {
     }
 
     fn uncompressed(self) -> Result<Self, RequestError> {
-        let mut plain = Self::create(self.dir.clone(), self.spare_bytes, self.tenant().clone())?;
+        // Data that expands without end must not bring the node to its reserve.
+        let spare_bytes = upload_reserve(self.spare_bytes);
+        let mut plain = Self::create(self.dir.clone(), spare_bytes, self.tenant().clone())?;
         let source = File::open(self.path()).map_err(|error| failed(&error))?;
         let mut gzip = MultiGzDecoder::new(io::BufReader::new(&source));
         let mut freed_bytes = 0;

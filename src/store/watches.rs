@@ -1,11 +1,13 @@
 //! State that the writer thread publishes, so that other tasks can read it without submitting a
 //! job.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use raft_log::StoredMembership;
+use runtime::health_report::LoadProgress;
 use runtime::requests::RequestError;
 use sql::Readers;
 use wal::Position;
@@ -63,6 +65,8 @@ pub struct Watches {
     pub blocked: watch::Receiver<Option<String>>,
     /// The size and hash of the database after the writer's last job.
     pub db_stats: watch::Receiver<DatabaseStats>,
+    /// The running load holds the value, so none outlives it.
+    load_progress: Arc<Mutex<Weak<LoadProgress>>>,
 }
 
 impl Watches {
@@ -76,6 +80,18 @@ impl Watches {
     pub fn has_trailing_pages(&self) -> bool {
         let db_stats = *self.db_stats.borrow();
         db_stats.header_page_count < db_stats.page_count
+    }
+
+    /// The progress of the load that this node is replicating in steps, if any.
+    pub fn load_progress(&self) -> Option<LoadProgress> {
+        self.load_progress.lock().upgrade().as_deref().copied()
+    }
+
+    /// Sets [`Self::load_progress`] until the result is dropped.
+    pub fn publish_load_progress(&self, progress: LoadProgress) -> Arc<LoadProgress> {
+        let progress = Arc::new(progress);
+        *self.load_progress.lock() = Arc::downgrade(&progress);
+        progress
     }
 
     /// Returns the size of the database in bytes.
@@ -98,6 +114,7 @@ impl WatchSenders {
             recorded: recorded_watch,
             blocked: blocked_watch,
             db_stats: extent_watch,
+            load_progress: Arc::default(),
         };
         let watch_senders = Self {
             readers,

@@ -414,8 +414,9 @@ impl<'a> WriterThread<'a> {
     fn remove_trailing_pages(&mut self, queue: &WriteQueue) {
         if let Some(open) = self.storage.get_mut()
             && open.database.header_page_count() < open.database.page_count()
+            && self.batches.remove_trailing_pages(open, queue)
         {
-            self.batches.remove_trailing_pages(open, queue);
+            tracing::info!("removed the pages of an interrupted load");
             self.storage.publish_stats();
             // The next attempt of the load needs the space.
             self.checkpointer.force();

@@ -419,7 +419,7 @@ pub fn replicate(leader: &TestDatabase, follower: &mut TestDatabase, sql: &str) 
 /// # Panics
 ///
 /// If the file cannot be read, or its pages are rejected.
-pub fn load(database: &mut Database, writer: &mut sql::Writer, path: &Path) {
+pub fn load(database: &mut Database, writer: &mut sql::Writer, path: &Path) -> sql::SqlCommit {
     let size = database.page_size();
     let file = LoadFile::open(path, size, None).expect("a SQLite file");
     let total = file.page_count();
@@ -432,11 +432,20 @@ pub fn load(database: &mut Database, writer: &mut sql::Writer, path: &Path) {
             file.read(page, &mut image).expect("a page");
             pages.push(page, &image).expect("a valid page");
         }
+        let mut decision = CommitDecision::Release;
         if start < end {
-            let commit = || database.commit_submitted(&pages, total, None);
+            let commit = || {
+                database
+                    .commit_submitted(&pages, total, None)
+                    .inspect(|made| decision = *made)
+            };
             writer
                 .with_loaded_pages(is_switch, commit)
                 .expect("a valid step");
         }
+        if decision != CommitDecision::Release {
+            return sql::SqlCommit::Rejected { partial: false };
+        }
     }
+    sql::SqlCommit::Done
 }

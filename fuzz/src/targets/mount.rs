@@ -16,7 +16,7 @@ use mount_protocol::{
 use pages::{AutoVacuum, Checkpoint, CommitDecision, DatabaseOptions, SubmitError};
 use sql::{
     CancelToken, Extensions, Limits, Program, ReaderThreads, Readers, ReadersOptions, Reply,
-    RequestKind, RqliteProgram, SqlCommit, StatementResult, Writer, WriterOptions,
+    RequestKind, RqliteProgram, StatementResult, Writer, WriterOptions,
 };
 use wal::{DatabaseHash, Delta, PageCount, PageNumber, PageSize};
 use wal_tests::test_database::{TestDatabase, changed_pages, redo, run};

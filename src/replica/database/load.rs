@@ -82,8 +82,9 @@ pub(super) async fn load(
             }
             loaded => return loaded.map(Ok),
         };
-        // Only the client still has the data, so the attempts end here.
-        Ok(Err(key.end(unknown_outcome.get(), error)))
+        // Only the client still has the data, so the attempts end here. It is not told to retry,
+        // because its key could expire during the next upload.
+        Ok(Err(unknown_outcome.get().cloned().unwrap_or(error)))
     };
     route_to_leader(slot, deadline, policy, key, attempt).await?
 }

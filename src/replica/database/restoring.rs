@@ -105,7 +105,7 @@ impl Restoring<'_> {
     /// The progress of the load that this node is replicating in steps, if any.
     #[must_use]
     pub fn progress(self) -> Option<LoadProgress> {
-        self.slot.cell.get()?.loads.progress()
+        self.slot.cell.get()?.store.watches.load_progress()
     }
 
     /// Judges the volume of the default database. Reads memory only.

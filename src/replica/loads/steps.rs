@@ -54,6 +54,8 @@ struct Plan {
     differing: Vec<PageNumber>,
     /// The hash of the file's pages that the database has: the equal ones, and those appended.
     hash: DatabaseHash,
+    /// Shown from the first step until the load ends.
+    progress: Option<Arc<LoadProgress>>,
 }
 
 impl FileLoad<'_> {
@@ -84,14 +86,20 @@ impl FileLoad<'_> {
         } else {
             pages.extend(plan.file.pages_between(plan.old_page_count, page_count));
         }
-        let (pages, hash) = self.read(&plan, pages).await?;
-        let switch = LoadStep {
-            pages,
-            page_count,
-            final_hash: Some(hash),
-            _lock: lock,
-        };
-        self.commit(switch, self.key, self.deadline).await
+        let started = Instant::now();
+        loop {
+            let (pages, hash) = self.read(&plan, pages.clone()).await?;
+            let switch = LoadStep {
+                pages,
+                page_count,
+                final_hash: Some(hash),
+                _lock: Arc::clone(&lock),
+            };
+            let committed = self.commit(switch, self.key, self.deadline).await;
+            if !(appends && waited_for_space(&committed, started).await) {
+                return committed;
+            }
+        }
     }
 
     async fn lock(&self) -> Result<SubmitLock, LeaderError> {
@@ -176,7 +184,10 @@ impl FileLoad<'_> {
         }
         let required = Reservation::of(switched.max(added.min(step)), plan.page_size);
         let space = Arc::clone(&loads.quorum_space);
-        let lacking = blocking(move || space.lacking_for_load(required, new_bytes)).await;
+        // A large switch needs its space after the database has grown.
+        let is_large_switch = appends && added > 0 && differing > step;
+        let peak_bytes = new_bytes + if is_large_switch { required.all() } else { 0 };
+        let lacking = blocking(move || space.lacking_for_load(required, peak_bytes)).await;
         let Some(nodes) = lacking else {
             return Ok(appends);
         };
@@ -202,15 +213,14 @@ impl FileLoad<'_> {
         while start < total {
             let done = u64::from(start.0 - plan.old_page_count.0);
             let left = u64::from(total.0 - start.0);
-            let progress = Arc::new(LoadProgress {
+            plan.progress = Some(loads.watches.publish_load_progress(LoadProgress {
                 percent: 100 * done / (done + left),
                 seconds_left: started.elapsed().as_secs() * left / done.max(1),
-            });
-            *loads.progress.lock() = Arc::downgrade(&progress);
-            loads
-                .maintenance
-                .wait_for_readers(&mut stalled_readers)
-                .await;
+            }));
+            let caught_up = loads.maintenance.wait_for_readers(&mut stalled_readers);
+            timeout_at(self.deadline.into(), caught_up)
+                .await
+                .map_err(|_| self.late())?;
             let end = self.step_end(plan, start).min(total);
             let pages = plan.file.pages_between(start, end).collect();
             let (pages, hash) = self.read(plan, pages).await?;
@@ -221,16 +231,11 @@ impl FileLoad<'_> {
                 _lock: Arc::clone(lock),
             };
             let deadline = self.deadline.min(Instant::now() + STEP_TIMEOUT);
-            match self.commit(step, None, deadline).await {
-                // A checkpoint may have to free the space of the earlier steps first.
-                Err(LeaderError::Rejected(RequestError::Busy(_)))
-                    if progressed_at.elapsed() < SPACE_TIMEOUT =>
-                {
-                    sleep(SPACE_RETRY_DELAY).await;
-                    continue;
-                }
-                committed => drop(committed?),
+            let committed = self.commit(step, None, deadline).await;
+            if waited_for_space(&committed, progressed_at).await {
+                continue;
             }
+            committed?;
             let file = Arc::clone(&plan.file);
             let upload = Arc::clone(&self.source.upload);
             blocking(move || {
@@ -313,6 +318,16 @@ impl FileLoad<'_> {
     }
 }
 
+/// Returns whether to repeat a commit, for which a checkpoint may free the space of earlier steps.
+async fn waited_for_space(committed: &WriteResult, since: Instant) -> bool {
+    let waits = matches!(committed, Err(LeaderError::Rejected(RequestError::Busy(_))))
+        && since.elapsed() < SPACE_TIMEOUT;
+    if waits {
+        sleep(SPACE_RETRY_DELAY).await;
+    }
+    waits
+}
+
 impl Plan {
     fn new(path: &Path, old: &PinnedSnapshot) -> io::Result<Self> {
         let page_size = old.page_size();
@@ -325,6 +340,7 @@ impl Plan {
             old_page_count: old.page_count(),
             differing: Vec::new(),
             hash: DatabaseHash::default(),
+            progress: None,
         })
     }
 
@@ -359,6 +375,7 @@ const SPACE_TIMEOUT: Duration = Duration::from_secs(30);
 const SPACE_RETRY_DELAY: Duration = Duration::from_millis(500);
 const ENLARGE: &str = "Nothing was changed; free disk space there, or enlarge the disks";
 const EMPTY_FIRST: &str = "Nothing was changed. An empty database takes a file of any size, so use \
-    a new one, or empty this one first; see \"Replace a large database\" in `wallaby help backup`";
+    a new one, or empty this one first by restoring an empty file; see \"Replace a large \
+    database\" in `wallaby help backup`";
 const NOT_FINALIZED: &str = "the file exceeds -max-transaction-bytes; to load a file of any size, \
     run `wallaby members finalize` first";

@@ -203,19 +203,18 @@ impl Maintenance {
         let receivers = self.transfers.needed();
         let metrics = self.consensus.raft().metrics();
         let matched = metrics.borrow_watched().replication.clone();
-        let followers = matched.and_then(|matched| {
-            let silence_max = options.heartbeat() * 2 + ACK_GRACE_PERIOD;
-            let is_there = |id: &u64| {
-                self.consensus
-                    .silence_of(*id)
-                    .is_some_and(|silence| silence < silence_max)
-            };
-            let behind = matched.iter().filter(|(id, _)| is_there(id));
-            // A follower without a matched entry receives a snapshot instead.
-            behind
-                .filter_map(|(_, matched)| matched.map(|id| id.index))
-                .min()
-        });
+        let silence_max = options.heartbeat() * 2 + ACK_GRACE_PERIOD;
+        let is_there = |id: u64| {
+            self.consensus
+                .silence_of(id)
+                .is_some_and(|silence| silence < silence_max)
+        };
+        let reachable = matched
+            .into_iter()
+            .flatten()
+            .filter(|(id, _)| is_there(*id));
+        // A follower without a matched entry receives a snapshot instead.
+        let followers = reachable.filter_map(|(_, matched)| matched.map(|id| id.index));
         let archive = self.archive.as_ref();
         let archived = archive.map(|archive| archive.lock().index);
         receivers

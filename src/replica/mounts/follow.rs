@@ -121,9 +121,10 @@ async fn send_snapshot(
         let theirs = theirs.ok_or(Disconnect::Unexpected)?;
         let numbers = first..=first + (count - 1);
         let pairs = snapshot.hashes(numbers.clone())?.into_iter().zip(theirs);
+        // A mount that only has to cut off trailing pages needs a page for its commit.
         let differing = numbers
             .zip(pairs)
-            .filter(|(_, (ours, theirs))| ours.0 != *theirs);
+            .filter(|(number, (ours, theirs))| *number == 1 || ours.0 != *theirs);
         let differing: Vec<_> = differing
             .filter_map(|page| PageNumber::new(page.0))
             .collect();

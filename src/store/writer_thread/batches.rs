@@ -276,11 +276,11 @@ impl<'a> BatchRunner<'a> {
         judge(end, proposals, corruption, open.writer.ran_out_of_space())
     }
 
-    /// Commits the removal of trailing pages if this node leads. A failure only wastes their space
-    /// until the next attempt, because SQLite overwrites them as the database grows.
-    pub(super) fn remove_trailing_pages(&self, open: &mut Open, queue: &WriteQueue) {
+    /// Returns whether the removal of trailing pages has committed. A failure only wastes their
+    /// space until the next attempt, because SQLite overwrites them as the database grows.
+    pub(super) fn remove_trailing_pages(&self, open: &mut Open, queue: &WriteQueue) -> bool {
         let Some(leader) = queue.leadership.leading() else {
-            return;
+            return false;
         };
         self.gate_state
             .open(queue.ticket(leader, Waiters::default()));
@@ -288,9 +288,7 @@ impl<'a> BatchRunner<'a> {
         if let Err(error) = open.writer.with_loaded_pages(false, remove) {
             tracing::warn!(%error, "cannot remove the pages of an interrupted load");
         }
-        if self.gate_state.close().committed.is_some() {
-            tracing::info!("removed the pages of an interrupted load");
-        }
+        self.gate_state.close().committed.is_some()
     }
 }
 

@@ -69,16 +69,16 @@ impl Image {
         Ok(image)
     }
 
-    /// Determines the page count as SQLite does: from the last commit in the WAL, otherwise from
-    /// the header if its count is valid, otherwise from the file size.
+    /// Determines the page count as SQLite does: from the header if its count is valid, otherwise
+    /// from the last commit in the WAL, otherwise from the file size. The trailing pages of an
+    /// unfinished load are therefore left out.
     fn count(&self) -> Result<PageCount, InspectError> {
         let pages = self.main.bytes()? / u64::from(self.page_size.bytes());
-        let pages = u32::try_from(pages).unwrap_or(u32::MAX - 1);
+        let mut pages = u32::try_from(pages).unwrap_or(u32::MAX - 1);
         let overlaid = self.overlay.as_ref();
         if let Some(count) = overlaid.and_then(|overlay| overlay.page_count) {
             let last = overlaid.and_then(|overlay| overlay.frames.keys().next_back());
-            let available = pages.max(last.map_or(0, |page| page.number()));
-            return Ok(PageCount(count.0.min(available)));
+            pages = count.0.min(pages.max(last.map_or(0, |page| page.number())));
         }
         Ok(match &self.header {
             Ok(header) if header.valid_for == header.change_counter && header.page_count.0 > 0 => {

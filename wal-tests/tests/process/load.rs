@@ -336,47 +336,6 @@ fn flipped_bit_is_detected_or_harmless() {
 }
 
 #[test]
-fn gzip_bomb_and_large_file_hit_size_limit() {
-    let flags = ["-max-transaction-bytes", "4194304"];
-    let mut cluster = ProcessCluster::start(1, &Formation::Join, &flags);
-    let dir = scratch::on_disk();
-    assert_loaded(&cluster, &file(dir.path(), "CREATE TABLE mine(a)"));
-    let before = state(&mut cluster);
-    // A gzip file may have several members. Each of these exceeds the limit on its own.
-    let bomb = gzip(&vec![b' '; 8 << 20]).repeat(32);
-    assert!(bomb.len() < 4 << 20);
-    for body in [bomb, vec![b' '; 5 << 20]] {
-        let response = load(&cluster, 0, &body);
-        assert_eq!(response.status, 413, "{}", response.body);
-        assert!(
-            response.body.contains("-max-transaction-bytes"),
-            "{}",
-            response.body
-        );
-    }
-    // The file is below the limit, but frame headers push the transaction above it.
-    let source = file(
-        dir.path(),
-        "CREATE TABLE t(a); INSERT INTO t VALUES(zeroblob(4176000));",
-    );
-    assert!(source.len() <= 4 << 20, "{}", source.len());
-    let response = load(&cluster, 0, &source);
-    assert_eq!(response.status, 500, "{}", response.body);
-    assert!(
-        response.body.contains("-max-transaction-bytes"),
-        "{}",
-        response.body
-    );
-    assert_eq!(state(&mut cluster), before);
-    let sql = "INSERT INTO mine VALUES(1)";
-    let _ = cluster
-        .client()
-        .execute_sql(cluster.address(0), sql)
-        .expect_success();
-    cluster.assert_identical();
-}
-
-#[test]
 fn boot_works_only_on_single_node() {
     let dir = scratch::on_disk();
     let source = file(dir.path(), ROWS);

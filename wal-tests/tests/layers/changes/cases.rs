@@ -160,10 +160,9 @@ fn load(fixture: &mut Fixture, command: &str, sql: &str) -> Vec<Commit> {
     let (_, commits) = fixture.run(|leader| {
         let (writer, database) = (&mut leader.writer, &mut leader.database);
         let Some(import) = &import else {
-            wal_tests::test_database::load(database, writer, &path);
             return sql::BatchResult {
                 replies: Vec::new(),
-                sql_commit: sql::SqlCommit::Done,
+                sql_commit: wal_tests::test_database::load(database, writer, &path),
             };
         };
         writer.import(

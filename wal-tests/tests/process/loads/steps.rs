@@ -8,6 +8,8 @@ use archive::{Catalog, Store, Target};
 use serde_json::json;
 use wal_tests::client::Snapshot;
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::mount::Mount;
+use wal_tests::process::run;
 use wal_tests::{marked, scratch};
 
 use super::{Node, assert_contains, client, sqlite3};
@@ -28,6 +30,8 @@ fn interrupt_load(cluster: &mut ProcessCluster, file: &[u8]) -> usize {
     std::thread::scope(|scope| {
         let loading = scope.spawn(|| client().post(&node.0, "/db/load", "", file));
         wait_for_steps(cluster, follower);
+        let status = client().get(&node.0, "/status").unwrap().body;
+        assert_contains(&status, "seconds_left");
         cluster.pause((leader + 2) % 3);
         cluster.kill(leader);
         cluster.kill((leader + 2) % 3);
@@ -62,6 +66,12 @@ fn unfinished_load_is_invisible() {
 
     let survivor = interrupt_load(&mut cluster, &file);
     assert!(cluster.stop(survivor).success());
+    let inspected = run(&[
+        "inspect",
+        "verify",
+        cluster.data_dir(survivor).to_str().unwrap(),
+    ]);
+    assert!(inspected.status.success(), "{inspected:?}");
     cluster.start_node(survivor);
     let node = Node::of(&cluster, survivor);
     let check = "PRAGMA integrity_check";
@@ -116,6 +126,42 @@ fn assert_archive_has_only(
         let (hash, bytes) = restore(index).unwrap();
         assert!(hash == old.hash && bytes == old.bytes, "index {index}");
     }
+}
+
+/// No page differs between these copies and the leader's; only their size does.
+#[test]
+fn node_and_mount_that_miss_the_removal_of_steps_catch_up() {
+    let dir = scratch::on_disk();
+    let flags = [&FLAGS[..], &["-log-tail=0"]].concat();
+    let mut cluster = ProcessCluster::start(3, &Formation::Join, &flags);
+    Node::of(&cluster, 0)
+        .load("", marked::file(dir.path(), 1, 5))
+        .unwrap();
+    let old = cluster.assert_identical();
+    let mount = Mount::is_available().then(|| Mount::start(&cluster.addresses(), &[]));
+    let survivor = interrupt_load(&mut cluster, &marked::file(dir.path(), 2, 2000));
+    mount.iter().for_each(Mount::pause);
+    assert!(cluster.stop(survivor).success());
+
+    let others = [1, 2].map(|offset| (survivor + offset) % 3);
+    for node in others {
+        cluster.start_node(node);
+    }
+    for node in others {
+        cluster.wait("the steps to be removed and purged", |cluster| {
+            let hash = client().snapshot(cluster.address(node))?.hash;
+            drop(client().post(cluster.address(node), "/snapshot", "", b""));
+            (hash == old.hash).then_some(()).ok_or(hash)
+        });
+    }
+    cluster.start_node(survivor);
+    assert!(cluster.assert_identical().bytes == old.bytes);
+    if let Some(mount) = &mount {
+        mount.resume();
+        mount.connect().execute_batch("DELETE FROM a").unwrap();
+        mount.assert_identical(&cluster.assert_identical());
+    }
+    cluster.assert_healthy_logs();
 }
 
 #[test]

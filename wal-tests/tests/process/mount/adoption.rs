@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::json;
 use wal_tests::databases::{create, query};
 use wal_tests::mount::Mount;
-use wal_tests::process::Signal;
+use wal_tests::process::{Signal, run};
 
 use super::fixture::{COUNTER, FILL, Fixture, INCREMENT, SCHEMA, assert_contains, shell, shell_at};
 
@@ -107,10 +107,12 @@ fn conflict_in_one_database_changes_none() {
 
 #[test]
 fn failed_load_leaves_the_file_in_place() {
-    let Some(fixture) = Fixture::start(1, &["-max-transaction-bytes=1500000"]) else {
+    let Some(fixture) = Fixture::start(1, &[]) else {
         return;
     };
-    create(fixture.cluster.address(0), "a");
+    let host = fixture.cluster.address(0);
+    let created = run(&["database", "create", "a", "-size-limit=1MiB", "-host", host]);
+    assert!(created.status.success(), "{created:?}");
     let mut mount = prepare(&fixture, "a");
     assert_eq!(shell(&mount).run(&format!("{SCHEMA}; {FILL}")), "");
     assert_refused(&mut mount, "cannot adopt");

@@ -9,7 +9,7 @@ use wal_tests::client::Outcome;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::{self, run};
 use wal_tests::third_party::copy;
-use wal_tests::{databases, scratch};
+use wal_tests::{databases, marked, scratch};
 
 use super::fixture::{
     Archive, assert_contains, insert, kill_all, printed, rows, start, wait_healthy, wait_problem,
@@ -102,6 +102,28 @@ fn upgraded_cluster_keeps_its_version_until_it_is_finalized() {
     assert!(!status().contains("finalize"));
     insert(&mut cluster, 6);
     check_data(&mut cluster, 6);
+}
+
+#[test]
+fn file_is_one_transaction_until_the_upgrade_is_finalized() {
+    let example = unpack("0.3.0-upgraded");
+    let flags = ["-confirm-move", "-max-transaction-bytes=1048576"];
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &flags);
+    copy(&example.path().join("node"), cluster.data_dir(0));
+    start(&mut cluster);
+    let host = cluster.address(0);
+    let load = |rows| {
+        let file = marked::file(scratch::on_disk().path(), rows, rows);
+        let response = cluster.client().post(host, "/db/load", "", &file).unwrap();
+        let count = databases::query(host, "default", "SELECT count(*) FROM a");
+        (response.body, count)
+    };
+    assert_eq!(load(100).1, json!([[100]]));
+    let (error, count) = load(300);
+    assert_contains(&error, "members finalize");
+    assert_eq!(count, json!([[100]]));
+    printed(&run(&["members", "finalize", "-yes", "-host", host])).unwrap();
+    assert_eq!(load(300).1, json!([[300]]));
 }
 
 /// Version 0.3 converts the identity and the settings, and may have got to only one of them.
