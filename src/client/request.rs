@@ -7,7 +7,7 @@ use std::sync::Arc;
 use archive::SourceFile;
 use indicatif::ProgressBar;
 use serde_json::Value;
-use ureq::http::header::CONTENT_TYPE;
+use ureq::http::header::{CONTENT_TYPE, EXPECT};
 use ureq::http::{self, Method, Response};
 use ureq::{Agent, Body};
 
@@ -143,6 +143,11 @@ impl Request {
                 bar.set_position(0);
                 let file = SourceFile::open(&path).map_err(|error| unreadable(&path, error))?;
                 bar.set_length(file.size_bytes());
+                // With Content-Length, the request would be complete before the file has been
+                // checked for changes at its end.
+                let request = request
+                    .header("X-Wallaby-Upload-Bytes", file.size_bytes())
+                    .header(EXPECT, "100-continue");
                 let file = bar.wrap_read(FileBody { file, path });
                 let request = request.header(CONTENT_TYPE, "application/octet-stream");
                 agent.run(request.body(ureq::SendBody::from_owned_reader(file))?)

@@ -4,8 +4,8 @@
 
 use std::time::{Duration, Instant};
 
-use http::header::CONTENT_TYPE;
-use http::{Request, Response, StatusCode};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use http::{HeaderMap, Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 
 use host::DatabaseState;
@@ -47,29 +47,29 @@ pub(crate) async fn handle(
         let message = "the database does not await an upload; to replace its data, use /db/load";
         return respond::text(StatusCode::BAD_REQUEST, message);
     }
-    let raw_key =
-        idempotency_key::from_headers(request.headers()).map_err(|error| error.to_string());
-    let (raw_key, options) = match (
-        raw_key,
-        options(parameters).map_err(|error| error.to_string()),
-    ) {
-        (Ok(raw_key), Ok(options)) => (raw_key, options),
-        (Err(message), _) | (_, Err(message)) => {
+    let parsed = idempotency_key::from_headers(request.headers())
+        .map_err(|error| error.to_string())
+        .and_then(|key| Ok((key, options(parameters).map_err(|error| error.to_string())?)));
+    let (raw_key, options) = match parsed {
+        Ok(parsed) => parsed,
+        Err(message) => {
             body::ignore(request).await;
             return respond::text(StatusCode::BAD_REQUEST, &message);
         }
     };
-    let context = RequestContext::of(&request);
-    let lease = server
-        .uploads
-        .lease(server.client_id(&request), context.holder());
-    let mut stream = request.into_body().into_data_stream();
     if parameters.flag("redirect")
         && let Some(redirect) = redirect::to_leader(server, &uri)
     {
-        body::discard(&mut stream).await;
+        body::ignore(request).await;
         return redirect;
     }
+    let lease = lease_disk_space(server, &request);
+    if let Err(error) = check_announced_size(server, request.headers()).await {
+        body::ignore(request).await;
+        return respond::plain_error(&error);
+    }
+    let context = RequestContext::of(&request);
+    let mut stream = request.into_body().into_data_stream();
     let progress = ProgressTimer::new(&context, server.options.body_read_timeout);
     let (upload, _lease) = match receive(server, &mut stream, progress, lease, Vec::new()).await {
         Ok(received) => received,
@@ -82,14 +82,10 @@ pub(crate) async fn handle(
     let loading = server.database.load(upload, options, key, timeout, caller);
     let served = loading.await;
     let envelope = envelope(parameters, started.elapsed());
+    let admin = server.host.databases().admin();
     if let (Some(record), Ok(served)) = (awaiting, &served)
         && served.reply.errors().next().is_none()
-        && let Err(error) = server
-            .host
-            .databases()
-            .admin()
-            .finish_upload(record.uuid)
-            .await
+        && let Err(error) = admin.finish_upload(record.uuid).await
     {
         let reason = format!("the data was loaded, but the database may still await it: {error}");
         return respond::error(&RequestError::Unknown(reason), &envelope);
@@ -163,9 +159,11 @@ pub(crate) async fn boot(
     request: Request<Body>,
 ) -> Response<Body> {
     let context = RequestContext::of(&request);
-    let lease = server
-        .uploads
-        .lease(server.client_id(&request), context.holder());
+    let lease = lease_disk_space(server, &request);
+    if let Err(error) = check_announced_size(server, request.headers()).await {
+        body::ignore(request).await;
+        return respond::plain_error(&error);
+    }
     let mut stream = request.into_body().into_data_stream();
     let mut progress = ProgressTimer::new(&context, server.options.body_read_timeout);
     let head = match head(&mut stream, &mut progress).await {
@@ -250,6 +248,34 @@ async fn receive(
             Err(rejected)
         }
     }
+}
+
+fn lease_disk_space(server: &Server, request: &Request<Body>) -> Lease {
+    let context = RequestContext::of(request);
+    server
+        .uploads
+        .lease(server.client_id(request), context.holder())
+}
+
+/// Rejects an upload that would not fit even if the others were evicted.
+async fn check_announced_size(server: &Server, headers: &HeaderMap) -> Result<(), RequestError> {
+    let announced = headers
+        .get(CONTENT_LENGTH)
+        .or_else(|| headers.get("x-wallaby-upload-bytes"));
+    let bytes = announced.and_then(|value| value.to_str().ok()?.parse::<usize>().ok());
+    let Some(bytes) = bytes.filter(|bytes| *bytes > UNIT_BYTES) else {
+        return Ok(());
+    };
+    let capacity = server.database.upload_capacity().await?;
+    if bytes <= capacity.saturating_add(server.uploads.leased()) {
+        return Ok(());
+    }
+    Err(RequestError::Busy(format!(
+        "not enough disk space for the upload: it has {} MiB, and {} MiB are free beyond the \
+         reserve. Enlarge the disk, or see \"Replace a large database\" in `wallaby help backup`",
+        bytes.div_ceil(1 << 20),
+        capacity >> 20
+    )))
 }
 
 /// Grows the lease of disk space to cover `bytes` of an upload.

@@ -261,6 +261,12 @@ impl Budget {
     pub(crate) fn set_available(&self, available: usize) {
         self.0.state.lock().available = available;
     }
+
+    /// The sum of all leases.
+    pub(crate) fn leased(&self) -> usize {
+        let state = self.0.state.lock();
+        state.clients.values().map(|client| client.held).sum()
+    }
 }
 
 impl Lease {

@@ -96,6 +96,34 @@ fn named_database_is_restored_with_one_copy() {
 }
 
 #[test]
+fn upload_that_cannot_fit_is_rejected() {
+    let Some((cluster, _disks)) = start(&[]) else {
+        return;
+    };
+    let host = cluster.address(0);
+    let dir = scratch::on_disk();
+    let path = dir.path().join("large.sql");
+    let mut file = std::fs::File::create(&path).unwrap();
+    file.write_all(&b"SELECT 1;".repeat(1000)).unwrap();
+    file.set_len(100 << 30).unwrap();
+    let output = run(&["restore", "-host", host, path.to_str().unwrap()]);
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains("it has 102400 MiB"), "{error}");
+
+    // A gzip file does not tell its size.
+    let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
+    gzip.write_all(&vec![b' '; 1 << 20]).unwrap();
+    let bomb = gzip.finish().unwrap().repeat(200);
+    let response = cluster.client().post(host, "/db/load", "", &bomb).unwrap();
+    assert_eq!(response.status, 503, "{}", response.body);
+    databases::execute(
+        host,
+        "default",
+        "CREATE TABLE t AS SELECT zeroblob(3000000)",
+    );
+}
+
+#[test]
 fn volume_that_is_too_small_for_a_restore_is_reported() {
     let Some((mut cluster, disks)) = start(&[]) else {
         return;
