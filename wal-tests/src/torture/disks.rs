@@ -10,7 +10,11 @@ use crate::cluster::ProcessCluster;
 use crate::seed::Random;
 
 /// One tmpfs per data directory, unmounted on drop.
-pub(super) struct Disks(Vec<PathBuf>);
+pub(super) struct Disks {
+    dirs: Vec<PathBuf>,
+    /// The size of each one while it has no fault.
+    size_bytes: u64,
+}
 
 impl Disks {
     /// Mounts the file systems if `wanted` is set and this process is permitted to. Without them,
@@ -21,7 +25,10 @@ impl Disks {
     }
 
     pub(super) fn mount_on(dirs: impl Iterator<Item = PathBuf>) -> Self {
-        let mut disks = Self(Vec::new());
+        let mut disks = Self {
+            dirs: Vec::new(),
+            size_bytes: LARGE,
+        };
         for dir in &Vec::from_iter(dirs) {
             std::fs::create_dir_all(dir).expect("failed to create the data directory");
             let options = format!("size={LARGE},mode=700");
@@ -31,16 +38,26 @@ impl Disks {
                 dir,
             ) {
                 println!("skipped: disk-full faults, because mounting a tmpfs requires root");
-                return Self(Vec::new());
+                return Self {
+                    dirs: Vec::new(),
+                    size_bytes: LARGE,
+                };
             }
-            disks.0.push(dir.to_owned());
+            disks.dirs.push(dir.to_owned());
         }
         disks
     }
 
+    /// Gives the empty file systems another normal size.
+    pub(super) fn with_size(mut self, size_bytes: u64) -> Self {
+        self.size_bytes = size_bytes;
+        (0..self.dirs.len()).for_each(|node| self.enlarge(node));
+        self
+    }
+
     /// Returns whether the file systems are mounted.
     pub(super) fn exist(&self) -> bool {
-        !self.0.is_empty()
+        !self.dirs.is_empty()
     }
 
     /// Shrinks a node's file system so that almost no space is free.
@@ -52,21 +69,24 @@ impl Disks {
     pub(super) fn leave_free(&self, node: usize, free_bytes: u64) {
         // The remount fails if the node has meanwhile written more than the new size, so retry.
         let resized = (0..ATTEMPTS).any(|_| {
-            let used = used(&self.0[node]).unwrap_or(LARGE);
+            let used = used(&self.dirs[node]).unwrap_or(LARGE);
             self.resize(node, used + free_bytes)
         });
-        assert!(resized, "failed to shrink {}", self.0[node].display());
+        assert!(resized, "failed to shrink {}", self.dirs[node].display());
     }
 
     /// Restores the size of a node's file system.
     pub(super) fn enlarge(&self, node: usize) {
-        let dir = self.0[node].display();
-        assert!(self.resize(node, LARGE), "failed to enlarge {dir}");
+        let dir = self.dirs[node].display();
+        assert!(
+            self.resize(node, self.size_bytes),
+            "failed to enlarge {dir}"
+        );
     }
 
     /// Copies each file system next to its mount point, so that the data survives the unmount.
     pub(super) fn copy(&self) {
-        for dir in &self.0 {
+        for dir in &self.dirs {
             run(
                 "cp",
                 &["-a", &dir.to_string_lossy()],
@@ -77,7 +97,7 @@ impl Disks {
 
     fn resize(&self, node: usize, bytes: u64) -> bool {
         let options = format!("remount,size={bytes}");
-        run("mount", &["-o", &options], &self.0[node])
+        run("mount", &["-o", &options], &self.dirs[node])
     }
 }
 
@@ -86,7 +106,7 @@ impl Drop for Disks {
         if std::thread::panicking() {
             self.copy();
         }
-        for dir in &self.0 {
+        for dir in &self.dirs {
             // Unmount lazily, because a process may still have files open.
             run("umount", &["-l"], dir);
         }

@@ -140,6 +140,7 @@ impl Site {
             &format!("-database-max-open={open_max}"),
             "-database-sleep-after=1s",
             "-log-segment=1MiB",
+            "-max-transaction-bytes=4194304",
             // On a busy machine, a leader that waits for a CPU would be a fault of its own.
             "-raft-election-timeout=1200ms",
         ];
@@ -155,7 +156,9 @@ impl Site {
                 .arguments(node)
                 .splice(0..0, files.node_flags().map(str::to_owned));
         }
-        let disks = Disks::mount(&cluster, true);
+        // Neither this size nor the transaction limit allows a restore in one transaction.
+        let size_mib = 192 + 12 * open_max as u64;
+        let disks = Disks::mount(&cluster, true).with_size(size_mib << 20);
         cluster.start_all(&Formation::Expect);
         Some(Self {
             application: None,

@@ -80,6 +80,11 @@ impl Ledger {
             written.expect("the first write failed");
             ledger.records().created.insert(name, sent..Instant::now());
         }
+        for (number, mib) in BALLAST_MIB.into_iter().enumerate() {
+            for _ in 0..mib {
+                databases::execute(address, &database_name(number), ADD_BALLAST);
+            }
+        }
         // A restore that lacked the signing key would reject revoked tokens for the wrong reason.
         let _ = databases::token(address, &database_name(1));
         ledger
@@ -360,6 +365,10 @@ const DEFAULT: &str = "default";
 /// The prefix of the databases that are created and deleted during faults.
 const TEMPORARY: &str = "temporary-";
 const TABLE: &str = "CREATE TABLE IF NOT EXISTS t(id INTEGER PRIMARY KEY)";
+/// What the default database and the first named one are grown by.
+const BALLAST_MIB: [usize; 2] = [48, 6];
+const ADD_BALLAST: &str =
+    "CREATE TABLE IF NOT EXISTS ballast(v); INSERT INTO ballast VALUES(randomblob(1048576))";
 const ROWS: &str = "SELECT id FROM t";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// A drill under faults has fewer databases, so it tests all of them at the same moment.
