@@ -11,6 +11,7 @@
 //! cargo run --release -p tools --bin bench -- changes
 //! cargo run --release -p tools --bin bench -- mount --binary target/release/wallaby
 //! cargo run --release -p tools --bin bench -- databases --binary target/release/wallaby
+//! cargo run --release -p tools --bin bench -- large --binary target/release/wallaby
 //! cargo run --release -p tools --bin bench -- pair --a target/release/wallaby --b rqlited
 //! ```
 //!
@@ -21,6 +22,7 @@ mod bytes;
 mod changes;
 mod cluster;
 mod databases;
+mod large;
 mod latency;
 mod mount;
 mod pair;
@@ -79,6 +81,8 @@ enum Action {
     Mount(mount::MountComparison),
     /// Start a local cluster and measure how its costs grow with the number of databases.
     Databases(databases::Databases),
+    /// Start a local cluster and time the import, backup and recovery of a large database.
+    Large(large::Large),
     /// Start local clusters of two server binaries and compare them.
     Pair(pair::Pair),
     /// Run a baseline server; used internally by the other commands.
@@ -204,6 +208,7 @@ fn main() -> ExitCode {
             Action::Changes(changes) => changes.run(&runtime),
             Action::Mount(mount) => mount.run(&runtime),
             Action::Databases(databases) => databases.run(),
+            Action::Large(large) => large.run(),
             Action::Pair(pair) => pair.run(&runtime),
             Action::Serve(kind) => runtime.block_on(kind.serve()).map_err(BoxError::from),
         });
