@@ -74,7 +74,7 @@ pub enum ClusterVersion {
     /// Nodes write only what 0.4.0 can read.
     #[default]
     V0_4,
-    /// Nodes install a snapshot without a second copy.
+    /// Nodes install a snapshot without a second copy, and load files in steps.
     V0_5,
 }
 
