@@ -167,11 +167,8 @@ impl Maintenance {
         let mut awaited = (0, Instant::now());
         loop {
             let bytes_max = (self.lag_bytes_max() / 4).min(LOAD_LAG_BYTES_MAX);
-            // The archive is at index 0 until a restore is complete.
             let lagging = self.needed_indexes().into_iter().filter(|index| {
-                *index > 0
-                    && !stalled.contains(index)
-                    && self.log.bytes_between(*index, u64::MAX) > bytes_max
+                !stalled.contains(index) && self.log.bytes_between(*index, u64::MAX) > bytes_max
             });
             match lagging.min() {
                 None => return,
@@ -185,7 +182,11 @@ impl Maintenance {
     /// The highest index that can be purged without affecting the readers of the log.
     pub(super) fn purge_limit(&self) -> u64 {
         let log = &self.log;
-        let bytes_max = self.lag_bytes_max();
+        let mut bytes_max = self.lag_bytes_max();
+        // The steps of a load need more space than the small writes for which that limit allows.
+        if self.watches.has_trailing_pages() {
+            bytes_max /= 2;
+        }
         // A reader that is too far behind loses its entries, unless they are retained for the
         // others.
         let is_served = |index: &u64| log.bytes_between(*index, u64::MAX) <= bytes_max;
@@ -217,6 +218,8 @@ impl Maintenance {
         let followers = reachable.filter_map(|(_, matched)| matched.map(|id| id.index));
         let archive = self.archive.as_ref();
         let archived = archive.map(|archive| archive.lock().index);
+        // The archive is at index 0 until a restore is complete, and has no use for its steps.
+        let archived = archived.filter(|index| *index > 0 || !self.watches.has_trailing_pages());
         receivers
             .into_iter()
             .chain(followers)

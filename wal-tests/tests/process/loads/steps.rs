@@ -14,9 +14,9 @@ use wal_tests::{marked, scratch};
 
 use super::{Node, assert_contains, client, sqlite3};
 
-/// A step has 64 KiB.
+/// A step has 256 KiB.
 const FLAGS: [&str; 3] = [
-    "-log-segment=262144",
+    "-log-segment=1MiB",
     "-max-transaction-bytes=1048576",
     "-raft-election-timeout=2500ms",
 ];
