@@ -131,14 +131,10 @@ impl Check {
             Self::SchemaRead | Self::DiskSpace if is_critical => Effect::Disables,
             Self::DiskSlow => Effect::Weakens,
             Self::Corruption | Self::NodeCertificate if is_critical => Effect::Weakens,
-            Self::Leader | Self::WriteWait | Self::RequestFailures => {
+            Self::Leader | Self::WriteWait | Self::RequestFailures | Self::AutoRestore => {
                 Effect::Breaks(Promise::Available)
             }
-            Self::Memory
-            | Self::MountCommit
-            | Self::MountLease
-            | Self::AutoRestore
-            | Self::HttpCertificate
+            Self::Memory | Self::MountCommit | Self::MountLease | Self::HttpCertificate
                 if is_critical =>
             {
                 Effect::Breaks(Promise::Available)

@@ -127,6 +127,7 @@ fn checks_impair_replicas_or_break_promises() {
         (&[slow(2), slow(3)], "yes no yes []"),
         (&[Corrupt(2), slow(3), Silent(3)], "unknown no unknown [] redundant:2 redundant:3?"),
         (&[Corrupt(2), Critical(3, Check::DiskHung), slow(3)], "no no no [] available:3!"),
+        (&[Warning(1, Check::AutoRestore)], "no yes yes [123]"),
         (&[Warning(1, Check::MountLease)], "yes no yes [123]"),
         (&[Warning(1, Check::Backup)], "yes yes no [123]"),
         (&[NotRun(1, Check::Backup)], "yes yes unknown [123]"),
