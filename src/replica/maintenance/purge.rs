@@ -153,7 +153,13 @@ impl Maintenance {
     /// How much of the log is kept for a reader that lags.
     fn lag_bytes_max(&self) -> u64 {
         let options = &self.options;
-        let space_bytes = i128::from(self.log.bytes()) + self.disk_space.limits().log_slack_bytes();
+        let slack_bytes = if self.consensus.leading().is_some() {
+            self.disk_space.limits().log_slack_bytes()
+        } else {
+            // A follower learns minutes late what is archived, which must not cost its reserve.
+            -i128::from(self.disk_space.log_excess_bytes(0))
+        };
+        let space_bytes = i128::from(self.log.bytes()) + slack_bytes;
         let space_bytes = u64::try_from(space_bytes.max(LAG_BYTES_MIN)).unwrap_or(u64::MAX);
         let bytes_max = options
             .log_tail_bytes
@@ -184,7 +190,7 @@ impl Maintenance {
         let log = &self.log;
         let mut bytes_max = self.lag_bytes_max();
         // The steps of a load need more space than the small writes for which that limit allows.
-        if self.watches.has_trailing_pages() {
+        if self.watches.load_progress().is_some() {
             bytes_max /= 2;
         }
         // A reader that is too far behind loses its entries, unless they are retained for the

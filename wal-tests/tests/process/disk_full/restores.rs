@@ -96,6 +96,29 @@ fn named_database_is_restored_with_one_copy() {
 }
 
 #[test]
+fn followers_do_not_keep_archived_entries_in_their_reserve() {
+    let dir = scratch::in_memory();
+    let url = format!("-archive=file://{}", dir.path().display());
+    let Some((mut cluster, _disks)) = start(&[&url, "-database-sleep-after=1h"]) else {
+        return;
+    };
+    databases::create(cluster.address(0), "acme");
+    for table in 0..41 {
+        let sql = format!("CREATE TABLE t{table} AS SELECT randomblob({MIB})");
+        databases::execute(cluster.address(0), "acme", &sql);
+    }
+    for node in 0..3 {
+        cluster.wait("the log to be purged", |cluster| {
+            let disk = rustix::fs::statvfs(cluster.data_dir(node)).unwrap();
+            let free_mib = disk.f_bavail * disk.f_frsize / MIB;
+            (free_mib >= 25)
+                .then_some(())
+                .ok_or(format!("{free_mib} MiB"))
+        });
+    }
+}
+
+#[test]
 fn upload_that_cannot_fit_is_rejected() {
     let Some((cluster, _disks)) = start(&[]) else {
         return;
