@@ -174,7 +174,9 @@ impl Maintenance {
         loop {
             let bytes_max = (self.lag_bytes_max() / 4).min(LOAD_LAG_BYTES_MAX);
             let lagging = self.needed_indexes().into_iter().filter(|index| {
-                !stalled.contains(index) && self.log.bytes_between(*index, u64::MAX) > bytes_max
+                (*index > 0 || !self.is_archive_unstarted())
+                    && !stalled.contains(index)
+                    && self.log.bytes_between(*index, u64::MAX) > bytes_max
             });
             match lagging.min() {
                 None => return,
@@ -203,6 +205,11 @@ impl Maintenance {
         )
     }
 
+    fn is_archive_unstarted(&self) -> bool {
+        let archive = self.archive.as_ref().map(|archive| archive.lock());
+        archive.is_some_and(|archive| archive.index == 0 && archive.timeline.is_none())
+    }
+
     /// The indexes after which snapshot receivers, reachable lagging followers and the archive need
     /// the log.
     fn needed_indexes(&self) -> Vec<u64> {
@@ -224,8 +231,11 @@ impl Maintenance {
         let followers = reachable.filter_map(|(_, matched)| matched.map(|id| id.index));
         let archive = self.archive.as_ref();
         let archived = archive.map(|archive| archive.lock().index);
-        // The archive is at index 0 until a restore is complete, and has no use for its steps.
-        let archived = archived.filter(|index| *index > 0 || !self.watches.has_trailing_pages());
+        // The archive starts only after a restore, whose steps must not take the reserve.
+        let is_dispensable = self.is_archive_unstarted()
+            && self.watches.has_trailing_pages()
+            && self.disk_space.log_excess_bytes(0) > 0;
+        let archived = archived.filter(|_| !is_dispensable);
         receivers
             .into_iter()
             .chain(followers)

@@ -54,17 +54,11 @@ fn restore_with_one_copy(name: &str) {
         .unwrap();
     let follower = (cluster.wait_leader() + 1) % 3;
     let host = cluster.address(follower);
-    if name != "default" {
-        databases::create(host, name);
-    }
-    let restored = run(&[
-        "restore",
-        "-host",
-        host,
-        "-database",
-        name,
-        backup.to_str().unwrap(),
-    ]);
+    let backup = backup.to_str().unwrap();
+    let restored = match name {
+        "default" => run(&["restore", "-host", host, backup]),
+        _ => run(&["database", "create", name, "-host", host, "-from", backup]),
+    };
     assert!(restored.status.success(), "{restored:?}");
     wait_complete(&mut cluster, name, &file);
     let copy = dir.path().join("copy.db");
@@ -76,6 +70,7 @@ fn restore_with_one_copy(name: &str) {
             .is_ok_and(|it| it.len() == file.len() as u64);
         is_complete.then_some(()).ok_or(format!("{output:?}"))
     });
+    assert!((0..3).all(|node| !cluster.log_text(node).contains("reason=Gap")));
     (0..3).for_each(|node| cluster.kill(node));
     drop((disks, cluster));
 
