@@ -473,6 +473,11 @@ impl DiskSpace {
         database_bytes.saturating_sub(self.measured.get().main)
     }
 
+    /// Bytes that the main file gives up at the next checkpoint.
+    pub(crate) fn shrinkage_bytes(&self, database_bytes: u64) -> u64 {
+        self.measured.get().main.saturating_sub(database_bytes)
+    }
+
     /// Whether there is enough space for the main file to grow to `page_count` pages. Blocks.
     pub(crate) fn can_grow_to(&self, page_count: PageCount, page_size: PageSize) -> bool {
         self.measure();

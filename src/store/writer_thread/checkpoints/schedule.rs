@@ -163,8 +163,10 @@ impl Checkpointer<'_> {
         if (!is_paused && self.has_many_entries()) || is_wanted {
             self.is_forced = true;
         }
+        let frees_space = self.disk_space.shrinkage_bytes(database_bytes) >= limits.wal_bytes_max;
         self.is_forced
             || !self.requesters.is_empty()
+            || (frees_space && !is_complete)
             || (is_long && !is_paused && (!is_complete || self.is_behind()))
     }
 

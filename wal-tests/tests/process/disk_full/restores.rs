@@ -114,6 +114,29 @@ fn followers_do_not_keep_archived_entries_in_their_reserve() {
 }
 
 #[test]
+fn emptied_database_makes_room_for_its_replacement() {
+    let Some((mut cluster, _disks)) = start(&["-database-sleep-after=1h"]) else {
+        return;
+    };
+    databases::create(cluster.address(0), "acme");
+    let dir = scratch::in_memory();
+    for (mark, rows) in [(1, ROWS * 3 / 4), (2, 1), (3, ROWS * 3 / 4)] {
+        let file = marked::file(dir.path(), mark, rows);
+        let path = format!("{}/{mark}.db", dir.path().display());
+        let output = run(&[
+            "restore",
+            "-yes",
+            "-database=acme",
+            "-host",
+            cluster.address(0),
+            &path,
+        ]);
+        assert!(output.status.success(), "{output:?}");
+        wait_complete(&mut cluster, "acme", &file);
+    }
+}
+
+#[test]
 fn upload_that_cannot_fit_is_rejected() {
     let Some((cluster, _disks)) = start(&[]) else {
         return;
