@@ -95,6 +95,10 @@ impl RebuiltFile {
     fn put(&mut self, page: PageNumber, image: &[u8]) -> Result<(), Error> {
         self.hashes.replace(page, PageHash::of(page, image));
         let offset = page.offset(self.hashes.page_size());
+        if offset > 0 && offset.is_multiple_of(RUN_BYTES as u64) {
+            let path = self.file.path();
+            platform::check_free_space(path, RUN_BYTES as u64).map_err(Error::file(path))?;
+        }
         let is_contiguous = self.run_offset + self.run.len() as u64 == offset;
         if !is_contiguous || self.run.len() >= RUN_BYTES {
             self.flush()?;

@@ -60,6 +60,26 @@ pub fn preallocate(file: &File, range: Range<u64>) -> io::Result<()> {
     system::preallocate(file, range)
 }
 
+/// Checks that `bytes` fit on the file system of `path`, and leave a little for a node's log.
+///
+/// # Errors
+///
+/// [`io::ErrorKind::StorageFull`] with a remedy, or the file system cannot be queried.
+pub fn check_free_space(path: &Path, bytes: u64) -> io::Result<()> {
+    const SPARE_BYTES: u64 = 8 << 20;
+    let disk = rustix::fs::statvfs(path)?;
+    let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+    // Some network file systems report no size at all.
+    if disk.f_blocks == 0 || free_bytes >= bytes + SPARE_BYTES {
+        return Ok(());
+    }
+    let message = format!(
+        "a copy of the database does not fit on the disk, which lacks at least {} MiB; enlarge it",
+        (bytes + SPARE_BYTES - free_bytes).div_ceil(1 << 20)
+    );
+    Err(io::Error::new(io::ErrorKind::StorageFull, message))
+}
+
 /// Makes the next read of a synced file reach the device, where the system allows that.
 pub fn evict_from_page_cache(file: &File) {
     system::evict_from_page_cache(file);

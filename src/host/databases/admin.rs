@@ -454,7 +454,9 @@ impl DatabasesAdmin {
                 return Ok(());
             }
             (Ok(_), None) => "it was deleted".to_owned(),
-            (Ok(_), Some(failure)) => format!("{failure}; choose another copy with -from"),
+            (Ok(_), Some(failure)) => {
+                format!("{failure}; otherwise, choose another copy with -from")
+            }
             (Err(error), None) => return Err(error),
             (Err(_), Some(failure)) => {
                 return Err(DatabaseError::Pending(format!(

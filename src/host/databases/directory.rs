@@ -268,6 +268,7 @@ impl Drop for Scratch {
 /// Copies a directory with everything in it.
 pub(crate) fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
     if !from.is_dir() {
+        platform::check_free_space(to.parent().unwrap_or(to), from.metadata()?.len())?;
         return fs::copy(from, to).map(drop);
     }
     fs::create_dir_all(to)?;

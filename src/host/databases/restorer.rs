@@ -135,6 +135,7 @@ impl Restorer {
             }
             RestorePoint::Position(..) => return Err(invalid(OTHER_GROUP)),
         };
+        database.restoring().check_space_for_copy().await?;
         let archive = || async {
             match &guard {
                 Some(guard) if guard.replica().archive(ARCHIVE_TIMEOUT).await => Ok(()),

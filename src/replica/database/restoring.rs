@@ -12,6 +12,8 @@ use runtime::events::EventKind;
 use runtime::health_report::LoadProgress;
 use runtime::promises::Capacity;
 use runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
+use store::disk_space::reserve;
+use store::scratch::check_space_with_reserve;
 use store::upload::Upload;
 use wal::{ClusterVersion, Settings};
 
@@ -75,6 +77,20 @@ impl Restoring<'_> {
             .load_as_leader(&upload, &options, None, timeout)
             .await;
         loaded.map_err(LeaderError::into_request_error)
+    }
+
+    /// Fails unless the disk has space for a second copy of the database, beyond its reserve.
+    pub async fn check_space_for_copy(self) -> Result<(), RequestError> {
+        let bytes = self.slot.replica()?.store.watches.database_bytes();
+        let dir = self.slot.options.data_dir.clone();
+        let reserve_bytes = reserve(&self.slot.options);
+        let checked = blocking(move || check_space_with_reserve(&dir, bytes, reserve_bytes)).await;
+        checked.map_err(|error| {
+            RequestError::InvalidInput(format!(
+                "a restore in place needs a second copy on the leader, which has {error}. Enlarge \
+                 the disk, or see \"Replace a large database\" in `wallaby help backup`"
+            ))
+        })
     }
 
     /// Adds a restore of this database to the recent events.

@@ -70,8 +70,20 @@ fn restore_with_one_copy(name: &str) {
             .is_ok_and(|it| it.len() == file.len() as u64);
         is_complete.then_some(()).ok_or(format!("{output:?}"))
     });
+    let at = "-at=2020-01-01T00:00:00Z";
+    let in_place = run(&["database", "restore", name, at, "-host", cluster.address(0)]);
+    assert!(
+        format!("{in_place:?}").contains("needs a second copy"),
+        "{in_place:?}"
+    );
     assert!((0..3).all(|node| !cluster.log_text(node).contains("reason=Gap")));
     (0..3).for_each(|node| cluster.kill(node));
+    let beside = format!("{}/copy.db", cluster.data_dir(0).display());
+    let download = run(&["restore", "-database", name, &url, &beside]);
+    assert!(
+        format!("{download:?}").contains("does not fit on the disk"),
+        "{download:?}"
+    );
     drop((disks, cluster));
 
     let (mut cluster, _disks) = start(&["-archive", &url, "-auto-restore", &url]).unwrap();
