@@ -156,6 +156,9 @@ pub(crate) enum Source {
 pub(crate) struct Tombstone {
     pub(crate) group: GroupId,
     pub(crate) node: String,
+    /// Whether the group is a failed attempt at founding, which no client has reached.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_abandoned: bool,
 }
 
 /// A named database.
@@ -334,6 +337,7 @@ impl DatabaseRecord {
             Some(Tombstone {
                 group: self.group?,
                 node,
+                is_abandoned: false,
             })
         });
         let tombstones: Vec<Tombstone> = tombstones.collect();
@@ -341,6 +345,14 @@ impl DatabaseRecord {
         self.nodes = nodes;
         self.target = Vec::new();
         self.joining = Vec::new();
+    }
+
+    /// Has the replicas of the last attempt at founding the group removed.
+    pub(crate) fn abandon_attempt(&mut self) {
+        for mut tombstone in self.attempt.drain(..) {
+            tombstone.is_abandoned = true;
+            self.tombstones.push(tombstone);
+        }
     }
 
     /// Invalidates all tokens by raising their generation. The generation follows the clock, so
@@ -375,7 +387,7 @@ impl DatabaseRecord {
     /// Deletes the database for good.
     pub(crate) fn purge(&mut self) {
         self.retain_only(Vec::new());
-        self.tombstones.append(&mut self.attempt);
+        self.abandon_attempt();
         self.deleted_at.get_or_insert_with(SystemTime::now);
         self.group = None;
         self.source = None;

@@ -428,7 +428,7 @@ impl DatabasesAdmin {
                     record.joining.push(node.clone());
                 }
             }
-            record.tombstones.append(&mut record.attempt);
+            record.abandon_attempt();
             record.source = Some(choice.source.clone());
             record.is_wanted = true;
             record.failure = None;

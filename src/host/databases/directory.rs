@@ -85,6 +85,10 @@ impl Directory {
         })
     }
 
+    pub(crate) fn has_record(&self, id: GroupId) -> io::Result<bool> {
+        fs::exists(self.replica(id).join(RECORD))
+    }
+
     /// The readable records of up to `limit` replicas whose group follows `after`.
     pub(crate) fn records(
         &self,

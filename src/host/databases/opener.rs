@@ -395,6 +395,12 @@ impl Opener {
         Ok(self.tasks.run("close a replica", Box::pin(closing)).await?)
     }
 
+    /// Whether the files of the replica say that clients could reach its group.
+    pub(crate) async fn was_published(&self, key: GroupKey) -> bool {
+        let directory = self.directory.clone();
+        blocking(move || directory.has_record(key.id).unwrap_or(true)).await
+    }
+
     /// Closes the replica, and moves it to the trash or, if it `is_purged`, deletes it.
     pub(crate) async fn remove(self: &Arc<Self>, key: GroupKey, is_purged: bool) -> Result<()> {
         if let Some(replica) = self.registry.get(key)

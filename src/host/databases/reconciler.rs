@@ -166,7 +166,7 @@ impl Reconciler {
         let note = |current: &mut DatabaseRecord| {
             if current.source == record.source {
                 current.failure = Some(error.to_string());
-                current.tombstones.append(&mut current.attempt);
+                current.abandon_attempt();
                 if is_permanent && current.state() == DatabaseState::Creating {
                     current.purge();
                 } else if is_permanent && current.group.is_some() && current.source.take().is_some()
@@ -186,8 +186,9 @@ impl Reconciler {
         let attempt = nodes.iter().map(|node| Tombstone {
             group: key.id,
             node: node.clone(),
+            is_abandoned: false,
         });
-        record.tombstones.append(&mut record.attempt);
+        record.abandon_attempt();
         record.attempt = attempt.collect();
         record.target = nodes.clone();
         record.target.sort_unstable();

@@ -215,14 +215,14 @@ impl Sleepers {
         let mut own = record.tombstones.clone();
         own.retain(|tombstone| tombstone.node == *self.nodes.own());
         for tombstone in &own {
+            let key = GroupKey {
+                uuid,
+                id: tombstone.group,
+            };
+            // The next attempt needs the space. A restored catalog may not know of a publication.
+            let is_worthless = tombstone.is_abandoned && !self.opener.was_published(key).await;
             self.opener
-                .remove(
-                    GroupKey {
-                        uuid,
-                        id: tombstone.group,
-                    },
-                    record.is_purged,
-                )
+                .remove(key, record.is_purged || is_worthless)
                 .await?;
         }
         let clear = |record: &mut DatabaseRecord| {

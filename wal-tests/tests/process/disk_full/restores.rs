@@ -27,6 +27,11 @@ fn start(flags: &[&str]) -> Option<(ProcessCluster, Vec<Disk>)> {
     Some((cluster, disks))
 }
 
+fn free_mib(cluster: &ProcessCluster, node: usize) -> u64 {
+    let disk = rustix::fs::statvfs(cluster.data_dir(node)).unwrap();
+    disk.f_bavail * disk.f_frsize / MIB
+}
+
 fn wait_complete(cluster: &mut ProcessCluster, name: &str, file: &[u8]) {
     for address in cluster.addresses() {
         cluster.wait("the restored database", |cluster| {
@@ -87,6 +92,18 @@ fn restore_with_one_copy(name: &str) {
     drop((disks, cluster));
 
     let (mut cluster, _disks) = start(&["-archive", &url, "-auto-restore", &url]).unwrap();
+    if name != "default" {
+        // The files of the interrupted attempt must not keep their space.
+        let fullest = cluster.wait("the first steps", |cluster| {
+            let mut nodes = [0, 1, 2].map(|node| (free_mib(cluster, node), node));
+            nodes.sort_unstable();
+            (nodes[2].0 < 80)
+                .then_some(nodes[0].1)
+                .ok_or(format!("{nodes:?}"))
+        });
+        cluster.kill(fullest);
+        cluster.start_node(fullest);
+    }
     wait_complete(&mut cluster, name, &file);
     crate::health::wait_problems(&mut cluster, &[]);
     cluster.assert_healthy_logs();
@@ -116,8 +133,7 @@ fn followers_do_not_keep_archived_entries_in_their_reserve() {
     }
     for node in 0..3 {
         cluster.wait("the log to be purged", |cluster| {
-            let disk = rustix::fs::statvfs(cluster.data_dir(node)).unwrap();
-            let free_mib = disk.f_bavail * disk.f_frsize / MIB;
+            let free_mib = free_mib(cluster, node);
             (free_mib >= 25)
                 .then_some(())
                 .ok_or(format!("{free_mib} MiB"))
