@@ -47,7 +47,14 @@ pub const GO_OS_NAME: &str = system::GO_OS_NAME;
 /// Frees the disk space of a range of a file, if the file system can. The content of the range is
 /// undefined afterwards.
 pub fn punch_hole(file: &File, range: Range<u64>) {
-    system::punch_hole(file, range);
+    let _ = system::punch_hole(file, range);
+}
+
+/// Whether [`punch_hole`] is known to have no effect on the file system of the empty `file`.
+#[must_use]
+pub fn cannot_punch_holes(file: &File) -> bool {
+    let errno = system::punch_hole(file, 0..4096).map_err(|error| error.raw_os_error());
+    errno == Err(Some(libc::ENOTSUP))
 }
 
 /// Reserves disk space for a range of a file without changing the file's size. The space before

@@ -39,9 +39,9 @@ pub(crate) fn preallocate(file: &File, range: Range<u64>) -> io::Result<()> {
     }
 }
 
-pub(crate) fn punch_hole(file: &File, range: Range<u64>) {
+pub(crate) fn punch_hole(file: &File, range: Range<u64>) -> io::Result<()> {
     let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-    let _ = fallocate(file, flags, range.start, range.end - range.start);
+    fallocate(file, flags, range.start, range.end - range.start).map_err(io::Error::from)
 }
 
 pub(crate) fn evict_from_page_cache(file: &File) {

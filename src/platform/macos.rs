@@ -50,7 +50,23 @@ pub(crate) fn preallocate(file: &File, range: Range<u64>) -> io::Result<()> {
     }
 }
 
-pub(crate) const fn punch_hole(_: &File, _: Range<u64>) {}
+pub(crate) fn punch_hole(file: &File, range: Range<u64>) -> io::Result<()> {
+    // F_PUNCHHOLE accepts only whole blocks.
+    let block_bytes = file.metadata()?.blksize();
+    let start = range.start.next_multiple_of(block_bytes);
+    let length = range.end.saturating_sub(start) / block_bytes * block_bytes;
+    let request = libc::fpunchhole_t {
+        fp_flags: 0,
+        reserved: 0,
+        fp_offset: start.cast_signed(),
+        fp_length: length.cast_signed(),
+    };
+    // SAFETY: the descriptor is open, and this command takes a pointer to an `fpunchhole_t`.
+    match unsafe { libc::fcntl(file.as_raw_fd(), libc::F_PUNCHHOLE, &raw const request) } {
+        -1 => Err(io::Error::last_os_error()),
+        _ => Ok(()),
+    }
+}
 
 pub(crate) const fn evict_from_page_cache(_: &File) {}
 

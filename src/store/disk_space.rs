@@ -46,6 +46,8 @@ pub struct DiskSpace {
     /// See [`reserve`].
     reserve_bytes: u64,
     install_step_bytes: u64,
+    /// Whether a loaded file keeps its space until the end of the load.
+    cannot_punch_holes: bool,
     limits: Mutex<Limits>,
     /// The size of the database's free pages.
     reusable_bytes: AtomicU64,
@@ -71,6 +73,7 @@ pub struct DiskSpace {
 #[derive(Clone, Copy, Debug, Default)]
 struct Measurement {
     data_free: u64,
+    data_used: u64,
     /// `None` if the log is on the same file system as the data directory.
     log_free: Option<u64>,
     main: u64,
@@ -148,7 +151,9 @@ impl DiskSpace {
         let log_dir = options.data_dir.join("log");
         // A log directory that does not exist yet will be created on the same file system.
         let is_separate = disk(&log_dir).is_some_and(|log| Some(log) != disk(&data_dir));
+        let probe = tempfile::tempfile_in(&data_dir);
         let space = Self {
+            cannot_punch_holes: probe.is_ok_and(|file| platform::cannot_punch_holes(&file)),
             log_dir: is_separate.then_some(log_dir),
             data_dir,
             advertised_bytes_max: options.transaction_bytes_max.saturating_mul(5),
@@ -189,12 +194,13 @@ impl DiskSpace {
     fn read_disks(&self) -> Measurement {
         let main = self.data_dir.join(StartLock::FILE_NAME);
         let main = disk_call(DiskTarget::Directory, || main.metadata());
-        let (data_free, data_inodes) = free(&self.data_dir);
-        let (log_free, log_inodes) = self.log_dir.as_deref().map(free).unzip();
+        let data = usage(&self.data_dir);
+        let log = self.log_dir.as_deref().map(usage);
         Measurement {
-            data_free,
-            log_free,
-            few_inodes: [data_inodes, log_inodes.flatten()],
+            data_free: data.free_bytes,
+            data_used: data.used_bytes,
+            log_free: log.map(|log| log.free_bytes),
+            few_inodes: [data.few_inodes, log.and_then(|log| log.few_inodes)],
             main: main.map_or(0, |found| found.len()),
         }
     }
@@ -273,12 +279,19 @@ impl DiskSpace {
     }
 
     /// The space that the volume would have left if it held its databases and no log, less what a
-    /// restore must leave free. `database_bytes` is the size of this database.
-    pub fn restore_slack_bytes(&self, database_bytes: u64) -> i128 {
+    /// restore must leave free. `database_bytes` is the size of this database, and `is_shared` says
+    /// that there are others, whose sizes are not known while they sleep.
+    pub fn restore_slack_bytes(&self, database_bytes: u64, is_shared: bool) -> i128 {
+        let source_bytes = match (self.cannot_punch_holes, is_shared) {
+            (false, _) => 0,
+            (true, false) => database_bytes,
+            (true, true) => self.measured.get().data_used,
+        };
         let limits = self.limits();
         let capacity_bytes = i128::from(limits.database_bytes_max)
             + i128::from(limits.working_bytes + UNOFFERED_BYTES);
-        capacity_bytes - i128::from(database_bytes + upload_reserve(self.reserve_bytes))
+        capacity_bytes
+            - i128::from(database_bytes + source_bytes + upload_reserve(self.reserve_bytes))
     }
 
     /// The problem of a node that cannot receive the snapshot that it needs.
@@ -605,7 +618,7 @@ impl DiskSpace {
         let full = dirs
             .into_iter()
             .flatten()
-            .find(|dir| free(dir).0 < START_BYTES);
+            .find(|dir| usage(dir).free_bytes < START_BYTES);
         full.map_or(Ok(()), |dir| {
             let context = format!("start in {}", dir.display());
             Err(Error::io(context)(io::ErrorKind::StorageFull.into()))
@@ -636,16 +649,33 @@ impl BlockedOperation {
     }
 }
 
-/// The free bytes in `dir`, and its free inodes if they are running out. If the file system cannot
-/// be queried, both are assumed to be unlimited.
-fn free(dir: &Path) -> (u64, Option<u64>) {
+#[derive(Clone, Copy, Default)]
+struct Usage {
+    free_bytes: u64,
+    used_bytes: u64,
+    /// The free inodes, if they are running out.
+    few_inodes: Option<u64>,
+}
+
+/// Measures the file system of `dir`. One that cannot be queried is assumed to be unlimited.
+fn usage(dir: &Path) -> Usage {
     let Ok(disk) = disk_call(DiskTarget::Directory, || rustix::fs::statvfs(dir)) else {
-        return (u64::MAX, None);
+        return Usage {
+            free_bytes: u64::MAX,
+            ..Usage::default()
+        };
     };
     let bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
     // A file system that allocates inodes on demand has no total, or lacks them only when full.
     let has_few = disk.f_files > 0 && disk.f_favail < INODES_MIN && bytes >= START_BYTES;
-    (bytes, has_few.then_some(disk.f_favail))
+    Usage {
+        free_bytes: bytes,
+        used_bytes: disk
+            .f_blocks
+            .saturating_sub(disk.f_bfree)
+            .saturating_mul(disk.f_frsize),
+        few_inodes: has_few.then_some(disk.f_favail),
+    }
 }
 
 /// Bytes to keep free for the Raft log, the WAL and spool files.

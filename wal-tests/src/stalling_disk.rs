@@ -53,6 +53,7 @@ struct State {
     stalls: Vec<Stall>,
     /// The directory in which writes fail.
     failing: Option<PathBuf>,
+    lacks_fallocate: bool,
 }
 
 type Spawn = (Command, mpsc::Sender<io::Result<Child>>);
@@ -91,6 +92,11 @@ impl StallingDisk {
     /// Adds a stall to the present faults.
     pub fn add(&self, stall: Stall) {
         lock(&self.state).stalls.push(stall);
+    }
+
+    /// Imitates a file system that can neither preallocate nor punch holes.
+    pub fn disable_fallocate(&self) {
+        lock(&self.state).lacks_fallocate = true;
     }
 
     /// Makes the writes to the files in a directory fail with an I/O error.

@@ -130,10 +130,10 @@ impl Restoring<'_> {
         let replica = self.slot.cell.get();
         let store = replica.as_ref().map(|replica| &replica.store);
         let bytes = store.map_or(0, |store| store.watches.database_bytes());
-        let slack_bytes = self.slot.disk_space.restore_slack_bytes(bytes);
+        let is_shared = store.is_none_or(|store| store.settings.get().catalog.is_some());
+        let slack_bytes = self.slot.disk_space.restore_slack_bytes(bytes, is_shared);
         // The sizes of sleeping databases are not known.
-        let holds_second_copy = slack_bytes >= i128::from(bytes)
-            && store.is_some_and(|store| store.settings.get().catalog.is_none());
+        let holds_second_copy = slack_bytes >= i128::from(bytes) && !is_shared;
         if let Ok(missing_bytes @ 1..) = u64::try_from(-slack_bytes) {
             Capacity::Lacks(missing_bytes)
         } else if holds_second_copy || self.slot.endpoint.cluster_version() >= ClusterVersion::V0_5

@@ -136,6 +136,11 @@ fn supervise(listener: &OwnedFd, state: &Mutex<State>) {
                 None if state.failing.as_deref().is_some_and(fails) => {
                     respond(listener, call.id, Some(libc::EIO));
                 }
+                None if state.lacks_fallocate
+                    && c_long::from(call.data.nr) == libc::SYS_fallocate =>
+                {
+                    respond(listener, call.id, Some(libc::EOPNOTSUPP));
+                }
                 None => respond(listener, call.id, None),
             }
         }

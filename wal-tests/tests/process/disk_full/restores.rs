@@ -219,3 +219,25 @@ fn volume_that_is_too_small_for_a_restore_is_reported() {
         "{text}"
     );
 }
+
+#[test]
+fn volume_without_holes_is_recoverable_only_with_space_for_two_copies() {
+    for name in ["default", "acme"] {
+        let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &["-log-segment=1MiB"]);
+        let disk = Disk::mount(cluster.data_dir(0), VOLUME_BYTES);
+        let Some(disk) = disk.filter(|_| cluster.use_stalling_disks()) else {
+            return;
+        };
+        cluster.disk(0).disable_fallocate();
+        cluster.start_all(&Formation::Join);
+        if name != "default" {
+            databases::create(cluster.address(0), name);
+        }
+        databases::execute(cluster.address(0), name, super::CREATE);
+        let address = databases::at(cluster.address(0), name);
+        super::insert_megabytes(&mut cluster, &address, 48);
+        super::wait_status(&mut cluster, 0, "MiB for restoring its databases");
+        disk.resize(2 * VOLUME_BYTES);
+        super::wait_status(&mut cluster, 0, r#""recoverable":"yes""#);
+    }
+}
