@@ -160,7 +160,7 @@ impl Maintenance {
             -i128::from(self.disk_space.log_excess_bytes(0))
         };
         let space_bytes = i128::from(self.log.bytes()) + slack_bytes;
-        let space_bytes = u64::try_from(space_bytes.max(LAG_BYTES_MIN)).unwrap_or(u64::MAX);
+        let space_bytes = u64::try_from(space_bytes.max(LAG_BYTES_MIN.into())).unwrap_or(u64::MAX);
         let bytes_max = options
             .log_tail_bytes
             .saturating_add(options.log_catch_up_bytes);
@@ -199,10 +199,19 @@ impl Maintenance {
         // others.
         let is_served = |index: &u64| log.bytes_between(*index, u64::MAX) <= bytes_max;
         let needed = self.needed_indexes().into_iter().filter(is_served);
-        needed.fold(
+        needed.chain(self.index_for_next_archiver()).fold(
             RetainedLog::of(&self.changes).webhook_purge_limit(),
             u64::min,
         )
+    }
+
+    /// A follower learns late what is archived, so the archive can seem too far behind to serve.
+    /// The follower then still keeps its newest entries, which it must upload if it is elected.
+    fn index_for_next_archiver(&self) -> Option<u64> {
+        let archived = self.archive.as_ref()?.lock().index;
+        let newest = self.log.index_of_tail(LAG_BYTES_MIN).saturating_sub(1);
+        let is_follower = self.consensus.leading().is_none();
+        is_follower.then_some(archived.max(newest))
     }
 
     fn is_archive_unstarted(&self) -> bool {
@@ -247,7 +256,7 @@ impl Maintenance {
 /// Distinguishes a busy follower, which acknowledges heartbeats late, from an unreachable one.
 const ACK_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// A reader that is behind by less is merely keeping up, and is served however full the disk is.
-const LAG_BYTES_MIN: i128 = 4 << 20;
+const LAG_BYTES_MIN: u64 = 4 << 20;
 /// What a new segment preallocates, with a margin.
 pub(super) const NEW_SEGMENT_BYTES: u64 = 3 << 20;
 /// A shorter log is not worth the four syncs that replace it.

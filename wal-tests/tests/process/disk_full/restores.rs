@@ -142,6 +142,35 @@ fn followers_do_not_keep_archived_entries_in_their_reserve() {
 }
 
 #[test]
+fn follower_keeps_its_newest_entries_for_the_archive() {
+    let dir = scratch::in_memory();
+    let url = format!("-archive=file://{}", dir.path().display());
+    let Some((mut cluster, disks)) = start(&[&url, "-database-sleep-after=1h"]) else {
+        return;
+    };
+    databases::create(cluster.address(0), "acme");
+    databases::execute(cluster.address(0), "acme", super::CREATE);
+    let address = databases::at(cluster.address(0), "acme");
+    super::insert_megabytes(&mut cluster, &address, 12);
+    disks.iter().for_each(|disk| disk.leave_free(5 * MIB));
+    let mut log_bytes = Vec::new();
+    for address in cluster.addresses() {
+        let address = databases::at(&address, "acme");
+        log_bytes.push(cluster.wait("the log to be purged", |cluster| {
+            let bytes = cluster
+                .client()
+                .json(&address, "/status?key=wallaby.log_bytes")?;
+            bytes
+                .as_u64()
+                .filter(|bytes| *bytes < 9 * MIB)
+                .ok_or(bytes.to_string())
+        }));
+    }
+    log_bytes.sort_unstable();
+    assert!(log_bytes[1] > 3 * MIB, "{log_bytes:?}");
+}
+
+#[test]
 fn emptied_database_makes_room_for_its_replacement() {
     let Some((mut cluster, _disks)) = start(&["-database-sleep-after=1h"]) else {
         return;
