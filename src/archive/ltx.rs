@@ -165,7 +165,7 @@ impl<W: Write> LtxWriter<W> {
 /// `from` or `each`.
 pub fn read(
     from: &mut impl Read,
-    mut each: impl FnMut(PageNumber, &[u8]) -> io::Result<()>,
+    mut each: impl FnMut(&LtxHeader, PageNumber, &[u8]) -> io::Result<()>,
 ) -> io::Result<LtxHeader> {
     let corrupt = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what);
     let mut sum = checksum();
@@ -197,7 +197,7 @@ pub fn read(
             return Err(corrupt("a page cannot be decompressed"));
         }
         sum.update(&image);
-        each(page, &image)?;
+        each(&header, page, &image)?;
     }
     // The index and the trailer, whose last eight bytes are the checksum itself.
     let mut rest = Vec::new();
@@ -281,7 +281,7 @@ mod tests {
 
     fn read_all(mut bytes: &[u8]) -> io::Result<(LtxHeader, Pages)> {
         let mut pages = Vec::new();
-        let header = read(&mut bytes, |page, image| {
+        let header = read(&mut bytes, |_, page, image| {
             pages.push((page, image.to_vec()));
             io::Result::Ok(())
         })?;

@@ -78,7 +78,7 @@ impl PageFile {
     /// Returns [`Error::Store`] if the download fails, and a [defect](Error::is_defect) if the page
     /// file is missing, is corrupt or does not match the encryption key.
     pub fn check(store: &Store, name: Name) -> Result<(), Error> {
-        download(store, name, |_, _| Ok(())).map(drop)
+        download(store, name, |_, _, _| Ok(())).map(drop)
     }
 }
 
@@ -86,10 +86,10 @@ impl PageFile {
 pub(crate) fn download(
     store: &Store,
     name: Name,
-    mut each: impl FnMut(PageNumber, &[u8]) -> Result<(), Error>,
+    mut each: impl FnMut(&LtxHeader, PageNumber, &[u8]) -> Result<(), Error>,
 ) -> Result<LtxHeader, Error> {
     let key = store.key_of(name);
-    let each = |page, image: &[u8]| each(page, image).map_err(io::Error::other);
+    let each = |header: &_, page, image: &_| each(header, page, image).map_err(io::Error::other);
     let header = ltx::read(&mut store.read(name)?.0, each).map_err(|error| {
         let from_each = error.downcast::<Error>();
         from_each.unwrap_or_else(|error| Error::reading(&key, error))

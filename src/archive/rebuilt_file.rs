@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::time::Instant;
 
 use pages::PageHashes;
 use tempfile::NamedTempFile;
@@ -58,17 +59,20 @@ impl RebuiltFile {
         progress: &mut dyn FnMut(&str),
     ) -> Result<(), Error> {
         let mut bytes = 0;
-        let header = page_file::download(store, name, |page, image| {
+        let started = Instant::now();
+        let header = page_file::download(store, name, |header, page, image| {
             if bytes % (1 << 20) == 0 {
+                let done = u64::from(page.number());
+                let total = u64::from(header.page_count.0);
                 progress(&format!(
-                    "pages at index {}: {} MiB",
+                    "pages at index {}: {}%, {} s left",
                     name.end(),
-                    bytes >> 20
+                    100 * done / total,
+                    started.elapsed().as_secs() * (total - done) / done
                 ));
             }
             bytes += image.len();
-            let page_size = u32::try_from(image.len()).ok().and_then(PageSize::new);
-            self.set_page_size(page_size.expect("the LTX reader has validated the page size"));
+            self.set_page_size(header.page_size);
             if !self.hashes.page_count().contains(page) {
                 self.hashes.resize(PageCount(page.number()));
             }

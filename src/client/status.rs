@@ -205,7 +205,7 @@ impl Status {
         });
         let mut lines: Vec<String> = promises.into_iter().flatten().collect();
         lines.extend(items(&health["notes"]).iter().map(text));
-        lines.extend(loads(&health["loads"]));
+        lines.extend(loads(health));
         let mut sections = vec![lines.join("\n")];
         sections.extend(self.problems());
         let pending = items(&health["pending"])
@@ -320,16 +320,25 @@ impl Status {
     }
 }
 
-/// Describes each running load in `health.loads`.
-pub(crate) fn loads(loads: &Value) -> impl Iterator<Item = String> {
-    loads.as_object().into_iter().flatten().map(|(name, load)| {
-        let left = Duration::from_secs(load["seconds_left"].as_u64().unwrap_or(0));
-        format!(
-            "Loading database {name}: {}%, {} left",
-            load["percent"],
-            HumanDuration(left)
-        )
-    })
+/// Describes each running load, and each download that precedes one.
+pub(crate) fn loads(health: &Value) -> impl Iterator<Item = String> {
+    let downloads = health["downloads"].as_array().into_iter().flatten();
+    let downloads = downloads
+        .filter_map(Value::as_str)
+        .map(|step| format!("Downloading from the archive: {step}"));
+    let loads = health["loads"]
+        .as_object()
+        .into_iter()
+        .flatten()
+        .map(|(name, load)| {
+            let left = Duration::from_secs(load["seconds_left"].as_u64().unwrap_or(0));
+            format!(
+                "Loading database {name}: {}%, {} left",
+                load["percent"],
+                HumanDuration(left)
+            )
+        });
+    downloads.chain(loads)
 }
 
 /// Credentials that are limited to some databases get only the size of the database.

@@ -35,9 +35,9 @@ pub(crate) fn with_load_progress<T>(
         thread::spawn(move || {
             // A user who may not read the status sees no progress.
             while !bar.is_finished()
-                && let Ok(loads) = cluster.json("/status?key=health.loads")
+                && let Ok(health) = cluster.json("/status?key=health")
             {
-                bar.set_message(status::loads(&loads).collect::<Vec<_>>().join("\n"));
+                bar.set_message(status::loads(&health).collect::<Vec<_>>().join("\n"));
                 thread::sleep(POLL_INTERVAL);
             }
         });

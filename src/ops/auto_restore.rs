@@ -186,7 +186,9 @@ impl Task {
         let path = self.database.config().data_dir.join(SCRATCH);
         // A failed attempt may have left the file.
         drop(std::fs::remove_file(&path));
-        let restored = archive::restore(catalog, None, Target::Newest, &path, &mut |_| {
+        let mut progress = self.database.restoring().track_download();
+        let restored = archive::restore(catalog, None, Target::Newest, &path, &mut |step| {
+            progress(step);
             watchdog.reset();
         })?;
         let upload = self

@@ -134,7 +134,13 @@ impl Operations for DatabaseOperations {
                 self.await_default(time).await?;
             }
             let archives = Arc::clone(&self.archives);
-            let download = move || archives.download(&request);
+            let default = self.default.get().cloned();
+            let download = move || match default {
+                Some(default) => {
+                    archives.download(&request, &mut default.restoring().track_download())
+                }
+                None => archives.download(&request, &mut |_| {}),
+            };
             let result = self.limits.downloads.run(download).await;
             result.map_err(|error| match error {
                 archive::Error::OutOfReach(reason) if is_fork => DatabaseError::Invalid(reason),

@@ -166,6 +166,8 @@ pub struct ClusterHealth {
     pub notes: Vec<String>,
     /// The large loads that are running, by the name of their database.
     pub loads: BTreeMap<String, LoadProgress>,
+    /// The progress of each download from the archive, as text.
+    pub downloads: Vec<String>,
     /// The failing checks of all members, most severe first.
     pub findings: Vec<Finding>,
     /// The checks that have no result yet. The cluster is not known to be healthy until they have.

@@ -1,5 +1,6 @@
 //! The state of the threads that all databases of a host share.
 
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
@@ -20,6 +21,7 @@ pub struct HostHealth {
     next_checkpoint: Mutex<Option<Instant>>,
     inline_reads: Mutex<usize>,
     inline_read_ended: Condvar,
+    downloads: Mutex<Vec<Weak<Mutex<String>>>>,
 }
 
 /// Counts a query that runs on a worker thread of an async runtime.
@@ -29,6 +31,22 @@ impl HostHealth {
     /// Has the calling thread's later calls to the disk watched on behalf of all databases.
     pub fn attach_thread(&self) {
         self.disk_calls.attach_thread();
+    }
+
+    /// Lists a download from the archive until the result, which sets its progress, is dropped.
+    pub fn track_download(&self) -> impl FnMut(&str) + Send + use<> {
+        let progress = Arc::new(Mutex::new("starting".to_owned()));
+        let mut downloads = self.downloads.lock();
+        downloads.retain(|download| download.strong_count() > 0);
+        downloads.push(Arc::downgrade(&progress));
+        move |step| step.clone_into(&mut progress.lock())
+    }
+
+    /// The progress of each running download.
+    pub fn downloads(&self) -> Vec<String> {
+        let downloads = self.downloads.lock();
+        let running = downloads.iter().filter_map(Weak::upgrade);
+        running.map(|progress| progress.lock().clone()).collect()
     }
 
     /// The calls to the disk that have not returned.

@@ -156,10 +156,10 @@ impl Assessor {
     ) -> ClusterHealth {
         let mut checks = self.default.monitor().health();
         checks.verifications = evidence.values().find_map(|node| node.verifications);
-        checks.loads = evidence
-            .values()
-            .flat_map(|node| node.loads.clone())
-            .collect();
+        for node in evidence.values() {
+            checks.loads.extend(node.loads.clone());
+            checks.downloads.extend(node.downloads.clone());
+        }
         let scrubs = nodes.0.keys().map(|name| evidence.get(name)?.scrubs);
         checks.scrubs = scrubs
             .reduce(|all, ages| Some(ScrubAges::merge(all?, ages?)))

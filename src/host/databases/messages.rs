@@ -343,6 +343,9 @@ pub(crate) struct Evidence {
     /// The loads that the node is replicating, by the name of their database.
     #[serde(default)]
     pub(crate) loads: BTreeMap<String, LoadProgress>,
+    /// The progress of each download from the archive.
+    #[serde(default)]
+    pub(crate) downloads: Vec<String>,
 }
 
 /// A failing check of a named database.

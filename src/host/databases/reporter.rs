@@ -129,6 +129,7 @@ impl Reporter {
             replicas,
             capacity: self.default.restoring().capacity(),
             loads: self.loads(),
+            downloads: self.default.restoring().downloads(),
             scrubs: self.scrub_ages(),
             occupants: (open.len() >= self.open_max).then(|| occupants.collect()),
         }

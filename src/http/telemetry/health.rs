@@ -125,6 +125,7 @@ pub(crate) fn section(health: &ClusterHealth) -> Value {
         "reasons": Value::from_iter(reasons),
         "stop": stop.collect::<Value>(),
         "loads": health.loads,
+        "downloads": health.downloads,
         "notes": health.notes,
         "status": health.severity().map_or(passing, Severity::name),
         "pending": pending.collect::<Vec<_>>(),

@@ -33,13 +33,17 @@ pub(super) struct Archives {
 }
 
 impl Archives {
-    pub(super) fn download(&self, request: &Download) -> Result<Option<Downloaded>, Error> {
+    pub(super) fn download(
+        &self,
+        request: &Download,
+        progress: &mut dyn FnMut(&str),
+    ) -> Result<Option<Downloaded>, Error> {
         let own = timelines(self.own()?, request.source)?;
-        let mut downloaded = restore(own.as_ref(), request)?;
+        let mut downloaded = restore(own.as_ref(), request, progress)?;
         if let Some(group) = request.successor {
             if downloaded.is_none() {
                 let source = timelines(self.source()?, request.source)?;
-                downloaded = restore(source.as_ref(), request)?;
+                downloaded = restore(source.as_ref(), request, progress)?;
             }
             record_successor(Ok(own), group);
         }
@@ -238,14 +242,18 @@ fn timelines(root: Option<Store>, uuid: Option<DatabaseId>) -> Result<Option<Cat
     Ok(Some(Catalog::load(&store.cached())?).filter(|catalog| !catalog.tips().is_empty()))
 }
 
-fn restore(catalog: Option<&Catalog>, request: &Download) -> Result<Option<Downloaded>, Error> {
+fn restore(
+    catalog: Option<&Catalog>,
+    request: &Download,
+    progress: &mut dyn FnMut(&str),
+) -> Result<Option<Downloaded>, Error> {
     let Some((catalog, id)) = catalog.zip(catalog.map_or(Ok(None), restorable)?) else {
         return Ok(None);
     };
     let time = request.at.map(timestamp::of);
     let target = time.map_or(Target::Newest, Target::Time);
     let target = request.index.map_or(target, Target::Index);
-    let restored = archive::restore(catalog, Some(id), target, &request.path, &mut |_| {})?;
+    let restored = archive::restore(catalog, Some(id), target, &request.path, progress)?;
     let url = catalog.choose(Some(id))?.store.url();
     let warnings = restored.warnings;
     let last_commit = timestamp::text(restored.time);

@@ -124,6 +124,17 @@ impl Restoring<'_> {
         self.slot.cell.get()?.store.watches.load_progress()
     }
 
+    /// Shows a download in the status until the result, which sets its progress, is dropped.
+    pub fn track_download(self) -> impl FnMut(&str) + Send + use<> {
+        self.slot.health.host.track_download()
+    }
+
+    /// The progress of this node's downloads from the archive, for all databases.
+    #[must_use]
+    pub fn downloads(self) -> Vec<String> {
+        self.slot.health.host.downloads()
+    }
+
     /// Judges the volume of the default database. Reads memory only.
     #[must_use]
     pub fn capacity(self) -> Capacity {

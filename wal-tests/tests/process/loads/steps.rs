@@ -10,7 +10,8 @@ use wal_tests::client::Snapshot;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::mount::Mount;
 use wal_tests::process::run;
-use wal_tests::{marked, scratch};
+use wal_tests::stalling_disk::{Calls, Stall};
+use wal_tests::{databases, marked, scratch};
 
 use super::{Node, assert_contains, client, sqlite3};
 
@@ -255,4 +256,41 @@ fn vacuum_request_that_times_out_before_its_commit_is_not_committed() {
     assert_contains(&response.unwrap().body, "not committed");
     node.execute("INSERT INTO t VALUES(1)");
     assert_ne!(node.rows("PRAGMA freelist_count"), json!([[0]]));
+}
+
+#[test]
+fn status_shows_a_download_from_the_archive() {
+    let dir = scratch::in_memory();
+    let url = format!("file://{}", dir.path().join("archive").display());
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &["-archive", &url]);
+    if !cluster.use_stalling_disks() {
+        return;
+    }
+    cluster.start_all(&Formation::Join);
+    let host = cluster.address(0).to_owned();
+    databases::execute(&host, "default", "CREATE TABLE t AS SELECT 1");
+    assert!(
+        run(&["status", "-host", &host, "-wait-seconds=60"])
+            .status
+            .success()
+    );
+    assert!(cluster.stop(0).success());
+    fs::remove_dir_all(cluster.data_dir(0)).unwrap();
+    cluster
+        .arguments(0)
+        .insert(0, format!("-auto-restore={url}"));
+    cluster.disk(0).add(Stall {
+        calls: Calls::Metadata,
+        path: cluster.data_dir(0).join("scratch-auto-restore-wal"),
+        delay: None,
+    });
+    cluster.start_node(0);
+    for is_downloading in [true, false] {
+        cluster.wait("the status", |_| {
+            let status = format!("{:?}", run(&["status", "-host", &host]));
+            let is_shown = status.contains("Downloading from the archive");
+            (is_shown == is_downloading).then_some(()).ok_or(status)
+        });
+        cluster.disk(0).set(None);
+    }
 }
