@@ -243,7 +243,8 @@ pub(crate) struct ServeFlags {
     #[arg(long, value_name = "SIZE", default_value = "1GiB", value_parser = parse_size::<u64>)]
     pub(crate) log_catch_up: u64,
     /// Maximum growth of the WAL while a snapshot is held for a backup or a lagging node. Above
-    /// this the snapshot is released, and a transfer to a node continues from a newer one.
+    /// both this and a quarter of the database, the snapshot is released, and a transfer to a node
+    /// continues from a newer one.
     #[arg(long, value_name = "SIZE", default_value = "1GiB", value_parser = parse_size::<u64>)]
     pub(crate) snapshot_wal_max: u64,
     /// Size of a Raft log segment file. The log is purged in whole segments.

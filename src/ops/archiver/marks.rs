@@ -42,7 +42,8 @@ impl Context {
         let url = self.store.url();
         format!(
             "The leader takes a new snapshot if one is needed. Run `wallaby verify '{url}'` to see \
-             what can be restored, find the cause, then run `wallaby archive acknowledge '{url}'`."
+             what can be restored, find the cause, then run `wallaby archive acknowledge '{url}'`, \
+             and verify again."
         )
     }
 }
