@@ -108,12 +108,9 @@ const VACUUM: Task = Task {
     failed: NodeCounter::AutoVacuumsFailed,
 };
 
-/// The mask selects: run `ANALYZE` where it helps (0x2), limit its run time (0x10), and consider
-/// all tables (0x10000). By default the pragma considers only tables that its own connection has
-/// queried, and the writer connection does not serve queries.
 const OPTIMIZE: Task = Task {
     name: "PRAGMA optimize",
-    sql: "PRAGMA optimize(0x10012)",
+    sql: "PRAGMA optimize",
     done: NodeCounter::AutoOptimizes,
     failed: NodeCounter::AutoOptimizesFailed,
 };

@@ -40,6 +40,7 @@ mod loads;
 mod maintenance;
 mod mount_registry;
 mod mounts;
+mod own_queries;
 mod reads;
 mod replica;
 mod restore;

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `link` | what the exchanges with one mount share |
 //! | `follow` | sends commits and snapshots |
+//! | `statistics` | publishes the results of a program's ANALYZE |
 //! | `write` | lends the write lock, and commits submitted pages |
 //! | `lease` | decides which mount runs its command |
 //! | `connection` | accepts a mount, and runs the exchanges while this node leads |
@@ -12,6 +13,7 @@ mod connection;
 mod follow;
 mod lease;
 mod link;
+mod statistics;
 mod write;
 
 use std::sync::Arc;
@@ -23,6 +25,7 @@ use tokio::sync::{Mutex, Notify};
 use crate::feed::Changes;
 use crate::mount_registry::{Claim, MountRegistry};
 use crate::mounts::lease::Tenure;
+use crate::mounts::statistics::StatisticsWatch;
 use crate::restore::Restore;
 use crate::settings_leader::SettingsLeader;
 use consensus::Consensus;
@@ -82,6 +85,7 @@ pub(crate) struct Mounts {
     tenure: Mutex<Tenure>,
     /// Wakes the standbys when the holder yields.
     yielded: Notify,
+    statistics: StatisticsWatch,
 }
 
 impl Mounts {
@@ -117,6 +121,7 @@ impl Mounts {
             control_capacity: Pool::new(0).reserving(env.options.memory.mounts()).share(),
             tenure: Mutex::new(Tenure::renewed()),
             yielded: Notify::new(),
+            statistics: StatisticsWatch::new(),
         })
     }
 

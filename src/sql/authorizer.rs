@@ -106,6 +106,8 @@ pub(crate) struct Guard {
     pub(crate) has_written: AtomicBool,
     /// Whether a statement may have created a temporary object since the flag was cleared.
     pub(crate) has_used_temp: AtomicBool,
+    /// Whether a statement may have changed the planner's statistics since the flag was cleared.
+    pub(crate) has_changed_statistics: AtomicBool,
     /// Whether a statement is running, as opposed to being compiled.
     is_running: AtomicBool,
     ignored_database_list: AtomicBool,
@@ -145,6 +147,7 @@ impl Guard {
             session_changes: Mutex::default(),
             has_written: AtomicBool::new(false),
             has_used_temp: AtomicBool::new(false),
+            has_changed_statistics: AtomicBool::new(false),
             is_running: AtomicBool::new(false),
             ignored_database_list: AtomicBool::new(false),
             compares_polygons: AtomicBool::new(false),
@@ -431,8 +434,13 @@ impl Guard {
             | ffi::SQLITE_DELETE
             | ffi::SQLITE_DROP_TABLE => action.first,
             ffi::SQLITE_ALTER_TABLE => action.second,
+            ffi::SQLITE_ANALYZE => Some(&b"sqlite_stat1"[..]),
             _ => return,
         };
+        if self.mode() == Mode::Write && table.is_some_and(|name| name.starts_with(b"sqlite_stat"))
+        {
+            self.has_changed_statistics.store(true, Ordering::Relaxed);
+        }
         if let Some(tables) = &mut *self.written_tables.lock() {
             tables.insert(text(table).to_ascii_lowercase());
         }

@@ -70,6 +70,15 @@ impl Control {
         Ok(connection.execute_batch(&format!("PRAGMA main.schema_version={version}"))?)
     }
 
+    /// Makes every connection, on all nodes and mounts, reload the planner's statistics after the
+    /// commit. SQLite reads them only with the schema. A write transaction must be open.
+    pub(crate) fn publish_statistics(&self, connection: &Connection) -> Result<(), Failure> {
+        self.guard.set_mode(Mode::Server);
+        let version: i32 =
+            connection.query_row("PRAGMA main.schema_version", (), |row| row.get(0))?;
+        Ok(connection.pragma_update(Some("main"), "schema_version", version.wrapping_add(1))?)
+    }
+
     /// Begins the transaction of a batch.
     pub(crate) fn begin_immediate(&mut self) -> Result<(), Failure> {
         run(&self.guard, &mut self.begin_immediate)?;

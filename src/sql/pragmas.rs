@@ -19,6 +19,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::denial::Denial;
+use super::tokens::{self, Token, Tokens};
 
 /// How a pragma is handled.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -131,19 +132,51 @@ impl Flags {
     }
 }
 
+/// The lower-case name of the pragma with which `sql` begins, and the value that it assigns.
+pub(crate) fn parse(sql: &str) -> Option<(String, Option<&str>)> {
+    let mut tokens = Tokens::new(sql);
+    let first = tokens.find(|token| *token != Token::Symbol(b';'))?;
+    let (name, next, mut rest) = first.is_word("PRAGMA").then(|| tokens::pragma(tokens))??;
+    let is_assigned = matches!(next, Some(Token::Symbol(b'=' | b'(')));
+    let value = match rest.find(|token| *token != Token::Symbol(b'+')) {
+        Some(Token::Word(value) | Token::Quoted(value)) => Some(value),
+        // As in SQLite, a negative number is false, and no timeout.
+        Some(Token::Symbol(b'-')) => Some("0"),
+        _ => None,
+    };
+    Some((name, value.filter(|_| is_assigned)))
+}
+
+/// If `sql` begins with `PRAGMA optimize`, returns the same pragma for all tables. SQLite would
+/// consider only those that the write connection has queried.
+pub(crate) fn optimize_all_tables(sql: &str) -> Option<String> {
+    const ANALYZE: i32 = 0x2;
+    const ALL_TABLES: i32 = 0x1_0000;
+    const DEFAULT: i32 = 0xfffe;
+    let (_, value) = parse(sql).filter(|(name, _)| name == "optimize")?;
+    let mask = value.map_or(Some(DEFAULT), |value| {
+        leading_integer(&value.to_ascii_lowercase())
+    })?;
+    (mask & ANALYZE != 0).then(|| format!("PRAGMA optimize({})", mask | ALL_TABLES))
+}
+
 /// Parses a boolean as SQLite does: the low byte of a leading unsigned integer, or a keyword.
 pub(crate) fn is_on(value: &str) -> bool {
     let value = value.trim_matches(['\'', '"']).to_ascii_lowercase();
+    match leading_integer(&value) {
+        Some(number) => number & 0xff != 0,
+        None => ["on", "yes", "true"].contains(&value.as_str()),
+    }
+}
+
+fn leading_integer(value: &str) -> Option<i32> {
     let (digits, radix) = value
         .strip_prefix("0x")
-        .map_or((&*value, 10), |hex| (hex, 16));
+        .map_or((value, 10), |hex| (hex, 16));
     let digits = digits
         .split(|character: char| !character.is_digit(radix))
         .next();
-    match i32::from_str_radix(digits.unwrap_or_default(), radix) {
-        Ok(number) => number & 0xff != 0,
-        Err(_) => ["on", "yes", "true"].contains(&value.as_str()),
-    }
+    i32::from_str_radix(digits?, radix).ok()
 }
 
 /// Pragmas that only return a result when given no value. FTS and R-Tree also use some of them.

@@ -12,10 +12,10 @@ use rusqlite::{Connection, ffi};
 
 use super::failure::Failure;
 use super::long_literals;
-use super::pragmas::is_on;
+use super::pragmas::{self, is_on};
 use super::schema::prepare;
 use super::splitter::Splitter;
-use super::tokens::{self, Keyword, Token, Tokens};
+use super::tokens::{self, Keyword, Tokens};
 use super::validate::ValidationError;
 use super::values::Statement;
 use pages::Error;
@@ -152,14 +152,9 @@ fn with_foreign_key_actions(
 
 /// The value that a statement assigns to `PRAGMA foreign_keys`.
 fn foreign_keys_pragma(sql: &str) -> Option<bool> {
-    let mut tokens = Tokens::new(sql);
-    tokens.next().filter(|token| token.is_word("PRAGMA"))?;
-    let (_, _, mut rest) = tokens::pragma(tokens)
-        .filter(|(name, ..)| matches!(name.as_str(), "foreign_keys" | "request_foreign_keys"))?;
-    rest.find_map(|token| match token {
-        Token::Word(value) | Token::Quoted(value) => Some(is_on(value)),
-        Token::Symbol(_) => None,
-    })
+    let (name, value) = pragmas::parse(sql)?;
+    let is_match = matches!(name.as_str(), "foreign_keys" | "request_foreign_keys");
+    value.filter(|_| is_match).map(is_on)
 }
 
 /// Dumps from sqlite3, rqlite and earlier versions of Wallaby clear `sqlite_sequence` even if they

@@ -34,6 +34,7 @@ use super::limits::Limits;
 use super::linear;
 use super::parameters;
 use super::patterns;
+use super::pragmas;
 use super::raw::{self, Prepared};
 use super::result_rows::{self, RowFormat};
 use super::result_space::ResultSpace;
@@ -488,11 +489,15 @@ impl Executor {
             self.guard.set_mode(mode);
             compiled = protection::compile(connection, &self.guard, sql, offset);
         }
-        if let Ok((prepared, _)) = &mut compiled
+        if let Ok((prepared, end)) = &mut compiled
             && keyword == Keyword::Pragma
-            && self.guard.has_ignored_database_list()
         {
-            *prepared = Prepared::new(connection, DATABASES, 0)?.0;
+            let text = String::from_utf8_lossy(&sql.to_bytes()[offset..*end]);
+            if self.guard.has_ignored_database_list() {
+                *prepared = Prepared::new(connection, DATABASES, 0)?.0;
+            } else if let Some(text) = pragmas::optimize_all_tables(&text) {
+                *prepared = Prepared::new(connection, &terminate(&text)?, 0)?.0;
+            }
         }
         if let Ok((prepared, end)) = &mut compiled
             && keyword == Keyword::Define

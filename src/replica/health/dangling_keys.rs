@@ -3,7 +3,7 @@
 //! DROP TABLE is not blocked by such references, and libSQL's protocol cannot carry a warning. A
 //! rebuild leaves them for a moment, so only a schema that has stopped changing is checked.
 
-use super::schema_read::read;
+use crate::own_queries::read;
 use consensus::Consensus;
 use runtime::checks::{Check, Problem};
 use runtime::health::Health;

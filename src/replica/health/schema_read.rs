@@ -6,12 +6,11 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
-
+use crate::own_queries::read;
 use runtime::checks::{Check, Problem};
 use runtime::health::Health;
 use runtime::timers::Timer;
-use sql::{CancelToken, Readers, RequestKind, RqliteProgram, StatementResult, Value};
+use sql::Value;
 use store::disk_space::DiskSpace;
 use store::watches::Watches;
 
@@ -63,28 +62,6 @@ pub(super) async fn monitor(health: &Health, watches: &Watches, disk_space: &Dis
     }
 }
 
-/// Runs queries, and returns the first value of the last one or the message of the failure.
-pub(super) async fn read(readers: &Readers, queries: &[&str]) -> Result<Option<Value>, String> {
-    let mut request = RqliteProgram::of_sql(RequestKind::Query, queries.iter().copied());
-    request.statement_timeout = Some(STATEMENT_TIMEOUT);
-    let (sender, reply) = oneshot::channel();
-    let done = Box::new(move |reply| drop(sender.send(reply)));
-    let submitted = readers.submit(request.into(), CancelToken::default(), done);
-    submitted.map_err(|full| full.to_string())?;
-    let reply = reply.await.map_err(|_| "the readers have stopped")?;
-    let mut last_value = None;
-    for outcome in reply.outcomes {
-        match outcome.result {
-            StatementResult::Failed(error) => return Err(error.message),
-            StatementResult::Rows(rows) => last_value = rows.values.iter().flatten().next(),
-            _ => {}
-        }
-    }
-    reply
-        .error
-        .map_or(Ok(last_value), |error| Err(error.message))
-}
-
 fn problem(error: &str) -> Problem {
     Problem::critical(
         format!("The node cannot read the schema of its database: {error}."),
@@ -99,7 +76,5 @@ const STATEMENTS: [&str; 2] = [
     "PRAGMA freelist_count",
 ];
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Ends the read of a schema that never ends, which would block checkpoints even after a load.
-const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A page may be under repair, or memory short for a moment.
 const FAILURES_MIN: u32 = 3;

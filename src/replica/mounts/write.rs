@@ -28,6 +28,10 @@ pub(super) async fn serve(
     link: &Link<'_>,
     mut messages: mpsc::Receiver<MountMessage>,
 ) -> Result<Infallible, Disconnect> {
+    let mounts = link.mounts;
+    mounts
+        .statistics
+        .start(&mounts.tasks, &mounts.watches, &mounts.writes);
     loop {
         // Any other message was sent before the mount learned that it had lost the lock.
         if let MountMessage::Lock { reclaims } = messages.recv().await.ok_or(Disconnect::Closed)? {
@@ -177,6 +181,7 @@ async fn commit(
         Ok(None) => return Err(LeaderError::NotLeader.into()),
         Ok(Some(index)) => {
             *own_index = index;
+            link.mounts.statistics.record_commit();
             link.registration.update(|mount| {
                 mount.writes = true;
                 mount.rejection = None;

@@ -1,8 +1,7 @@
 //! Emulates the pragmas that applications send when they connect, and that cannot take effect on a
 //! shared connection. Where SQLite returns a row, so must the session: drivers read it.
 
-use crate::pragmas::is_on;
-use crate::tokens::{self, Token, Tokens};
+use crate::pragmas::{is_on, parse};
 
 /// Settings whose assignment returns the value that is in effect afterwards.
 const REPORTED: [&str; 8] = [
@@ -15,21 +14,6 @@ const REPORTED: [&str; 8] = [
     "threads",
     "wal_autocheckpoint",
 ];
-
-/// The name of the pragma `sql`, and the value that it assigns.
-fn parse(sql: &str) -> Option<(String, Option<&str>)> {
-    let mut tokens = Tokens::new(sql);
-    tokens.find(|token| token.is_word("PRAGMA"));
-    let (name, next, mut rest) = tokens::pragma(tokens)?;
-    let is_assigned = matches!(next, Some(Token::Symbol(b'=' | b'(')));
-    let value = match rest.find(|token| *token != Token::Symbol(b'+')) {
-        Some(Token::Word(value) | Token::Quoted(value)) => Some(value),
-        // As in SQLite, a negative number is false, and no timeout.
-        Some(Token::Symbol(b'-')) => Some("0"),
-        _ => None,
-    };
-    Some((name, value.filter(|_| is_assigned)))
-}
 
 /// The value that the pragma `sql` assigns to `query_only`, if any.
 pub(super) fn query_only(sql: &str) -> Option<bool> {

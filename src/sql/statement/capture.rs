@@ -1,5 +1,7 @@
 //! The executor's calls to change capture, and its checks and records of schema changes.
 
+use std::sync::atomic::Ordering;
+
 use rusqlite::{Connection, ffi};
 
 use super::{Executor, Scope, SubStatement, schema_check};
@@ -55,7 +57,12 @@ impl Executor {
                 self.settings.reset_like(connection)?;
                 schema_check::load(connection, &mut self.control)?;
             }
+            let has_changed_statistics = &self.guard.has_changed_statistics;
+            if has_changed_statistics.load(Ordering::Relaxed) {
+                self.control.publish_statistics(connection)?;
+            }
             self.control.commit()?;
+            has_changed_statistics.store(false, Ordering::Relaxed);
             if self.tracker.has_changes() {
                 self.control.begin_immediate()?;
                 self.control.touch(connection)?;

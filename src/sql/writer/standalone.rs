@@ -227,6 +227,16 @@ impl Writer {
         let end_failure = self.executor.time_limit_failure().or(end_result.err());
         reply.error = end_failure.map(Into::into);
         let is_rejected = failure.is_some_and(|failure| failure.code == ffi::SQLITE_IOERR_FSYNC);
+        // An ANALYZE in this text has committed by itself. If this fails, the next commit does it.
+        if !is_rejected
+            && self
+                .executor
+                .guard
+                .has_changed_statistics
+                .load(Ordering::Relaxed)
+        {
+            self.touch(connection);
+        }
         (reply, is_rejected)
     }
 }
