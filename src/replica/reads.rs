@@ -186,8 +186,15 @@ impl Reads {
             let (sender, read) = oneshot::channel();
             let guard = self.health.panic_guard("a reader");
             let done = Box::new(move |read| drop((guard, sender.send(read))));
+            let timeout = deadline.saturating_duration_since(Instant::now());
             readers
-                .submit_read(Arc::clone(&program), None, cancel_token.clone(), done)
+                .submit_read(
+                    Arc::clone(&program),
+                    None,
+                    cancel_token.clone(),
+                    timeout,
+                    done,
+                )
                 .map_err(|full| RequestError::Overloaded(full.to_string()))?;
             match Box::pin(disk.unless_hung(await_reader(deadline, read))).await?? {
                 Ok(read) => return Ok(read),

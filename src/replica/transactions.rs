@@ -295,7 +295,8 @@ impl TransactionService {
                     finish_read(job, read);
                 });
                 // If the queue is full, the job is dropped, which ends the transaction.
-                let _ = readers.submit_read(program, Some(held), cancel_token, done);
+                let _ =
+                    readers.submit_read(program, Some(held), cancel_token, Duration::ZERO, done);
             }
             (Target::Reader(_) | Target::Ended, _) => {}
         }

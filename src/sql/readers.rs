@@ -16,6 +16,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
 
 use super::cancellation::CancelToken;
 use super::extensions::Extensions;
@@ -125,13 +126,31 @@ impl Readers {
         program: Arc<Program>,
         cancel_token: CancelToken,
         work: Work,
+        timeout: Duration,
     ) -> Result<(), QueueFull> {
         self.source.options.threads.enqueue(Job {
             source: Arc::clone(&self.source),
             program,
             cancel_token,
             work,
+            submitted_at: Instant::now(),
+            timeout,
         })
+    }
+
+    /// Delays new long queries `until` a time, so that the WAL can restart. `None` ends that.
+    pub fn drain(&self, until: Option<Instant>) {
+        self.source.options.threads.drain(self.source.lane, until);
+    }
+
+    /// Whether each running query ends or is preempted within a tenth of a second.
+    #[must_use]
+    pub fn is_drained(&self) -> bool {
+        !self
+            .source
+            .options
+            .threads
+            .has_unlimited_jobs(self.source.lane)
     }
 
     /// Returns the current utilization, which excludes the fast path.

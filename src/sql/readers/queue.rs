@@ -9,6 +9,9 @@
 //! threads. Each database may therefore exceed the maximum by one time slice, and by one long
 //! query, so that the endless queries of others cannot starve it. A runaway (`watchdog.rs`) counts
 //! only for its own database.
+//!
+//! Long queries that overlap keep the WAL from restarting. The checkpointer then *drains* the lane:
+//! each new query gets only a time slice, and a longer one waits as far as its timeout allows.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -53,6 +56,9 @@ struct Lane {
     /// Queries that were preempted after their time slice.
     long: VecDeque<Job>,
     running: Running,
+    drains_until: Option<Instant>,
+    /// How long the longest recent job has run, and until when that counts as recent.
+    longest: Option<(Duration, Instant)>,
     /// Interrupts the running statements, and rejects further jobs.
     shutdown: Arc<AtomicBool>,
 }
@@ -78,6 +84,9 @@ pub(super) struct Job {
     pub(super) program: Arc<Program>,
     pub(super) cancel_token: CancelToken,
     pub(super) work: Work,
+    pub(super) submitted_at: Instant,
+    /// Limits only the wait for the lane to drain.
+    pub(super) timeout: Duration,
 }
 
 pub(super) enum Work {
@@ -108,6 +117,16 @@ impl ReadQueue {
             lane.jobs.drain(..).chain(lane.long.drain(..)).collect()
         };
         self.change_lane(id, close).unwrap_or_default()
+    }
+
+    pub(super) fn drain(&mut self, id: LaneId, until: Option<Instant>) {
+        self.change_lane(id, |lane| lane.drains_until = until);
+    }
+
+    pub(super) fn has_unlimited_jobs(&self, id: LaneId) -> bool {
+        self.lanes
+            .get(&id)
+            .is_some_and(|lane| lane.running.unlimited > 0)
     }
 
     /// Removes a closed lane. Returns `false` if one of its jobs is still running.
@@ -159,7 +178,7 @@ impl ReadQueue {
         let (turn, limit) = self.next_turn()?;
         let id = self.turns.remove(turn)?;
         let lane = self.lanes.get_mut(&id)?;
-        let long = (limit == TimeLimit::Unlimited).then(|| lane.long.pop_front());
+        let long = (limit == TimeLimit::Unlimited).then(|| lane.long.remove(lane.next_long()?));
         let job = long.flatten().or_else(|| lane.jobs.pop_front())?;
         if lane.waiting() > 0 {
             self.turns.push_back(id);
@@ -172,9 +191,13 @@ impl ReadQueue {
     }
 
     /// Notes the end of a job that [`Self::take`] returned with `limit`.
-    pub(super) fn finish(&mut self, id: LaneId, limit: TimeLimit) {
+    pub(super) fn finish(&mut self, id: LaneId, limit: TimeLimit, started: Instant) {
+        let now = Instant::now();
         self.running.finish(limit);
-        self.change_lane(id, |lane| lane.running.finish(limit));
+        self.change_lane(id, |lane| {
+            lane.running.finish(limit);
+            lane.record_run(now - started, now);
+        });
     }
 
     /// Whether a job may start now.
@@ -218,8 +241,12 @@ impl ReadQueue {
             return None;
         }
         let running = lane.running.without_runaways(Some(tenant));
-        let own = running.limit_within(own_max)?;
-        if running.unlimited == 0 && !lane.long.is_empty() {
+        let mut own = running.limit_within(own_max)?;
+        let has_long = lane.next_long().is_some();
+        if !has_long && lane.is_draining() {
+            own = TimeLimit::TimeSlice;
+        }
+        if running.unlimited == 0 && has_long {
             return Some(TimeLimit::Unlimited);
         }
         let extra = (running.all == running.unlimited).then_some(TimeLimit::TimeSlice);
@@ -250,6 +277,39 @@ impl ReadQueue {
 }
 
 impl Lane {
+    fn is_draining(&self) -> bool {
+        self.drains_until
+            .is_some_and(|until| Instant::now() < until)
+    }
+
+    /// A query must keep most of its `timeout`, and enough to be as slow as recent ones.
+    fn delay_max(&self, timeout: Duration) -> Duration {
+        let longest = self
+            .longest
+            .map(|(time, _)| time)
+            .filter(|time| *time < timeout);
+        timeout
+            .saturating_sub(longest.unwrap_or_default() * 5 / 4)
+            .min(timeout / 3)
+    }
+
+    fn record_run(&mut self, time: Duration, now: Instant) {
+        if self
+            .longest
+            .is_none_or(|(longest, until)| time > longest || now > until)
+        {
+            self.longest = Some((time, now + time * 3));
+        }
+    }
+
+    /// The offset of the first long query that may start.
+    fn next_long(&self) -> Option<usize> {
+        let drains_at = self.is_draining().then(Instant::now);
+        self.long.iter().position(|job| {
+            drains_at.is_none_or(|now| job.submitted_at + self.delay_max(job.timeout) <= now)
+        })
+    }
+
     fn waiting(&self) -> usize {
         self.jobs.len() + self.long.len()
     }
@@ -299,3 +359,23 @@ const RESERVED_THREAD_RATIO: usize = 8;
 const BESIDE_RUNAWAYS_MAX: usize = 2;
 /// Long enough for almost all queries, and short enough that preemption wastes little work.
 const TIME_SLICE: Duration = Duration::from_millis(100);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drain_leaves_a_query_the_time_that_recent_ones_took() {
+        let (mut lane, start, seconds) = (Lane::default(), Instant::now(), Duration::from_secs);
+        for (ended_at, time, delay) in [
+            (0, 1, 10),
+            (20, 20, 5),
+            (21, 1, 5),
+            (99, 1, 10),
+            (99, 90, 10),
+        ] {
+            lane.record_run(seconds(time), start + seconds(ended_at));
+            assert_eq!(lane.delay_max(seconds(30)), seconds(delay));
+        }
+    }
+}

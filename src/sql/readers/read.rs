@@ -5,7 +5,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::queue::{Job, TimeLimit, Work};
 use super::{QueueFull, Readers};
@@ -56,7 +56,8 @@ impl Readers {
     /// Queues a program, on `held` if its session has a connection, and calls `done` on a pool
     /// thread. The program cannot write, regardless of its kind. If it is cancelled, `done` is
     /// dropped or receives a reply with an interrupt error. If the job panics, its connection is
-    /// closed, and `done` is dropped while the thread unwinds.
+    /// closed, and `done` is dropped while the thread unwinds. [`Self::drain`] delays the program
+    /// by a part of the caller's `timeout`.
     ///
     /// # Errors
     ///
@@ -66,9 +67,10 @@ impl Readers {
         program: Arc<Program>,
         held: Option<HeldReader>,
         cancel_token: CancelToken,
+        timeout: Duration,
         done: Box<dyn FnOnce(ReadResult) + Send>,
     ) -> Result<(), QueueFull> {
-        self.enqueue(program, cancel_token, Work::Read(held, done))
+        self.enqueue(program, cancel_token, Work::Read(held, done), timeout)
     }
 
     /// Like [`Self::submit_read`], but reports a corrupt page as the error of the reply.
@@ -87,7 +89,13 @@ impl Readers {
             Reply::failed(StepError::new(ErrorCode::CORRUPT, message))
         };
         let done = move |read: ReadResult| done(read.map_or_else(corrupt, |(reply, _)| reply));
-        self.submit_read(Arc::new(program), None, cancel_token, Box::new(done))
+        self.submit_read(
+            Arc::new(program),
+            None,
+            cancel_token,
+            Duration::ZERO,
+            Box::new(done),
+        )
     }
 
     /// Runs a program on the calling thread if the same SQL completed quickly before. A handoff to
@@ -120,7 +128,7 @@ impl Readers {
         cancel_token: CancelToken,
         done: Box<dyn FnOnce(bool) + Send>,
     ) -> Result<(), QueueFull> {
-        self.enqueue(program, cancel_token, Work::Classify(done))
+        self.enqueue(program, cancel_token, Work::Classify(done), Duration::ZERO)
     }
 
     /// Opens a read transaction on the latest committed state, which continues a transaction that

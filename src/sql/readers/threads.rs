@@ -124,6 +124,15 @@ impl ReaderThreads {
         Ok(())
     }
 
+    pub(super) fn drain(&self, lane: LaneId, until: Option<Instant>) {
+        self.pool().queue.lock().drain(lane, until);
+        self.pool().arrived.notify_one();
+    }
+
+    pub(super) fn has_unlimited_jobs(&self, lane: LaneId) -> bool {
+        self.pool().queue.lock().has_unlimited_jobs(lane)
+    }
+
     pub(super) fn load(&self, lane: LaneId) -> ReadersLoad {
         self.pool().queue.lock().load(lane)
     }
@@ -225,6 +234,7 @@ impl Pool {
     /// Runs a job, and requeues it if it is preempted.
     fn run(&self, job: Job, limit: TimeLimit) {
         let lane = job.source.lane;
+        let started = Instant::now();
         // Unwinding drops the job's connection and its callback, from which its owner learns of the
         // panic. The panic hook has logged it.
         let _ = catch_unwind(AssertUnwindSafe(|| {
@@ -238,7 +248,7 @@ impl Pool {
         }));
         // Closing a connection calls back too, and the next job may be another database's.
         let _ = catch_unwind(pages::resume_callback_panic);
-        self.queue.lock().finish(lane, limit);
+        self.queue.lock().finish(lane, limit, started);
         self.finished.notify_all();
     }
 

@@ -12,10 +12,12 @@
 //! A very long WAL is *flooded*. Large transactions then wait for the checkpoint, and each other
 //! one is followed by steps in proportion to its own size, so that the checkpoint catches up.
 
+mod drain;
 mod schedule;
 
 use std::time::{Duration, Instant};
 
+use self::drain::Drain;
 use super::super::applied_state::AppliedLogState;
 use super::CheckpointError;
 use super::recorder::{Recorder, Requester, Save};
@@ -54,6 +56,7 @@ pub(super) struct Checkpointer<'a> {
     options: &'a DatabaseConfig,
     recorder: Recorder,
     next: Next,
+    drain: Drain,
     /// When the entry count was last checked.
     counted: Option<Instant>,
     /// The start that the host has assigned to the checkpoint of an idle replica.
@@ -116,6 +119,7 @@ impl<'a> Checkpointer<'a> {
             options: &setup.options,
             recorder: Recorder::new(setup),
             next: Next::Idle,
+            drain: Drain::default(),
             counted: None,
             scheduled_at: None,
             retry_at: None,
@@ -204,7 +208,9 @@ impl<'a> Checkpointer<'a> {
         if self.flush(open) || self.recorder.is_flushing() || self.recorder.is_saving() {
             return Ok(Next::Soon);
         }
-        let wait = if self.is_wal_oversized(open) {
+        let wait = if self.drain.is_drained()
+            || (self.is_wal_oversized(open) && !self.drain.is_running())
+        {
             LONG_WAIT
         } else {
             SHORT_WAIT
@@ -339,11 +345,15 @@ impl<'a> Checkpointer<'a> {
             }
             self.counters.count(NodeCounter::CheckpointChunks);
         }
-        let backfill = match open.database.checkpoint(Checkpoint::Full { wait }) {
+        let backfill = match self.run_checkpoint(open, Checkpoint::Full { wait }) {
             Ok(backfill) => backfill,
             Err(error) => return self.handle_corruption(open, error),
         };
-        let pause = if wait > SHORT_WAIT { BACK_OFF } else { RETRY };
+        let pause = if wait > SHORT_WAIT && !self.drain.is_running() {
+            BACK_OFF
+        } else {
+            RETRY
+        };
         if !backfill.complete {
             return Ok(self.retry_blocked(backfill, pause));
         }
@@ -353,6 +363,18 @@ impl<'a> Checkpointer<'a> {
             self.record_all(open, state, materialized, &encoded)?;
         }
         self.restart_wal(open, wait, pause)
+    }
+
+    /// After a drain, waits long enough for the remaining queries. That takes several attempts,
+    /// because SQLite keeps waiting for a lock that a newer, harmless reader has taken over.
+    fn run_checkpoint(&self, open: &mut Open, kind: Checkpoint) -> Result<Backfill, pages::Error> {
+        let mut backfill = open.database.checkpoint(kind)?;
+        for _ in 1..DRAINED_ATTEMPTS {
+            if backfill.is_held_back && self.drain.is_drained() {
+                backfill = open.database.checkpoint(kind)?;
+            }
+        }
+        Ok(backfill)
     }
 
     /// Records that the main file is complete, and waits until the record is durable.
@@ -400,7 +422,7 @@ impl<'a> Checkpointer<'a> {
         } else {
             Checkpoint::Restart { wait }
         };
-        let backfill = match open.database.checkpoint(kind) {
+        let backfill = match self.run_checkpoint(open, kind) {
             Ok(backfill) => backfill,
             Err(error) => return self.handle_corruption(open, error),
         };
@@ -552,6 +574,8 @@ const FLUSH_BYTES: u64 = 16 << 20;
 const SHORT_WAIT: Duration = Duration::from_millis(5);
 /// The wait for readers once the WAL exceeds four times the checkpoint threshold.
 const LONG_WAIT: Duration = Duration::from_millis(25);
+/// This many long waits outlast the time slice of a query.
+const DRAINED_ATTEMPTS: usize = 6;
 const RETRY: Duration = Duration::from_millis(50);
 const RETRY_REQUESTED: Duration = Duration::from_millis(10);
 const BACK_OFF: Duration = Duration::from_secs(1);

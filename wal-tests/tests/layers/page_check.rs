@@ -73,7 +73,13 @@ fn query(readers: &Readers, sql: &str) -> Result<Reply, pages::CorruptPage> {
     let (send, receive) = mpsc::channel();
     let done = Box::new(move |read| send.send(read).unwrap());
     readers
-        .submit_read(Arc::new(request), None, CancelToken::default(), done)
+        .submit_read(
+            Arc::new(request),
+            None,
+            CancelToken::default(),
+            Duration::ZERO,
+            done,
+        )
         .unwrap();
     let read: sql::ReadResult = receive.recv().unwrap();
     read.map(|(reply, _)| reply)

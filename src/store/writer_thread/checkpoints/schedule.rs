@@ -17,6 +17,7 @@ impl Checkpointer<'_> {
             Next::Now => Duration::ZERO,
             Next::Soon => SOON,
             Next::Later if !self.requesters.is_empty() => RETRY_REQUESTED,
+            _ if self.drain.is_running() => RETRY,
             Next::Later => RETRY_BLOCKED,
             Next::Idle => self
                 .scheduled_at
@@ -30,6 +31,7 @@ impl Checkpointer<'_> {
     pub(in super::super) fn is_settled(&self, open: &Open) -> bool {
         self.health.timers.polling() == Polling::Off
             && self.next == Next::Idle
+            && !self.drain.is_running()
             && !(self.is_behind() && open.wal_bytes() > 0)
             && !is_large(self.disk_space, &open.database)
     }
@@ -63,6 +65,7 @@ impl Checkpointer<'_> {
             self.step(open);
             self.hurry(open);
         }
+        self.drain_readers(open);
         // Large transactions must not wait for a checkpoint that a long reader blocks.
         let is_advancing = self.next != Next::Idle
             && self
@@ -71,6 +74,31 @@ impl Checkpointer<'_> {
         self.flooded_bytes = is_advancing
             .then(|| open.wal_bytes())
             .filter(|bytes| *bytes > self.flood_bytes());
+    }
+
+    /// Delays long queries while readers keep a long WAL from restarting.
+    fn drain_readers(&mut self, open: &Open) {
+        let Some(readers) = self.watch_senders.readers.get() else {
+            return;
+        };
+        let by_flag = self
+            .options
+            .checkpoint_wal_bytes
+            .saturating_mul(2)
+            .max(FLOOD_BYTES_MIN);
+        let wal_bytes = open.wal_bytes();
+        let is_blocked = self.retry_at.is_some();
+        if (self.next == Next::Idle && !is_blocked)
+            || wal_bytes < by_flag.min(self.disk_space.limits().wal_bytes_max)
+            || open.database.is_frozen()
+        {
+            self.drain.finish(readers);
+        } else if is_blocked || self.drain.is_running() {
+            self.drain.advance(readers, wal_bytes, self.progressed_at);
+        }
+        if self.drain.is_running() {
+            self.retry_at = self.retry_at.min(Some(Instant::now() + RETRY));
+        }
     }
 
     /// Whether large transactions should wait for the running checkpoint.
