@@ -1,14 +1,18 @@
 //! Periodic maintenance: the leader runs `VACUUM` and `PRAGMA optimize` as ordinary writes.
 //!
-//! Each node starts its own timers at startup and skips a run while it is not the leader. After a
-//! leader change, the next run can therefore be early or late, but the average rate is unchanged.
+//! Each node has its own timers, and skips a run while another node leads. After a leader change,
+//! the next run can therefore be early or late, but the average rate is unchanged. A timer outlasts
+//! restarts and sleep as the modification time of an empty file.
 
+use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval_at};
+use tokio::time::{Instant, sleep};
 
 use replica::Database;
+use runtime::blocking::blocking;
 use runtime::counters::NodeCounter;
 use runtime::requests::SqlRequest;
 use sql::{Program, RequestKind};
@@ -37,8 +41,9 @@ enum MaintenanceError {
 
 #[derive(Clone, Copy)]
 struct Task {
-    name: &'static str,
     sql: &'static str,
+    /// The file in the data directory that records the last run.
+    file: &'static str,
     done: NodeCounter,
     failed: NodeCounter,
 }
@@ -58,16 +63,34 @@ impl Maintenance {
 }
 
 async fn repeat(database: Database, task: Task, interval: Duration) {
-    let mut ticker = interval_at(Instant::now() + interval, interval);
-    // A run that outlasts the interval must not cause a burst of catch-up runs.
-    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let file = database.config().data_dir.join(task.file);
+    let path = file.clone();
+    sleep(interval.saturating_sub(blocking(move || time_since_run(&path)).await)).await;
     loop {
-        ticker.tick().await;
+        // A run that is overdue when all replicas open must not be skipped by all of them.
+        while !database.is_leader() && !matches!(database.monitor().leader_elsewhere(), Ok(Some(_)))
+        {
+            sleep(LEADER_POLL).await;
+        }
+        // Recorded first, so that a run that ends the process is not repeated at every start. After
+        // a failure, the next start only runs the task early.
+        let path = file.clone();
+        drop(blocking(|| fs::write(path, [])).await);
         run_if_leader(&database, task).await;
+        sleep(interval).await;
     }
 }
 
-/// Runs each enabled task once, for a database that is never open for a whole interval.
+/// The first interval begins with the replica. A time in the future counts as overdue.
+fn time_since_run(file: &Path) -> Duration {
+    let metadata = file
+        .metadata()
+        .or_else(|_| file.with_file_name("identity").metadata());
+    let modified = metadata.and_then(|metadata| metadata.modified());
+    modified.map_or(Duration::ZERO, |at| at.elapsed().unwrap_or(Duration::MAX))
+}
+
+/// Runs each enabled task once, for a database that may never be open for long enough.
 pub(crate) async fn run_all(database: &Database, options: MaintenanceOptions) {
     for (task, interval) in [(VACUUM, options.vacuum), (OPTIMIZE, options.optimize)] {
         if interval.is_some() {
@@ -85,11 +108,11 @@ async fn run_if_leader(database: &Database, task: Task) {
         Ok(()) => {
             database.counters().count(task.done);
             let elapsed = started.elapsed();
-            tracing::info!(task = task.name, ?elapsed, "maintenance completed");
+            tracing::info!(task = task.sql, ?elapsed, "maintenance completed");
         }
         Err(error) => {
             database.counters().count(task.failed);
-            tracing::warn!(task = task.name, %error, "maintenance failed");
+            tracing::warn!(task = task.sql, %error, "maintenance failed");
         }
     }
 }
@@ -102,18 +125,19 @@ async fn run(database: &Database, sql: &str) -> Result<(), MaintenanceError> {
 }
 
 const VACUUM: Task = Task {
-    name: "VACUUM",
     sql: "VACUUM",
+    file: "vacuumed",
     done: NodeCounter::AutoVacuums,
     failed: NodeCounter::AutoVacuumsFailed,
 };
 
 const OPTIMIZE: Task = Task {
-    name: "PRAGMA optimize",
     sql: "PRAGMA optimize",
+    file: "optimized",
     done: NodeCounter::AutoOptimizes,
     failed: NodeCounter::AutoOptimizesFailed,
 };
 
+const LEADER_POLL: Duration = Duration::from_millis(100);
 /// Generous, because the duration of `VACUUM` grows with the size of the database.
 const TIMEOUT: Duration = Duration::from_secs(3600);
