@@ -51,6 +51,7 @@ impl State {
     pub fn with_settings(self, settings: Settings) -> Self {
         let settings = Settings {
             foreign_keys: settings.foreign_keys,
+            secure_delete: settings.secure_delete,
             capture_index: settings.capture_index,
             catalog: settings.catalog,
             ..Settings::default()

@@ -108,6 +108,8 @@ pub(crate) struct Guard {
     pub(crate) has_used_temp: AtomicBool,
     /// Whether a statement may have changed the planner's statistics since the flag was cleared.
     pub(crate) has_changed_statistics: AtomicBool,
+    /// Whether a statement has assigned `secure_delete` since the flag was cleared.
+    pub(crate) has_set_secure_delete: AtomicBool,
     /// Whether a statement is running, as opposed to being compiled.
     is_running: AtomicBool,
     ignored_database_list: AtomicBool,
@@ -148,6 +150,7 @@ impl Guard {
             has_written: AtomicBool::new(false),
             has_used_temp: AtomicBool::new(false),
             has_changed_statistics: AtomicBool::new(false),
+            has_set_secure_delete: AtomicBool::new(false),
             is_running: AtomicBool::new(false),
             ignored_database_list: AtomicBool::new(false),
             compares_polygons: AtomicBool::new(false),
@@ -508,6 +511,8 @@ impl Guard {
                 }
                 Treatment::Ignore => true,
                 Treatment::Change => {
+                    self.has_set_secure_delete
+                        .fetch_or(is(action.first, "secure_delete"), Ordering::Relaxed);
                     self.is_change.store(true, Ordering::Relaxed);
                     self.has_written.store(true, Ordering::Relaxed);
                     self.has_used_temp

@@ -75,6 +75,7 @@ mod schema_log;
 mod schema_size;
 mod schema_timer;
 mod script;
+mod secure_delete;
 mod session;
 mod settings;
 mod shadow_dependents;
@@ -122,6 +123,7 @@ pub use rebuild::build;
 pub use schema_log::{SchemaChange, SchemaChanges};
 pub use schema_size::{SchemaTooLarge, schema_bytes_max};
 pub use script::Script;
+pub use secure_delete::SecureDelete;
 pub use session::control::Boundary;
 pub use session::progress::{Progress, SessionState, Stop};
 pub use session::step::{

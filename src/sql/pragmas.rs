@@ -9,6 +9,7 @@
 //! | [`WRITING`], [`STORED`] | changes the database on all nodes |
 //! | [`REQUEST_SCOPED`] | applies until the end of the request |
 //! | `foreign_keys` | changes the session's setting; else, on the writer, the cluster's |
+//! | `secure_delete` | changes the database's [setting](super::secure_delete) |
 //! | `request_foreign_keys` | Wallaby only: overrides that setting until the end of the request |
 //! | [`REJECTED`] | rejected: has effects outside the database, or on other clients |
 //! | any other | ignored: tunes a connection, or is unknown to SQLite |
@@ -102,6 +103,8 @@ impl Flags {
     pub(crate) const CASE_SENSITIVE_LIKE: Self = Self(1);
     /// `defer_foreign_keys`, which ends with its transaction.
     pub(crate) const DEFER_FOREIGN_KEYS: Self = Self(1 << 2);
+    /// The session has turned `secure_delete` on, which another client cannot undo for it.
+    pub(crate) const SECURE_DELETE: Self = Self(1 << 12);
     /// The session has turned foreign keys off, and has run only pragmas since.
     pub(crate) const UNUSED_PRAGMA: Self = Self(1 << 13);
     /// `query_only`, which would also stop the server's statements if SQLite enforced it.
@@ -180,7 +183,7 @@ fn leading_integer(value: &str) -> Option<i32> {
 }
 
 /// Pragmas that only return a result when given no value. FTS and R-Tree also use some of them.
-const READ_ONLY: [&str; 47] = [
+const READ_ONLY: [&str; 46] = [
     "analysis_limit",
     "automatic_index",
     "busy_timeout",
@@ -219,7 +222,6 @@ const READ_ONLY: [&str; 47] = [
     "recursive_triggers",
     "reverse_unordered_selects",
     "schema_version",
-    "secure_delete",
     "short_column_names",
     "soft_heap_limit",
     "synchronous",
@@ -247,8 +249,13 @@ const READ_ONLY_WITH_ARGUMENT: [&str; 10] = [
 /// Pragmas that change the database, with or without an argument.
 const WRITING: [&str; 2] = ["incremental_vacuum", "optimize"];
 
-/// Pragmas whose value is stored in the database file. `auto_vacuum` may need a `VACUUM` to apply.
-const STORED: [&str; 3] = ["application_id", "auto_vacuum", "user_version"];
+/// Pragmas whose value is stored with the database. `auto_vacuum` may need a `VACUUM` to apply.
+const STORED: [&str; 4] = [
+    "application_id",
+    "auto_vacuum",
+    "secure_delete",
+    "user_version",
+];
 
 /// Boolean pragmas that change the behavior of the connection, each with its default. The order is
 /// part of the wire format: see [`Flags`].

@@ -64,6 +64,7 @@ impl Reader {
         let schema_version = prepare(&connection, "PRAGMA main.schema_version")?;
         let mut executor =
             Executor::new(&connection, guard, &options.foreign_keys, options.limits)?;
+        executor.settings.secure_delete_set = Arc::clone(&options.secure_delete);
         executor.meter.statistics = Arc::clone(&options.statistics);
         Ok(Self {
             executor,

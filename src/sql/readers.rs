@@ -24,6 +24,7 @@ use super::fast_path::FastPath;
 use super::limits::Limits;
 use super::program::Program;
 use super::reader::Reader;
+use super::secure_delete::SecureDelete;
 use super::statistics::Statistics;
 use super::writer::SetupError;
 pub(crate) use connections::Connections;
@@ -43,6 +44,8 @@ pub struct ReadersOptions {
     pub queue_max: usize,
     /// Whether foreign keys are enforced. Readers use this only to report `PRAGMA foreign_keys`.
     pub foreign_keys: Arc<AtomicBool>,
+    /// The value of `PRAGMA secure_delete`.
+    pub secure_delete: Arc<SecureDelete>,
     /// The resource limits for client SQL.
     pub limits: Limits,
     /// The extensions that each connection loads.

@@ -12,6 +12,7 @@ use super::failure::Failure;
 use super::functions;
 use super::pragmas::{Flags, ForeignKeysPragma};
 use super::raw;
+use super::secure_delete::SecureDelete;
 use super::session::progress::SessionState;
 
 /// The settings of one connection.
@@ -29,6 +30,10 @@ pub(crate) struct Settings {
     /// Whether the connection has lost its built-in LIKE: see [`functions::restore_like`].
     pub(crate) has_replaced_like: Cell<bool>,
     has_strict_quotes: Cell<bool>,
+    /// The database's `secure_delete`.
+    pub(crate) secure_delete_set: Arc<SecureDelete>,
+    /// The connection's, unless a client has assigned it since.
+    secure_delete: u8,
 }
 
 impl Settings {
@@ -42,6 +47,8 @@ impl Settings {
             foreign_keys_pending: None,
             has_replaced_like: Cell::new(false),
             has_strict_quotes: Cell::new(false),
+            secure_delete_set: Arc::default(),
+            secure_delete: 0,
         }
     }
 
@@ -97,6 +104,44 @@ impl Settings {
         }
     }
 
+    /// Makes the `PRAGMA secure_delete` that a client has just compiled, if any, the database's.
+    pub(crate) fn persist_secure_delete(&mut self, connection: &Connection) -> Result<(), Failure> {
+        if self
+            .guard
+            .has_set_secure_delete
+            .swap(false, Ordering::Relaxed)
+        {
+            self.secure_delete =
+                connection.query_row("PRAGMA main.secure_delete", (), |row| row.get(0))?;
+            self.secure_delete_set.request(self.secure_delete);
+            self.guard
+                .flags()
+                .changed
+                .set(Flags::SECURE_DELETE, self.secure_delete > 0);
+        }
+        Ok(())
+    }
+
+    /// Applies the database's `secure_delete`, but leaves it on if the session `is_secure`.
+    fn use_secure_delete(
+        &mut self,
+        connection: &Connection,
+        is_secure: bool,
+    ) -> Result<(), Failure> {
+        let value = self.secure_delete_set.get().max(is_secure.into());
+        if self
+            .guard
+            .has_set_secure_delete
+            .swap(false, Ordering::Relaxed)
+            || value != self.secure_delete
+        {
+            let name = ["OFF", "ON", "FAST"][usize::from(value)];
+            connection.query_row(&format!("PRAGMA secure_delete={name}"), (), |_| Ok(()))?;
+            self.secure_delete = value;
+        }
+        Ok(())
+    }
+
     /// Lets the current request's `PRAGMA foreign_keys` outlive it. Reads and loads never do this.
     pub(crate) fn persist_foreign_keys(&mut self) {
         self.foreign_keys_pending = self.foreign_keys_requested.or(self.foreign_keys_pending);
@@ -105,6 +150,7 @@ impl Settings {
     /// Resets all settings that the current request changed.
     pub(crate) fn restore(&mut self, connection: &Connection) -> Result<(), Failure> {
         self.reset_pragmas(connection)?;
+        self.use_secure_delete(connection, false)?;
         self.set_strict_quotes(connection, false)?;
         let is_on = self.foreign_keys_set.load(Ordering::Relaxed);
         self.foreign_keys_requested = None;
@@ -144,6 +190,7 @@ impl Settings {
         state: &SessionState,
     ) -> Result<(), Failure> {
         self.reset_pragmas(connection)?;
+        self.use_secure_delete(connection, state.flags.contains(Flags::SECURE_DELETE))?;
         self.enforce_foreign_keys(connection, state.foreign_keys)?;
         self.set_strict_quotes(connection, state.flags.contains(Flags::STRICT_QUOTES))?;
         self.set_flags(connection, state.flags, false)

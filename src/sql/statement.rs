@@ -401,6 +401,9 @@ impl Executor {
             if let Some(pragma) = self.guard.take_foreign_keys_pragma() {
                 self.settings.apply(connection, pragma, is_open)?;
             }
+            if keyword == Keyword::Pragma && scope.kind != RequestKind::Query {
+                self.settings.persist_secure_delete(connection)?;
+            }
             let Some(mut prepared) = prepared else {
                 continue;
             };

@@ -41,6 +41,7 @@ use super::limits::Limits;
 use super::program::{Program, RqliteProgram};
 use super::result_rows::RowFormat;
 use super::schema_log::SchemaChanges;
+use super::secure_delete::SecureDelete;
 use super::session::step::Step;
 use super::statement::{Executor, Scope};
 use super::statistics::Statistics;
@@ -55,6 +56,8 @@ use skips::{Skip, Skips};
 pub struct WriterOptions {
     /// Whether foreign keys are enforced. Read at the start of each request.
     pub foreign_keys: Arc<AtomicBool>,
+    /// The value of `PRAGMA secure_delete`.
+    pub secure_delete: Arc<SecureDelete>,
     /// The resource limits for client SQL.
     pub limits: Limits,
     /// The extensions that the connection loads.
@@ -71,6 +74,7 @@ impl Default for WriterOptions {
     fn default() -> Self {
         Self {
             foreign_keys: Arc::default(),
+            secure_delete: Arc::default(),
             limits: Limits::default(),
             extensions: Extensions::default(),
             batch_time_max: Duration::from_millis(50),
@@ -251,6 +255,7 @@ impl Writer {
             executor.shrink(connection)?;
         }
         executor.tracker = Tracker::new(&options.capture);
+        executor.settings.secure_delete_set = Arc::clone(&options.secure_delete);
         executor.meter.statistics = Arc::clone(&options.statistics);
         executor.meter.is_writer = true;
         Ok(Self {

@@ -210,6 +210,7 @@ fn writer_options(
 ) -> WriterOptions {
     WriterOptions {
         foreign_keys: Arc::clone(&settings.foreign_keys),
+        secure_delete: Arc::clone(&settings.secure_delete),
         limits: sql_limits(options),
         extensions: options.extensions.clone(),
         capture: Arc::clone(&settings.capture),
@@ -225,6 +226,7 @@ fn readers_options(
 ) -> ReadersOptions {
     ReadersOptions {
         foreign_keys: Arc::clone(&settings.foreign_keys),
+        secure_delete: Arc::clone(&settings.secure_delete),
         threads: resources.readers.clone(),
         path: options.data_dir.join(StartLock::FILE_NAME),
         queue_max: READS_WAITING_MAX,

@@ -29,7 +29,7 @@ use crate::reply_cache::legacy_settings;
 use pages::{CheckpointRecord, DiskTarget, disk_call};
 use runtime::config::DatabaseConfig;
 use runtime::error::{Error, REBUILD};
-use sql::{Capture, CaptureLimits};
+use sql::{Capture, CaptureLimits, SecureDelete};
 use wal::{
     CatalogLocation, ClusterVersion, CommitTime, Delta, Departures, MountLease, RestoredFrom,
     SessionSecret, Settings,
@@ -70,6 +70,8 @@ pub enum Change {
     Load {
         /// Whether to turn foreign key enforcement on.
         foreign_keys: bool,
+        /// The value for `PRAGMA secure_delete`, if that is off.
+        secure_delete: u8,
         /// Whether to start change data capture.
         capture: bool,
         /// The catalog to adopt, unless the database has one.
@@ -85,6 +87,7 @@ impl Change {
         let archived = archived.unwrap_or_default();
         Self::Load {
             foreign_keys: archived.foreign_keys == Some(true),
+            secure_delete: archived.secure_delete,
             capture: archived.capture_index.is_some(),
             catalog: archived.catalog,
             restored_from: archived.restored_from,
@@ -123,6 +126,7 @@ impl Change {
             Self::FinalizeUpgrade => settings.cluster_version = ClusterVersion::CURRENT,
             Self::Load {
                 foreign_keys,
+                secure_delete,
                 capture,
                 catalog,
                 restored_from,
@@ -131,6 +135,9 @@ impl Change {
                 settings.catalog = settings.catalog.or(catalog);
                 if settings.mount_lease.holder.is_some() {
                     settings.mount_lease.epoch = settings.mount_lease.epoch.wrapping_add(1);
+                }
+                if settings.secure_delete == 0 {
+                    settings.secure_delete = secure_delete;
                 }
                 settings.created_by = None;
                 settings.awaits_restore = false;
@@ -152,6 +159,7 @@ pub struct SettingsStore {
     pub(crate) capture: Arc<Capture>,
     /// Whether the SQL connections enforce foreign keys.
     pub foreign_keys: Arc<AtomicBool>,
+    pub(crate) secure_delete: Arc<SecureDelete>,
     committed: watch::Sender<Settings>,
     /// The index of the last change, and the settings before it. Locked while publishing.
     replaced: Mutex<(u64, Settings)>,
@@ -211,6 +219,7 @@ impl SettingsStore {
             clock: Arc::default(),
             capture: Arc::new(Capture::new(dir.clone(), limits)),
             foreign_keys: Arc::new(stored.foreign_keys.unwrap_or(options.foreign_keys).into()),
+            secure_delete: Arc::default(),
             committed: watch::Sender::default(),
             replaced: Mutex::default(),
             proposed: Mutex::default(),
@@ -264,7 +273,8 @@ impl SettingsStore {
         let committed = self.get();
         let proposed = self.proposed.lock();
         let changes = proposed.iter().chain(&own);
-        let next = changes.fold(committed, |settings, change| change.applied_to(settings));
+        let mut next = changes.fold(committed, |settings, change| change.applied_to(settings));
+        next.secure_delete = self.secure_delete.requested().unwrap_or(next.secure_delete);
         if next != committed {
             // Deltas are archived, so only the one that creates the secret carries it.
             let session_secret = next
@@ -359,6 +369,7 @@ impl SettingsStore {
             let value = if is_on { "ON" } else { "OFF" };
             tracing::info!(index, "PRAGMA foreign_keys is now {value} for all clients");
         }
+        self.secure_delete.publish(settings.secure_delete);
         let is_enabled = settings.capture_index.is_some();
         if self.capture.is_enabled() != is_enabled {
             self.capture.set_enabled(is_enabled);

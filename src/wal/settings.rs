@@ -21,6 +21,7 @@
 //! | 12 | 16 or 28 | `restored_from.cluster`, and any `restored_from.commit` |
 //! | 13 | 153 | `departures`; see [`Departures`] |
 //! | 14 | 1 | `cluster_version`: 5 |
+//! | 15 | 1 | `secure_delete`: 1 or 2 |
 //!
 //! A later release adds tags. The decoder skips those that it does not know, and the next change by
 //! such a leader drops them. A release may therefore rely on a tag only if all members know it.
@@ -65,6 +66,8 @@ pub struct Settings {
     pub departures: Option<Departures>,
     /// In the default database: the release whose formats the whole cluster may use.
     pub cluster_version: ClusterVersion,
+    /// The last `PRAGMA secure_delete` of a client: 0 is off, 1 is on, and 2 is `FAST`.
+    pub secure_delete: u8,
 }
 
 /// The oldest release that may run in a cluster. It enables all formats and requests of that
@@ -207,6 +210,10 @@ impl Settings {
             (12, self.restored_from.map(RestoredFrom::encode)),
             (13, self.departures.map(Departures::encode)),
             (14, version),
+            (
+                15,
+                (self.secure_delete > 0).then(|| vec![self.secure_delete]),
+            ),
         ];
         let mut bytes = Vec::new();
         for (tag, value) in fields {
@@ -258,7 +265,8 @@ impl Settings {
                 }
                 (13, _) => settings.departures = Some(Departures::decode(value).ok_or(invalid)?),
                 (14, [5]) => settings.cluster_version = ClusterVersion::V0_5,
-                (1 | 7 | 14, _) => return Err(invalid),
+                (15, [value @ (1 | 2)]) => settings.secure_delete = *value,
+                (1 | 7 | 14 | 15, _) => return Err(invalid),
                 _ => {}
             }
             bytes = rest;

@@ -178,6 +178,7 @@ fn read(node: &TestDatabase) -> Reply {
         path: node.path().to_owned(),
         threads: THREADS.with(Clone::clone),
         queue_max: 1,
+        secure_delete: Arc::default(),
         foreign_keys: Arc::default(),
         limits: Limits::default(),
         extensions: Extensions::default(),

@@ -153,6 +153,7 @@ impl Seeds {
         // A fork has no consumers of changes, no catalog, and no timeline to continue.
         let inherited = |settings: Settings| Settings {
             foreign_keys: settings.foreign_keys,
+            secure_delete: settings.secure_delete,
             ..Settings::default()
         };
         Ok(data.map(|(file, settings)| (file, settings.map(inherited))))

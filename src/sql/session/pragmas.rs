@@ -4,13 +4,12 @@
 use crate::pragmas::{is_on, parse};
 
 /// Settings whose assignment returns the value that is in effect afterwards.
-const REPORTED: [&str; 8] = [
+const REPORTED: [&str; 7] = [
     "analysis_limit",
     "journal_mode",
     "journal_size_limit",
     "locking_mode",
     "mmap_size",
-    "secure_delete",
     "threads",
     "wal_autocheckpoint",
 ];
@@ -22,7 +21,7 @@ pub(super) fn query_only(sql: &str) -> Option<bool> {
 }
 
 /// Returns the query that takes the place of the pragma `sql`, if any.
-pub(super) fn replacement(sql: &str, is_query_only: bool) -> Option<String> {
+pub(super) fn replacement(sql: &str, is_query_only: bool, may_write: bool) -> Option<String> {
     let (name, value) = parse(sql)?;
     Some(match (name.as_str(), value) {
         // Commits are durable in the Raft log, and each node checkpoints by itself.
@@ -35,6 +34,7 @@ pub(super) fn replacement(sql: &str, is_query_only: bool) -> Option<String> {
         }
         // A reader would report its own setting.
         ("query_only", None) => format!("SELECT {is_query_only} AS query_only"),
+        ("secure_delete", Some(_)) if !may_write => "PRAGMA secure_delete".to_owned(),
         (name, Some(_)) if REPORTED.contains(&name) => format!("PRAGMA {name}"),
         _ => return None,
     })

@@ -14,7 +14,7 @@ use crate::counters::{ChangeCounters, Changes, SessionChanges};
 use crate::dropped_tables::Unenforced;
 use crate::failure::{Failure, check_space};
 use crate::pragmas::Flags;
-use crate::program::{Paging, Segment};
+use crate::program::{Access, Paging, Segment};
 use crate::result_rows::RowFormat;
 use crate::result_space::ResultSpace;
 use crate::statement::{Executor, Scope, inspection, no_statement, suspension};
@@ -286,7 +286,12 @@ impl<'a> Run<'a> {
 
     fn execute(&mut self, offset: usize, step: &Step) -> Result<StepOutcome, Failure> {
         let may_read = self.segment.access.may_read;
-        let statement = substitute(step, self.is_in_transaction(), may_read, &self.state)?;
+        let may_write = self.segment.access.may_write && step.action != StepAction::Describe;
+        let access = Access {
+            may_read,
+            may_write,
+        };
+        let statement = substitute(step, self.is_in_transaction(), access, &self.state)?;
         if step.action == StepAction::Describe {
             if !may_read {
                 return Err(denied("query"));
@@ -514,7 +519,7 @@ fn denied(permission: &str) -> Failure {
 fn substitute<'a>(
     step: &'a Step,
     is_in_transaction: bool,
-    may_read: bool,
+    access: Access,
     state: &SessionState,
 ) -> Result<Cow<'a, Statement>, Failure> {
     let error = |message| Err(Failure::new(ffi::SQLITE_ERROR, message));
@@ -535,7 +540,9 @@ fn substitute<'a>(
         // This includes a step that only describes, from which some drivers learn the columns.
         _ if tokens::keyword(sql) == Keyword::Pragma && step.is_single() => {
             // Without a replacement, the authorizer ignores the pragma.
-            match pragmas::replacement(sql, state.is_query_only()).filter(|_| may_read) {
+            match pragmas::replacement(sql, state.is_query_only(), access.may_write)
+                .filter(|_| access.may_read)
+            {
                 Some(query) => replacement(&query),
                 None => Ok(Cow::Borrowed(&step.statement)),
             }

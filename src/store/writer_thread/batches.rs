@@ -160,6 +160,7 @@ impl<'a> BatchRunner<'a> {
         if end.sql_commit != SqlCommit::Done {
             end.replies.resize(requests.len(), Reply::default());
         }
+        self.settings.secure_delete.withdraw();
         let changes = writer.take_schema_changes();
         let corruption = open.database.take_corruption();
         let proposals = gate_state.close();

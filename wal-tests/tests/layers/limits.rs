@@ -50,6 +50,7 @@ impl Fixture {
             path,
             threads: ReaderThreads::start(2, || ()).unwrap(),
             queue_max: 10,
+            secure_delete: Arc::default(),
             foreign_keys: Arc::default(),
             limits,
             extensions: Extensions::default(),

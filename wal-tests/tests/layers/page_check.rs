@@ -54,6 +54,7 @@ fn readers(path: &Path, page_check: Option<&Arc<PageCheck>>) -> Readers {
         path: path.to_owned(),
         threads: ReaderThreads::start(1, || ()).unwrap(),
         queue_max: 10,
+        secure_delete: Arc::default(),
         foreign_keys: Arc::default(),
         limits: Limits::default(),
         extensions: Extensions::default(),

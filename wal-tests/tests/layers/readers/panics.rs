@@ -76,6 +76,7 @@ fn reader_thread_survives_a_panic() {
         path: dir.path().join(StartLock::FILE_NAME),
         threads: threads.clone(),
         queue_max: 10,
+        secure_delete: Arc::default(),
         foreign_keys: Arc::default(),
         limits: Limits::default(),
         extensions: Extensions::default(),
