@@ -31,6 +31,11 @@ pub(crate) enum Denial {
          (wallaby help transactions)"
     )]
     SpanningTransaction,
+    #[error(
+        "PRAGMA {0} would have no effect, because it lasts only until the end of its request; send \
+         it together with the statements that need it"
+    )]
+    UnusedPragma(String),
     #[error("not authorized: VACUUM INTO would write a file on the server")]
     VacuumInto,
     #[error("{WRITES_BLOCKED}")]

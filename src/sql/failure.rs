@@ -5,6 +5,8 @@ use std::ffi::c_int;
 use pages::FullReason;
 use rusqlite::{Connection, ffi};
 
+use super::denial::Denial;
+
 /// A SQLite error, or a Wallaby error with the result code that SQLite would have used.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
@@ -41,6 +43,12 @@ impl From<rusqlite::Error> for Failure {
             }
             other => Self::new(ffi::SQLITE_ERROR, other.to_string()),
         }
+    }
+}
+
+impl From<Denial> for Failure {
+    fn from(denial: Denial) -> Self {
+        Self::new(ffi::SQLITE_AUTH, denial.to_string())
     }
 }
 

@@ -114,6 +114,7 @@ pub use integrity::{IntegrityError, check_integrity, query_file};
 pub use limits::Limits;
 pub use normalize::{normalize, normalize_invalid};
 pub use packed_rows::{PackedRows, ValueRef, decode_row};
+pub use pragmas::{assignment as pragma_assignment, is_connection_pragma};
 pub use private::{JournalMode, compact};
 pub use program::{Access, Paging, Plan, Program, RqliteProgram, Segment};
 pub use readers::{

@@ -11,7 +11,7 @@
 //! | `foreign_keys` | changes the session's setting; else, on the writer, the cluster's |
 //! | `secure_delete` | changes the database's [setting](super::secure_delete) |
 //! | `request_foreign_keys` | Wallaby only: overrides that setting until the end of the request |
-//! | [`REJECTED`] | rejected: has effects outside the database, or on other clients |
+//! | [`REJECTED`] | rejected: is not supported, or affects other files or clients |
 //! | any other | ignored: tunes a connection, or is unknown to SQLite |
 //!
 //! As in rqlite, five more pragmas cause the whole request to be rejected: see
@@ -76,11 +76,13 @@ pub(crate) fn treat(name: &str, value: Option<&str>, is_read_only: bool) -> Trea
     if name == "request_foreign_keys" {
         return Treatment::ForeignKeys(ForeignKeysPragma::Request(is_on(value)));
     }
-    if name == "writable_schema" && !is_on(value) {
+    let is_utf8 = || ["utf8", "utf-8"].contains(&value.to_ascii_lowercase().as_str());
+    if (name == "writable_schema" && !is_on(value)) || (name == "encoding" && is_utf8()) {
         return Treatment::Ignore;
     }
     if let Some(&(name, reason)) = REJECTED.iter().find(|(rejected, _)| *rejected == name) {
-        let value = value.to_owned();
+        // A key must not reach the logs.
+        let value = if name.ends_with("key") { "..." } else { value }.to_owned();
         return Treatment::Reject(Denial::Pragma {
             name,
             value,
@@ -148,6 +150,46 @@ pub(crate) fn parse(sql: &str) -> Option<(String, Option<&str>)> {
         _ => None,
     };
     Some((name, value.filter(|_| is_assigned)))
+}
+
+/// The name and the value of the setting that the first statement of `sql` assigns.
+#[must_use]
+pub fn assignment(sql: &str) -> Option<(String, &str)> {
+    let (name, value) = parse(sql)?;
+    (!READ_ONLY_WITH_ARGUMENT.contains(&name.as_str())).then_some((name, value?))
+}
+
+/// Whether SQLite keeps the pragma `name` for a connection, but Wallaby for a request or session.
+#[must_use]
+pub fn is_connection_pragma(name: &str) -> bool {
+    name != "defer_foreign_keys" && REQUEST_SCOPED.iter().any(|(known, _)| *known == name)
+}
+
+/// Whether the leading statements of `texts` are pragmas, of which one assigns `auto_vacuum`. In a
+/// new database that takes a VACUUM, because the first page exists already.
+pub(crate) fn sets_auto_vacuum<'a>(texts: impl IntoIterator<Item = &'a str>) -> bool {
+    let mut pragmas = texts
+        .into_iter()
+        .flat_map(tokens::statements)
+        .map_while(parse);
+    pragmas.any(|(name, value)| name == "auto_vacuum" && value.is_some())
+}
+
+/// The error for the first statement of `sql`, in a request that has nothing but assignments, if
+/// later requests would rely on it in vain.
+pub(crate) fn check_lasts(sql: &str) -> Result<(), Denial> {
+    const CHANGING_RESULTS: [&str; 4] = [
+        "case_sensitive_like",
+        "ignore_check_constraints",
+        "legacy_alter_table",
+        "recursive_triggers",
+    ];
+    match assignment(sql) {
+        Some((name, value)) if CHANGING_RESULTS.contains(&name.as_str()) && is_on(value) => {
+            Err(Denial::UnusedPragma(name))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// If `sql` begins with `PRAGMA optimize`, returns the same pragma for all tables. SQLite would
@@ -259,7 +301,7 @@ const STORED: [&str; 4] = [
 
 /// Boolean pragmas that change the behavior of the connection, each with its default. The order is
 /// part of the wire format: see [`Flags`].
-const REQUEST_SCOPED: [(&str, bool); 11] = [
+const REQUEST_SCOPED: [(&str, bool); 12] = [
     ("case_sensitive_like", false),
     ("count_changes", false),
     ("defer_foreign_keys", false),
@@ -271,14 +313,24 @@ const REQUEST_SCOPED: [(&str, bool); 11] = [
     ("reverse_unordered_selects", false),
     ("short_column_names", true),
     ("trusted_schema", true),
+    ("automatic_index", true),
 ];
 
 /// Pragmas that clients may not set, each with the reason.
-const REJECTED: [(&str, &str); 7] = [
+const REJECTED: [(&str, &str); 13] = [
     ("data_store_directory", OUTSIDE_DATABASE),
+    ("encoding", "every database is in UTF-8"),
     ("hard_heap_limit", SHARED_LIMIT),
+    ("hexkey", NO_ENCRYPTION),
+    ("hexrekey", NO_ENCRYPTION),
+    ("key", NO_ENCRYPTION),
     ("lock_proxy_file", OUTSIDE_DATABASE),
     ("max_page_count", SHARED_LIMIT),
+    ("rekey", NO_ENCRYPTION),
+    (
+        "schema_version",
+        "connections could keep an outdated schema; use user_version",
+    ),
     ("soft_heap_limit", SHARED_LIMIT),
     ("temp_store_directory", OUTSIDE_DATABASE),
     (
@@ -286,6 +338,8 @@ const REJECTED: [(&str, &str); 7] = [
         "a mistake could make the database unreadable; use /db/load for a dump that needs it",
     ),
 ];
+const NO_ENCRYPTION: &str =
+    "the database is not encrypted; encrypt the volumes, and use -archive-key";
 const OUTSIDE_DATABASE: &str = "this would let the server write files outside the database";
 const SHARED_LIMIT: &str = "this limit would apply to all clients";
 

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::pragmas;
 use crate::session::control::{BeginMode, Boundary};
 use crate::session::progress::{SessionState, Stop};
 use crate::session::step::{Step, StepResult, StepStatus};
@@ -216,15 +217,25 @@ impl RqliteProgram {
         })
     }
 
-    /// Whether the program needs a batch of its own, because it contains a VACUUM, which cannot run
+    /// Whether the program needs a batch of its own, because it may run a VACUUM, which cannot run
     /// inside a transaction. Such a program is committed in several transactions.
     #[must_use]
     pub fn runs_alone(&self) -> bool {
         !(self.transaction || self.kind == RequestKind::Query)
-            && self
-                .statements
-                .iter()
-                .any(|statement| tokens::has_vacuum(&statement.sql))
+            && (self.texts().any(tokens::has_vacuum) || pragmas::sets_auto_vacuum(self.texts()))
+    }
+
+    /// Whether every statement assigns a pragma.
+    pub(crate) fn has_only_assignments(&self) -> bool {
+        self.texts()
+            .flat_map(tokens::statements)
+            .all(|sql| pragmas::assignment(sql).is_some())
+    }
+
+    fn texts(&self) -> impl Iterator<Item = &str> {
+        self.statements
+            .iter()
+            .map(|statement| statement.sql.as_str())
     }
 
     /// Returns the approximate memory use of the program in bytes.

@@ -58,6 +58,8 @@ pub(crate) struct Scope {
     pub(crate) timeout: Option<Duration>,
     /// Whether a failure rolls back the whole request.
     pub(crate) is_transaction: bool,
+    /// Whether the request has no statement to which its pragmas could apply.
+    pub(crate) has_only_assignments: bool,
     /// The number of leading statements to run. The rerun of a batch skips the others.
     pub(crate) statements_max: usize,
     /// How rows are returned. The text of a session must be exactly one statement.
@@ -387,6 +389,9 @@ impl Executor {
                 (count, output) = (count + 1, self.written());
                 continue;
             }
+            if scope.has_only_assignments {
+                pragmas::check_lasts(sql.get(offset..).unwrap_or_default())?;
+            }
             let mode = prepare_mode(keyword, scope.kind);
             let (prepared, end) = self.compile(connection, &terminated, offset, (keyword, mode))?;
             let compares_polygons = self.guard.compares_polygons();
@@ -397,13 +402,7 @@ impl Executor {
                 self.meter.compiled(sql, &self.guard.columns.lock());
             }
             self.begin_sub_statement(scope, is_last || prepared.is_none(), count)?;
-            let is_open = scope.is_transaction || self.has_open_transaction();
-            if let Some(pragma) = self.guard.take_foreign_keys_pragma() {
-                self.settings.apply(connection, pragma, is_open)?;
-            }
-            if keyword == Keyword::Pragma && scope.kind != RequestKind::Query {
-                self.settings.persist_secure_delete(connection)?;
-            }
+            self.apply_compiled_pragma(connection, scope)?;
             let Some(mut prepared) = prepared else {
                 continue;
             };
@@ -428,6 +427,9 @@ impl Executor {
             if self.is_aborted(connection) {
                 return Err(rolled_back());
             }
+            if keyword == Keyword::Pragma {
+                self.apply_auto_vacuum(connection, &prepared.sql())?;
+            }
             let has_default_limits = !compares_polygons && self.default_limits.is_none();
             if prepared.is_suspended() {
                 self.suspended = Some(prepared);
@@ -437,6 +439,22 @@ impl Executor {
             }
         }
         Ok(output)
+    }
+
+    /// As in SQLite, a setting takes effect when its pragma is compiled.
+    fn apply_compiled_pragma(
+        &mut self,
+        connection: &Connection,
+        scope: Scope,
+    ) -> Result<(), Failure> {
+        if let Some(pragma) = self.guard.take_foreign_keys_pragma() {
+            let is_open = scope.is_transaction || self.has_open_transaction();
+            self.settings.apply(connection, pragma, is_open)?;
+        }
+        if scope.kind != RequestKind::Query {
+            self.settings.persist_secure_delete(connection)?;
+        }
+        Ok(())
     }
 
     fn run_metered(

@@ -451,6 +451,12 @@ fn starts(sql: &str) -> impl Iterator<Item = Tokens<'_>> {
     })
 }
 
+/// The text from each of the [`starts`] that is not blank.
+pub(crate) fn statements(sql: &str) -> impl Iterator<Item = &str> {
+    let texts = starts(sql).map(|tokens| tokens.rest_of_text());
+    texts.filter(|text| !text.is_empty() && !text.starts_with(';'))
+}
+
 /// Whether any statement of `sql` is a pragma that would interfere with replication:
 /// `wal_checkpoint` in any form, or an assignment to `journal_mode`, `wal_autocheckpoint`,
 /// `synchronous` or `query_only`. An EXPLAIN prefix makes no difference.

@@ -1,12 +1,26 @@
-//! Rejects a VACUUM that would block all writes for a long time, only to fail at its commit.
+//! Decides whether a VACUUM is needed, and whether it can succeed.
 
 use rusqlite::{Connection, ffi};
 
 use super::failure::Failure;
+use super::pragmas;
 use super::schema::strings;
 use pages::FullReason;
 
-/// Checks that the pages in use fit into one transaction.
+/// Whether `sql` has tried to turn `auto_vacuum` on in a database without tables. SQLite would do
+/// that at once in a new file, which has no first page yet.
+pub(crate) fn is_needed_after(connection: &Connection, sql: &str) -> Result<bool, Failure> {
+    let turns_on = pragmas::assignment(sql).is_some_and(|(name, value)| {
+        name == "auto_vacuum"
+            && ["1", "2", "full", "incremental"].contains(&&*value.to_ascii_lowercase())
+    });
+    Ok(turns_on
+        && strings(connection, "PRAGMA main.page_count", &[])? == ["1"]
+        && strings(connection, "PRAGMA main.auto_vacuum", &[])? == ["0"])
+}
+
+/// Checks that the pages in use fit into one transaction. A VACUUM would otherwise block all writes
+/// for a long time, only to fail at its commit.
 pub(crate) fn check_fits(connection: &Connection) -> Result<(), Failure> {
     let count = |pragma| {
         let text = strings(connection, pragma, &[])?.pop();

@@ -690,6 +690,7 @@ fn scope_of(request: &RqliteProgram) -> Scope {
         kind: request.kind,
         timeout: request.statement_timeout,
         is_transaction: request.transaction,
+        has_only_assignments: request.has_only_assignments(),
         statements_max: usize::MAX,
         rows: RowFormat::Rqlite {
             qualify_columns: request.qualify_columns,

@@ -1,5 +1,6 @@
 //! The state of a shell session: its connection, output settings and open transaction.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -57,6 +58,8 @@ pub(super) struct Session {
     changes_at_begin: u64,
     /// This session's `PRAGMA foreign_keys`, if it has run one.
     foreign_keys: Option<bool>,
+    /// The last statement for each other pragma that the server keeps only for one request.
+    pragmas: BTreeMap<String, Value>,
     transaction: Transaction,
 }
 
@@ -81,6 +84,7 @@ impl Session {
             changes: 0,
             changes_at_begin: 0,
             foreign_keys: None,
+            pragmas: BTreeMap::new(),
             transaction: Transaction::default(),
         }
     }
@@ -275,7 +279,7 @@ impl Session {
     }
 
     /// Runs statements in the open transaction until one fails. Outside a transaction, sends them
-    /// to `/db/request` with the query string `query` and this session's foreign key setting.
+    /// to `/db/request` with the query string `query` and this session's pragmas.
     ///
     /// # Errors
     /// The request failed as a whole, or the transaction is aborted.
@@ -290,16 +294,29 @@ impl Session {
     fn request_with(
         &mut self,
         query: &str,
-        mut statements: Vec<Value>,
+        statements: Vec<Value>,
         foreign_keys: Option<bool>,
     ) -> Result<Value, ClientError> {
-        match (self.state(), foreign_keys) {
-            (State::Aborted, _) => Err(ShellError::TransactionAborted.into()),
-            (State::Open, _) => self.run_in_transaction(Kind::Other, &statements),
-            (State::Autocommit, None) => self.autocommit(query, statements),
-            (State::Autocommit, Some(is_on)) => {
-                statements.insert(0, json!(format!("PRAGMA request_foreign_keys={is_on}")));
-                without_first_result(self.autocommit(query, statements)?)
+        match self.state() {
+            State::Aborted => Err(ShellError::TransactionAborted.into()),
+            State::Open => self.run_in_transaction(Kind::Other, &statements),
+            State::Autocommit => {
+                let first = statements.first().and_then(Value::as_str);
+                let mut all: Vec<Value> = match first.and_then(sql::pragma_assignment) {
+                    // The server rejects such a pragma in a request without other statements.
+                    Some((name, _)) if sql::is_connection_pragma(&name) => vec![json!("SELECT 1")],
+                    Some(_) => Vec::new(),
+                    None if first.is_some_and(|sql| statement::has_verb(sql, &["VACUUM"])) => {
+                        Vec::new()
+                    }
+                    None => self.pragmas.values().cloned().collect(),
+                };
+                all.extend(
+                    foreign_keys.map(|is_on| json!(format!("PRAGMA request_foreign_keys={is_on}"))),
+                );
+                let count = all.len();
+                all.extend(statements);
+                without_first_results(self.autocommit(query, all)?, count)
             }
         }
     }
@@ -346,8 +363,10 @@ impl Session {
             None => self.evaluate_foreign_keys("PRAGMA foreign_keys"),
         };
         let is_on = is_on.inspect_err(|_| self.transaction.abort(&self.cluster))?;
-        let statements = [json!(format!("PRAGMA foreign_keys={is_on}")), json!(text)];
-        let response = without_first_result(self.run_in_transaction(Kind::Begin, &statements)?)?;
+        let mut statements: Vec<Value> = self.pragmas.values().cloned().collect();
+        statements.extend([json!(format!("PRAGMA foreign_keys={is_on}")), json!(text)]);
+        let response = self.run_in_transaction(Kind::Begin, &statements)?;
+        let response = without_first_results(response, statements.len() - 1)?;
         if self.state() == State::Open && !self.is_script() {
             self.hint("The cluster rolls back a transaction that idles while other clients wait.");
         }
@@ -445,6 +464,11 @@ impl Session {
                 excerpt: error_location::excerpt(text, message),
             }));
         }
+        if let Some((name, _)) = sql::pragma_assignment(text)
+            && sql::is_connection_pragma(&name)
+        {
+            self.pragmas.insert(name, json!(text));
+        }
         self.print_rows(text, result)?;
         let changes = result["rows_affected"].as_u64().unwrap_or(0);
         self.changes += changes;
@@ -457,12 +481,13 @@ impl Session {
     }
 }
 
-/// Removes the result of a pragma that the shell put before the user's statements.
-fn without_first_result(mut response: Value) -> Result<Value, ClientError> {
-    if let Some(results) = response["results"]
-        .as_array_mut()
-        .filter(|results| !results.is_empty())
-        && let Some(error) = results.remove(0)["error"].as_str()
+/// Removes the results of the `count` statements that the shell put before the user's.
+fn without_first_results(mut response: Value, count: usize) -> Result<Value, ClientError> {
+    if let Some(results) = response.get_mut("results").and_then(Value::as_array_mut)
+        && let Some(failed) = results
+            .drain(..count.min(results.len()))
+            .find(|result| result["error"].is_string())
+        && let Some(error) = failed["error"].as_str()
     {
         return Err(ClientError::Sql(error.to_owned()));
     }

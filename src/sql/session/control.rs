@@ -1,6 +1,7 @@
 //! Recognizes the steps that begin and end transactions.
 
 use super::step::{Step, StepAction};
+use crate::pragmas::sets_auto_vacuum;
 use crate::schema_log::summarize;
 use crate::splitter::split_statements;
 use crate::tokens::{self, Keyword, Token, Tokens};
@@ -94,9 +95,13 @@ impl Step {
         })
     }
 
-    /// Whether the step is a single VACUUM, which cannot run inside a batch.
+    /// Whether the step is one statement that may run a VACUUM, which cannot run inside a batch.
     pub(crate) fn is_vacuum(&self) -> bool {
-        self.keyword() == Keyword::Vacuum && self.is_single()
+        match self.keyword() {
+            Keyword::Vacuum => self.is_single(),
+            Keyword::Pragma => sets_auto_vacuum([&*self.statement.sql]) && self.is_single(),
+            _ => false,
+        }
     }
 
     /// Whether the text has exactly one statement.

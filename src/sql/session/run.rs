@@ -366,6 +366,7 @@ impl<'a> Run<'a> {
             },
             timeout: None,
             is_transaction: false,
+            has_only_assignments: false,
             statements_max: usize::MAX,
             rows: match step.action {
                 StepAction::Query if offset >= self.paged_from => RowFormat::Paged { page_bytes },

@@ -36,6 +36,7 @@ const SCOPE: Scope = Scope {
     kind: RequestKind::Execute,
     timeout: None,
     is_transaction: false,
+    has_only_assignments: false,
     statements_max: usize::MAX,
     rows: RowFormat::Rqlite {
         qualify_columns: false,

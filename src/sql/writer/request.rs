@@ -35,6 +35,7 @@ impl RequestRun<'_> {
         }
         let mut space = self.executor.result_space();
         let mut reply = Reply::default();
+        let request_scope = scope_of(request);
         for (index, statement) in request.statements.iter().enumerate() {
             if self.executor.is_cancelled() {
                 break;
@@ -43,7 +44,7 @@ impl RequestRun<'_> {
                 continue;
             }
             let skipped = skips.statements.get(&(number, index));
-            let mut scope = scope_of(request);
+            let mut scope = request_scope;
             if let Some(skipped) = skipped {
                 scope.statements_max = skipped.statements_kept;
             }

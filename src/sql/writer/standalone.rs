@@ -16,7 +16,7 @@ use crate::failure::{Failure, NO_SPACE, explain_full};
 use crate::program::{Program, RqliteProgram};
 use crate::run_time::time_limit_exceeded;
 use crate::values::{Outcome, Reply, Statement, StatementResult};
-use crate::{temporary, tokens};
+use crate::{pragmas, temporary, tokens};
 use pages::CommitDecision;
 
 impl Writer {
@@ -157,7 +157,9 @@ impl Writer {
         let mut is_first = true;
         let started = Instant::now();
         let limit = cancel_token.and_then(CancelToken::time_limit);
-        let has_vacuum = |statement: &Statement| tokens::has_vacuum(&statement.sql);
+        let has_vacuum = |statement: &Statement| {
+            tokens::has_vacuum(&statement.sql) || pragmas::sets_auto_vacuum([&*statement.sql])
+        };
         let both_lack_it = |a: &Statement, b: &Statement| !has_vacuum(a) && !has_vacuum(b);
         let exceeded = || limit.filter(|limit| started.elapsed() >= *limit);
         for statements in request.statements.chunk_by(both_lack_it) {

@@ -252,11 +252,12 @@ fn pragmas_do_not_leak_into_next_request() {
                 "user_version",
                 "auto_vacuum",
                 "foreign_keys",
+                "secure_delete",
             ];
             if persistent.contains(&name.as_str()) {
                 continue;
             }
-            let sql = format!("PRAGMA {name}={value}");
+            let sql = format!("PRAGMA {name}={value}; SELECT 1");
             let end = writer.run(&connection, &[request(RequestKind::Execute, &sql)]);
             let reply = &end.replies[0];
             let is_rejected = matches!(reply.outcomes.first(), Some(outcome)
@@ -266,7 +267,7 @@ fn pragmas_do_not_leak_into_next_request() {
                 .any(|(sql, _)| sql.contains(name.as_str()))
                 // These take a table name, and no table has the given name.
                 || name.ends_with("_check")
-                || name == "lock_proxy_file";
+                || ["encoding", "lock_proxy_file", "schema_version"].contains(&name.as_str());
             assert!(!is_rejected || is_known, "{sql}: {reply:?}");
             assert_eq!(settings(&connection), before, "{sql}");
         }

@@ -224,7 +224,7 @@ fn drop_that_leaves_an_orphan_fails_alone() {
 #[test]
 fn like_pragma_does_not_break_later_writes() {
     let mut fixture = Fixture::plain("CREATE TABLE t(a); CREATE TABLE u(a)");
-    succeeds(&mut fixture, "PRAGMA case_sensitive_like=ON");
+    succeeds(&mut fixture, "PRAGMA case_sensitive_like=ON; SELECT 1");
     succeeds(&mut fixture, "CREATE INDEX i ON t(a) WHERE a LIKE 'x%'");
     succeeds(&mut fixture, "PRAGMA case_sensitive_like=ON; DROP TABLE u");
     succeeds(

@@ -66,7 +66,12 @@ fn pragmas_belong_to_their_stream() {
         }
         assert_everywhere(&cluster, &other, SETTINGS, &defaults);
         // The second round shows that the pragmas of rqlite's API do not reach a stream.
-        rqlite(&cluster, 0, "/db/execute", &CHANGES[..6]);
+        rqlite(
+            &cluster,
+            0,
+            "/db/execute",
+            &[&CHANGES[..6], &["SELECT 1"]].concat(),
+        );
         assert_everywhere(&cluster, &other, SETTINGS, &defaults);
     }
     assert_eq!(other.rows("PRAGMA journal_mode = DELETE"), json!([["wal"]]));
