@@ -72,6 +72,10 @@ pub struct ShellFlags {
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub bail: bool,
+    /// Accept strings in double quotes. A mistyped column then becomes a string.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    pub double_quoted_strings: bool,
     /// Read consistency level: none, weak, linearizable, strong or auto.
     #[arg(long, value_name = "LEVEL", default_value = "weak")]
     pub level: String,
@@ -109,6 +113,7 @@ pub fn run(flags: &ShellFlags) -> Result<(), ClientError> {
     );
     session.is_piped = flags.statements.is_empty() && !is_stdin_terminal;
     session.bail = flags.bail;
+    session.has_strict_quotes = !flags.double_quoted_strings;
     session.level.clone_from(&flags.level);
     session.timeout.clone_from(&flags.timeout);
     if flags.statements.is_empty() {

@@ -73,6 +73,8 @@ pub struct RqliteProgram {
     pub statement_timeout: Option<Duration>,
     /// Whether a result column that refers directly to a table column is named `table.column`.
     pub qualify_columns: bool,
+    /// Whether an unknown name in double quotes is an error, and not a string.
+    pub has_strict_quotes: bool,
 }
 
 /// The steps of a session's request that have not run yet, and the state that they start from.
@@ -191,6 +193,7 @@ impl RqliteProgram {
             transaction: false,
             statement_timeout: None,
             qualify_columns: false,
+            has_strict_quotes: false,
         }
     }
 

@@ -49,6 +49,12 @@ use super::vector::index::VectorIndex;
 /// The replacement for `PRAGMA database_list`, which hides the server's file path from clients.
 const DATABASES: &CStr = c"SELECT 0 AS seq, 'main' AS name, '' AS file";
 
+/// SQLite has no code for this error. Its advice would turn a mistyped column into a string.
+const SQLITE_QUOTES_HINT: &str = "should this be a string literal in single-quotes?";
+const QUOTES_HINT: &str = "is the column's name mistyped? A string needs single quotes. If the SQL \
+    cannot be changed, allow double-quoted strings in the shell (.dbconfig dqs on), in the \
+    console, or for libSQL's clients (-libsql-double-quoted-strings)";
+
 /// The options under which a text runs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Scope {
@@ -60,6 +66,8 @@ pub(crate) struct Scope {
     pub(crate) is_transaction: bool,
     /// Whether the request has no statement to which its pragmas could apply.
     pub(crate) has_only_assignments: bool,
+    /// Whether an unknown name in double quotes is an error, and not a string.
+    pub(crate) has_strict_quotes: bool,
     /// The number of leading statements to run. The rerun of a batch skips the others.
     pub(crate) statements_max: usize,
     /// How rows are returned. The text of a session must be exactly one statement.
@@ -244,7 +252,16 @@ impl Executor {
         self.statements_kept = (!is_open).then_some(0);
         self.transaction.begin_text();
         self.meter.running = Running::default();
-        let result = linear::admit(&self.guard, &mut self.control, connection, &statement.sql)
+        // VACUUM repeats the definitions in the schema, which may have such strings.
+        let is_strict = scope.has_strict_quotes
+            && !tokens::statements(&statement.sql)
+                .all(|sql| tokens::keyword(sql) == Keyword::Vacuum);
+        let result = self
+            .settings
+            .set_strict_quotes(connection, is_strict)
+            .and_then(|()| {
+                linear::admit(&self.guard, &mut self.control, connection, &statement.sql)
+            })
             .and_then(|()| self.run_text(connection, statement, scope, space));
         self.transaction.end_text(self.statements_kept.is_some());
         if self.is_aborted(connection) {
@@ -311,6 +328,8 @@ impl Executor {
             .to_owned();
         } else if kind == RequestKind::Query && failure.code & 0xff == ffi::SQLITE_READONLY {
             failure.message = Denial::WriteInQuery.to_string();
+        } else if let Some(cause) = failure.message.strip_suffix(SQLITE_QUOTES_HINT) {
+            failure.message = format!("{cause}{QUOTES_HINT}");
         }
         failure
     }

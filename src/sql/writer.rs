@@ -691,6 +691,7 @@ fn scope_of(request: &RqliteProgram) -> Scope {
         timeout: request.statement_timeout,
         is_transaction: request.transaction,
         has_only_assignments: request.has_only_assignments(),
+        has_strict_quotes: request.has_strict_quotes,
         statements_max: usize::MAX,
         rows: RowFormat::Rqlite {
             qualify_columns: request.qualify_columns,

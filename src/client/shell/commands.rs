@@ -272,7 +272,7 @@ const fn command(
 
 /// All dot commands, sorted by name.
 #[rustfmt::skip]
-pub(super) const COMMANDS: [Command; 29] = [
+pub(super) const COMMANDS: [Command; 30] = [
     command(".backup", "FILE", "Back up the database to a new file", |session, words| {
         require_autocommit(session, ".backup")?;
         let file = Path::new(argument(words, "FILE")?);
@@ -287,6 +287,14 @@ pub(super) const COMMANDS: [Command; 29] = [
     }),
     command(".consistency", "LEVEL", "Alias for .level", level),
     command(".databases", "", "List the databases", databases),
+    command(".dbconfig", "dqs on|off", "Accept strings in double quotes", |session, words| {
+        match argument(words, "dqs")? {
+            "dqs" | "dqs_ddl" | "dqs_dml" => {
+                is_on(&words[1..]).map(|is_on| session.has_strict_quotes = !is_on)
+            }
+            _ => Err(ShellError::MissingArgument("dqs").into()),
+        }
+    }),
     command(".dump", "[TABLE...]", "Print the database as SQL", dump),
     command(".exit", "", "Exit the shell", quit),
     command(".headers", "on|off", "Show or hide column names", |session, words| {

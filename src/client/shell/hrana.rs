@@ -7,7 +7,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use serde_json::{Value, json};
 
-use crate::address::percent_encode;
 use crate::cluster::Cluster;
 use crate::error::ClientError;
 
@@ -38,7 +37,7 @@ impl Stream {
     pub(super) fn run(
         &mut self,
         cluster: &Cluster,
-        timeout: &str,
+        parameters: &str,
         statements: &[Value],
     ) -> Result<Reply, ClientError> {
         let steps: Vec<Value> = statements.iter().enumerate().map(step).collect();
@@ -46,7 +45,7 @@ impl Stream {
             { "type": "batch", "batch": { "steps": steps } },
             { "type": "get_autocommit" },
         ]);
-        let responses = self.send(cluster, timeout, &requests)?;
+        let responses = self.send(cluster, parameters, &requests)?;
         if let Some(message) = responses[0]["error"]["message"].as_str() {
             return Err(ClientError::Sql(message.to_owned()));
         }
@@ -82,10 +81,10 @@ impl Stream {
     fn send(
         &mut self,
         cluster: &Cluster,
-        timeout: &str,
+        parameters: &str,
         requests: &Value,
     ) -> Result<Value, ClientError> {
-        let path = format!("/v3/pipeline?timeout={}", percent_encode(timeout));
+        let path = format!("/v3/pipeline?{parameters}");
         let body = json!({ "baton": self.baton, "requests": requests });
         // No request takes effect twice: the cluster repeats its response to a COMMIT, and rejects
         // any other request that reuses the baton of a transaction.
@@ -148,4 +147,4 @@ fn elements(array: &Value) -> std::slice::Iter<'_, Value> {
 }
 
 /// How long closing a stream waits for a leader.
-const CLOSE_TIMEOUT: &str = "5s";
+const CLOSE_TIMEOUT: &str = "timeout=5s";

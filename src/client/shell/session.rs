@@ -27,6 +27,9 @@ const SHARED_ROWID: &str = "Warning: outside a transaction, last_insert_rowid() 
 /// Long enough that only Ctrl-C or the maximum of the server ends a statement.
 pub(super) const DEFAULT_TIMEOUT: &str = "168h";
 
+/// How the dumps of sqlite3, rqlite and Wallaby begin.
+const DUMP_HEADER: [&str; 2] = ["PRAGMA foreign_keys=OFF;", "BEGIN TRANSACTION;"];
+
 /// A shell session, interactive or scripted.
 pub(super) struct Session {
     pub(super) cluster: Cluster,
@@ -38,6 +41,10 @@ pub(super) struct Session {
     pub(super) timeout: String,
     /// Whether a script stops at the first error.
     pub(super) bail: bool,
+    /// Whether an unknown name in double quotes is an error, and not a string.
+    pub(super) has_strict_quotes: bool,
+    /// How many statements of [`DUMP_HEADER`] have led to the current one or its transaction.
+    dump_header_count: usize,
     pub(super) shows_changes: bool,
     pub(super) shows_time: bool,
     /// Whether a user is at the terminal. Hints are printed only then.
@@ -72,6 +79,8 @@ impl Session {
             level: "weak".to_owned(),
             timeout: DEFAULT_TIMEOUT.to_owned(),
             bail: false,
+            has_strict_quotes: true,
+            dump_header_count: 0,
             shows_changes: false,
             shows_time: false,
             is_interactive: false,
@@ -167,6 +176,14 @@ impl Session {
     /// The request or the statement failed, or BEGIN, COMMIT or ROLLBACK is out of place.
     pub(super) fn run(&mut self, text: &str) -> Result<(), ClientError> {
         let kind = statement::kind(text);
+        if self.state() == State::Autocommit && kind != Kind::Empty {
+            let count = self.dump_header_count % DUMP_HEADER.len();
+            self.dump_header_count = if text.ends_with(DUMP_HEADER[count]) {
+                count + 1
+            } else {
+                0
+            };
+        }
         match (kind, self.state()) {
             (Kind::Empty, _) => Ok(()),
             (Kind::Begin, State::Open) => Err(ShellError::NestedTransaction.into()),
@@ -201,6 +218,23 @@ impl Session {
         }
     }
 
+    /// Whether a statement repeats a definition of a dumped database, which may be old enough to
+    /// have strings in double quotes.
+    fn is_dumped_definition(&self, text: &str) -> bool {
+        self.dump_header_count == DUMP_HEADER.len()
+            && self.is_script()
+            && statement::only_defines(text)
+    }
+
+    /// The parameters of both APIs for a request that begins with the statement `text`.
+    fn parameters(&self, text: &str) -> String {
+        let is_strict = self.has_strict_quotes && !self.is_dumped_definition(text);
+        format!(
+            "timeout={}&strict_quotes={is_strict}",
+            percent_encode(&self.timeout)
+        )
+    }
+
     /// Whether a statement would see a rowid of 0, because each transaction has a new stream.
     fn misses_earlier_insert(&self, text: &str) -> bool {
         self.changes > 0
@@ -214,6 +248,7 @@ impl Session {
         self.state() == State::Open
             && self.is_script()
             && !self.shows_time
+            && !self.is_dumped_definition(text)
             && !self.misses_earlier_insert(text)
             && statement::kind(text) == Kind::Other
     }
@@ -345,9 +380,10 @@ impl Session {
         kind: Kind,
         statements: &[Value],
     ) -> Result<Value, ClientError> {
+        let first = statements.first().and_then(Value::as_str);
         let context = Context {
             cluster: &self.cluster,
-            timeout: &self.timeout,
+            parameters: &self.parameters(first.unwrap_or_default()),
             is_script: self.is_script(),
         };
         self.transaction.run(&context, kind, statements)
@@ -400,9 +436,8 @@ impl Session {
             (_, State::Open) => self.run_in_transaction(kind, &[json!(text)])?,
             _ => {
                 let level = percent_encode(&self.level);
-                let timeout = percent_encode(&self.timeout);
-                let query =
-                    format!("blob_array&raw_values&timings&level={level}&timeout={timeout}");
+                let parameters = self.parameters(text);
+                let query = format!("blob_array&raw_values&timings&level={level}&{parameters}");
                 self.request_with(&query, vec![json!(text)], self.foreign_keys_for(text))?
             }
         };

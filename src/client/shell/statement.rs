@@ -81,6 +81,11 @@ pub(super) fn has_verb(statement: &str, verbs: &[&str]) -> bool {
     first.is_some_and(|token| is_any_of(token, verbs))
 }
 
+/// Returns whether a statement creates an object without running a query.
+pub(super) fn only_defines(statement: &str) -> bool {
+    has_verb(statement, &["CREATE"]) && !tokens(statement).any(|token| token.is_word("SELECT"))
+}
+
 /// Returns whether a statement drops or renames something.
 pub(super) fn drops_or_renames(statement: &str) -> bool {
     has_verb(statement, &["DROP"])

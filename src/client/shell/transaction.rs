@@ -37,7 +37,8 @@ pub(super) struct Transaction {
 /// The settings of a request in a transaction.
 pub(super) struct Context<'a> {
     pub(super) cluster: &'a Cluster,
-    pub(super) timeout: &'a str,
+    /// The query string of the request.
+    pub(super) parameters: &'a str,
     /// Whether a failed statement aborts the transaction. A user at a terminal can react instead.
     pub(super) is_script: bool,
 }
@@ -56,10 +57,10 @@ impl Transaction {
     ) -> Result<Value, ClientError> {
         let Context {
             cluster,
-            timeout,
+            parameters,
             is_script,
         } = *context;
-        let sent = self.stream.run(cluster, timeout, statements);
+        let sent = self.stream.run(cluster, parameters, statements);
         let may_commit = matches!(kind, Kind::Commit | Kind::Release);
         let may_continue = self.state == State::Open && !is_script;
         let (is_outcome_unknown, result) = match sent {
@@ -124,7 +125,7 @@ impl Transaction {
     fn is_usable(&mut self, context: &Context<'_>) -> bool {
         let probe = self
             .stream
-            .run(context.cluster, context.timeout, &[json!("SELECT 1")]);
+            .run(context.cluster, context.parameters, &[json!("SELECT 1")]);
         probe.is_ok_and(|reply| !reply.has_failed)
     }
 }

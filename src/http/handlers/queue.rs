@@ -342,6 +342,7 @@ impl Worker {
         let combined = RqliteProgram {
             transaction: true,
             statement_timeout: batch[0].request.statement_timeout,
+            has_strict_quotes: batch.iter().any(|queued| queued.request.has_strict_quotes),
             ..RqliteProgram::new(RequestKind::Execute, statements.cloned())
         };
         let key = self.database.generate_key(&combined);

@@ -79,6 +79,7 @@ pub(crate) async fn handle(
         transaction: parameters.flag("transaction"),
         statement_timeout: parameters.statement_timeout,
         qualify_columns: kind != RequestKind::Execute && parameters.flag("qualify_columns"),
+        has_strict_quotes: parameters.has_strict_quotes().unwrap_or(false),
         ..RqliteProgram::new(kind, statements)
     };
     if is_queued(kind, &parameters) {

@@ -91,7 +91,11 @@ async fn run_request(
     let statements = prepared.plan.statements();
     let steps = prepared.plan.steps;
     let mut stream = prepared.stream;
-    let is_accepted = server.options.libsql_double_quoted_strings;
+    let is_accepted = parameters
+        .has_strict_quotes()
+        .map_or(server.options.libsql_double_quoted_strings, |is_strict| {
+            !is_strict
+        });
     stream
         .session
         .state

@@ -20,6 +20,8 @@ components:
       description: "Flag; return BLOBs as arrays of bytes instead of base64."}
     raw_values: {name: raw_values, in: query, schema: {type: string},
       description: "Flag; return values as stored, whatever the type of their column."}
+    strict_quotes: {name: strict_quotes, in: query, schema: {type: string},
+      description: Reject strings in double quotes.}
     qualify_columns: {name: qualify_columns, in: query, schema: {type: string},
       description: "Flag; name columns `table.column`."}
     timings: {name: timings, in: query, schema: {type: string},

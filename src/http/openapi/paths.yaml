@@ -16,6 +16,7 @@ paths:
   /db/execute:
     parameters:
       - $ref: '#/components/parameters/transaction'
+      - $ref: '#/components/parameters/strict_quotes'
       - $ref: '#/components/parameters/timeout'
       - $ref: '#/components/parameters/db_timeout'
       - $ref: '#/components/parameters/redirect'
@@ -49,6 +50,7 @@ paths:
   /db/query:
     parameters:
       - $ref: '#/components/parameters/transaction'
+      - $ref: '#/components/parameters/strict_quotes'
       - $ref: '#/components/parameters/timeout'
       - $ref: '#/components/parameters/db_timeout'
       - $ref: '#/components/parameters/redirect'
@@ -93,6 +95,7 @@ paths:
   /db/request:
     parameters:
       - $ref: '#/components/parameters/transaction'
+      - $ref: '#/components/parameters/strict_quotes'
       - $ref: '#/components/parameters/timeout'
       - $ref: '#/components/parameters/db_timeout'
       - $ref: '#/components/parameters/redirect'

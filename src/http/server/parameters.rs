@@ -7,6 +7,7 @@
 //! | `fmt` | one of three | `binary` | `/db/backup` |
 //! | `tables` | text | all | `/db/backup` as SQL, `/db/load`: these only |
 //! | `replace` | `true`, `false` | by content | `/db/load`: whether existing data is replaced |
+//! | `strict_quotes` | flag or `false` | by API | double quotes enclose only names |
 //! | `qualify_columns` | flag | off | `table.column` for columns that come from a table |
 //! | `timings`, `pretty`, `associative` | flag | off | response format |
 //! | `raft_index`, `blob_array`, `raw_values` | flag | off | response format |
@@ -192,6 +193,12 @@ impl Parameters {
     #[must_use]
     pub fn text(&self, name: &str) -> Option<&str> {
         value_of(&self.values, name)
+    }
+
+    /// Whether an unknown name in double quotes is an error, if the request says so.
+    #[must_use]
+    pub fn has_strict_quotes(&self) -> Option<bool> {
+        self.text("strict_quotes").map(|value| value != "false")
     }
 
     /// Returns the comma-separated names in `tables`.

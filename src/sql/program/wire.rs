@@ -1,13 +1,15 @@
 //! The encoding of a [`Program`] or a [`Segment`] between nodes.
 //!
 //! Version 0.3.0 defined one record with the fields of both APIs. The sender gives the fields of
-//! the other API their default values, and the receiver ignores them.
+//! the other API their default values, and the receiver ignores them. Only the choice of strict
+//! quotes is in the session's state for both.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Access, Paging, Program, RqliteProgram, Segment};
+use crate::pragmas::Flags;
 use crate::session::progress::SessionState;
 use crate::session::step::{Condition, Step, StepAction, StepStatus};
 use crate::values::{RequestKind, Statement};
@@ -89,7 +91,11 @@ impl Serialize for Program {
             Self::Rqlite(program) => program,
             Self::Session(segment) => return Segment::serialize(segment, serializer),
         };
-        let defaults = Segment::new(Vec::new(), SessionState::default());
+        let mut defaults = Segment::new(Vec::new(), SessionState::default());
+        defaults
+            .state
+            .flags
+            .set(Flags::STRICT_QUOTES, program.has_strict_quotes);
         let record = Record {
             kind: program.kind,
             transaction: program.transaction,
@@ -115,6 +121,7 @@ impl<'de> Deserialize<'de> for Program {
             transaction: record.transaction,
             statement_timeout: record.statement_timeout,
             qualify_columns: record.qualify_columns,
+            has_strict_quotes: record.state.flags.contains(Flags::STRICT_QUOTES),
         }))
     }
 }

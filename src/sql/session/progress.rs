@@ -51,8 +51,7 @@ impl SessionState {
         is_unused
     }
 
-    /// Chooses whether an unknown name in double quotes is a string. An open transaction keeps the
-    /// choice with which it began.
+    /// Chooses whether an unknown name in double quotes is a string.
     pub fn accept_double_quoted_strings(&mut self, is_accepted: bool) {
         self.flags.set(Flags::STRICT_QUOTES, !is_accepted);
     }

@@ -280,7 +280,9 @@ impl<'a> Run<'a> {
             settings.set_flags(self.connection, deferral, true)?;
         }
         self.state.foreign_keys = settings.foreign_keys;
+        let is_strict = self.state.flags.contains(Flags::STRICT_QUOTES);
         self.state.flags = self.executor.guard.flags().changed;
+        self.state.flags.set(Flags::STRICT_QUOTES, is_strict);
         Ok(())
     }
 
@@ -367,6 +369,7 @@ impl<'a> Run<'a> {
             timeout: None,
             is_transaction: false,
             has_only_assignments: false,
+            has_strict_quotes: self.segment.state.flags.contains(Flags::STRICT_QUOTES),
             statements_max: usize::MAX,
             rows: match step.action {
                 StepAction::Query if offset >= self.paged_from => RowFormat::Paged { page_bytes },
@@ -464,17 +467,8 @@ impl<'a> Run<'a> {
         result
     }
 
-    /// Gives the reason why a write or a string is not allowed.
-    fn explain(&self, mut failure: Failure) -> Failure {
-        // SQLite has no code for this error.
-        if self.state.flags.contains(Flags::STRICT_QUOTES)
-            && failure
-                .message
-                .ends_with("string literal in single-quotes?")
-        {
-            failure.message +=
-                " If the SQL cannot be changed, start the nodes with -libsql-double-quoted-strings";
-        }
+    /// Gives the reason why a write is not allowed.
+    fn explain(&self, failure: Failure) -> Failure {
         if failure.code & 0xff != ffi::SQLITE_READONLY || self.may_write() {
             failure
         } else if self.state.is_query_only() {

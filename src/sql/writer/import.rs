@@ -37,6 +37,7 @@ const SCOPE: Scope = Scope {
     timeout: None,
     is_transaction: false,
     has_only_assignments: false,
+    has_strict_quotes: false,
     statements_max: usize::MAX,
     rows: RowFormat::Rqlite {
         qualify_columns: false,

@@ -105,6 +105,7 @@ function execute(statements, signal) {
   // Otherwise a BLOB would look like text, and dates and Booleans would not appear as stored.
   Object.assign(parameters, { blob_array: "", raw_values: "" });
   if (find("transaction").checked) parameters.transaction = "";
+  if (!find("double-quotes").checked) parameters.strict_quotes = "";
   // `db/request` would reject a user who has only the query permission.
   const onlyReads = statements.every((text) => READ_KEYWORDS.includes(verb(text)));
   const endpoint = onlyReads || !may("execute") ? "db/query" : "db/request";
