@@ -90,7 +90,6 @@ impl HttpConfig {
                 idle_timeout: flags.http_idle_timeout,
                 libsql_double_quoted_strings: flags.libsql_double_quoted_strings,
                 libsql_extended_codes: flags.libsql_extended_codes,
-                libsql_redirect: flags.libsql_redirect,
                 libsql_timeout: flags.libsql_timeout,
                 otlp,
                 logs_slow_literals: flags.log_slow_literals,

@@ -67,11 +67,6 @@ pub(crate) struct HttpFlags {
     /// quorum, and for statements outside a transaction.
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
     pub(crate) libsql_timeout: Duration,
-    /// Direct libSQL clients to the leader's advertised address when they begin a write
-    /// transaction.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
-    pub(crate) libsql_redirect: bool,
     /// Report a failed constraint to libSQL clients with its extended code, such as
     /// `SQLITE_CONSTRAINT_UNIQUE`. Payload needs it to recognize a duplicate.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",

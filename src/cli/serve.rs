@@ -103,7 +103,7 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
         die_with(parent)?;
     }
     for IgnoredFlag { flag, reason } in &config.ignored_flags {
-        tracing::warn!(flag, reason, "ignoring rqlited flag");
+        tracing::warn!(flag, reason, "ignoring a flag");
     }
     let mut http = config.http.load()?;
     divide_descriptors(&mut config.host, &mut http.options.connections_max);

@@ -10,7 +10,7 @@ use replica::SessionResponse;
 use runtime::auth::{Credentials, Permission, SessionLevel};
 use runtime::client::Client;
 use runtime::requests::{Level, RequestError};
-use runtime::session::{Session, SessionRequest};
+use runtime::session::SessionRequest;
 use sql::{ErrorCode, Execution, SessionState, StepError, StepOutcome, StepResult};
 
 use crate::handlers::active_requests;
@@ -125,7 +125,6 @@ async fn run_request(
     }
     let continuation = prepared.key.map(|key| Continuation {
         baton: Some(key.sign(&stream)),
-        base_url: base_url(server, &stream.session),
     });
     let completed = Completed {
         api,
@@ -289,18 +288,6 @@ fn executions(results: &[StepResult]) -> impl Iterator<Item = &Execution> {
     })
 }
 
-/// With `-libsql-redirect`, the leader's URL while the session holds the write lock.
-fn base_url(server: &Server, session: &Session) -> Option<String> {
-    if !server.options.libsql_redirect || !session.holds_write_lock() {
-        return None;
-    }
-    // The leader names itself too, because the client may have reached it through a load balancer.
-    Some(match server.database.monitor().leader_elsewhere().ok()? {
-        Some(leader) => server.database_url(&leader.http_addr),
-        None => server.database_url(&server.host.config().node.http_adv_addr),
-    })
-}
-
 /// The response of a node that cannot get the key for batons. Every request fails and the client
 /// gets its baton back, so that its stream survives.
 fn unavailable(
@@ -328,7 +315,6 @@ fn unavailable(
     );
     let continuation = Continuation {
         baton: pipeline.baton,
-        base_url: None,
     };
     let requests = pipeline.requests.len();
     if requests > UNAVAILABLE_REQUESTS_MAX {

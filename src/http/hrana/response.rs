@@ -15,8 +15,6 @@ use crate::hrana::plan::{Layout, Slot};
 pub struct Continuation {
     /// The baton for the next request, or `None` if the stream is closed.
     pub baton: Option<String>,
-    /// The URL for the next request, or `None` to keep the current one.
-    pub base_url: Option<String>,
 }
 
 impl Continuation {
@@ -25,7 +23,8 @@ impl Continuation {
         let mut out = Output::default();
         out.text.reserve(512);
         out.optional(r#"{"baton":"#, self.baton.as_deref());
-        out.optional(r#","base_url":"#, self.base_url.as_deref());
+        // Clients would keep a leader's URL after it has failed.
+        out.put(r#","base_url":null"#);
         out
     }
 }

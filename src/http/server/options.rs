@@ -36,8 +36,6 @@ pub struct HttpOptions {
     pub libsql_double_quoted_strings: bool,
     /// Whether libSQL's clients get SQLite's extended code for a failed constraint.
     pub libsql_extended_codes: bool,
-    /// Whether libSQL's clients are directed to the leader when they begin a write transaction.
-    pub libsql_redirect: bool,
     /// The timeout of a libSQL request that has no `timeout` parameter.
     pub libsql_timeout: Duration,
     /// The OpenTelemetry collector to export to, if any.
@@ -76,7 +74,6 @@ impl Default for HttpOptions {
             idle_timeout: Duration::from_secs(120),
             libsql_double_quoted_strings: false,
             libsql_extended_codes: false,
-            libsql_redirect: false,
             libsql_timeout: Duration::from_secs(30),
             otlp: None,
             queue: QueueOptions::default(),

@@ -7,9 +7,6 @@ use wal_tests::hrana::{Rows, Stream};
 
 use super::{rejection, rows, start};
 
-/// Keeps a stall on a busy machine from causing an election.
-const STABLE_LEADER: [&str; 2] = ["-raft-election-timeout", "20s"];
-
 fn store(id: usize, sql: &str) -> Value {
     json!({"type": "store_sql", "sql_id": id, "sql": sql})
 }
@@ -103,35 +100,15 @@ fn forged_and_reused_batons_leave_the_transaction_alone() {
 }
 
 #[test]
-fn redirect_names_the_leader_during_a_write_transaction() {
-    let mut cluster = start(2, &[&STABLE_LEADER[..], &["-libsql-redirect"]].concat());
-    let leader = cluster.wait_leader();
-    let url = format!("http://{}", cluster.address(leader));
-    let mut stream = Stream::new();
-    for address in cluster.addresses() {
-        for (sql, is_redirected) in [
-            ("CREATE TABLE IF NOT EXISTS t(v)", false),
-            ("BEGIN TRANSACTION READONLY", false),
-            ("COMMIT", false),
-            ("BEGIN IMMEDIATE", true),
-            ("COMMIT", false),
-        ] {
-            stream.execute(&address, sql).unwrap();
-            let expected = is_redirected.then_some(&url);
-            assert_eq!(stream.base_url.as_ref(), expected, "{sql}");
-        }
-    }
-}
-
-#[test]
 fn open_transactions_appear_in_status_and_metrics() {
-    let cluster = start(1, &[]);
+    let cluster = start(1, &["-libsql-redirect"]);
+    assert!(cluster.log_text(0).contains("libsql-redirect"));
     let address = cluster.address(0);
     let mut streams = [Stream::new(), Stream::new(), Stream::new()];
     let modes = ["IMMEDIATE", "READONLY", "READONLY"];
     for (stream, mode) in streams.iter_mut().zip(modes) {
         stream.execute(address, &format!("BEGIN {mode}")).unwrap();
-        assert_eq!(stream.base_url, None, "redirects are off by default");
+        assert_eq!(stream.base_url, None, "the flag is ignored");
     }
     let status = cluster.client().json(address, "/status?key=transactions");
     let status = status.unwrap();
