@@ -19,7 +19,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Buf as _;
 use ring::hmac;
 
-use runtime::session::Session;
+use runtime::session::{Session, TransactionState};
+use sql::ErrorCode;
 
 use crate::hrana::error::ProtocolError;
 
@@ -109,12 +110,27 @@ impl Stream {
         stream
     }
 
+    /// Continues the stream of a baton that fails verification, as all do after a recovery. Clients
+    /// would not reconnect by themselves. The stream keeps only what any client can set: pragmas
+    /// and stored SQL. Its transaction, if any, is aborted.
+    pub(super) fn adopt(baton: &str) -> Result<Self, ProtocolError> {
+        let mut stream = Self::unverified(baton).ok_or(ProtocolError::Baton)?;
+        let session = &mut stream.session;
+        session.state.reset_change_counts();
+        if !session.is_autocommit() {
+            session.transaction = TransactionState::Aborted(ErrorCode::BUSY);
+        }
+        Ok(stream)
+    }
+
     /// Whether a baton claims to belong to a write transaction, without verifying it.
     pub(super) fn claims_write_lock(baton: &str) -> bool {
-        let bytes = URL_SAFE_NO_PAD.decode(baton).unwrap_or_default();
-        let payload = bytes.split_last_chunk::<TAG_BYTES>();
-        let stream = payload.and_then(|(payload, _)| Self::decode(payload));
-        stream.is_some_and(|stream| stream.session.holds_write_lock())
+        Self::unverified(baton).is_some_and(|stream| stream.session.holds_write_lock())
+    }
+
+    fn unverified(baton: &str) -> Option<Self> {
+        let bytes = URL_SAFE_NO_PAD.decode(baton).ok()?;
+        Self::decode(bytes.split_last_chunk::<TAG_BYTES>()?.0)
     }
 
     /// Decodes the signed part of a baton.
@@ -129,12 +145,13 @@ impl Stream {
             session: Session::decode(take_string(rest)?)?,
             stored: BTreeMap::new(),
         };
-        while !rest.is_empty() {
+        while !rest.is_empty() && stream.stored.len() < STORED_TEXTS_MAX {
             let id = rest.try_get_i32_le().ok()?;
             let sql = str::from_utf8(take_string(rest)?).ok()?;
             stream.stored.insert(id, sql.to_owned());
         }
-        Some(stream)
+        let bytes: usize = stream.stored.values().map(String::len).sum();
+        (rest.is_empty() && bytes <= STORED_BYTES_MAX).then_some(stream)
     }
 }
 

@@ -20,8 +20,8 @@ pub enum ProtocolError {
     /// A request follows `close`.
     #[error("`close` must be the last request of a pipeline")]
     AfterClose,
-    /// The baton was not issued by this cluster to this user.
-    #[error("the baton was not issued by this cluster to this user; open a new connection")]
+    /// The baton cannot be used.
+    #[error("the baton is malformed; open a new connection")]
     Baton,
     /// Stored SQL texts and sequences expand to more than this number of bytes.
     #[error(

@@ -10,8 +10,8 @@ use replica::SessionResponse;
 use runtime::auth::{Credentials, Permission, SessionLevel};
 use runtime::client::Client;
 use runtime::requests::{Level, RequestError};
-use runtime::session::SessionRequest;
-use sql::{ErrorCode, Execution, SessionState, StepError, StepOutcome, StepResult};
+use runtime::session::{SessionRequest, TransactionState};
+use sql::{Boundary, ErrorCode, Execution, SessionState, Step, StepError, StepOutcome, StepResult};
 
 use crate::handlers::active_requests;
 use crate::handlers::statements::offload;
@@ -181,11 +181,7 @@ async fn prepare(
     // Every stored text is part of the body, either in a request or in the baton.
     let work_bytes = body_bytes.saturating_mul(1 + pipeline.stored_references());
     let planned = offload(work_bytes, move || {
-        let mut stream = match &pipeline.baton {
-            Some(baton) => key.as_ref().ok_or(ProtocolError::Baton)?.verify(baton)?,
-            None => Stream::new(first_state),
-        };
-        let plan = Plan::new(pipeline, &mut stream, bytes_max)?;
+        let (plan, stream) = plan(pipeline, key.as_ref(), first_state, bytes_max)?;
         Ok::<_, ProtocolError>((plan, stream, key, lease))
     });
     let (plan, stream, key, mut lease) = planned.await.map_err(|error| error.response())?;
@@ -201,6 +197,38 @@ async fn prepare(
         key: key.filter(|_| !closes_stream),
         lease,
     })
+}
+
+/// Opens or continues the stream of a pipeline, and plans its steps.
+fn plan(
+    pipeline: Pipeline,
+    key: Option<&BatonKey>,
+    first_state: SessionState,
+    bytes_max: usize,
+) -> Result<(Plan, Stream), ProtocolError> {
+    let mut has_lost_writes = false;
+    let mut stream = match &pipeline.baton {
+        Some(baton) => key
+            .ok_or(ProtocolError::Baton)?
+            .verify(baton)
+            .or_else(|_| {
+                has_lost_writes = Stream::claims_write_lock(baton);
+                Stream::adopt(baton)
+            })?,
+        None => Stream::new(first_state),
+    };
+    let plan = Plan::new(pipeline, &mut stream, bytes_max)?;
+    // The request may repeat a COMMIT that succeeded before the recovery.
+    let commits = |step: &Step| {
+        matches!(
+            step.statement_boundary(),
+            Some(Boundary::Commit | Boundary::Release)
+        )
+    };
+    if has_lost_writes && plan.steps.iter().any(commits) {
+        stream.session.transaction = TransactionState::Aborted(ErrorCode::OutcomeUnknown);
+    }
+    Ok((plan, stream))
 }
 
 /// The key that signs and verifies the batons of `client`.

@@ -62,6 +62,12 @@ impl SessionState {
         self.flags.contains(Flags::QUERY_ONLY)
     }
 
+    /// Sets `changes()` and `total_changes()` to zero, as on a new connection.
+    pub const fn reset_change_counts(&mut self) {
+        self.changes = 0;
+        self.total_changes = 0;
+    }
+
     /// Resets the settings that end with a transaction.
     pub fn end_transaction(&mut self) {
         self.flags.set(Flags::DEFER_FOREIGN_KEYS, false);

@@ -276,11 +276,11 @@ fn every_node_enforces_read_only_and_revocation() {
     let baton = parse(&post(address, "/v2/pipeline", &[&writer], &begin))["baton"].take();
     let commit = |header: &str| {
         let body = pipeline(&baton, &["COMMIT"]);
-        post(address, "/v2/pipeline", &[header], &body).status
+        post(address, "/v2/pipeline", &[header], &body)
     };
     let rival = bearer(&token(&admin, "rival"));
     for other in [&rival, &reader, &issue(&admin, "expiration=1h")] {
-        assert_eq!(commit(other), 400);
+        assert_eq!(parse(&commit(other))["results"][0]["type"], "error");
     }
     let listed = parse(&send(address, "GET /statements", &[&rival]));
     assert!(!listed.to_string().contains("acme"), "{listed}");
@@ -293,7 +293,7 @@ fn every_node_enforces_read_only_and_revocation() {
         assert_eq!(reached(address, "", &rival), "rival");
     }
     wait_rejected(&mut cluster, &writer, "revoked");
-    assert_eq!(commit(&writer), 401);
+    assert_eq!(commit(&writer).status, 401);
     for mut feed in feeds {
         cluster.wait("the feed to end", |_| match feed.read(&mut [0; 4096]) {
             Ok(0) => Ok(()),

@@ -100,9 +100,11 @@ fn batons_and_queues_belong_to_one_database_and_survive_sleep() {
     delete(&address, "a");
     assert_eq!(pipeline("a", &baton)["code"], "DATABASE_NOT_FOUND");
     create(&address, "a");
-    for name in ["a", "b", "default"] {
-        assert_eq!(pipeline(name, &baton)["code"], "BATON_INVALID", "{name}");
-    }
+    let resumed = pipeline("a", &baton);
+    assert_eq!(
+        resumed["results"][0]["error"]["message"],
+        "no such table: who"
+    );
 }
 
 #[test]

@@ -74,11 +74,9 @@ fn stored_sql_is_bounded() {
 
 #[test]
 fn forged_and_reused_batons_leave_the_transaction_alone() {
-    let (cluster, other_cluster) = (start(1, &[]), start(1, &[]));
+    let cluster = start(1, &[]);
     let (address, mut stream) = (cluster.address(0), Stream::new());
     stream.execute(address, "CREATE TABLE t(v)").unwrap();
-    let foreign = stream.clone().execute(other_cluster.address(0), "SELECT 1");
-    assert_eq!(rejection(foreign), (400, "BATON_INVALID".to_owned()));
     stream.execute(address, "BEGIN").unwrap();
     let mut outdated = stream.clone();
     stream.execute(address, "INSERT INTO t VALUES(1)").unwrap();
@@ -92,11 +90,44 @@ fn forged_and_reused_batons_leave_the_transaction_alone() {
     let resized = [String::new(), baton[4..].to_owned(), format!("{baton}AAAA")];
     for forged in altered.chain(resized) {
         outdated.baton = Some(forged);
-        let result = outdated.execute(address, "ROLLBACK");
-        assert_eq!(rejection(result), (400, "BATON_INVALID".to_owned()));
+        drop(outdated.clone().execute(address, "ROLLBACK"));
+        outdated
+            .execute(address, "INSERT INTO t VALUES(3)")
+            .unwrap_err();
     }
     stream.execute(address, "COMMIT").unwrap();
     assert_eq!(rows(address, "SELECT v FROM t"), json!([[1]]));
+}
+
+#[test]
+fn stream_continues_in_another_cluster_without_its_transaction() {
+    let (lost, restored) = (start(1, &[]), start(1, &[]));
+    let address = restored.address(0);
+    Stream::new().execute(address, "CREATE TABLE t(v)").unwrap();
+    let mut stream = Stream::new();
+    stream
+        .execute(lost.address(0), "PRAGMA foreign_keys = OFF")
+        .unwrap();
+    stream
+        .request(lost.address(0), &store(7, "PRAGMA foreign_keys"))
+        .unwrap();
+    let mut open = stream.clone();
+    open.execute(lost.address(0), "BEGIN IMMEDIATE").unwrap();
+    let commit = open.clone().execute(address, "COMMIT").unwrap_err();
+    assert_eq!(commit.code(), Some("OUTCOME_UNKNOWN"));
+    for _ in 0..2 {
+        let insert = open
+            .execute(address, "INSERT INTO t VALUES(0)")
+            .unwrap_err();
+        assert_eq!(insert.code(), Some("SQLITE_BUSY"));
+    }
+    open.execute(address, "ROLLBACK").unwrap();
+    for mut stream in [stream, open] {
+        let response = stream.request(address, &execute_stored(7)).unwrap();
+        assert_eq!(Rows::from_json(&response["result"]).integer(), 0);
+        stream.execute(address, "INSERT INTO t VALUES(1)").unwrap();
+    }
+    assert_eq!(rows(address, "SELECT v FROM t"), json!([[1], [1]]));
 }
 
 #[test]
