@@ -131,11 +131,43 @@ impl ReplyCache {
     /// Like [`Self::lookup`], but rejects a request that runs alone, which cannot be idempotent.
     pub fn lookup_request(&self, key: IdempotencyKey, runs_alone: bool) -> CacheLookup {
         if runs_alone {
-            let reason = "a request with VACUUM is not a single transaction, so it cannot be made \
-                 idempotent; send it without Idempotency-Key";
+            let reason = "a request with VACUUM or auto_vacuum is not a single transaction, so it \
+                 cannot be made idempotent; send it without Idempotency-Key";
             return CacheLookup::Rejected(RequestError::InvalidInput(reason.to_owned()));
         }
         self.lookup(key)
+    }
+
+    /// Builds the metadata of a batch: one cached reply for each write that has a key. A write is
+    /// given by its key, whether it is atomic, and its reply.
+    ///
+    /// A request that was rejected as a whole is omitted, because nothing of it ran. A failed
+    /// transaction is omitted if its reply is too long, because an entry without a reply implies
+    /// that the write took effect.
+    pub(crate) fn batch_metadata<'a>(
+        &self,
+        writes: impl IntoIterator<Item = (Option<IdempotencyKey>, bool, &'a Reply)>,
+    ) -> Vec<u8> {
+        let mut metadata = Vec::new();
+        for (key, is_atomic, reply) in writes {
+            // A lower ID would be read as settings. Only a faulty peer forwards one.
+            let key = key.filter(|key| key.id >= IdempotencyKey::ID_MIN);
+            let (Some(key), None) = (key, &reply.error) else {
+                continue;
+            };
+            // Long replies must not displace short ones, nor make the entry too large.
+            let has_space = || {
+                let cache = self.cache(key);
+                metadata.len() < LONG_REPLIES_BYTES_MAX
+                    && cache.unexpired_bytes() + metadata.len() < cache.limit() / 4
+            };
+            let encoded = stored_reply::encode(reply, REPLY_BYTES_MAX);
+            match encoded.filter(|encoded| encoded.len() <= SHORT_REPLY_BYTES_MAX || has_space()) {
+                None if is_atomic && reply.errors().next().is_some() => {}
+                encoded => put(&mut metadata, key, encoded.as_deref()),
+            }
+        }
+        metadata
     }
 
     /// Stores the cached replies in the metadata of the committed delta at `index`.
@@ -236,30 +268,6 @@ pub(crate) fn is_traced(metadata: &[u8]) -> bool {
     MetadataReader(metadata).any(|cached| cached.key.is_traced())
 }
 
-/// Builds the metadata of a batch: one cached reply for each write that has a key. A write is
-/// given by its key, whether it is atomic, and its reply.
-///
-/// A request that was rejected as a whole is omitted, because nothing of it ran. A failed
-/// transaction is omitted if its reply is too long, because an entry without a reply implies that
-/// the write took effect.
-pub(crate) fn batch_metadata<'a>(
-    writes: impl IntoIterator<Item = (Option<IdempotencyKey>, bool, &'a Reply)>,
-) -> Vec<u8> {
-    let mut metadata = Vec::new();
-    for (key, is_atomic, reply) in writes {
-        // A lower ID would be read as settings. Only a faulty peer forwards one.
-        let key = key.filter(|key| key.id >= IdempotencyKey::ID_MIN);
-        let (Some(key), None) = (key, &reply.error) else {
-            continue;
-        };
-        match stored_reply::encode(reply, REPLY_BYTES_MAX) {
-            None if is_atomic && reply.errors().next().is_some() => {}
-            encoded => put(&mut metadata, key, encoded.as_deref()),
-        }
-    }
-    metadata
-}
-
 fn put(metadata: &mut Vec<u8>, key: IdempotencyKey, encoded: Option<&[u8]>) {
     let length = encoded.map_or(TOO_LONG, |encoded| {
         u16::try_from(encoded.len()).expect("at most REPLY_BYTES_MAX")
@@ -276,7 +284,9 @@ pub const DIRECTORY: &str = "receipts";
 const HEAD_BYTES: usize = 26;
 const TOO_LONG: u16 = u16::MAX;
 /// Retried requests are writes, which typically return at most one row.
-pub(crate) const REPLY_BYTES_MAX: usize = 4096;
+const SHORT_REPLY_BYTES_MAX: usize = 4 << 10;
+pub(crate) const REPLY_BYTES_MAX: usize = 32 << 10;
+const LONG_REPLIES_BYTES_MAX: usize = 2 << 20;
 const CLIENT_KEY_TTL: Duration = Duration::from_secs(600);
 /// Short, because a forwarding node retries as soon as there is a new leader.
 const GENERATED_KEY_TTL: Duration = Duration::from_secs(60);

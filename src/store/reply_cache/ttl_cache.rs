@@ -403,7 +403,7 @@ const ADVICE: &str = "rebuild the node from its peers, or remove this file if no
 
 #[cfg(test)]
 mod tests {
-    use super::super::{CacheLookup, DIRECTORY, ReplyCache, batch_metadata};
+    use super::super::{CacheLookup, DIRECTORY, ReplyCache};
     use super::*;
     use runtime::requests::RequestError;
     use sql::{Outcome, Reply, StatementResult};
@@ -425,7 +425,8 @@ mod tests {
     #[test]
     fn replies_age_while_database_sleeps() {
         let dir = tempfile::tempdir().unwrap();
-        let metadata = |name| batch_metadata([(Some(key(name)), false, &reply(1))]);
+        let reply_cache = ReplyCache::open(dir.path()).unwrap();
+        let metadata = |name| reply_cache.batch_metadata([(Some(key(name)), false, &reply(1))]);
         for (name, age) in [(1, 2000), (2, 1000)] {
             let path = path(dir.path(), "named", unix_seconds() - age);
             fs::write(path, journal::frame(1, &metadata(name))).unwrap();
@@ -446,7 +447,7 @@ mod tests {
     }
 
     fn insert(reply_cache: &ReplyCache, name: u32) {
-        let metadata = batch_metadata([(Some(key(name)), false, &reply(name.into()))]);
+        let metadata = reply_cache.batch_metadata([(Some(key(name)), false, &reply(name.into()))]);
         assert!(metadata.len() <= 40, "{} bytes in the log", metadata.len());
         reply_cache.insert(name.into(), &metadata);
     }
@@ -475,13 +476,30 @@ mod tests {
     }
 
     #[test]
+    fn long_replies_take_at_most_a_quarter() {
+        let dir = tempfile::tempdir().unwrap();
+        let reply_cache = ReplyCache::open(dir.path()).unwrap();
+        reply_cache.share(&[Pool::new(0).reserving(400_000), Pool::new(0)]);
+        let mut long = reply(1);
+        long.outcomes[0].result = StatementResult::Failed("x".repeat(30_000).into());
+        for batch in [0..2, 2..9] {
+            let writes = batch.map(|name| (Some(key(name)), false, &long));
+            reply_cache.insert(1, &reply_cache.batch_metadata(writes));
+        }
+        let is_kept = |name: &u32| matches!(reply_cache.lookup(key(*name)), CacheLookup::Hit(..));
+        assert!((0..9).filter(is_kept).eq(0..4));
+        insert(&reply_cache, 9);
+        assert!(is_done(&reply_cache, 9));
+    }
+
+    #[test]
     fn oversized_reply_is_recorded_unless_rolled_back() {
         let dir = tempfile::tempdir().unwrap();
         let reply_cache = ReplyCache::open(dir.path()).unwrap();
         let mut long = reply(1);
-        long.outcomes = vec![long.outcomes[0].clone(); 1000];
+        long.outcomes = vec![long.outcomes[0].clone(); 10_000];
         long.outcomes[999].result = StatementResult::Failed("no such table: t".to_owned().into());
-        let metadata = |is_atomic| batch_metadata([(Some(key(1)), is_atomic, &long)]);
+        let metadata = |is_atomic| reply_cache.batch_metadata([(Some(key(1)), is_atomic, &long)]);
         assert!(metadata(true).is_empty(), "it was rolled back");
         reply_cache.insert(9, &metadata(false));
         let lookup = reply_cache.lookup(key(1));

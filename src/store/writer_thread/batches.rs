@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::super::gate::GateState;
 use super::super::proposer::Ticket;
-use super::super::reply_cache::{CacheLookup, batch_metadata};
+use super::super::reply_cache::CacheLookup;
 use super::super::settings::Change;
 use super::load::{Load, LoadKind, LoadStep};
 use super::storage::{Open, Storage};
@@ -130,7 +130,7 @@ impl<'a> BatchRunner<'a> {
                     matches!(&request.program, Program::Rqlite(program) if program.transaction);
                 (request.waiter.key, is_transaction, reply)
             });
-            let mut metadata = batch_metadata(cached);
+            let mut metadata = self.reply_cache.batch_metadata(cached);
             let settings = self.settings;
             let pragma = foreign_keys.and_then(|is_on| settings.pragma(is_on));
             is_set.set(settings.annotate(&mut metadata, pragma));
@@ -202,7 +202,9 @@ impl<'a> BatchRunner<'a> {
     /// Adds the reply and the settings of a load to its commit.
     fn annotate_load(&self, load: &Load, ticket: &Ticket, replies: &[Reply]) {
         let key = ticket.waiters.0[0].key;
-        let mut metadata = batch_metadata(replies.iter().map(|reply| (key, false, reply)));
+        let mut metadata = self
+            .reply_cache
+            .batch_metadata(replies.iter().map(|reply| (key, false, reply)));
         let change = Change::load(load.source.archived);
         self.settings.annotate(&mut metadata, Some(change));
         self.gate_state.annotate(metadata);

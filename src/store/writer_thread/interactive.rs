@@ -21,7 +21,7 @@ use crate::gate::GateState;
 use crate::hold_timer::HoldTimer;
 use crate::in_flight::Discard;
 use crate::repair::Repairs;
-use crate::reply_cache::{REPLY_BYTES_MAX, ReplyCache, batch_metadata};
+use crate::reply_cache::{REPLY_BYTES_MAX, ReplyCache};
 use crate::settings::SettingsStore;
 use crate::transaction::{
     Ending, HELD_MEMORY, ReadTransaction, Transaction, TransactionJob, cancelled, lost, timed_out,
@@ -236,7 +236,9 @@ impl<'a> WriteLock<'a> {
         let is_traced = job.is_traced && !self.reply_cache.is_half_full();
         let mark = (is_traced.then(|| id.commit_key().traced()), &replies[0]);
         let cached = keys.into_iter().zip(&replies).chain([mark]);
-        let mut metadata = batch_metadata(cached.map(|(key, reply)| (key, false, reply)));
+        let mut metadata = self
+            .reply_cache
+            .batch_metadata(cached.map(|(key, reply)| (key, false, reply)));
         self.settings.annotate(&mut metadata, None);
         gate_state.annotate(metadata);
         let committed = open.writer.commit_interactive(open.database.connection());

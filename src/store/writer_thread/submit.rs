@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::storage::Storage;
 use crate::applied_state::AppliedStateTracker;
 use crate::gate::GateState;
-use crate::reply_cache::{CacheLookup, ReplyCache, batch_metadata};
+use crate::reply_cache::{CacheLookup, ReplyCache};
 use crate::settings::SettingsStore;
 use crate::waiters::Waiters;
 use crate::write::submit_lock::SubmitLock;
@@ -126,7 +126,11 @@ impl<'a> SubmitRunner<'a> {
         let page_count = PageCount(submission.page_count);
         let hash = checks_base.then_some(DatabaseHash(submission.hash));
         gate_state.open(lock.queue.ticket(lock.leader, Waiters::default()));
-        gate_state.annotate(batch_metadata([(Some(key), false, &Reply::default())]));
+        gate_state.annotate(self.reply_cache.batch_metadata([(
+            Some(key),
+            false,
+            &Reply::default(),
+        )]));
         let validated = open.database.commit_submitted(&pages, page_count, hash);
         let outcome = gate_state.close();
         validated?;
