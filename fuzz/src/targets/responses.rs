@@ -77,6 +77,7 @@ fn envelope(script: &mut Script<'_>) -> Envelope {
         elapsed: Duration::from_nanos(script.long()),
         raft_index: (flags & 16 != 0).then(|| script.long()),
         format: Format {
+            errors: wallaby_http::encoding::response::ErrorFormat::Both,
             associative: flags & 1 != 0,
             blob_array: flags & 2 != 0,
             pretty: flags & 4 != 0,

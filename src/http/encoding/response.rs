@@ -11,14 +11,14 @@
 //! |---|---|
 //! | counters | `last_insert_id`, `rows_affected`, `time` |
 //! | rows | `columns`, `types`, `values`, `time` |
-//! | failed | `error` |
+//! | failed | `error`, `error_v2` |
 //! | counters, associative | as counters, then `rows`: always null |
 //! | rows, associative | `types` (object), `rows` (objects, always there), `time` |
-//! | failed, associative, `/db/query` | `rows`: always empty, `error` |
+//! | failed, associative, `/db/query` | `rows`: always empty, then as failed |
 
 use std::time::Duration;
 
-use sql::{Outcome, Reply, RequestKind, Rows, StatementResult};
+use sql::{Outcome, Reply, RequestKind, Rows, StatementResult, StepError};
 
 use crate::encoding::cell::Cells;
 use crate::encoding::json;
@@ -31,12 +31,26 @@ pub struct Format {
     pub associative: bool,
     /// Render BLOBs as arrays of integers instead of base64.
     pub blob_array: bool,
+    /// The fields of a failed statement.
+    pub errors: ErrorFormat,
     /// Indent by four spaces per level.
     pub pretty: bool,
     /// Render values as they are stored, whatever the declared type of their column.
     pub raw_values: bool,
     /// Include the elapsed time of each statement and of the request.
     pub timings: bool,
+}
+
+/// The values of the parameter `errors`.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub enum ErrorFormat {
+    /// Any other value, or none.
+    #[default]
+    Both,
+    /// Only the message in `error`.
+    V1,
+    /// Only the object in `error_v2`.
+    V2,
 }
 
 /// The data other than results that is needed to render a response.
@@ -130,7 +144,12 @@ fn write_rowless_result(fields: &mut Fields<'_>, outcome: &Outcome, envelope: &E
             if format.associative && envelope.kind == RequestKind::Query {
                 fields.name("rows").extend_from_slice(b"[]");
             }
-            json::string(fields.name("error"), &error.message);
+            if format.errors != ErrorFormat::V2 {
+                json::string(fields.name("error"), &error.message);
+            }
+            if format.errors != ErrorFormat::V1 {
+                write_error_v2(Fields::open(fields.name("error_v2")), error);
+            }
         }
         StatementResult::Written {
             last_insert_id,
@@ -151,6 +170,17 @@ fn write_rowless_result(fields: &mut Fields<'_>, outcome: &Outcome, envelope: &E
         // Only requests of a session have such results.
         StatementResult::Steps(..) => {}
     }
+}
+
+fn write_error_v2(mut fields: Fields<'_>, error: &StepError) {
+    json::string(fields.name("message"), &error.message);
+    if let Some(extended) = error.code.sqlite().map(i64::from) {
+        let mut codes = Fields::open(fields.name("sqlite"));
+        json::integer(codes.name("code"), extended & 0xff);
+        json::integer(codes.name("extended_code"), extended);
+        codes.close();
+    }
+    fields.close();
 }
 
 /// Writes columns and types as arrays or, in associative format, the types as an object.

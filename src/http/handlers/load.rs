@@ -105,6 +105,7 @@ fn envelope(parameters: &Parameters, elapsed: Duration) -> Envelope {
         elapsed,
         raft_index: None,
         format: Format {
+            errors: parameters.error_format(),
             pretty: parameters.flag("pretty"),
             timings: parameters.flag("timings"),
             ..Format::default()

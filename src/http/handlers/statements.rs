@@ -203,6 +203,7 @@ fn envelope(kind: RequestKind, parameters: &Parameters) -> Envelope {
         format: Format {
             associative: parameters.flag("associative"),
             blob_array: parameters.flag("blob_array"),
+            errors: parameters.error_format(),
             pretty: parameters.flag("pretty"),
             raw_values: parameters.flag("raw_values"),
             timings: parameters.flag("timings"),

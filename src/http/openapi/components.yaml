@@ -22,6 +22,8 @@ components:
       description: "Flag; return values as stored, whatever the type of their column."}
     strict_quotes: {name: strict_quotes, in: query, schema: {type: string},
       description: Reject strings in double quotes.}
+    errors: {name: errors, in: query, schema: {type: string},
+      description: "A failed statement has only `error` with v1, and only `error_v2` with v2."}
     qualify_columns: {name: qualify_columns, in: query, schema: {type: string},
       description: "Flag; name columns `table.column`."}
     timings: {name: timings, in: query, schema: {type: string},
@@ -593,6 +595,14 @@ components:
       additionalProperties: false
       properties:
         error: {type: string}
+        error_v2:
+          type: object
+          required: [message]
+          properties:
+            message: {type: string}
+            sqlite:
+              type: object
+              properties: {code: {type: integer}, extended_code: {type: integer}}
         last_insert_id: {type: integer, format: int64}
         rows_affected: {type: integer, format: int64}
         columns: {type: array, items: {type: string}}

@@ -17,6 +17,7 @@ paths:
     parameters:
       - $ref: '#/components/parameters/transaction'
       - $ref: '#/components/parameters/strict_quotes'
+      - $ref: '#/components/parameters/errors'
       - $ref: '#/components/parameters/timeout'
       - $ref: '#/components/parameters/db_timeout'
       - $ref: '#/components/parameters/redirect'
@@ -51,6 +52,7 @@ paths:
     parameters:
       - $ref: '#/components/parameters/transaction'
       - $ref: '#/components/parameters/strict_quotes'
+      - $ref: '#/components/parameters/errors'
       - $ref: '#/components/parameters/timeout'
       - $ref: '#/components/parameters/db_timeout'
       - $ref: '#/components/parameters/redirect'
@@ -96,6 +98,7 @@ paths:
     parameters:
       - $ref: '#/components/parameters/transaction'
       - $ref: '#/components/parameters/strict_quotes'
+      - $ref: '#/components/parameters/errors'
       - $ref: '#/components/parameters/timeout'
       - $ref: '#/components/parameters/db_timeout'
       - $ref: '#/components/parameters/redirect'

@@ -76,8 +76,8 @@ pub(crate) fn validate(
 /// The parameters that rqlite defines for any endpoint. Client libraries add some of them to every
 /// request.
 #[rustfmt::skip]
-const RQLITE_PARAMETERS: [&str; 31] = [
-    "associative", "blob_array", "bypass", "compress", "db_timeout", "fmt", "freshness",
+const RQLITE_PARAMETERS: [&str; 32] = [
+    "associative", "blob_array", "bypass", "compress", "db_timeout", "errors", "fmt", "freshness",
     "freshness_strict", "key", "level", "linearizable_timeout", "noleader", "nonvoters", "noparse",
     "norwrandom", "norwtime", "pretty", "q", "qualify_columns", "queue", "raft_index", "redirect",
     "retries", "sync", "timeout", "timings", "trailing_logs", "transaction", "vacuum", "ver",

@@ -8,6 +8,7 @@
 //! | `tables` | text | all | `/db/backup` as SQL, `/db/load`: these only |
 //! | `replace` | `true`, `false` | by content | `/db/load`: whether existing data is replaced |
 //! | `strict_quotes` | flag or `false` | by API | double quotes enclose only names |
+//! | `errors` | `v1` or `v2` | both | the fields of a failed statement |
 //! | `qualify_columns` | flag | off | `table.column` for columns that come from a table |
 //! | `timings`, `pretty`, `associative` | flag | off | response format |
 //! | `raft_index`, `blob_array`, `raw_values` | flag | off | response format |
@@ -48,6 +49,7 @@ use percent_encoding::percent_decode_str;
 use runtime::requests::{Freshness, Level};
 
 use crate::encoding::duration;
+use crate::encoding::response::ErrorFormat;
 
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 const LINEARIZABLE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
@@ -199,6 +201,16 @@ impl Parameters {
     #[must_use]
     pub fn has_strict_quotes(&self) -> Option<bool> {
         self.text("strict_quotes").map(|value| value != "false")
+    }
+
+    /// Returns the format in `errors`.
+    #[must_use]
+    pub fn error_format(&self) -> ErrorFormat {
+        match self.text("errors") {
+            Some("v1" | "V1") => ErrorFormat::V1,
+            Some("v2" | "V2") => ErrorFormat::V2,
+            _ => ErrorFormat::Both,
+        }
     }
 
     /// Returns the comma-separated names in `tables`.

@@ -228,6 +228,16 @@ impl ErrorCode {
     pub const DENIED: Self = Self::Sqlite(ffi::SQLITE_AUTH);
     /// `SQLITE_ERROR`: any other failure.
     pub const OTHER: Self = Self::Sqlite(ffi::SQLITE_ERROR);
+
+    /// The extended result code that SQLite defines for this failure, if any.
+    #[must_use]
+    pub const fn sqlite(self) -> Option<i32> {
+        match self {
+            Self::NO_SPACE => Some(ffi::SQLITE_FULL),
+            Self::Sqlite(code @ 1..) => Some(code),
+            _ => None,
+        }
+    }
 }
 
 impl StepError {

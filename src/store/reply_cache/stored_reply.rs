@@ -1,5 +1,5 @@
-//! The disk format of a cached reply. It has no timings, and the errors of rqlite's API have no
-//! codes, which that API does not show. The order of fields and variants must not change.
+//! The disk format of a cached reply, which has no timings. The order of fields and variants must
+//! not change.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -7,10 +7,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use runtime::message;
-use sql::{Outcome, Progress, Reply, Rows, StatementResult};
+use sql::{ErrorCode, Outcome, Progress, Reply, Rows, StatementResult, StepError};
 
-/// The results, each with a zero duration, and an error that is never set.
-type StoredReply<'a> = (Vec<(StoredResult<'a>, Duration)>, Option<String>);
+/// The results, and an error that is never set. Each result is followed by zero and by SQLite's
+/// code for a failure, or else zero. Release 0.4 reads those as a duration.
+type StoredReply<'a> = (Vec<(StoredResult<'a>, u64, u32)>, Option<String>);
 
 #[derive(Deserialize, Serialize)]
 enum StoredResult<'a> {
@@ -31,8 +32,15 @@ pub(super) fn encode(reply: &Reply, bytes_max: usize) -> Option<Vec<u8>> {
         } => StoredResult::Written(*last_insert_id, *rows_affected),
         StatementResult::Steps(progress) => StoredResult::Steps(Cow::Borrowed(progress)),
     });
+    let codes = reply.outcomes.iter().map(|outcome| match &outcome.result {
+        StatementResult::Failed(error) => error.code.sqlite().map_or(0, i32::cast_unsigned),
+        _ => 0,
+    });
     let stored: StoredReply<'_> = (
-        results.map(|result| (result, Duration::ZERO)).collect(),
+        results
+            .zip(codes)
+            .map(|(result, code)| (result, 0, code))
+            .collect(),
         None,
     );
     message::encode_within(&stored, bytes_max)
@@ -40,9 +48,12 @@ pub(super) fn encode(reply: &Reply, bytes_max: usize) -> Option<Vec<u8>> {
 
 pub(super) fn decode(bytes: &[u8]) -> Option<Reply> {
     let (results, _): StoredReply<'static> = message::decode(bytes).ok()?;
-    let outcome = |(stored, elapsed): (StoredResult<'_>, _)| {
+    let outcome = |(stored, _, code): (StoredResult<'_>, _, u32)| {
         let result = match stored {
-            StoredResult::Failed(message) => StatementResult::Failed(message.into_owned().into()),
+            StoredResult::Failed(message) => StatementResult::Failed(StepError::new(
+                ErrorCode::Sqlite(code.cast_signed()),
+                message,
+            )),
             StoredResult::Rows(rows) => StatementResult::Rows(rows.into_owned()),
             StoredResult::Written(last_insert_id, rows_affected) => StatementResult::Written {
                 last_insert_id,
@@ -50,7 +61,10 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Reply> {
             },
             StoredResult::Steps(steps) => StatementResult::Steps(Box::new(steps.into_owned())),
         };
-        Outcome { result, elapsed }
+        Outcome {
+            result,
+            elapsed: Duration::ZERO,
+        }
     };
     Some(Reply {
         outcomes: results.into_iter().map(outcome).collect(),

@@ -56,10 +56,15 @@ fn rendered(kind: RequestKind, format: Format, results: Vec<StatementResult>) ->
 }
 
 fn plain(results: Vec<StatementResult>) -> String {
-    rendered(RequestKind::Query, Format::default(), results)
+    rendered(RequestKind::Query, PLAIN, results)
 }
 
+const PLAIN: Format = Format {
+    associative: false,
+    ..ASSOCIATIVE
+};
 const ASSOCIATIVE: Format = Format {
+    errors: wallaby_http::encoding::response::ErrorFormat::V1,
     associative: true,
     blob_array: false,
     pretty: false,
@@ -128,7 +133,7 @@ fn values_render_by_storage_class_and_column_type() {
     }
     let format = Format {
         blob_array: true,
-        ..Format::default()
+        ..PLAIN
     };
     let result = rows(
         &["data"],
@@ -302,7 +307,7 @@ fn envelope_orders_error_time_and_raft_index() {
     };
     let timed = Format {
         timings: true,
-        ..Format::default()
+        ..PLAIN
     };
     let error = Some("disallowed pragma".to_owned().into());
     assert_eq!(
@@ -317,7 +322,7 @@ fn envelope_orders_error_time_and_raft_index() {
         r#"{"results":[],"error":"disallowed pragma","time":0.05,"raft_index":5}"#
     );
     assert_eq!(
-        render(&Reply::default(), Format::default(), Some(0)),
+        render(&Reply::default(), PLAIN, Some(0)),
         r#"{"results":[]}"#
     );
     let outcome = |result| Outcome {
@@ -358,7 +363,7 @@ fn envelope_orders_error_time_and_raft_index() {
 fn pretty_responses_indent_by_four_spaces() {
     let format = Format {
         pretty: true,
-        ..Format::default()
+        ..PLAIN
     };
     let tricky = rows(
         &["a:{"],

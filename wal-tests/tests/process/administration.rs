@@ -145,7 +145,12 @@ fn forwarded_response_names_leader_raft_address() {
     // The statement timeout is forwarded to the leader.
     let endless = "[\"WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x+1 FROM c) \
                    SELECT count(*) FROM c\"]";
-    let stopped = send(follower, "POST /db/query?db_timeout=100ms", JSON, endless);
+    let stopped = send(
+        follower,
+        "POST /db/query?db_timeout=100ms&errors=v1",
+        JSON,
+        endless,
+    );
     assert_eq!(
         stopped.body,
         "{\"results\":[{\"error\":\"query timeout\"}]}"

@@ -153,6 +153,11 @@ fn served_by_header_names_the_executing_node() {
     cluster.assert_healthy_logs();
 }
 
+fn with_v1_errors(path: &str) -> String {
+    let separator = if path.contains('?') { '&' } else { '?' };
+    format!("{path}{separator}errors=v1")
+}
+
 /// Returns the response body for one failed statement.
 fn failed(error: &str) -> String {
     format!(r#"{{"results":[{{"error":"{error}"}}]}}"#)
@@ -206,7 +211,11 @@ fn sqlite_errors_use_rqlite_format() {
             "attempt to change database via query operation",
         ),
     ] {
-        let response = post(cluster.address(0), path, &json!([sql]).to_string());
+        let response = post(
+            cluster.address(0),
+            &with_v1_errors(path),
+            &json!([sql]).to_string(),
+        );
         let expected = (200, failed(error));
         assert_eq!((response.status, response.body), expected, "{path} {sql}");
     }
@@ -245,7 +254,7 @@ fn failed_statement_aborts_only_transactional_requests() {
             r#"{"results":[],"error":"disallowed pragma"}"#.to_owned(),
         ),
     ] {
-        let response = post(cluster.address(0), path, body);
+        let response = post(cluster.address(0), &with_v1_errors(path), body);
         assert_eq!(
             (response.status, response.body),
             (200, expected),

@@ -204,7 +204,10 @@ fn sql_load_returns_one_result_or_rolls_back() {
     let one = "{\"results\":[{\"last_insert_id\":2,\"rows_affected\":1}]}";
     assert_eq!(body(sql), one);
     let failing = "INSERT INTO t VALUES(3); INSERT INTO nope2 VALUES(1);";
-    let missing = "{\"results\":[{\"error\":\"no such table: nope2\"}]}";
+    let missing = concat!(
+        r#"{"results":[{"error":"no such table: nope2","error_v2":"#,
+        r#"{"message":"no such table: nope2","sqlite":{"code":1,"extended_code":1}}}]}"#
+    );
     assert_eq!(body(failing), missing);
     let failing = "BEGIN; INSERT INTO t VALUES(4); INSERT INTO nope2 VALUES(1); COMMIT;";
     assert_eq!(body(failing), missing);

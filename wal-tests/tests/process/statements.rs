@@ -202,7 +202,7 @@ fn returning_works_on_every_write_endpoint() {
     let rejected = r#"{"error":"attempt to change database via query operation"}"#;
     check(
         &cluster,
-        "/db/query",
+        "/db/query?errors=v1",
         &format!("{insert} RETURNING id"),
         rejected,
     );
@@ -281,7 +281,7 @@ fn db_timeout_cancels_statement_or_request() {
         let limited = post(
             &cluster,
             0,
-            &format!("{path}?db_timeout=50ms"),
+            &format!("{path}?db_timeout=50ms&errors=v1"),
             &texts.to_string(),
         );
         assert_eq!(limited, format!("{{\"results\":[{results}]}}"), "{path}");
