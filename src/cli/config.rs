@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use host::HostConfig;
 use ops::{DiscoveryOptions, MaintenanceOptions, WebhookOptions};
-use runtime::config::DatabaseConfig;
+use runtime::config::{DatabaseConfig, ELECTION_TIMEOUT};
 use wallaby_http::QueueOptions;
 
 use crate::cli::address::{check_host_port, has_scheme, with_default_ports};
@@ -64,6 +64,7 @@ impl ServeConfig {
     pub(crate) fn from_flags(mut flags: ServeFlags) -> Result<Self, ConfigError> {
         unset_empty(&mut flags);
         let data_dir = flags.data_dir.clone().ok_or(ConfigError::MissingDataDir)?;
+        let ignored_flags = take_ignored(&mut flags);
         check(&flags)?;
         let log = log(&flags)?;
         let queue = queue(&flags);
@@ -128,10 +129,25 @@ impl ServeConfig {
             extensions: flags.extensions_path,
             log,
             maintenance: flags.timing.maintenance(),
-            ignored_flags: flags.rqlited.ignored_flags(),
+            ignored_flags,
             die_with_parent: flags.die_with_parent,
         })
     }
+}
+
+/// Lists the flags that have no effect, and unsets those that would otherwise have one.
+fn take_ignored(flags: &mut ServeFlags) -> Vec<IgnoredFlag> {
+    let election = flags.raft_election_timeout.unwrap_or(ELECTION_TIMEOUT);
+    let heartbeat = flags
+        .raft_heartbeat_timeout
+        .take_if(|interval| *interval > election / 2);
+    let mut ignored = flags.rqlited.ignored_flags();
+    ignored.extend(heartbeat.map(|_| IgnoredFlag {
+        flag: "raft-heartbeat-timeout",
+        reason: "here it is the interval between heartbeats, which must be at most half of \
+                 -raft-election-timeout; use that flag for the time until a failover",
+    }));
+    ignored
 }
 
 /// Runs the checks that only inspect the flags.

@@ -332,7 +332,7 @@ const LOG_TAIL_BYTES: u64 = 256 << 20;
 
 const HEARTBEAT: Duration = Duration::from_millis(90);
 /// Twice the round trip between distant continents, and short enough for a failover within 1 s.
-const ELECTION_TIMEOUT: Duration = Duration::from_millis(650);
+pub const ELECTION_TIMEOUT: Duration = Duration::from_millis(650);
 /// Validates the constraints that flag parsing does not check.
 pub fn check(options: &DatabaseConfig) -> Result<(), Error> {
     let invalid = |what: String| Err(Error::Configuration(what));
