@@ -43,7 +43,13 @@ pub fn hrana(data: &[u8]) -> Verdict {
         stream.session = session;
     }
     check_baton(&key, &stream);
-    for api in [Api::Batch, Api::Cursor, Api::Execute, Api::Pipeline] {
+    for api in [
+        Api::Batch,
+        Api::Cursor,
+        Api::Execute,
+        Api::Pipeline,
+        Api::Statements,
+    ] {
         let mut stream = Stream::default();
         let planned = bounded(BOUND, data.len(), || {
             Plan::new(Pipeline::parse(api, data)?, &mut stream, EXPANDED_BYTES_MAX)
@@ -96,6 +102,10 @@ fn check_response(api: Api, plan: &Plan) {
     let continuation = Continuation::default();
     let output = match api {
         Api::Batch | Api::Execute => match response::version_1(&plan.layout, results) {
+            Ok(output) => output,
+            Err(_) => return,
+        },
+        Api::Statements => match response::version_0(&plan.layout, results) {
             Ok(output) => output,
             Err(_) => return,
         },

@@ -11,4 +11,6 @@ pub enum Api {
     Execute,
     /// `/v2/pipeline` and `/v3/pipeline`: a list of requests.
     Pipeline,
+    /// `POST /`: one transaction in libSQL's oldest format, which precedes Hrana.
+    Statements,
 }

@@ -51,6 +51,7 @@ fn render(completed: Completed) -> Result<(Output, Entries), StepError> {
     let mut entries = Entries::default();
     let output = match completed.api {
         Api::Batch | Api::Execute => response::version_1(layout, results)?,
+        Api::Statements => response::version_0(layout, results)?,
         Api::Cursor => {
             let mut output = Entries::header(continuation);
             entries.write(&mut output, results);

@@ -14,12 +14,14 @@ pub(super) enum Rows {
     Elements,
     /// The lines of a cursor.
     Entries,
+    /// Like `Elements`, with plain values.
+    Plain,
 }
 
 impl RowFormat for Rows {
     fn delimiters(&self) -> [&'static str; 3] {
         match self {
-            Self::Elements => [",", "[", "]"],
+            Self::Elements | Self::Plain => [",", "[", "]"],
             Self::Entries => ["", r#"{"type":"row","row":["#, "]}\n"],
         }
     }
@@ -30,7 +32,10 @@ impl RowFormat for Rows {
         field: usize,
         row: &[ValueRef<'a>],
     ) -> Option<LongValue<'a>> {
-        value::write(out, row[field])
+        match self {
+            Self::Elements | Self::Entries => value::write(out, row[field]),
+            Self::Plain => value::write_plain(out, row[field]),
+        }
     }
 }
 

@@ -5,12 +5,15 @@
 //! read floats when `serde_json` keeps numbers as text. Unknown fields are ignored, and `null` is
 //! the same as an absent field.
 
+use std::collections::BTreeMap;
+
 use serde::Deserialize;
+use serde_json::value::RawValue;
 
 use crate::encoding::request::without_lone_surrogates;
 use crate::hrana::api::Api;
 use crate::hrana::error::ProtocolError;
-use crate::hrana::value::Argument;
+use crate::hrana::value::{Argument, PlainArgument};
 
 /// The requests of one HTTP request.
 #[derive(Debug)]
@@ -28,6 +31,14 @@ struct Body {
     requests: Option<Vec<Request>>,
     batch: Option<Batch>,
     stmt: Option<Stmt>,
+    statements: Option<Vec<Box<RawValue>>>,
+}
+
+/// An element of `statements`, unless that is only the SQL text.
+#[derive(Deserialize)]
+struct PlainStatement {
+    q: String,
+    params: Option<Box<RawValue>>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -54,7 +65,7 @@ pub(super) enum RequestType {
     StoreSql,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 pub(super) struct Stmt {
     pub(super) sql: Option<String>,
     pub(super) sql_id: Option<i32>,
@@ -101,6 +112,64 @@ pub(super) enum ConditionType {
     Or,
 }
 
+impl Stmt {
+    fn of_sql(sql: impl Into<String>) -> Self {
+        Self {
+            sql: Some(sql.into()),
+            ..Self::default()
+        }
+    }
+
+    fn parse_plain(json: &str) -> serde_json::Result<Self> {
+        if json.starts_with('"') {
+            return serde_json::from_str::<String>(json).map(Self::of_sql);
+        }
+        let PlainStatement { q, params } = serde_json::from_str(json)?;
+        let params = params.as_deref().map_or("[]", RawValue::get);
+        let mut stmt = Self::of_sql(q);
+        if params.starts_with('{') {
+            let named: BTreeMap<String, PlainArgument> = serde_json::from_str(params)?;
+            let named = named.into_iter().map(|(name, plain)| NamedArgument {
+                name,
+                value: plain.0,
+            });
+            stmt.named_args = Some(named.collect());
+        } else {
+            let args: Vec<PlainArgument> = serde_json::from_str(params)?;
+            stmt.args = Some(args.into_iter().map(|plain| plain.0).collect());
+        }
+        Ok(stmt)
+    }
+}
+
+impl Batch {
+    /// Runs `statements` until one fails. Several are enclosed in BEGIN and COMMIT.
+    fn atomic(statements: &[Box<RawValue>]) -> serde_json::Result<Self> {
+        let parsed = statements.iter().map(|json| Stmt::parse_plain(json.get()));
+        let mut stmts = parsed.collect::<Result<Vec<_>, _>>()?;
+        if stmts.len() > 1 {
+            stmts.insert(0, Stmt::of_sql("BEGIN"));
+            stmts.push(Stmt::of_sql("COMMIT"));
+        }
+        let after = |step| BatchCondition {
+            kind: ConditionType::Ok,
+            step: Some(step),
+            cond: None,
+            conds: None,
+        };
+        let steps = stmts
+            .into_iter()
+            .enumerate()
+            .map(|(index, stmt)| BatchStep {
+                condition: index.checked_sub(1).map(after),
+                stmt,
+            });
+        Ok(Self {
+            steps: steps.collect(),
+        })
+    }
+}
+
 impl Pipeline {
     /// Parses the body of an endpoint as the equivalent pipeline.
     ///
@@ -128,6 +197,22 @@ impl Pipeline {
             Api::Pipeline => {
                 let requests = body.requests.ok_or(ProtocolError::Missing("requests"))?;
                 (body.baton, requests)
+            }
+            Api::Statements => {
+                let statements = body
+                    .statements
+                    .ok_or(ProtocolError::Missing("statements"))?;
+                let batch = Some(Batch::atomic(&statements)?);
+                (
+                    None,
+                    vec![
+                        Request {
+                            batch,
+                            ..only(RequestType::Batch)
+                        },
+                        close,
+                    ],
+                )
             }
         };
         Ok(Self { baton, requests })

@@ -35,6 +35,16 @@ struct Outcomes {
     is_autocommit: bool,
 }
 
+impl Outcomes {
+    fn check_autocommit(&self) -> Result<(), StepError> {
+        let message = "the request left a transaction open, which was rolled back; end the batch \
+            with COMMIT, or use /v2/pipeline for a transaction that spans requests";
+        self.is_autocommit
+            .then_some(())
+            .ok_or_else(|| StepError::new(ErrorCode::OTHER, message))
+    }
+}
+
 impl Iterator for Outcomes {
     type Item = StepOutcome;
 
@@ -103,12 +113,36 @@ pub fn version_1(layout: &Layout, results: Vec<StepResult>) -> Result<Output, St
         write_execution(&mut out, execution(outcomes.next())?);
     }
     out.put("}");
-    if !outcomes.is_autocommit {
-        let message = "the request left a transaction open, which was rolled back; end the batch \
-            with COMMIT, or use /v2/pipeline for a transaction that spans requests";
-        return Err(StepError::new(ErrorCode::OTHER, message));
-    }
-    Ok(out)
+    outcomes.check_autocommit().map(|()| out)
+}
+
+/// Renders the response to `POST /`.
+///
+/// # Errors
+/// Fails like [`version_1`], for any statement.
+pub fn version_0(layout: &Layout, results: Vec<StepResult>) -> Result<Output, StepError> {
+    let mut outcomes = Outcomes {
+        results: results.into_iter(),
+        is_autocommit: true,
+    };
+    let steps = match layout.0.first() {
+        Some(Slot::Batch(steps)) => *steps,
+        _ => 0,
+    };
+    let executions = (0..steps).map(|_| execution(outcomes.next()));
+    let mut executions = executions.collect::<Result<Vec<_>, _>>()?;
+    // The client has not sent the BEGIN and the COMMIT around several statements.
+    let sent = if steps > 1 { 1..steps - 1 } else { 0..steps };
+    let mut out = Output::default();
+    out.array(executions.drain(sent), |out, execution| {
+        out.put(r#"{"results":{"columns":"#);
+        out.array(&execution.columns, |out, column| {
+            json::string(&mut out.text, &column.name);
+        });
+        write_rows(out, execution, Rows::Plain);
+        out.put("}}");
+    });
+    outcomes.check_autocommit().map(|()| out)
 }
 
 /// Appends a successful result without its closing brace. If the request failed, appends nothing
@@ -203,21 +237,25 @@ fn write_batch(out: &mut Output, outcomes: impl Iterator<Item = StepOutcome>) {
     out.put("}");
 }
 
-/// Appends a statement's result. SQLite does not count the rows that a statement visits, so
-/// `rows_read` and `rows_written` are the rows returned and the rows changed.
 fn write_execution(out: &mut Output, execution: Execution) {
-    let returned = execution.rows.len() as u64;
     out.put("{");
     fields::columns(out, &execution.columns);
+    write_rows(out, execution, Rows::Elements);
+    out.put("}");
+}
+
+/// Appends the fields that follow the columns. SQLite does not count the rows that a statement
+/// visits, so `rows_read` and `rows_written` are the rows returned and the rows changed.
+fn write_rows(out: &mut Output, execution: Execution, format: Rows) {
+    let returned = execution.rows.len() as u64;
     out.put(r#","rows":["#);
-    out.rows(execution.rows, Rows::Elements);
+    out.rows(execution.rows, format);
     out.put("]");
     fields::changes(out, execution.rows_affected, execution.last_insert_id);
     json::unsigned(out.put(r#","rows_read":"#), returned);
     json::unsigned(out.put(r#","rows_written":"#), execution.rows_affected);
     let milliseconds = execution.elapsed.as_micros() as f64 / 1e3;
     json::number(out.put(r#","query_duration_ms":"#), milliseconds);
-    out.put("}");
 }
 
 fn write_description(out: &mut Output, description: &Description) {

@@ -6,6 +6,8 @@
 //! | `float` | `value` is a number; infinity is `1e999`, as in SQLite's JSON functions |
 //! | `text` | `value` is a string; bytes that are not UTF-8 become U+FFFD |
 //! | `blob` | `base64` has no padding, which Go's client requires; padding is accepted |
+//!
+//! `POST /` has *plain* values: JSON's own, and a BLOB as an object with only `base64`.
 
 use std::fmt;
 
@@ -60,7 +62,7 @@ enum Scalar {
 
 /// The content of a value does not match its type.
 #[derive(Debug, thiserror::Error)]
-enum ValueError {
+pub(super) enum ValueError {
     #[error("a blob needs a base64 string in `base64`")]
     Blob,
     #[error("a float needs a number in `value`")]
@@ -92,6 +94,33 @@ impl TryFrom<Tagged> for Argument {
             (ValueType::Text, Some(Scalar::String(text))) => Value::Text(text.into_bytes()),
             (ValueType::Text, _) => return Err(ValueError::Text),
         }))
+    }
+}
+
+/// A plain value that a client binds to a parameter.
+#[derive(Deserialize)]
+#[serde(try_from = "serde_json::Value")]
+pub(super) struct PlainArgument(pub(super) Argument);
+
+impl TryFrom<serde_json::Value> for PlainArgument {
+    type Error = ValueError;
+
+    fn try_from(plain: serde_json::Value) -> Result<Self, ValueError> {
+        Ok(Self(Argument(match plain {
+            serde_json::Value::Null => Value::Null,
+            serde_json::Value::Bool(value) => Value::Integer(value.into()),
+            serde_json::Value::Number(number) => match number.as_i64() {
+                Some(value) => Value::Integer(value),
+                None => Value::Real(number.as_f64().ok_or(ValueError::Float)?),
+            },
+            serde_json::Value::String(text) => Value::Text(text.into_bytes()),
+            other => {
+                let bytes = other["base64"]
+                    .as_str()
+                    .and_then(|text| BASE64.decode(text).ok());
+                Value::Blob(bytes.ok_or(ValueError::Blob)?)
+            }
+        })))
     }
 }
 
@@ -128,6 +157,33 @@ impl<'de> Visitor<'de> for ScalarVisitor {
         let value = number.as_str().parse().map_err(de::Error::custom)?;
         Ok(Scalar::Float(value))
     }
+}
+
+/// Like [`write()`], for a plain value.
+pub(super) fn write_plain<'a>(out: &mut Vec<u8>, value: ValueRef<'a>) -> Option<LongValue<'a>> {
+    let long = |before, bytes, encoding, after| {
+        Some(LongValue {
+            before,
+            bytes,
+            encoding,
+            after,
+        })
+    };
+    match value {
+        ValueRef::Blob(bytes) => {
+            return long(
+                r#"{"base64":""#,
+                bytes,
+                ByteEncoding::UnpaddedBase64,
+                r#""}"#,
+            );
+        }
+        ValueRef::Text(bytes) => return long("\"", bytes, ByteEncoding::Text, "\""),
+        ValueRef::Integer(value) => json::integer(out, value),
+        ValueRef::Real(value) if !value.is_nan() => json::number_or_infinity(out, value),
+        ValueRef::Null | ValueRef::Real(_) => out.extend_from_slice(b"null"),
+    }
+    None
 }
 
 /// Appends a value, or returns it if it can be long.

@@ -217,6 +217,32 @@ paths:
         '200': {$ref: '#/components/responses/BatchResult'}
         '4XX': {$ref: '#/components/responses/HranaError'}
         '503': {$ref: '#/components/responses/HranaError'}
+  /v0:
+    post:
+      operationId: statementsV0
+      summary: Run one transaction in libSQL's oldest format; also served as POST /
+      security: [bearer: [query], bearer: [execute], basic: [query], basic: [execute], {}]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [statements]
+              properties:
+                statements:
+                  type: array
+                  items:
+                    type: [string, object]
+                    required: [q]
+                    properties: {q: {type: string}, params: {type: [array, object, 'null']}}
+            example: {statements: [SELECT 1]}
+      responses:
+        '200':
+          description: For each statement, `results` with `columns` and `rows`.
+          content: {application/json: {schema: {type: array, items: {type: object}}}}
+        '4XX': {$ref: '#/components/responses/HranaError'}
+        '503': {$ref: '#/components/responses/HranaError'}
   /v1:
     get:
       operationId: supportsV1
@@ -768,7 +794,7 @@ paths:
   /debug/pprof:
     get:
       operationId: profile
-      summary: Not implemented, for any method
+      summary: Not implemented, for any method but POST
       security: [basic: [status], {}]
       responses:
         '4XX': {$ref: '#/components/responses/Rejected'}

@@ -252,13 +252,16 @@ pub(crate) const CHANGES: &str = "/db/changes";
 /// The path at which Turso's clients upload the first content of a database.
 pub(crate) const UPLOAD: &str = "/v1/upload";
 
+/// The path under which `POST /` is routed, because other methods lead to the console.
+pub(crate) const ROOT_ALIAS: &str = "/v0";
+
 const EXECUTE: Endpoint = Endpoint::Statements(RequestKind::Execute);
 const QUERY: Endpoint = Endpoint::Statements(RequestKind::Query);
 const UNIFIED: Endpoint = Endpoint::Statements(RequestKind::Unified);
 
 /// All routes, in the order in which they are tried.
 #[rustfmt::skip]
-pub const ROUTES: [Route; 46] = [
+pub const ROUTES: [Route; 47] = [
     exact("/", &[], &[], Endpoint::Root),
     prefix("/console", &["GET", "HEAD"], &[Permission::Ui], Endpoint::Console),
     prefix("/db/execute", &["POST"], &[Permission::Execute], EXECUTE).json(),
@@ -269,6 +272,7 @@ pub const ROUTES: [Route; 46] = [
     hrana("/v3/cursor", Api::Cursor),
     hrana("/v1/execute", Api::Execute),
     hrana("/v1/batch", Api::Batch),
+    hrana(ROOT_ALIAS, Api::Statements),
     exact("/v1", &["GET"], &[], Endpoint::Probe),
     exact("/v2", &["GET"], &[], Endpoint::Probe),
     exact("/v3", &["GET"], &[], Endpoint::Probe),

@@ -1,9 +1,10 @@
 //! Determines which database a request names: by the path prefix `/d/NAME/`, the header
 //! `x-namespace`, or a host name under `-database-domain`.
 
-use http::{HeaderName, Request, Uri};
+use http::{HeaderName, Method, Request, Uri};
 
 use crate::auth::origin::OriginPolicy;
+use crate::server::routes::ROOT_ALIAS;
 
 /// The name by which a request selects the default database.
 pub(crate) const DEFAULT: &str = "default";
@@ -17,18 +18,29 @@ const NAMESPACE: HeaderName = HeaderName::from_static("x-namespace");
 )]
 pub(crate) struct Contradiction(String, String);
 
-/// Removes `/d/NAME` from the path of a request, and returns the name.
+/// Removes `/d/NAME` from the path of a request, and returns the name. Also moves `POST /` to
+/// [`ROOT_ALIAS`].
 pub(crate) fn take_prefix<B>(request: &mut Request<B>) -> Option<String> {
-    let (name, path) = request.uri().path().strip_prefix("/d/")?.split_once('/')?;
+    let is_post = request.method() == Method::POST;
+    let (name, path) = match request.uri().path().strip_prefix("/d/") {
+        Some(rest) => {
+            let (name, path) = rest.split_once('/').or(is_post.then_some((rest, "")))?;
+            (Some(name.to_owned()), path)
+        }
+        None if is_post && request.uri().path() == "/" => (None, ""),
+        None => return None,
+    };
     // Some clients need a slash at the end of the URL, and others add a second one.
-    let name = name.to_owned();
-    let path = path.trim_start_matches('/');
+    let path = match path.trim_start_matches('/') {
+        "" if is_post => &ROOT_ALIAS[1..],
+        path => path,
+    };
     let query = request.uri().query().map(|query| format!("?{query}"));
     let target = format!("/{path}{}", query.unwrap_or_default());
     let mut parts = request.uri().clone().into_parts();
     parts.path_and_query = Some(target.parse().ok()?);
     *request.uri_mut() = Uri::from_parts(parts).ok()?;
-    Some(name)
+    name
 }
 
 /// Returns the name that a request gives, which need not be valid. `prefix` is that of its path.

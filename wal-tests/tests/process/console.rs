@@ -61,7 +61,7 @@ fn root_redirects_to_console() {
         assert_eq!(header(&response, "location"), "console/", "{path}");
         assert_eq!(text(response), body, "{path}");
     }
-    assert_eq!(request(&cluster, "POST", "/").status(), 302);
+    assert_eq!(request(&cluster, "PUT", "/").status(), 302);
     assert_eq!(request(&cluster, "POST", "/console/").status(), 405);
     for path in [
         "/consoles",

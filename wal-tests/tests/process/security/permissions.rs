@@ -15,7 +15,7 @@ const METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD"];
 const CHALLENGE: Option<&str> = Some("Basic realm=\"rqlite\"");
 
 /// The permissions required for each path: rqlite's, plus those of Wallaby's own endpoints.
-const REQUIRED: [(&str, &[&str]); 46] = [
+const REQUIRED: [(&str, &[&str]); 47] = [
     ("/", &[]),
     ("/boot", &["load"]),
     ("/console", &["ui"]),
@@ -48,6 +48,7 @@ const REQUIRED: [(&str, &[&str]); 46] = [
     ("/statistics", &["statements"]),
     ("/status", &["status"]),
     ("/v1", &[]),
+    ("/v0", &["execute", "query"]),
     ("/v1/batch", &["execute", "query"]),
     ("/v1/execute", &["execute", "query"]),
     ("/v1/organizations", &["databases"]),
@@ -127,6 +128,11 @@ fn check_routes(
         };
         for &method in methods {
             let line = format!("{method} {}", route.path);
+            if line == "POST /" {
+                let alias = send(address, "POST /v0", headers);
+                assert_eq!(send(address, &line, headers).status, alias.status);
+                continue;
+            }
             let response = send(address, &line, headers);
             let is_served = route.methods.is_empty() || route.methods.contains(&method);
             let about = format!("{line} by {caller}: {}", response.status);
