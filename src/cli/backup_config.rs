@@ -12,6 +12,8 @@
 //! | `timestamp` | backup: prefix the object name with the time |
 //! | `vacuum` | backup: compact the copy first |
 //! | `continue_on_failure` | restore: start without the backup if it cannot be downloaded |
+//!
+//! rqlite's `timeout` and `project_id` are accepted, but not needed. Any other field is an error.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,6 +22,7 @@ use std::time::Duration;
 use archive::BackupAddress;
 use ops::AutoBackupOptions;
 use ops::env_vars::{self, Syntax};
+use runtime::unknown_field::UnknownField;
 use serde_json::Value;
 
 use crate::cli::config_error::{ConfigError, ValueError};
@@ -40,6 +43,10 @@ pub(crate) enum BackupConfigError {
     Json(#[from] serde_json::Error),
     #[error("sub: {0} is missing")]
     MissingField(&'static str),
+    #[error(transparent)]
+    UnknownField(#[from] UnknownField),
+    #[error("{0} must be {1}")]
+    WrongType(String, &'static str),
     #[error("type: invalid value {0:?}; expected one of s3, gcs, file")]
     UnknownType(String),
     #[error("version must be 1")]
@@ -120,11 +127,34 @@ struct File(Value);
 impl File {
     fn read(path: &Path) -> Result<Self, BackupConfigError> {
         let text = env_vars::expand(&fs::read_to_string(path)?, Syntax::Shell, |_| {});
-        let value: Value = serde_json::from_str(&text)?;
-        match value["version"].as_u64() {
-            Some(1) => Ok(Self(value)),
+        let file = Self(serde_json::from_str(&text)?);
+        file.check_fields(&FIELDS)?;
+        match file.0["version"].as_u64() {
+            Some(1) => Ok(file),
             _ => Err(BackupConfigError::UnsupportedVersion),
         }
+    }
+
+    /// Checks that each field is `known`, and that its value would not be read as the default.
+    fn check_fields(&self, known: &[&str]) -> Result<(), BackupConfigError> {
+        for (name, value) in self.0.as_object().into_iter().flatten() {
+            let (is_valid, expected) = match name.as_str() {
+                name if !known.contains(&name) => {
+                    return Err(UnknownField::new(name, known.iter().copied()).into());
+                }
+                "sub" | "timeout" | "version" => continue,
+                "continue_on_failure"
+                | "force_path_style"
+                | "no_compress"
+                | "timestamp"
+                | "vacuum" => (value.is_boolean(), "true or false"),
+                _ => (value.is_string(), "a string"),
+            };
+            if !is_valid && !value.is_null() {
+                return Err(BackupConfigError::WrongType(name.clone(), expected));
+            }
+        }
+        Ok(())
     }
 
     fn text(&self, name: &str) -> String {
@@ -141,7 +171,11 @@ impl File {
             text if text.is_empty() => Err(BackupConfigError::MissingField(name)),
             text => Ok(text),
         };
-        match self.text("type").as_str() {
+        let kind = self.text("type");
+        if let Some((_, known)) = SUB_FIELDS.iter().find(|(name, _)| *name == kind) {
+            sub.check_fields(known)?;
+        }
+        match kind.as_str() {
             "file" => Ok(BackupAddress::Directory {
                 dir: required("dir")?.into(),
                 name: required("name")?,
@@ -176,6 +210,35 @@ fn with_scheme(endpoint: String) -> String {
     }
     format!("https://{endpoint}")
 }
+
+/// One file may serve both flags.
+const FIELDS: [&str; 9] = [
+    "continue_on_failure",
+    "interval",
+    "no_compress",
+    "sub",
+    "timeout",
+    "timestamp",
+    "type",
+    "vacuum",
+    "version",
+];
+const SUB_FIELDS: [(&str, &[&str]); 3] = [
+    ("file", &["dir", "name"]),
+    ("gcs", &["bucket", "credentials_path", "name", "project_id"]),
+    (
+        "s3",
+        &[
+            "access_key_id",
+            "bucket",
+            "endpoint",
+            "force_path_style",
+            "path",
+            "region",
+            "secret_access_key",
+        ],
+    ),
+];
 
 #[cfg(test)]
 mod tests {
@@ -216,6 +279,12 @@ mod tests {
             (
                 r#"{"version": 1, "interval": "1m", "type": "s3", "sub": {"endpoint": "a:b@c"}}"#,
                 "must not contain credentials",
+            ),
+            (r#"{"version": 1, "vaccum": true}"#, "field is `vacuum`"),
+            (r#"{"version": 1, "vacuum": "yes"}"#, "true or false"),
+            (
+                r#"{"version": 1, "interval": "1m", "type": "s3", "sub": {"encryption": {}}}"#,
+                "unknown field `encryption`",
             ),
             (r#"{"version": 2}"#, "version"),
             (r#"{"version": 1, "interval": "soon"}"#, "interval"),

@@ -51,6 +51,8 @@ pub(crate) struct ServeConfig {
     pub(crate) maintenance: MaintenanceOptions,
     /// The rqlited flags that were given but have no effect.
     pub(crate) ignored_flags: Vec<IgnoredFlag>,
+    /// Whether to exit after reading the configuration files.
+    pub(crate) only_checks: bool,
     /// The ID of the parent process, if this process must be killed when that one exits.
     pub(crate) die_with_parent: Option<u32>,
 }
@@ -114,12 +116,11 @@ impl ServeConfig {
         flags.member.apply(&mut host);
         flags.databases.apply(&mut host.databases);
         flags.memory.apply(&mut host, &mut http.options)?;
+        let votes = !host.database.replica;
         Ok(Self {
             data_dir,
-            discovery: flags
-                .discovery
-                .options(&host, has_tls, !host.database.replica),
-            webhook: flags.cdc.webhook(!host.database.replica)?,
+            discovery: flags.discovery.options(&host, has_tls, votes),
+            webhook: flags.cdc.webhook(votes)?,
             host,
             http_addr: flags.http_addr,
             http,
@@ -130,6 +131,7 @@ impl ServeConfig {
             log,
             maintenance: flags.timing.maintenance(),
             ignored_flags,
+            only_checks: flags.check_config,
             die_with_parent: flags.die_with_parent,
         })
     }

@@ -263,6 +263,10 @@ pub(crate) struct ServeFlags {
     /// Log format. Both formats write one line per event.
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     pub(crate) log_format: LogFormat,
+    /// Check the flags and their configuration files, and exit. The node may be running.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    pub(crate) check_config: bool,
     /// Kill this process when its parent, which must have this process ID, exits.
     #[arg(long, value_name = "PID", hide = true)]
     pub(crate) die_with_parent: Option<u32>,

@@ -117,10 +117,14 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     if let Some(discovery) = discovery.clone() {
         config.host.database.discovery = Some(Arc::new(discovery));
     }
+    config.host.database.recovery = peers_file::read(&config.data_dir)?;
+    if config.only_checks {
+        tracing::info!("the configuration is valid");
+        return Ok(());
+    }
     config.host.database.is_archived = config.stores.archive.is_some();
     let stores = Stores::open(config.stores.clone(), &config.data_dir)?;
     config.host.database.awaits_restore = stores.restores();
-    config.host.database.recovery = peers_file::read(&config.data_dir)?;
     if !config.extensions.is_empty() || stores.restores() {
         // Unpacking extensions and recording a restore both write to the data directory.
         take_data_dir(&config.host.node, &config.host.database)?;

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 
 use runtime::bootstrap::{Recovery, RecoveryMember};
+use runtime::unknown_field::UnknownField;
 
 /// An unreadable or invalid `peers.json`.
 #[derive(Debug, thiserror::Error)]
@@ -30,7 +31,7 @@ enum PeersErrorKind {
     Read(#[from] io::Error),
     #[error("the file is larger than {BYTES_MAX} bytes")]
     TooLarge,
-    #[error("expected a JSON array such as {EXAMPLE}: {0}")]
+    #[error("expected a JSON array such as {EXAMPLE}: {}", UnknownField::explain(.0))]
     Json(#[from] serde_json::Error),
     #[error("the file lists no nodes")]
     NoNodes,
@@ -46,6 +47,7 @@ enum PeersErrorKind {
 }
 
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 struct Peer {
     id: String,
     address: String,
@@ -123,9 +125,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn misspelled_role_does_not_make_a_voter() {
+        let error = parse(r#"[{"id":"1","address":"a:1","nonvoter":true}]"#).unwrap_err();
+        assert!(
+            error.to_string().contains("field is `non_voter`"),
+            "{error}"
+        );
+    }
+
+    #[test]
     fn rqlite_format_is_parsed() {
         let text = r#"[{"id":"1","address":"[::1]:4002","non_voter":false},
-            {"id":"2","address":"b:4002","non_voter":true,"more":1},{"id":"3","address":"c:1"}]"#;
+            {"id":"2","address":"b:4002","non_voter":true},{"id":"3","address":"c:1"}]"#;
         let read = parse(text).unwrap();
         let votes: Vec<_> = read.iter().map(|member| member.voter).collect();
         assert_eq!(votes, [true, false, true]);

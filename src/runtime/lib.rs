@@ -39,3 +39,4 @@ pub mod session;
 pub mod status;
 pub mod tasks;
 pub mod timers;
+pub mod unknown_field;

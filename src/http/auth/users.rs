@@ -18,14 +18,14 @@
 //! | `libsql_level` | `linearizable` or `weak`, for libSQL's reads; not inherited from `*` |
 //! | `libsql_foreign_keys`, `libsql_timeout` | the other [`SessionOptions`]; not inherited |
 //!
-//! Other fields are ignored with a warning. If two entries have the same name, the later one wins.
+//! Any other field is an error. If two entries have the same name, the later one wins.
 //!
 //! Passwords are compared by their HMAC under a random per-process key, so the comparison takes
 //! constant time and no plaintext is retained. Once a password has matched its argon2id hash, its
 //! HMAC is cached for as long as the file has that hash. Only the first request pays for the hash,
 //! and from then on a wrong password needs none either.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
@@ -43,6 +43,7 @@ use runtime::auth::{
     CredentialStore, Credentials, PasswordCheck, Permission, SessionLevel, SessionOptions,
     UserDatabases,
 };
+use runtime::unknown_field::UnknownField;
 use transport::FileWatcher;
 
 use crate::auth::password::{Hash, PasswordError};
@@ -135,8 +136,8 @@ pub enum EntryError {
     PlaintextRequired,
 }
 
-/// Why a users file cannot be parsed. Never quotes the file, which may contain passwords.
-#[derive(Clone, Copy, Debug, thiserror::Error)]
+/// Why a users file cannot be parsed. Never quotes a value, which may be a password.
+#[derive(Debug, thiserror::Error)]
 pub enum FormatError {
     /// The JSON is incomplete.
     #[error("unexpected end of file")]
@@ -150,6 +151,9 @@ pub enum FormatError {
          array `perms`"
     )]
     Structure,
+    /// An entry has an unknown field.
+    #[error(transparent)]
+    Field(UnknownField),
 }
 
 /// The credential store of a node, backed by a users file that is reloaded when it changes.
@@ -209,6 +213,7 @@ struct Permissions(u32);
 
 /// One entry as it appears in the file.
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 struct Entry {
     #[serde(default)]
     username: String,
@@ -228,8 +233,6 @@ struct Entry {
     libsql_foreign_keys: Option<Box<Value>>,
     #[serde(default)]
     libsql_timeout: Option<Box<Value>>,
-    #[serde(flatten)]
-    unknown: BTreeMap<String, IgnoredAny>,
 }
 
 impl Users {
@@ -425,10 +428,6 @@ impl Table {
                 username: entry.username.clone(),
                 reason,
             };
-            for field in entry.unknown.keys() {
-                tracing::warn!(file = %file.display(), entry = position, field,
-                    "ignoring an unknown field in the users file");
-            }
             let permissions = permissions(file, position, entry);
             let grant = Grant::new(permissions, entry).map_err(failed)?;
             let limits = Limits {
@@ -623,7 +622,9 @@ fn read(path: &Path) -> Result<Vec<Entry>, UsersError> {
             file: path.to_owned(),
         });
     }
-    let parsed = serde_json::from_slice(&bytes);
+    // Parse as maps first, because serde would also accept an array for an entry.
+    let parsed = serde_json::from_slice::<Vec<HashMap<String, IgnoredAny>>>(&bytes)
+        .and_then(|_| serde_json::from_slice(&bytes));
     let entries: Vec<Entry> = parsed.map_err(|error: serde_json::Error| UsersError::Json {
         file: path.to_owned(),
         line: error.line(),
@@ -631,7 +632,9 @@ fn read(path: &Path) -> Result<Vec<Entry>, UsersError> {
         reason: match error.classify() {
             Category::Eof => FormatError::Truncated,
             Category::Syntax | Category::Io => FormatError::Syntax,
-            Category::Data => FormatError::Structure,
+            Category::Data => {
+                UnknownField::of(&error).map_or(FormatError::Structure, FormatError::Field)
+            }
         },
     })?;
     if entries.len() > USERS_MAX {

@@ -1,14 +1,24 @@
 //! Parses `-disco-config`: inline JSON or a JSON file, with `${NAME}` replaced by the environment
 //! variable `NAME`.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
 
 use super::DiscoveryError;
 use crate::env_vars::{self, Syntax};
+
+/// rqlite passes these to etcd's gRPC client. None of them protects anything.
+const ETCD_TUNING: [&str; 6] = [
+    "auto-sync-interval",
+    "dial-keep-alive-time",
+    "dial-keep-alive-timeout",
+    "dial-timeout",
+    "permit-without-stream",
+    "reject-old-cluster",
+];
 
 /// Credentials for a key-value store.
 #[derive(Clone, Default, Deserialize)]
@@ -57,8 +67,9 @@ pub(super) fn text(flag: &str) -> Result<String, DiscoveryError> {
 /// Parses the JSON text as the configuration of one mode.
 pub(super) fn parse<T: DeserializeOwned>(text: &str) -> Result<T, DiscoveryError> {
     // Parse as a map first, because serde_json would also accept an array for a struct.
-    let fields: Result<BTreeMap<String, serde_json::Value>, _> = serde_json::from_str(text);
-    Ok(fields.and_then(|_| serde_json::from_str(text))?)
+    let mut fields: Map<String, Value> = serde_json::from_str(text)?;
+    fields.retain(|name, _| !ETCD_TUNING.contains(&name.as_str()));
+    Ok(serde_json::from_value(fields.into())?)
 }
 
 #[cfg(test)]

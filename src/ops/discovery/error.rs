@@ -3,6 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
+use runtime::unknown_field::UnknownField;
+
 /// An invalid `-disco-mode` or `-disco-config`.
 #[derive(Debug, thiserror::Error)]
 pub enum DiscoveryError {
@@ -18,7 +20,7 @@ pub enum DiscoveryError {
         source: io::Error,
     },
     /// The configuration is not valid JSON, or has an unknown or mistyped field.
-    #[error("-disco-config: {0}")]
+    #[error("-disco-config: {}", UnknownField::explain(.0))]
     Json(#[from] serde_json::Error),
     /// The `dns-srv` configuration has no `service`.
     #[error("-disco-config: dns-srv needs {{\"name\": ..., \"service\": ...}}")]

@@ -9,6 +9,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::endpoint::{Endpoint, EndpointError, TlsOptions};
+use runtime::unknown_field::UnknownField;
 
 /// The validated settings of the webhook.
 #[derive(Clone, Debug)]
@@ -45,7 +46,7 @@ pub enum WebhookConfigError {
     #[error("the file must contain a JSON object, such as {{\"endpoint\": \"http://HOST/PATH\"}}")]
     NotAnObject,
     /// The JSON is malformed, or a field is unknown or has the wrong type.
-    #[error("invalid configuration file: {0}")]
+    #[error("invalid configuration file: {}", UnknownField::explain(.0))]
     Json(#[from] serde_json::Error),
     /// A field has an invalid value.
     #[error("{field} must be {expected}, got {value}")]
