@@ -388,6 +388,24 @@ pub(crate) fn drop_modules(connection: &Connection) {
     unsafe { ffi::sqlite3_drop_modules(connection.handle(), ptr::null_mut()) };
 }
 
+/// Why the system cannot load the library at `path`, such as a missing symbol. SQLite would report
+/// only its second attempt, with a suffix added to the path.
+fn loader_error(path: &CStr) -> Option<String> {
+    let mut text = [0; 1024];
+    // SAFETY: the default VFS is static. It writes a terminated string within the given size.
+    unsafe {
+        let vfs = ffi::sqlite3_vfs_find(ptr::null());
+        let methods = vfs.as_ref()?;
+        let library = methods.xDlOpen?(vfs, path.as_ptr());
+        if !library.is_null() {
+            methods.xDlClose?(vfs, library);
+            return None;
+        }
+        methods.xDlError?(vfs, text.len().try_into().ok()?, text.as_mut_ptr());
+        text_of(text.as_ptr())
+    }
+}
+
 /// Loads an extension into a connection. Loading is enabled only during this call, and never for
 /// SQL.
 pub(crate) fn load_extension(connection: &Connection, path: &Path) -> Result<(), Failure> {
@@ -416,7 +434,7 @@ pub(crate) fn load_extension(connection: &Connection, path: &Path) -> Result<(),
             (ffi::SQLITE_OK, code) => Err(last_failure(database, code)),
             (code, _) => {
                 let last = last_failure(database, code);
-                Err(message.map_or(last, failed))
+                Err(loader_error(&path).or(message).map_or(last, failed))
             }
         }
     }
