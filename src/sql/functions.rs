@@ -1,15 +1,18 @@
 //! Replacements for SQLite functions whose running time is quadratic in their arguments.
 //!
 //! A function call is a single VDBE instruction and cannot be interrupted: `instr` on two 32 MiB
-//! strings takes hours. The replacements reject calls that would take more than about a second, and
+//! strings takes hours. The replacements reject calls that would take more than a few seconds, and
 //! delegate the others to SQLite's implementation on a separate in-memory connection. SQLite calls
 //! the progress handler only in loops, and a statement can make thousands of calls without looping,
 //! so the replacements also check for timeout and cancellation.
+
+mod cost;
 
 use std::ffi::{CStr, CString};
 use std::sync::Arc;
 
 use rusqlite::limits::Limit;
+use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, ffi};
 
 use super::authorizer::Guard;
@@ -24,7 +27,7 @@ struct SlowFunction {
     name: &'static CStr,
     arguments: u8,
     growth: Growth,
-    /// The maximum cost of a call: about one second, by measurement.
+    /// The maximum cost of a call: a few seconds, by measurement.
     work_max: u64,
     /// Whether text results carry the JSON subtype, so that other functions nest them as JSON.
     is_json: bool,
@@ -33,18 +36,20 @@ struct SlowFunction {
 /// The maximum size of a polygon in a comparison.
 const POLYGON_BYTES_MAX: i32 = 128 << 10;
 
-/// How the cost of a call depends on the byte lengths of its first two arguments.
+/// How the cost of a call depends on its first two arguments.
 #[derive(Clone, Copy, Debug)]
 enum Growth {
-    Product,
+    /// At most the product of their lengths. The function gives a closer estimate.
+    Product(fn(&[u8], &[u8]) -> u64),
     SquareOfSum,
+    Patch,
 }
 
-const fn slow(name: &'static CStr, arguments: u8, work_max: u64) -> SlowFunction {
+const fn slow(name: &'static CStr, arguments: u8, growth: Growth, work_max: u64) -> SlowFunction {
     SlowFunction {
         name,
         arguments,
-        growth: Growth::Product,
+        growth,
         work_max,
         is_json: false,
     }
@@ -53,33 +58,40 @@ const fn slow(name: &'static CStr, arguments: u8, work_max: u64) -> SlowFunction
 /// A polygon comparison examines all edges of both polygons together. The maximum cost is the
 /// square of twice [`POLYGON_BYTES_MAX`].
 const fn geometric(name: &'static CStr) -> SlowFunction {
-    SlowFunction {
-        growth: Growth::SquareOfSum,
-        ..slow(name, 2, 1 << 36)
-    }
+    slow(name, 2, Growth::SquareOfSum, 1 << 36)
 }
 
 /// `LIKE` and `GLOB` are limited separately: see [`super::patterns`].
 const SLOW_FUNCTIONS: [SlowFunction; 10] = [
     geometric(c"geopoly_overlap"),
     geometric(c"geopoly_within"),
-    slow(c"instr", 2, 1 << 36),
-    slow(c"replace", 3, 1 << 36),
-    slow(c"trim", 2, 1 << 28),
-    slow(c"ltrim", 2, 1 << 28),
-    slow(c"rtrim", 2, 1 << 28),
-    slow(c"unhex", 2, 1 << 28),
-    slow(c"jsonb_patch", 2, 1 << 34),
+    slow(c"instr", 2, Growth::Product(cost::of_search), 1 << 36),
+    slow(c"replace", 3, Growth::Product(cost::of_search), 1 << 36),
+    slow(c"trim", 2, Growth::Product(cost::of_trim), 1 << 28),
+    slow(c"ltrim", 2, Growth::Product(cost::of_trim), 1 << 28),
+    slow(c"rtrim", 2, Growth::Product(cost::of_trim), 1 << 28),
+    slow(c"unhex", 2, Growth::Product(cost::of_unhex), 1 << 28),
+    slow(c"jsonb_patch", 2, Growth::Patch, 1 << 34),
     SlowFunction {
         is_json: true,
-        ..slow(c"json_patch", 2, 1 << 34)
+        ..slow(c"json_patch", 2, Growth::Patch, 1 << 34)
     },
 ];
 
 /// See [`restore_like`].
 const LIKE: [SlowFunction; 2] = [
-    slow(c"like", 2, PRODUCT_MAX.unsigned_abs()),
-    slow(c"like", 3, PRODUCT_MAX.unsigned_abs()),
+    slow(
+        c"like",
+        2,
+        Growth::Product(|_, _| u64::MAX),
+        PRODUCT_MAX.unsigned_abs(),
+    ),
+    slow(
+        c"like",
+        3,
+        Growth::Product(|_, _| u64::MAX),
+        PRODUCT_MAX.unsigned_abs(),
+    ),
 ];
 
 /// The per-connection state of a replaced function.
@@ -113,14 +125,22 @@ impl Delegate {
         self.slow.is_json
     }
 
-    /// Returns the error for a call with arguments of these byte lengths, if the call is too
-    /// expensive or the statement must be interrupted.
-    pub(crate) fn check_cost(&self, first: u64, second: u64) -> Option<Failure> {
+    /// Returns the error for a call that begins with these arguments, if the call is too expensive
+    /// or the statement must be interrupted.
+    pub(crate) fn check_cost(&self, arguments: [ValueRef<'_>; 2]) -> Option<Failure> {
+        let bytes = arguments.map(|value| value.as_bytes().unwrap_or_default());
+        let [first, second] = bytes.map(|bytes| bytes.len() as u64);
         let work = match self.slow.growth {
-            Growth::Product => first.saturating_mul(second),
-            Growth::SquareOfSum => first.saturating_add(second).saturating_pow(2),
+            Growth::Product(_) => first * second,
+            Growth::SquareOfSum => (first + second).saturating_pow(2),
+            Growth::Patch => (first + second) * second,
         };
-        if work > self.slow.work_max {
+        let estimate = || match self.slow.growth {
+            Growth::Product(estimate) => Some(estimate(bytes[0], bytes[1])),
+            Growth::SquareOfSum => None,
+            Growth::Patch => patch_cost(arguments),
+        };
+        if work > self.slow.work_max && estimate().is_none_or(|work| work > self.slow.work_max) {
             let name = self.slow.name.to_string_lossy();
             let message = format!(
                 "{name}() would take too long on values of this size: \
@@ -161,6 +181,23 @@ impl Evaluator {
             statement: statement.expect("the SQL is not blank"),
             _connection: connection,
         })
+    }
+}
+
+/// SQLite converts the documents, so that no dialect of JSON can hide a member.
+fn patch_cost(arguments: [ValueRef<'_>; 2]) -> Option<u64> {
+    let connection = Connection::open_in_memory().ok()?;
+    let sql = "SELECT jsonb(ifnull(?, 0)), jsonb(ifnull(?, 0))";
+    let cost = connection.query_row(sql, arguments.map(ToSqlOutput::Borrowed), |row| {
+        Ok(cost::of_patch(
+            row.get_ref(0)?.as_blob()?,
+            row.get_ref(1)?.as_blob()?,
+        ))
+    });
+    match cost.map_err(Failure::from) {
+        // The call itself reports malformed JSON at once.
+        Err(failure) if failure.is_sql_error() => Some(0),
+        cost => cost.ok()?,
     }
 }
 

@@ -519,21 +519,22 @@ unsafe extern "C" fn delegated(
             std::slice::from_raw_parts(arguments, usize::try_from(count).unwrap_or(0)),
         )
     };
-    // SAFETY: the values are valid during this call. Only the length of TEXT and BLOB values is
-    // read, which needs no type conversion that would modify the value.
-    let length = |number: usize| unsafe {
+    // SAFETY: the values are valid during this call. Only the bytes of TEXT and BLOB values are
+    // read, which needs no type conversion, and nothing uses them once the function computes.
+    let content = |number: usize| unsafe {
+        use rusqlite::types::ValueRef;
         let Some(&value) = arguments.get(number) else {
-            return 0;
+            return ValueRef::Null;
         };
+        let bytes = |start| bytes_of(start, ffi::sqlite3_value_bytes(value));
         match ffi::sqlite3_value_type(value) {
-            ffi::SQLITE_TEXT | ffi::SQLITE_BLOB => {
-                u64::try_from(ffi::sqlite3_value_bytes(value)).unwrap_or(0)
-            }
-            _ => 0,
+            ffi::SQLITE_TEXT => ValueRef::Text(bytes(ffi::sqlite3_value_text(value))),
+            ffi::SQLITE_BLOB => ValueRef::Blob(bytes(ffi::sqlite3_value_blob(value).cast())),
+            _ => ValueRef::Null,
         }
     };
     let is_json = delegate.is_json();
-    let body = || match delegate.check_cost(length(0), length(1)) {
+    let body = || match delegate.check_cost([0, 1].map(content)) {
         Some(failure) => Err(failure),
         None => delegate.statement().and_then(|prepared| {
             // SAFETY: as above; the statement is live.

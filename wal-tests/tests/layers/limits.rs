@@ -195,6 +195,14 @@ fn values_patterns_depths_and_arguments_are_bounded() {
     });
 }
 
+/// An expression for a JSON object with about 16 bytes for each member.
+fn object(members: u32) -> String {
+    format!(
+        "(WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n LIMIT {members}) \
+         SELECT json_group_object('key' || i, i + {members}) FROM n)"
+    )
+}
+
 #[test]
 fn uninterruptible_functions_reject_large_inputs() {
     isolated(|| {
@@ -223,22 +231,27 @@ fn uninterruptible_functions_reject_large_inputs() {
                 "rtrim",
             ),
             (
-                format!("SELECT unhex({0}, 'b' || {0})", text(1_000_000)),
+                format!(
+                    "SELECT unhex(replace({0}, 'a', 'x'), {0} || 'x')",
+                    text(1_000_000)
+                ),
                 "unhex",
             ),
             (
-                format!(
-                    "SELECT json_patch('\"' || {0} || '\"', {0})",
-                    text(1_000_000)
-                ),
+                format!("SELECT json_patch({0}, {0})", object(200_000)),
                 "json_patch",
             ),
             (
-                format!(
-                    "SELECT jsonb_patch('\"' || {0} || '\"', {0})",
-                    text(1_000_000)
-                ),
+                format!("SELECT jsonb_patch('{{}}', jsonb({}))", object(200_000)),
                 "jsonb_patch",
+            ),
+            (
+                format!(
+                    r#"SELECT json_patch('{{"' || replace({}, 'a', char(92, 10)) || '":1}}', {})"#,
+                    text(1_000_000),
+                    object(2000)
+                ),
+                "json_patch",
             ),
         ] {
             assert_fails(&mut fixture, &sql, &[&long(name)]);
