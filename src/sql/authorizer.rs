@@ -115,6 +115,7 @@ pub(crate) struct Guard {
     ignored_database_list: AtomicBool,
     compares_polygons: AtomicBool,
     calls_functions: AtomicBool,
+    may_hide_wide_call: AtomicBool,
     is_change: AtomicBool,
     clock: Mutex<Clock>,
     /// Set while the server reads the schema.
@@ -155,6 +156,7 @@ impl Guard {
             ignored_database_list: AtomicBool::new(false),
             compares_polygons: AtomicBool::new(false),
             calls_functions: AtomicBool::new(false),
+            may_hide_wide_call: AtomicBool::new(false),
             is_change: AtomicBool::new(false),
             clock: Mutex::default(),
             schema_timer: Mutex::new(None),
@@ -177,6 +179,7 @@ impl Guard {
         self.is_running.store(false, Ordering::Relaxed);
         self.ignored_database_list.store(false, Ordering::Relaxed);
         self.compares_polygons.store(false, Ordering::Relaxed);
+        self.may_hide_wide_call.store(false, Ordering::Relaxed);
         self.calls_functions.store(false, Ordering::Relaxed);
         self.is_change.store(false, Ordering::Relaxed);
     }
@@ -321,6 +324,12 @@ impl Guard {
         self.calls_functions.load(Ordering::Relaxed)
     }
 
+    /// Returns whether a view or a trigger of the last compiled statement calls a function that
+    /// [can be wide](functions::can_be_wide).
+    pub(crate) fn may_hide_wide_call(&self) -> bool {
+        self.may_hide_wide_call.load(Ordering::Relaxed)
+    }
+
     /// Runs statements of the server that read the schema, under a [`SchemaTimer`].
     pub(crate) fn reading_schema<T>(
         &self,
@@ -461,6 +470,9 @@ impl Guard {
         if action.code == ffi::SQLITE_FUNCTION {
             if functions::compares_polygons(action.second) {
                 self.compares_polygons.store(true, Ordering::Relaxed);
+            }
+            if action.is_in_trigger && action.second.is_some_and(functions::can_be_wide) {
+                self.may_hide_wide_call.store(true, Ordering::Relaxed);
             }
             if !CHEAP_FUNCTIONS.iter().any(|name| is(action.second, name)) {
                 self.calls_functions.store(true, Ordering::Relaxed);

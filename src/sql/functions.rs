@@ -201,6 +201,32 @@ fn patch_cost(arguments: [ValueRef<'_>; 2]) -> Option<u64> {
     }
 }
 
+/// Whether the cost of a function is the product of its argument count and a value's length.
+pub(crate) fn can_be_wide(name: &[u8]) -> bool {
+    let is_any = |name: &[u8], names: &[&str]| {
+        names
+            .iter()
+            .any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
+    };
+    match name.iter().position(|byte| *byte == b'_') {
+        Some(at) => {
+            is_any(&name[..at], &["json", "jsonb"])
+                && is_any(
+                    &name[at + 1..],
+                    &[
+                        "array_insert",
+                        "extract",
+                        "insert",
+                        "remove",
+                        "replace",
+                        "set",
+                    ],
+                )
+        }
+        None => is_any(name, &["char", "format", "max", "min", "printf"]),
+    }
+}
+
 /// Returns whether the named function compares two polygons.
 pub(crate) fn compares_polygons(name: Option<&[u8]>) -> bool {
     let is_square = |slow: &&SlowFunction| matches!(slow.growth, Growth::SquareOfSum);

@@ -97,6 +97,7 @@ mod values;
 mod vector;
 mod violations;
 pub mod watchdog;
+mod wide_calls;
 mod writer;
 
 pub use cancellation::{CancelOnDrop, CancelToken};

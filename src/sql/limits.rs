@@ -47,17 +47,8 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Returns whether a compile error is one that [`Self::for_many_arguments`] can resolve. SQLite
-    /// has no result code for this error.
-    pub(crate) fn is_too_many_arguments(failure: &Failure) -> bool {
-        failure
-            .message
-            .starts_with("too many arguments on function")
-    }
-
-    /// Raises the function argument limit to SQLite's maximum, and lowers the value limit in
-    /// proportion. Returns the new limits.
-    pub(crate) fn for_many_arguments(self, connection: &Connection) -> Result<Self, Failure> {
+    /// Lowers the value limit for [wide calls](super::wide_calls). Returns the new limits.
+    pub(crate) fn for_wide_calls(self, connection: &Connection) -> Result<Self, Failure> {
         let value_bytes_max = self.value_bytes_max / (MANY_ARGUMENTS_MAX / ARGUMENTS_MAX);
         let limits = Self {
             value_bytes_max,
@@ -66,7 +57,6 @@ impl Limits {
             ..self
         };
         limits.set_all(connection)?;
-        connection.set_limit(Limit::SQLITE_LIMIT_FUNCTION_ARG, MANY_ARGUMENTS_MAX)?;
         Ok(limits)
     }
 
@@ -87,7 +77,6 @@ impl Limits {
                 self.pattern_bytes_max,
             ),
             (Limit::SQLITE_LIMIT_EXPR_DEPTH, self.expression_depth_max),
-            (Limit::SQLITE_LIMIT_FUNCTION_ARG, ARGUMENTS_MAX),
             (Limit::SQLITE_LIMIT_TRIGGER_DEPTH, TRIGGER_DEPTH_MAX),
         ] {
             connection.set_limit(limit, value)?;
@@ -96,9 +85,8 @@ impl Limits {
     }
 }
 
-/// The default limit on function arguments. Each argument can cost a pass over a long value, so
-/// more arguments require a lower value limit.
-const ARGUMENTS_MAX: i32 = 127;
+/// A call with more arguments can be wide.
+pub(crate) const ARGUMENTS_MAX: i32 = 127;
 /// SQLite's built-in limit on function arguments.
 const MANY_ARGUMENTS_MAX: i32 = 1000;
 /// SQLite runs nested triggers recursively.

@@ -45,6 +45,7 @@ use super::statistics::meter::{Meter, Running};
 use super::tokens::{self, Keyword};
 use super::values::{Outcome, RequestKind, Statement, StatementResult};
 use super::vector::index::VectorIndex;
+use super::wide_calls;
 
 /// The replacement for `PRAGMA database_list`, which hides the server's file path from clients.
 const DATABASES: &CStr = c"SELECT 0 AS seq, 'main' AS name, '' AS file";
@@ -508,8 +509,8 @@ impl Executor {
         Ok(())
     }
 
-    /// Compiles a statement. If it has too many function arguments, adjusts the limits for the rest
-    /// of the text and retries.
+    /// Compiles a statement. If it may make a wide call, lowers the limits for the rest of the
+    /// text.
     fn compile(
         &mut self,
         connection: &Connection,
@@ -547,13 +548,16 @@ impl Executor {
         {
             *prepared = protection::compile(connection, &self.guard, &terminate(&text)?, 0)?.0;
         }
-        if !compiled.as_ref().is_err_and(Limits::is_too_many_arguments)
-            || self.default_limits.is_some()
+        let (prepared, end) = compiled?;
+        let text = &sql.to_bytes()[offset..end];
+        if self.default_limits.is_some()
+            || !wide_calls::are_possible(connection, &self.guard, text, keyword)?
         {
-            return compiled;
+            return Ok((prepared, end));
         }
+        drop(prepared);
         self.default_limits = Some(self.limits);
-        self.limits = self.limits.for_many_arguments(connection)?;
+        self.limits = self.limits.for_wide_calls(connection)?;
         protection::compile(connection, &self.guard, sql, offset)
     }
 

@@ -116,8 +116,7 @@ impl Executor {
             if has_changed {
                 let check = &self.schema_check;
                 let control = &mut self.control;
-                checked =
-                    check.after_statement(connection, control, self.default_limits, commits_alone);
+                checked = check.after_statement(connection, control, commits_alone);
             }
             if has_changed && may_grow {
                 checked = checked.and_then(|()| check_growth(connection, &sql));

@@ -8,7 +8,6 @@ use rusqlite::{Connection, ffi};
 
 use crate::control::Control;
 use crate::failure::Failure;
-use crate::limits::Limits;
 use crate::schema_size::SchemaTooLarge;
 
 /// The reasons why the schema has to be loaded.
@@ -22,19 +21,13 @@ pub(super) struct SchemaCheck {
 
 impl SchemaCheck {
     /// Loads the schema that the last statement has left, unless that can wait for the commit.
-    /// `default_limits` is set if the statement ran under other limits.
     pub(super) fn after_statement(
         &self,
         connection: &Connection,
         control: &mut Control,
-        default_limits: Option<Limits>,
         commits_alone: bool,
     ) -> Result<(), Failure> {
-        if let Some(limits) = default_limits {
-            limits.set_all(connection)?;
-            let loaded = load(connection, control);
-            limits.for_many_arguments(connection).and(loaded)?;
-        } else if self.has_used_longer_values || (commits_alone && self.is_due) {
+        if self.has_used_longer_values || (commits_alone && self.is_due) {
             load(connection, control)?;
         }
         Ok(())

@@ -82,25 +82,23 @@ fn transactions_and_loads_cannot_leave_an_unreadable_schema() {
     let schema = "CREATE TABLE t(a); CREATE INDEX i ON t(a); PRAGMA writable_schema=ON;
         UPDATE sqlite_schema SET tbl_name = 'T' WHERE name = 'i';";
     load(&cluster, 0, "", schema.as_bytes()).unwrap();
-    let view = format!("CREATE VIEW v AS SELECT max({}1);", "1, ".repeat(200));
     let address = cluster.address(0).to_owned();
-    for sql in ["DROP TABLE t;", &view] {
-        let mut stream = Stream::new();
-        let steps = ["BEGIN IMMEDIATE", sql, "COMMIT"].map(|sql| stream.execute(&address, sql));
-        let alone = Stream::new().execute(&address, sql);
-        let loaded = load(&cluster, 0, "", sql.as_bytes());
-        for outcome in [
-            format!("{steps:?}"),
-            format!("{alone:?}"),
-            format!("{loaded:?}"),
-        ] {
-            assert!(outcome.contains("could not load the schema"), "{outcome}");
-        }
-        execute(&cluster, 0, "INSERT INTO t VALUES (1)");
+    let sql = "DROP TABLE t;";
+    let mut stream = Stream::new();
+    let steps = ["BEGIN IMMEDIATE", sql, "COMMIT"].map(|sql| stream.execute(&address, sql));
+    let alone = Stream::new().execute(&address, sql);
+    let loaded = load(&cluster, 0, "", sql.as_bytes());
+    for outcome in [
+        format!("{steps:?}"),
+        format!("{alone:?}"),
+        format!("{loaded:?}"),
+    ] {
+        assert!(outcome.contains("could not load the schema"), "{outcome}");
     }
+    execute(&cluster, 0, "INSERT INTO t VALUES (1)");
     let _ = cluster.assert_identical();
     let rows = cluster.client().query(&address, "none", "SELECT a FROM t");
-    assert_eq!(rows, Ok(vec![vec![json!(1)]; 2]));
+    assert_eq!(rows, Ok(vec![vec![json!(1)]]));
 }
 
 fn set_capture(cluster: &mut ProcessCluster, node: usize, verb: &str) {

@@ -188,21 +188,38 @@ fn protection_follows_rollbacks_and_other_writers() {
 }
 
 #[test]
-fn definition_beyond_the_default_limits_fails_alone() {
-    let call = format!("coalesce({}1)", "NULL, ".repeat(200));
+fn definitions_may_have_many_arguments() {
+    let object = format!("json_object({}'z', 1)", "'k', 0, ".repeat(200));
+    let wide = format!("json_set(a{})", ", '$.k', 0".repeat(200));
     let mut fixture = Fixture::plain("CREATE TABLE t(a)");
     for definition in [
-        format!("CREATE VIEW v AS SELECT {call}"),
-        format!("VACUUM; CREATE TABLE u(a CHECK ({call}))"),
-        format!("ALTER TABLE t ADD COLUMN b AS ({call})"),
-        format!("SELECT {call}; CREATE TRIGGER g AFTER INSERT ON t BEGIN SELECT {call}; END"),
+        format!("CREATE VIEW v AS SELECT {wide} AS w FROM t"),
+        format!("ALTER TABLE t ADD COLUMN b AS ({object})"),
+        format!("CREATE TRIGGER g AFTER INSERT ON t BEGIN SELECT {object}; END"),
+        "INSERT INTO t VALUES('{}'); CREATE TABLE u AS SELECT w FROM v".to_owned(),
     ] {
-        fails(&mut fixture, &definition, UNLOADABLE);
+        succeeds(&mut fixture, &definition);
     }
-    let harmless = format!("CREATE TABLE u AS SELECT {call} AS a; INSERT INTO t SELECT {call}");
-    succeeds(&mut fixture, &harmless);
-    let objects = "SELECT count(*) FROM sqlite_schema, t, u";
-    assert_eq!(fixture.committed(objects), [2]);
+    assert_eq!(fixture.committed("SELECT length(w) FROM u"), [7]);
+    fails(
+        &mut fixture,
+        &format!("CREATE INDEX i ON t({wide})"),
+        "at most 127 arguments",
+    );
+    succeeds(
+        &mut fixture,
+        "INSERT INTO t VALUES(json_array(hex(zeroblob(5000000))))",
+    );
+    fails(
+        &mut fixture,
+        "INSERT INTO u SELECT length(w) FROM v",
+        "too big",
+    );
+    fails(
+        &mut fixture,
+        &format!("INSERT INTO u SELECT length({wide}) FROM t"),
+        "too big",
+    );
 }
 
 #[test]

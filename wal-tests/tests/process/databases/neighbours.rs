@@ -200,7 +200,7 @@ fn runaways_stay_visible_and_cost_only_their_database() {
     for (sql, reason) in [
         (&*select, "still runs"),
         ("PRAGMA quick_check", "still runs"),
-        (&many_arguments, "too many arguments"),
+        (&many_arguments, "still runs"),
     ] {
         let error = client()
             .query(&at(&address, "reads"), "weak", sql)
