@@ -54,6 +54,7 @@ pub mod trace;
 pub mod transactions;
 #[cfg(target_os = "linux")]
 pub mod usage;
+pub mod variation;
 pub mod webhook;
 pub mod workload;
 

@@ -15,6 +15,7 @@
 //! | `transactions` | clients that run interactive transactions, checked for serializability |
 //! | `consumers` | a mirror of the change feed, and restores from the archive |
 //! | `tenants` | named databases that are created, used, put to sleep and deleted |
+//! | `operator` | VACUUM, ANALYZE and loads |
 //! | `faults` | fault injection |
 //! | `drill` | tests of what a healthy status promises |
 //! | `trial` | one run and its verdict |
@@ -38,6 +39,7 @@ mod drill;
 pub mod events;
 pub mod faults;
 pub mod network;
+mod operator;
 pub mod tenants;
 pub mod transactions;
 pub mod trial;

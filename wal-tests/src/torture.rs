@@ -16,6 +16,7 @@ mod fault;
 mod mix;
 mod mounts;
 mod nemesis;
+mod operator;
 mod report;
 mod sampler;
 mod schedule;
@@ -29,12 +30,14 @@ use crate::consumers::Consumers;
 use crate::history::SCHEMA;
 use crate::network::{Network, Switched};
 use crate::seed::Random;
+use crate::variation::Variation;
 use crate::{checker, partition};
 
 use clients::Clients;
 use disks::Disks;
 use mounts::Mounts;
 use nemesis::Nemesis;
+use operator::Operator;
 use sampler::Sampler;
 use tenants::Tenants;
 use transactions::TransactionClients;
@@ -89,7 +92,7 @@ pub fn run(plan: &Plan) -> Report {
     let can_stall = plan.schedule.stalls_disks() && use_stalling_disks(&mut cluster);
     let mut consumers = plan.has_consumers.then(|| Consumers::prepare(&mut cluster));
     cluster.start_all(&Formation::Expect);
-    create_tables(&cluster);
+    create_tables(plan, &cluster);
     if let Some(consumers) = &mut consumers {
         consumers.start(&mut cluster, random.fork());
     }
@@ -101,6 +104,8 @@ pub fn run(plan: &Plan) -> Report {
     let clients = Clients::start(plan.clients, cluster.addresses(), 1, &mut random);
     let transactions =
         TransactionClients::start(plan.transaction_clients, &cluster.addresses(), &mut random);
+    let loads = !plan.schedule.has_mounts();
+    let operator = Operator::start(&cluster.addresses(), loads, &mut random);
     let mut nemesis = Nemesis::new(plan, cluster, network, disks, &clients, random.fork());
     nemesis.can_stall = can_stall;
     nemesis.mounts = mounts.as_mut();
@@ -112,6 +117,7 @@ pub fn run(plan: &Plan) -> Report {
         nemesis.run();
     }
     let (disks, network, faults, mut cluster) = nemesis.finish();
+    operator.finish();
     mounts.iter_mut().for_each(Mounts::stop_writers);
     clients.wait_acknowledged(clients.acknowledged() + 50);
     let (transactions, anomalies) = transactions.finish();
@@ -153,7 +159,11 @@ pub fn run(plan: &Plan) -> Report {
 
 fn prepare(plan: &Plan, random: &mut Random) -> (ProcessCluster, Network) {
     let mounts = usize::from(plan.schedule.has_mounts()) * mounts::COUNT;
-    let mut flags = [&FLAGS[..], &transactions::FLAGS].concat();
+    let variation = Variation::of(plan.seed);
+    let checkpoint = format!("-raft-snap-wal-size={}", variation.checkpoint_bytes);
+    let segment = format!("-log-segment={}MiB", variation.segment_factor);
+    println!("{checkpoint} {segment}; {}", variation.auto_vacuum);
+    let mut flags = [&FLAGS[..], &transactions::FLAGS, &[&checkpoint, &segment]].concat();
     // Otherwise the databases stay open in their pauses, and rely on the heartbeats of their hosts.
     if !plan.schedule.has_databases() || plan.seed.is_multiple_of(2) {
         flags.extend(tenants::FLAGS);
@@ -181,8 +191,17 @@ fn use_stalling_disks(cluster: &mut ProcessCluster) -> bool {
     can_stall
 }
 
-fn create_tables(cluster: &ProcessCluster) {
-    let statements = serde_json::json!([&SCHEMA[..], &[crate::transactions::TABLE]].concat());
+fn create_tables(plan: &Plan, cluster: &ProcessCluster) {
+    // Consumers turn capture on by themselves, and mounts cannot write with it.
+    if !plan.has_consumers && !plan.schedule.has_mounts() && plan.seed % 4 < 2 {
+        let enabled = cluster
+            .client()
+            .post(cluster.address(0), "/db/changes/enable", "", b"");
+        assert!(enabled.is_ok_and(|response| response.status == 200));
+    }
+    let first = [Variation::of(plan.seed).auto_vacuum];
+    let statements =
+        serde_json::json!([&first, &SCHEMA[..], &[crate::transactions::TABLE]].concat());
     let outcome = cluster.client().execute(cluster.address(0), &statements);
     let _ = outcome.expect_success();
 }
@@ -218,11 +237,7 @@ const COMMITS_PER_REST: u64 = 100;
 
 /// Small limits that cause frequent checkpoints and log purges, so that a briefly absent node needs
 /// a snapshot, and that split large transactions into chunks.
-const FLAGS: [&str; 16] = [
-    "-raft-snap-wal-size",
-    "262144",
-    "-log-segment",
-    "1048576",
+const FLAGS: [&str; 12] = [
     "-log-tail",
     "262144",
     "-log-catch-up",

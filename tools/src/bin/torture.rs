@@ -87,7 +87,7 @@ fn parse(arguments: &[String]) -> Result<(Plan, bool), BoxError> {
         }
     }
     // Mounts cannot write while change data capture is on.
-    plan.has_consumers = !plan.schedule.has_mounts();
+    plan.has_consumers = !plan.schedule.has_mounts() && plan.seed % 4 < 3;
     match plan.nodes {
         2..=7 => Ok((plan, lenient)),
         nodes => Err(format!("--nodes must be between 2 and 7, got {nodes}").into()),

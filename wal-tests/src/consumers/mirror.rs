@@ -128,7 +128,11 @@ impl Mirror {
             assert_eq!(ours.len(), theirs.len(), "the number of rows: {sql}");
             ours
         };
-        compare("SELECT type, name, tbl_name, sql FROM sqlite_schema ORDER BY name");
+        // The feed does not carry the planner's statistics.
+        compare(
+            "SELECT type, name, tbl_name, sql FROM sqlite_schema \
+             WHERE name NOT GLOB 'sqlite_stat*' ORDER BY name",
+        );
         let tables = "SELECT name, wr FROM pragma_table_list \
                       WHERE type = 'table' AND name NOT GLOB 'sqlite_*' ORDER BY name";
         for table in compare(tables) {

@@ -24,6 +24,7 @@ use crate::consumers::Restores;
 use crate::files::Keep;
 use crate::in_process::{DatabaseSnapshot, read_snapshot, stage_count};
 use crate::seed::Random;
+use crate::variation::Variation;
 
 /// A command to a node's thread. It takes the place of the HTTP interface.
 enum Command {
@@ -42,6 +43,8 @@ pub struct Cluster {
     pub events: Arc<Events>,
     /// Whether the leader archives its commits.
     pub is_archived: bool,
+    /// The settings that were drawn from the seed.
+    pub variation: Variation,
     /// Whether the run has named databases, and wipes and drains nodes.
     pub has_databases: bool,
     /// Whether those stay open between their bursts, and with five nodes have five voters.
@@ -109,6 +112,7 @@ impl Cluster {
         network: Network,
         events: Arc<Events>,
         disks_lie: bool,
+        variation: Variation,
     ) -> Self {
         let key = ClusterKey::generate().expect("failed to generate a cluster key");
         key.write_new(&dir.join("key"))
@@ -125,6 +129,7 @@ impl Cluster {
         Self {
             network,
             events,
+            variation,
             is_archived: false,
             has_databases: false,
             keeps_databases_open: false,
@@ -189,12 +194,13 @@ impl Cluster {
         options.database.transaction_bytes_max = 64 << 20;
         // Small limits make a one-minute run exercise paths that otherwise take weeks to reach.
         options.database.entry_bytes_max = 128 << 10;
-        options.database.log_segment_bytes = 256 << 10;
+        options.database.log_segment_bytes = self.variation.segment_factor * (256 << 10);
+        options.database.page_size = self.variation.page_size;
         options.database.log_tail_bytes = 64 << 10;
         options.database.log_catch_up_bytes = 256 << 10;
         options.database.changes.retention = runtime::changes::Retention::Bytes(256 << 10);
         options.database.is_archived = self.is_archived;
-        options.database.checkpoint_wal_bytes = 128 << 10;
+        options.database.checkpoint_wal_bytes = self.variation.checkpoint_bytes;
         options.database.scrub_interval = Duration::from_secs(3);
         options.database.checkpoint_entries = 200;
         options.database.checkpoint_interval = Duration::from_secs(2);

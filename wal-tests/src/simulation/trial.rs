@@ -15,12 +15,14 @@ use super::consumers::Consumers;
 use super::events::Events;
 use super::faults::Nemesis;
 use super::network::Network;
+use super::operator;
 use super::{drill, tenants, threads, transactions};
 use crate::checker::liveness::{Liveness, Observation};
 use crate::consumers::Checked;
 use crate::in_process::{DatabaseSnapshot, request};
 use crate::seed::Random;
 use crate::transactions::{TABLE, Workload};
+use crate::variation::Variation;
 use crate::workload::CommitStatus;
 use crate::{checker, workload};
 
@@ -65,6 +67,8 @@ pub struct Metrics {
     pub drills: u64,
     /// Periods in which no write succeeded for 15 s, so that the health reports were checked.
     pub outages: u64,
+    /// Successful requests for maintenance, such as VACUUM.
+    pub maintained: u64,
     /// The highest Raft term.
     pub terms: u64,
     /// Datagrams scheduled for delivery.
@@ -92,11 +96,12 @@ pub struct Metrics {
 impl Metrics {
     /// The name and value of each metric, in a fixed order.
     #[must_use]
-    pub fn all(&self) -> [(&'static str, u64); 28] {
+    pub fn all(&self) -> [(&'static str, u64); 29] {
         [
             ("faults", self.faults),
             ("drills", self.drills),
             ("outages", self.outages),
+            ("maintained", self.maintained),
             ("starts", self.counts.starts),
             ("elections", self.terms),
             ("installs", self.counts.installs),
@@ -158,7 +163,16 @@ pub fn run(plan: Plan, dir: &Path) -> Verdict {
         .nodes
         .unwrap_or_else(|| random.pick(&[3, usual, usual, 5]));
     let network = Network::start(nodes, random.fork());
-    let mut cluster = Cluster::new(nodes, dir, network, Arc::clone(&events), plan.disks_lie);
+    let variation = Variation::of(plan.seed);
+    events.record(&format!("{variation:?}"));
+    let mut cluster = Cluster::new(
+        nodes,
+        dir,
+        network,
+        Arc::clone(&events),
+        plan.disks_lie,
+        variation,
+    );
     // Any four consecutive seeds cover all combinations of the archive and change data capture.
     cluster.is_archived = plan.seed % 4 < 2 && !plan.has_databases;
     cluster.keeps_databases_open = plan.seed % 4 < 2;
@@ -184,7 +198,7 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics
     let mut nemesis = Nemesis::new(Arc::clone(&cluster), random.fork(), plan.disks_lie);
     let workload = Arc::new(Workload::new(transactions::IDLE_TIMEOUT, 15));
     let mut tenants = tenants::Totals::default();
-    let (mut checked, mut outages) = (Checked::default(), 0);
+    let (mut checked, mut outages, mut maintained) = (Checked::default(), 0, 0);
     if begin(&cluster).await {
         let consumers = Consumers::start(Arc::clone(&cluster), plan.seed).await;
         let until = threads::elapsed() + plan.length;
@@ -193,7 +207,9 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics
             || tokio::spawn(tenants::work(Arc::clone(&cluster), random.fork(), until));
         let running_tenants = plan.has_databases.then(start_tenants);
         let consumers = tokio::spawn(consumers.work(until));
-        ((), outages) = tokio::join!(nemesis.run(until), check_liveness(&cluster, &ledger, until));
+        let maintenance = operator::work(Arc::clone(&cluster), random.fork(), until);
+        let liveness = check_liveness(&cluster, &ledger, until);
+        ((), outages, maintained) = tokio::join!(nemesis.run(until), liveness, maintenance);
         for client in clients {
             client.await.expect("a client panicked");
         }
@@ -226,6 +242,7 @@ async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics
         faults: nemesis.faults,
         drills: nemesis.drills,
         outages,
+        maintained,
         terms: highest_term(&cluster),
         datagrams: traffic.sent,
         lost: traffic.lost,
@@ -312,7 +329,7 @@ async fn begin(cluster: &Arc<Cluster>) -> bool {
     for node in 0..cluster.size() {
         cluster.start(node);
     }
-    let tables = [workload::TABLE, MARKS, TABLE];
+    let tables = [cluster.variation.auto_vacuum, workload::TABLE, MARKS, TABLE];
     let begin = threads::elapsed();
     loop {
         let write = SqlRequest::new(

@@ -111,6 +111,7 @@ fn clusters_preserve_invariants_under_faults() {
     assert!(metric(&text, "acknowledged") * 60 > 100 * seconds);
     assert!(metric(&text, "transactions") * 60 > 50 * seconds);
     assert!(metric(&text, "resent commits") > 0);
+    assert!(metric(&text, "maintained") > 0);
     if seeds >= FULL_COVERAGE_SEEDS && seconds_each >= 60 {
         for what in [
             "drills",
