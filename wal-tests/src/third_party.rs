@@ -177,6 +177,23 @@ impl Setup {
         Some(python)
     }
 
+    /// Downloads the JAR of `group:name:version` from Maven Central, without its dependencies.
+    /// Returns `None` if the test must be skipped.
+    #[must_use]
+    #[track_caller]
+    pub fn maven(&self, artifact: &str) -> Option<PathBuf> {
+        let (group, rest) = artifact.split_once(':')?;
+        let jar = self.path(&format!("{}.jar", rest.replace(':', "-")));
+        let mut copy = command(&["mvn", "--batch-mode", "--quiet", "dependency:copy"]);
+        copy.arg(format!("-Dartifact={group}:{rest}"));
+        copy.arg(format!("-DoutputDirectory={}", self.path("").display()));
+        self.has(&[&["mvn", "--version"], &["jar", "--version"]])
+            .then(|| {
+                self.run(copy);
+                jar
+            })
+    }
+
     /// Returns whether the pinned wheels suit this machine. If not, prints why the test is skipped.
     /// A file with native wheels has a line such as `# Native wheels: linux-x86_64 3.11 3.12`.
     fn has_wheels(&self, requirements: &Path) -> bool {

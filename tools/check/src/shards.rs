@@ -152,7 +152,7 @@ pub fn is_nightly_only(test: &Test) -> bool {
 /// The test program that contains the nightly tests.
 pub const NIGHTLY_PROGRAM: &str = "nightly";
 /// The groups of the soak. They are sized to take about an hour on two slow cores.
-const SOAK: [&str; 11] = [
+const SOAK: [&str; 12] = [
     "drill",
     "torture",
     "mount-torture",
@@ -161,6 +161,7 @@ const SOAK: [&str; 11] = [
     "simulation",
     "long-simulation",
     "database-simulation",
+    "sql-logic",
     "fuzz",
     MUTANTS,
     NEW_SEEDS,
@@ -188,6 +189,7 @@ const NIGHTLY_ONLY: &[&str] = &[
     "nightly migrations::knex",
     "nightly mixed_architectures::",
     "nightly mixed_load::",
+    "nightly sql_logic::",
     "nightly mounted_applications::",
     "nightly mount_torture::four_programs",
     "nightly openapi::",
@@ -218,6 +220,13 @@ const GROUPS: &[Group] = &[
         minutes: 8,
         tests: &["nightly mount_torture::"],
         sizes: "WAL_EVENTS=300",
+    },
+    Group {
+        name: "sql-logic",
+        parts: 1,
+        minutes: 2,
+        tests: &["nightly sql_logic::"],
+        sizes: "WAL_STATEMENTS=60000",
     },
     Group {
         name: "mount-data",

@@ -26,5 +26,6 @@ mod mounted_applications;
 mod openapi;
 mod orms;
 mod power_cuts;
+mod sql_logic;
 mod torture;
 mod transactions;
