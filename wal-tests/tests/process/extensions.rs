@@ -104,3 +104,13 @@ fn invalid_extension_fails_startup() {
         );
     }
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn missing_symbol_is_named() {
+    let dir = scratch::on_disk();
+    let file = dir.path().join("unresolved.so");
+    compile(&file);
+    let error = sql::Extensions::check(&[file]).unwrap_err();
+    assert!(error.reason.contains("absent_function"), "{error}");
+}

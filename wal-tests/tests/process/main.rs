@@ -64,6 +64,8 @@ mod operator_commands;
 mod otlp;
 mod partition;
 mod peers_file;
+mod planner;
+mod pragmas;
 mod queue;
 mod quickstart;
 mod readme;

@@ -213,3 +213,47 @@ fn open_switches_databases_and_exit_ends_the_input() {
         assert!(output.stdout.is_empty(), "{failing}");
     }
 }
+
+#[test]
+fn mistyped_column_in_double_quotes_deletes_nothing() {
+    let cluster = ProcessCluster::start(2, &Formation::Join, &["-libsql-double-quoted-strings"]);
+    let host = ["shell", "-host", cluster.address(1)];
+    let dump = r#"PRAGMA foreign_keys=OFF;
+        BEGIN TRANSACTION;
+        CREATE TABLE s(title CHECK(title != "none"));
+        INSERT INTO s VALUES('keep');
+        CREATE INDEX i ON s(title) WHERE title != "old";
+        COMMIT; VACUUM;"#;
+    printed(binary(), &host, dump);
+    let delete = r#"DELETE FROM s WHERE "titel" != 'keep';"#;
+    for script in [
+        delete.to_owned(),
+        format!("PRAGMA foreign_keys=OFF; BEGIN TRANSACTION; {delete} COMMIT;"),
+        r#"CREATE INDEX j ON s("titel")"#.to_owned(),
+    ] {
+        let message = error(&run(&[&host[..], &[&script]].concat()));
+        assert!(
+            message.contains(r#""titel" - is the column's name mistyped?"#),
+            "{message}"
+        );
+    }
+    let select = r#"SELECT "a" FROM s; BEGIN; SELECT "b" FROM s; COMMIT;"#;
+    assert_eq!(
+        printed(binary(), &host, &format!(".dbconfig dqs on\n{select}")),
+        ["a", "b"]
+    );
+}
+
+#[test]
+fn pragmas_last_for_the_session() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let like = "SELECT 'a' LIKE 'A';";
+    let script = format!(
+        "PRAGMA case_sensitive_like=ON; PRAGMA user_version=1; VACUUM; {like} BEGIN; {like} \
+         PRAGMA case_sensitive_like=OFF; COMMIT; {like}"
+    );
+    assert_eq!(
+        printed(binary(), &["shell", "-host", cluster.address(0)], &script),
+        ["0", "0", "1"]
+    );
+}

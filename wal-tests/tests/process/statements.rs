@@ -4,6 +4,9 @@
 use serde_json::json;
 use wal_tests::client::Response;
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::databases;
+
+use crate::security::raw;
 
 const JSON: &str = "application/json";
 
@@ -450,4 +453,85 @@ fn pragma_sees_schema_changes() {
         .execute_sql(cluster.address(0), table)
         .expect_success();
     assert_eq!(index_count(), 1);
+}
+
+#[test]
+fn failed_statement_has_sqlite_codes_also_in_a_retry() {
+    let cluster = with_foo(2, &[]);
+    let insert = "INSERT INTO foo(id) VALUES(1)";
+    let v1 = r#""error":"UNIQUE constraint failed: foo.id""#;
+    let v2 = concat!(
+        r#""error_v2":{"message":"UNIQUE constraint failed: foo.id","#,
+        r#""sqlite":{"code":19,"extended_code":1555}}"#
+    );
+    check(&cluster, "/db/execute", insert, &format!("{{{v1},{v2}}}"));
+    check(
+        &cluster,
+        "/db/execute?errors=v1",
+        insert,
+        &format!("{{{v1}}}"),
+    );
+    check(
+        &cluster,
+        "/db/request?errors=v2",
+        insert,
+        &format!("{{{v2}}}"),
+    );
+    let body = json!([insert, "DELETE FROM foo RETURNING hex(randomblob(6000))"]).to_string();
+    let [first, retry] = [0, 1].map(|node| {
+        raw::post(
+            cluster.address(node),
+            "/db/execute",
+            &["Idempotency-Key: k"],
+            &body,
+        )
+        .text()
+    });
+    assert!(first.contains(v2) && first == retry, "{retry}");
+}
+
+#[test]
+fn root_runs_one_transaction_for_libsql() {
+    let cluster = with_foo(1, &[]);
+    databases::create(cluster.address(0), "acme");
+    let values = json!([i64::MAX, 1.5, "a\"", null, {"base64": "AAE"}]);
+    let body = json!({"statements": [
+        {"q": "SELECT ?, ?, ?, ?, ?", "params": values},
+        {"q": "SELECT count(*) + :n AS n FROM sqlite_schema", "params": {":n": 5}},
+    ]});
+    for (path, count) in [("/", 6), ("/d/acme", 5), ("/d/acme/", 5)] {
+        let results = send(&cluster, 0, path, JSON, &body.to_string()).expect_json();
+        assert_eq!(results[0]["results"]["rows"], json!([values]));
+        assert_eq!(results[1]["results"]["columns"], json!(["n"]));
+        assert_eq!(results[1]["results"]["rows"], json!([[count]]));
+    }
+    let body = json!({"statements": ["DELETE FROM foo", "SELECT nothing_"]});
+    let failed = send(&cluster, 0, "/", JSON, &body.to_string());
+    assert!(failed.status == 400 && failed.body.contains(r#""error":"no such column"#));
+    assert_eq!(
+        databases::query(cluster.address(0), "default", "SELECT count(*) FROM foo"),
+        json!([[2]])
+    );
+}
+
+#[test]
+fn realistic_arguments_pass_the_limits_on_functions() {
+    let cluster = with_foo(1, &[]);
+    let oracle = rusqlite::Connection::open_in_memory().unwrap();
+    let object = |members| {
+        format!(
+            "(WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n LIMIT {members}) \
+             SELECT json_group_object('key' || i, i + {members}) FROM n)"
+        )
+    };
+    let (large, small) = (object(70_000), object(1500));
+    for call in [
+        format!("json_patch({large}, {small})"),
+        format!("replace({large}, substr({large}, 99, 100000), '')"),
+        format!("trim({large}, printf('%.*c', 999, '{{'))"),
+    ] {
+        let sql = format!("SELECT {call}");
+        let expected: String = oracle.query_row(&sql, (), |row| row.get(0)).unwrap();
+        assert!(databases::query(cluster.address(0), "default", &sql) == json!([[expected]]));
+    }
 }

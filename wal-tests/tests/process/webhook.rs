@@ -451,7 +451,10 @@ fn invalid_configuration_is_rejected() {
     for (config, expected) in [
         (json!([]), "must contain a JSON object"),
         (json!({}), "must be an http:// or https:// URL"),
-        (json!({"table_filtre": "t"}), "unknown field `table_filtre`"),
+        (
+            json!({"table_filtre": "t"}),
+            "known field is `table_filter`",
+        ),
         (
             json!({"endpoint": "stdout", "table_filter": "("}),
             "invalid table_filter",

@@ -78,3 +78,31 @@ fn wal_is_truncated_after_large_transaction() {
     let _ = cluster.assert_identical();
     cluster.assert_healthy_logs();
 }
+
+#[test]
+fn overlapping_queries_let_the_wal_restart() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &["-raft-snap-wal-size=4MiB"]);
+    write(&cluster, "CREATE TABLE t AS SELECT 0 AS v");
+    let (client, address) = (cluster.client(), cluster.address(0));
+    // Each query is followed by one write, so the bound does not depend on the machine's speed.
+    let (finished, queries) = std::sync::mpsc::sync_channel(0);
+    std::thread::scope(|scope| {
+        for rows in [900_000, 1_100_000, 1_300_000] {
+            let finished = finished.clone();
+            let sql = format!(
+                "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n LIMIT {rows}) \
+                 SELECT count(*) FROM t, n"
+            );
+            let read = move || client.query(address, "none", &sql) == Ok(vec![vec![json!(rows)]]);
+            scope.spawn(move || while finished.send(read()).is_ok() {});
+        }
+        for (round, is_correct) in queries.into_iter().take(30).enumerate() {
+            assert!(is_correct);
+            write(
+                &cluster,
+                &format!("UPDATE t SET v = printf('%.*c', 4000000, {})", round % 2),
+            );
+            assert!(wal_file_bytes(&cluster) < 80 << 20);
+        }
+    });
+}

@@ -119,6 +119,14 @@ fn editor_completes_explains_and_asks_before_dropping() {
                 it.shows("#confirm-title", &["Run 1 destructive statement?"]);
                 it.click("#confirm [autofocus]");
             }
+            it.submit(
+                r#"DELETE FROM t WHERE "dd" != 'keep'; SELECT count(*) FROM t"#,
+                "run",
+            );
+            it.shows("#results td", &["1"]);
+            it.click("#double-quotes");
+            it.submit(r#"SELECT "dd""#, "run");
+            it.shows("#results td", &["dd"]);
             it.submit("UPDATE t SET b = 'DROP' WHERE 1 RETURNING d, b", "run");
             it.shows("#results td", &["2020-01-02", "DROP"]);
             it.submit("DROP TABLE t", "run");

@@ -314,3 +314,28 @@ fn startup_warning_matches_security_settings() {
         assert!(warnings[0].contains(expected), "{}", warnings[0]);
     }
 }
+
+#[test]
+fn configuration_is_checked_beside_a_running_node() {
+    let file = UsersFile::new(&json!([harness_user()]));
+    let flags = ["-auth", file.text(), "-raft-heartbeat-timeout=1s"];
+    let cluster = ProcessCluster::start(1, &Formation::Join, &flags);
+    assert!(cluster.log_text(0).contains("raft-heartbeat-timeout"));
+    let dir = cluster.data_dir(0).to_str().unwrap();
+    let check = || process::run(&[&["serve", "-check-config"], &flags[..], &[dir]].concat());
+    assert!(check().status.success());
+    let mut bob = user("bob", &["all"]);
+    bob["database"] = json!(["acme"]);
+    file.replace(&json!([harness_user(), bob]).to_string());
+    let hint = "the nearest known field is `databases`";
+    let checked = check();
+    assert!(
+        !checked.status.success() && format!("{checked:?}").contains(hint),
+        "{checked:?}"
+    );
+    cluster.wait_log(0, hint);
+    assert_eq!(
+        post(cluster.address(0), "/db/execute", &[&as_user("bob")], "[]").status,
+        401
+    );
+}
