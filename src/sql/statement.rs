@@ -450,10 +450,11 @@ impl Executor {
             if keyword == Keyword::Pragma {
                 self.apply_auto_vacuum(connection, &prepared.sql())?;
             }
-            let has_default_limits = !compares_polygons && self.default_limits.is_none();
+            let is_reusable =
+                !compares_polygons && self.default_limits.is_none() && !prepared.is_explain();
             if prepared.is_suspended() {
                 self.suspended = Some(prepared);
-            } else if single.is_alone && keyword.is_cacheable() && has_default_limits {
+            } else if single.is_alone && keyword.is_cacheable() && is_reusable {
                 let shape = self.meter.running.shape.clone();
                 self.cache.put(sql.to_owned(), (keyword, prepared, shape));
             }
@@ -524,8 +525,10 @@ impl Executor {
         }
         self.guard.set_mode(mode);
         let mut compiled = protection::compile(connection, &self.guard, sql, offset);
-        if compiled.as_ref().is_err_and(Failure::is_sql_error) {
-            // SQLite reloads a stale schema only for some errors, such as a missing table.
+        let is_explain = matches!(&compiled, Ok((Some(prepared), _)) if prepared.is_explain());
+        if is_explain || compiled.as_ref().is_err_and(Failure::is_sql_error) {
+            // SQLite reloads a stale schema only when a statement runs, and for some errors, such
+            // as a missing table.
             self.control.refresh_schema()?;
             self.guard.set_mode(mode);
             compiled = protection::compile(connection, &self.guard, sql, offset);
