@@ -165,14 +165,14 @@ pub fn is_connection_pragma(name: &str) -> bool {
     name != "defer_foreign_keys" && REQUEST_SCOPED.iter().any(|(known, _)| *known == name)
 }
 
-/// Whether the leading statements of `texts` are pragmas, of which one assigns `auto_vacuum`. In a
-/// new database that takes a VACUUM, because the first page exists already.
-pub(crate) fn sets_auto_vacuum<'a>(texts: impl IntoIterator<Item = &'a str>) -> bool {
-    let mut pragmas = texts
-        .into_iter()
-        .flat_map(tokens::statements)
-        .map_while(parse);
-    pragmas.any(|(name, value)| name == "auto_vacuum" && value.is_some())
+/// The mode of `auto_vacuum` that the first statement of `sql` turns on.
+pub(crate) fn auto_vacuum(sql: &str) -> Option<u8> {
+    let (_, value) = assignment(sql).filter(|(name, _)| name == "auto_vacuum")?;
+    match value.to_ascii_lowercase().as_str() {
+        "1" | "full" => Some(1),
+        "2" | "incremental" => Some(2),
+        _ => None,
+    }
 }
 
 /// The error for the first statement of `sql`, in a request that has nothing but assignments, if

@@ -156,6 +156,18 @@ impl Program {
             .any(|statement| tokens::sets_foreign_keys(&statement.sql))
     }
 
+    /// The mode of `auto_vacuum` that the program turns on before it does anything else.
+    #[must_use]
+    pub fn initial_auto_vacuum(&self) -> Option<u8> {
+        if matches!(self, Self::Session(it) if !it.access.may_write || it.state.is_query_only()) {
+            return None;
+        }
+        self.statements()
+            .flat_map(|statement| tokens::statements(&statement.sql))
+            .take_while(|sql| matches!(tokens::keyword(sql), Keyword::Begin | Keyword::Pragma))
+            .find_map(pragmas::auto_vacuum)
+    }
+
     /// See [`RqliteProgram::runs_alone`]. A session submits its VACUUM as such a program.
     #[must_use]
     pub fn runs_alone(&self) -> bool {
@@ -220,12 +232,12 @@ impl RqliteProgram {
         })
     }
 
-    /// Whether the program needs a batch of its own, because it may run a VACUUM, which cannot run
+    /// Whether the program needs a batch of its own, because it contains a VACUUM, which cannot run
     /// inside a transaction. Such a program is committed in several transactions.
     #[must_use]
     pub fn runs_alone(&self) -> bool {
         !(self.transaction || self.kind == RequestKind::Query)
-            && (self.texts().any(tokens::has_vacuum) || pragmas::sets_auto_vacuum(self.texts()))
+            && self.texts().any(tokens::has_vacuum)
     }
 
     /// Whether every statement assigns a pragma.

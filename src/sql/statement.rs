@@ -43,6 +43,7 @@ use super::settings::Settings;
 use super::statement_cache::StatementCache;
 use super::statistics::meter::{Meter, Running};
 use super::tokens::{self, Keyword};
+use super::vacuum;
 use super::values::{Outcome, RequestKind, Statement, StatementResult};
 use super::vector::index::VectorIndex;
 use super::wide_calls;
@@ -448,7 +449,7 @@ impl Executor {
                 return Err(rolled_back());
             }
             if keyword == Keyword::Pragma {
-                self.apply_auto_vacuum(connection, &prepared.sql())?;
+                vacuum::check_auto_vacuum(connection, &prepared.sql())?;
             }
             let is_reusable =
                 !compares_polygons && self.default_limits.is_none() && !prepared.is_explain();

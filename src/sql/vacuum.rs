@@ -1,4 +1,4 @@
-//! Decides whether a VACUUM is needed, and whether it can succeed.
+//! Rejects a VACUUM that cannot succeed, and an `auto_vacuum` that would be ignored.
 
 use rusqlite::{Connection, ffi};
 
@@ -7,16 +7,18 @@ use super::pragmas;
 use super::schema::strings;
 use pages::FullReason;
 
-/// Whether `sql` has tried to turn `auto_vacuum` on in a database without tables. SQLite would do
-/// that at once in a new file, which has no first page yet.
-pub(crate) fn is_needed_after(connection: &Connection, sql: &str) -> Result<bool, Failure> {
-    let turns_on = pragmas::assignment(sql).is_some_and(|(name, value)| {
-        name == "auto_vacuum"
-            && ["1", "2", "full", "incremental"].contains(&&*value.to_ascii_lowercase())
-    });
-    Ok(turns_on
+/// Fails if the pragma `sql` would have turned `auto_vacuum` on in a new file, but has not here.
+pub(crate) fn check_auto_vacuum(connection: &Connection, sql: &str) -> Result<(), Failure> {
+    if pragmas::auto_vacuum(sql).is_some()
+        && !connection.is_autocommit()
         && strings(connection, "PRAGMA main.page_count", &[])? == ["1"]
-        && strings(connection, "PRAGMA main.auto_vacuum", &[])? == ["0"])
+        && strings(connection, "PRAGMA main.auto_vacuum", &[])? == ["0"]
+    {
+        let message = "PRAGMA auto_vacuum has no effect here; send it first, in a request of its \
+                       own and without a transaction";
+        return Err(Failure::new(ffi::SQLITE_ERROR, message));
+    }
+    Ok(())
 }
 
 /// Checks that the pages in use fit into one transaction. A VACUUM would otherwise block all writes

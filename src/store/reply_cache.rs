@@ -131,8 +131,8 @@ impl ReplyCache {
     /// Like [`Self::lookup`], but rejects a request that runs alone, which cannot be idempotent.
     pub fn lookup_request(&self, key: IdempotencyKey, runs_alone: bool) -> CacheLookup {
         if runs_alone {
-            let reason = "a request with VACUUM or auto_vacuum is not a single transaction, so it \
-                 cannot be made idempotent; send it without Idempotency-Key";
+            let reason = "a request with VACUUM is not a single transaction, so it cannot be made \
+                 idempotent; send it without Idempotency-Key";
             return CacheLookup::Rejected(RequestError::InvalidInput(reason.to_owned()));
         }
         self.lookup(key)

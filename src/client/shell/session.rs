@@ -106,6 +106,7 @@ impl Session {
         let cluster = self.cluster.with_database(Some(name))?;
         cluster.json("/db/query?level=none&q=SELECT+1")?;
         self.cluster = cluster;
+        self.pragmas.clear();
         self.transaction = Transaction::default();
         self.is_schema_stale = true;
         self.hint(&format!("Connected to {}.", self.cluster.node()));

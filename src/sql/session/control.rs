@@ -1,7 +1,6 @@
 //! Recognizes the steps that begin and end transactions.
 
 use super::step::{Step, StepAction};
-use crate::pragmas::sets_auto_vacuum;
 use crate::schema_log::summarize;
 use crate::splitter::split_statements;
 use crate::tokens::{self, Keyword, Token, Tokens};
@@ -95,13 +94,9 @@ impl Step {
         })
     }
 
-    /// Whether the step is one statement that may run a VACUUM, which cannot run inside a batch.
+    /// Whether the step is a single VACUUM, which cannot run inside a batch.
     pub(crate) fn is_vacuum(&self) -> bool {
-        match self.keyword() {
-            Keyword::Vacuum => self.is_single(),
-            Keyword::Pragma => sets_auto_vacuum([&*self.statement.sql]) && self.is_single(),
-            _ => false,
-        }
+        self.keyword() == Keyword::Vacuum && self.is_single()
     }
 
     /// Whether the text has exactly one statement.

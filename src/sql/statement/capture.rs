@@ -144,27 +144,6 @@ impl Executor {
         result
     }
 
-    /// Lets the pragma `sql` choose the `auto_vacuum` of a new database, as it would for a new file.
-    pub(super) fn apply_auto_vacuum(
-        &self,
-        connection: &Connection,
-        sql: &str,
-    ) -> Result<(), Failure> {
-        self.guard.set_mode(Mode::Server);
-        if !vacuum::is_needed_after(connection, sql)? {
-            return Ok(());
-        }
-        if !connection.is_autocommit() {
-            let message = "PRAGMA auto_vacuum has no effect here; send it first, in a request of \
-                           its own and without a transaction";
-            return Err(Failure::new(ffi::SQLITE_ERROR, message));
-        }
-        self.tracker.record_nothing();
-        let vacuumed = connection.execute_batch("VACUUM");
-        self.tracker.discard();
-        Ok(vacuumed?)
-    }
-
     /// SQLite's schema cookie, or `None` if it cannot be read.
     fn schema_version(&self, connection: &Connection) -> Option<String> {
         self.guard.set_mode(Mode::Server);

@@ -16,7 +16,7 @@ use crate::failure::{Failure, NO_SPACE, explain_full};
 use crate::program::{Program, RqliteProgram};
 use crate::run_time::time_limit_exceeded;
 use crate::values::{Outcome, Reply, Statement, StatementResult};
-use crate::{pragmas, temporary, tokens};
+use crate::{temporary, tokens};
 use pages::CommitDecision;
 
 impl Writer {
@@ -32,6 +32,18 @@ impl Writer {
             Attempt::Committed(_) => SqlCommit::Done,
             _ => SqlCommit::Rejected { partial: false },
         }
+    }
+
+    /// Turns `auto_vacuum` on in a database without tables. SQLite needs a VACUUM for that once the
+    /// first page exists. If this fails, so does the client's own pragma.
+    pub fn set_auto_vacuum(&mut self, connection: &Connection, mode: u8) {
+        self.executor.guard.set_mode(Mode::Server);
+        if connection.query_row("PRAGMA main.auto_vacuum", (), |row| row.get(0)) != Ok(0) {
+            return;
+        }
+        self.executor.tracker.record_nothing();
+        let _ = connection.execute_batch(&format!("PRAGMA main.auto_vacuum={mode}; VACUUM"));
+        self.executor.tracker.discard();
     }
 
     /// Runs `commit`, which commits pages of a loaded file past the connection. The change feed
@@ -157,9 +169,7 @@ impl Writer {
         let mut is_first = true;
         let started = Instant::now();
         let limit = cancel_token.and_then(CancelToken::time_limit);
-        let has_vacuum = |statement: &Statement| {
-            tokens::has_vacuum(&statement.sql) || pragmas::sets_auto_vacuum([&*statement.sql])
-        };
+        let has_vacuum = |statement: &Statement| tokens::has_vacuum(&statement.sql);
         let both_lack_it = |a: &Statement, b: &Statement| !has_vacuum(a) && !has_vacuum(b);
         let exceeded = || limit.filter(|limit| started.elapsed() >= *limit);
         for statements in request.statements.chunk_by(both_lack_it) {

@@ -19,7 +19,7 @@ use crate::waiters::Waiters;
 use crate::write::batch::{Executed, Outcome, Pending, WriteBatch, waiters_of};
 use crate::write::{WriteQueue, not_committed};
 use crate::writer_thread::setup::WriterSetup;
-use pages::{CorruptPage, FullReason, SubmitError};
+use pages::{CorruptPage, FullReason, SubmitError, Tenant};
 use runtime::audit::AuditKind;
 use runtime::requests::{LeaderError, RequestError};
 use sql::{BatchResult, Import, Member, Program, Reply, SqlCommit};
@@ -63,6 +63,7 @@ impl<'a> BatchRunner<'a> {
                 deferred.extend(batch.take_pipeline());
                 continue;
             }
+            self.prepare_new_database(storage, queue, &batch);
             let executed = self.with_repairs(storage, ready, |open, count| {
                 let requests = &batch.requests[..count];
                 let ticket = queue.ticket(batch.leader, waiters_of(requests));
@@ -81,6 +82,28 @@ impl<'a> BatchRunner<'a> {
         defer_large(storage, false);
         queue.end_batch(&batch);
         deferred
+    }
+
+    /// Gives a database without tables the `auto_vacuum` with which a request begins. That is a
+    /// commit of its own, which changes no data, so the request stays atomic and safe to retry.
+    fn prepare_new_database(
+        &self,
+        storage: &mut Storage<'_>,
+        queue: &Arc<WriteQueue>,
+        batch: &WriteBatch,
+    ) {
+        let mut programs = batch.requests.iter().map(|request| &request.program);
+        if let Some(open) = storage.get_mut()
+            && open.database.page_count().0 == 1
+            && !Tenant::current().blocks_writes()
+            && let Some(mode) = programs.find_map(Program::initial_auto_vacuum)
+        {
+            self.gate_state
+                .open(queue.ticket(batch.leader, waiters_of(&[])));
+            open.writer
+                .set_auto_vacuum(open.database.connection(), mode);
+            self.gate_state.close();
+        }
     }
 
     /// Calls `attempt` for the first `count` requests, and again after each corrupt page that they

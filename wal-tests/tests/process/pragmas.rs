@@ -9,7 +9,7 @@ use wal_tests::process::run;
 
 use crate::security::raw;
 
-/// The settings that affect only speed, memory, locking, or the syncs that Raft's log replaces.
+/// The settings that affect only speed, memory, locking, or durability, for which Raft's log stands.
 const TUNING: &str = "analysis_limit busy_timeout cache_size cache_spill cell_size_check \
     checkpoint_fullfsync default_cache_size fullfsync journal_size_limit mmap_size \
     read_uncommitted synchronous temp_store threads wal_autocheckpoint";
@@ -117,14 +117,21 @@ fn auto_vacuum_applies_to_a_new_database() {
     let address = cluster.address(0);
     let script =
         "PRAGMA auto_vacuum = FULL; CREATE TABLE t AS SELECT zeroblob(99999); DELETE FROM t";
-    let atomic = cluster
-        .client()
-        .write(address, "/db/execute?transaction", &json!([script]));
+    let mut stream = Stream::new();
+    stream.execute(address, "BEGIN").unwrap();
+    let late = stream.execute(address, "PRAGMA auto_vacuum = 1");
     assert!(
-        format!("{atomic:?}").contains("without a transaction"),
-        "{atomic:?}"
+        format!("{late:?}").contains("without a transaction"),
+        "{late:?}"
     );
-    execute(address, "default", script);
+    stream.close(address).unwrap();
+    let body = json!([script]).to_string();
+    raw::post(
+        address,
+        "/db/execute?transaction",
+        &["Idempotency-Key: k"],
+        &body,
+    );
     databases::create(address, "acme");
     for sql in script.split(';') {
         Stream::new()

@@ -250,10 +250,11 @@ fn pragmas_last_for_the_session() {
     let like = "SELECT 'a' LIKE 'A';";
     let script = format!(
         "PRAGMA case_sensitive_like=ON; PRAGMA user_version=1; VACUUM; {like} BEGIN; {like} \
-         PRAGMA case_sensitive_like=OFF; COMMIT; {like}"
+         PRAGMA case_sensitive_like=OFF; COMMIT; {like} PRAGMA case_sensitive_like=ON;\n\
+         .open default\n{like}"
     );
     assert_eq!(
         printed(binary(), &["shell", "-host", cluster.address(0)], &script),
-        ["0", "0", "1"]
+        ["0", "0", "1", "1"]
     );
 }
