@@ -16,6 +16,7 @@ use crate::forwarding::messages::{
 use crate::mount_registry::MountRegistry;
 use crate::restore::Restore;
 use consensus::Consensus;
+use pages::Tenant;
 use runtime::call::call;
 use runtime::config::DatabaseConfig;
 use runtime::environment::Environment;
@@ -37,6 +38,7 @@ pub(crate) struct SettingsLeader {
     mount_registry: Arc<MountRegistry>,
     restore: Arc<Restore>,
     writes: Arc<WriteQueue>,
+    tenant: Tenant,
 }
 
 impl SettingsLeader {
@@ -56,6 +58,7 @@ impl SettingsLeader {
             mount_registry: Arc::clone(mount_registry),
             writes: Arc::clone(writes),
             restore: Arc::clone(restore),
+            tenant: env.health.tenant.clone(),
         })
     }
 
@@ -109,6 +112,8 @@ impl SettingsLeader {
     /// Brings the settings in line with this node's flags. The leader calls this before each write,
     /// so that the first write after a restart is already captured and checked.
     pub(crate) async fn apply_flags(&self) -> Result<(), LeaderError> {
+        self.tenant
+            .set_awaits_finalization(self.consensus.cluster_version() < ClusterVersion::V0_5);
         let starts_webhook = self.awaits_webhook();
         if !starts_webhook && !self.awaits_foreign_keys() {
             return Ok(());

@@ -32,6 +32,7 @@ use super::schema::strings;
 use super::schema_size::{self, SchemaTooLarge};
 use super::shadow_dependents;
 use super::violations::ForeignKeyError;
+use super::wide_calls;
 use pages::Error;
 
 /// The first 16 bytes of every SQLite database.
@@ -177,10 +178,12 @@ pub fn validate(
     let connection = open()?;
     schema_size::check(&connection)?;
     check_object_types(&connection)?;
-    shadow_dependents::check(&connection, "main").map_err(|failure| match failure.code {
-        ffi::SQLITE_ERROR => ValidationError::UnsafeSchema(failure.message),
-        _ => failure.into(),
-    })?;
+    shadow_dependents::check(&connection, "main")
+        .and_then(|()| wide_calls::check_schema(&connection))
+        .map_err(|failure| match failure.code {
+            ffi::SQLITE_ERROR => ValidationError::UnsafeSchema(failure.message),
+            _ => failure.into(),
+        })?;
     let mut report = integrity::check(connection)?;
     let mut repairs = reindex::repair(&open()?, &report)?;
     if !repairs.notices.is_empty() {

@@ -3,9 +3,11 @@
 
 use std::sync::atomic::Ordering;
 
+use pages::Tenant;
 use rusqlite::{Connection, ffi};
 
 use super::authorizer::Guard;
+use super::denial::Denial;
 use super::failure::Failure;
 use super::functions::can_be_wide;
 use super::limits::ARGUMENTS_MAX;
@@ -13,10 +15,7 @@ use super::schema::strings;
 use super::tokens::{Keyword, Token, Tokens};
 
 /// Whether the statement `sql`, which has just been compiled, may make a wide call.
-///
-/// # Errors
-///
-/// The call would become part of a table or an index, whose use SQLite does not report.
+/// Fails for a definition that [`check_definition`] rejects.
 pub(crate) fn are_possible(
     connection: &Connection,
     guard: &Guard,
@@ -27,15 +26,10 @@ pub(crate) fn are_possible(
         return Ok(false);
     }
     let sql = String::from_utf8_lossy(sql);
-    if has_wide_call(&sql) {
-        let runs_later = |token: Token<'_>| token.is_word("SELECT") || token.is_word("TRIGGER");
-        if keyword == Keyword::Define && !Tokens::new(&sql).any(runs_later) {
-            let message = format!(
-                "in a table or an index, this function takes at most {ARGUMENTS_MAX} arguments; nest \
-                 several calls"
-            );
-            return Err(Failure::new(ffi::SQLITE_ERROR, message));
-        }
+    if keyword == Keyword::Define {
+        check_definition(&sql, &guard.tenant)?;
+    }
+    if has_wide_call(&sql, can_be_wide) {
         return Ok(true);
     }
     if !guard.may_hide_wide_call() {
@@ -50,10 +44,59 @@ pub(crate) fn are_possible(
     if guard.has_used_temp.load(Ordering::Relaxed) {
         all.extend(definitions("temp")?);
     }
-    Ok(all.iter().any(|sql| has_wide_call(sql)))
+    Ok(all.iter().any(|sql| has_wide_call(sql, can_be_wide)))
 }
 
-fn has_wide_call(sql: &str) -> bool {
+/// Checks all definitions of a file that is loaded for the current tenant.
+pub(crate) fn check_schema(connection: &Connection) -> Result<(), Failure> {
+    let all = strings(
+        connection,
+        "SELECT sql FROM sqlite_schema WHERE sql NOT NULL",
+        &[],
+    )?;
+    all.iter()
+        .try_for_each(|sql| check_definition(sql, &Tenant::current()))
+}
+
+/// Rejects a wide call in a table or an index, whose use SQLite does not report.
+fn check_definition(sql: &str, tenant: &Tenant) -> Result<(), Failure> {
+    let head = || Tokens::new(sql).take_while(|token| *token != Token::Symbol(b'('));
+    let kind = head().find(|token| {
+        ["INDEX", "TABLE", "TRIGGER", "VIEW"]
+            .iter()
+            .any(|kind| token.is_word(kind))
+    });
+    let is_reported = kind.is_some_and(|kind| kind.is_word("TRIGGER") || kind.is_word("VIEW"));
+    if !is_reported && head().any(|token| token.is_word("SELECT")) {
+        // CREATE TABLE AS stores no expression.
+        return Ok(());
+    }
+    let message = if tenant.awaits_finalization() && has_wide_call(sql, is_variadic) {
+        // A node of 0.4 could not load the schema.
+        Denial::Unfinalized("a call with so many arguments in the schema").to_string()
+    } else if !is_reported && has_wide_call(sql, can_be_wide) {
+        format!(
+            "in a table or an index, functions such as json_set and max take at most \
+             {ARGUMENTS_MAX} arguments; nest several calls"
+        )
+    } else {
+        return Ok(());
+    };
+    Err(Failure::new(ffi::SQLITE_ERROR, message))
+}
+
+/// Other names before a long list are tables or keywords.
+fn is_variadic(name: &[u8]) -> bool {
+    let name = name.to_ascii_lowercase();
+    can_be_wide(&name)
+        || name.starts_with(b"json")
+        || matches!(
+            &name[..],
+            b"coalesce" | b"concat" | b"concat_ws" | b"if" | b"iif"
+        )
+}
+
+fn has_wide_call(sql: &str, can_be_wide: fn(&[u8]) -> bool) -> bool {
     // The arguments so far within each open parenthesis, if that belongs to such a function.
     let mut open: Vec<Option<i32>> = Vec::new();
     let mut name = "";

@@ -203,7 +203,7 @@ fn definitions_may_have_many_arguments() {
     assert_eq!(fixture.committed("SELECT length(w) FROM u"), [7]);
     fails(
         &mut fixture,
-        &format!("CREATE INDEX i ON t({wide})"),
+        &format!("CREATE TABLE x(trigger, a, b AS ({wide}))"),
         "at most 127 arguments",
     );
     succeeds(
@@ -220,6 +220,18 @@ fn definitions_may_have_many_arguments() {
         &format!("INSERT INTO u SELECT length({wide}) FROM t"),
         "too big",
     );
+}
+
+#[test]
+fn what_the_previous_release_cannot_use_awaits_finalization() {
+    let mut fixture = Fixture::plain("CREATE TABLE t(a)");
+    let view = format!("CREATE VIEW v AS SELECT json_array({}1)", "1, ".repeat(127));
+    for sql in [&view, "PRAGMA secure_delete=ON"] {
+        pages::Tenant::current().set_awaits_finalization(true);
+        fails(&mut fixture, sql, "needs a finalized upgrade");
+        pages::Tenant::current().set_awaits_finalization(false);
+        succeeds(&mut fixture, sql);
+    }
 }
 
 #[test]
