@@ -29,6 +29,10 @@ impl SecureDelete {
         }
     }
 
+    pub(crate) fn is_changing(&self) -> bool {
+        self.get() != self.committed.load(Ordering::Acquire)
+    }
+
     pub(crate) fn request(&self, value: u8) {
         self.requested.store(value + 1, Ordering::Release);
     }

@@ -13,7 +13,7 @@ use crate::authorizer::Mode;
 use crate::counters::{ChangeCounters, Changes, SessionChanges};
 use crate::dropped_tables::Unenforced;
 use crate::failure::{Failure, check_space};
-use crate::pragmas::Flags;
+use crate::pragmas::{Flags, assignment};
 use crate::program::{Access, Paging, Segment};
 use crate::result_rows::RowFormat;
 use crate::result_space::ResultSpace;
@@ -288,7 +288,7 @@ impl<'a> Run<'a> {
 
     fn execute(&mut self, offset: usize, step: &Step) -> Result<StepOutcome, Failure> {
         let may_read = self.segment.access.may_read;
-        let may_write = self.segment.access.may_write && step.action != StepAction::Describe;
+        let may_write = self.may_write() && step.action != StepAction::Describe;
         let access = Access {
             may_read,
             may_write,
@@ -327,7 +327,10 @@ impl<'a> Run<'a> {
             execution.rows_affected = self.state.changes.unsigned_abs();
             execution.last_insert_id = Some(self.state.last_insert_id);
         }
-        if let StatementResult::Rows(rows) = outcome.result {
+        // An assignment has taken effect, so the value that it returns is no reason to fail.
+        if let StatementResult::Rows(rows) = outcome.result
+            && (may_read || assignment(&statement.sql).is_none())
+        {
             if self.executor.was_read && !may_read {
                 self.executor.discard_suspended();
                 return Err(denied("query"));

@@ -57,6 +57,10 @@ impl Executor {
                 self.settings.reset_like(connection)?;
                 schema_check::load(connection, &mut self.control)?;
             }
+            // The setting is replicated only with a page.
+            if self.settings.secure_delete_set.is_changing() {
+                self.control.touch(connection)?;
+            }
             let has_changed_statistics = &self.guard.has_changed_statistics;
             if has_changed_statistics.load(Ordering::Relaxed) {
                 self.control.publish_statistics(connection)?;

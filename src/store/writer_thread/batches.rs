@@ -284,6 +284,7 @@ impl<'a> BatchRunner<'a> {
         let mut end = open
             .writer
             .import(connection, import, &load.cancel_token, &annotate);
+        self.settings.secure_delete.withdraw();
         // A load that changed nothing must still record its idempotency key.
         let has_client_key = waiter.key.is_some_and(|key| !key.is_generated());
         let is_done = end.sql_commit == SqlCommit::Done

@@ -265,6 +265,7 @@ impl<'a> WriteLock<'a> {
     }
 
     fn release(&mut self, storage: &mut Storage<'_>) {
+        self.settings.secure_delete.withdraw();
         if let Some(holder) = self.holder.take() {
             let client = holder.transaction.client_key();
             holder.queue.end_transaction(client, holder.since);

@@ -9,7 +9,7 @@ use wal_tests::process::run;
 
 use crate::security::raw;
 
-/// The settings that affect only speed, memory, locking, or durability, for which Raft's log stands.
+/// The settings that affect only speed, memory, locking, or the syncs that Raft's log replaces.
 const TUNING: &str = "analysis_limit busy_timeout cache_size cache_spill cell_size_check \
     checkpoint_fullfsync default_cache_size fullfsync journal_size_limit mmap_size \
     read_uncommitted synchronous temp_store threads wal_autocheckpoint";
@@ -81,6 +81,7 @@ fn secure_delete_outlasts_its_client_and_its_leader() {
     let leader = cluster.wait_leader();
     let address = &cluster.address((leader + 1) % 3).to_owned();
     let mut secure = Stream::new();
+    secure.execute(address, "BEGIN").unwrap();
     assert_eq!(
         secure
             .execute(address, "PRAGMA secure_delete = ON")
@@ -88,6 +89,7 @@ fn secure_delete_outlasts_its_client_and_its_leader() {
             .integer(),
         1
     );
+    secure.execute(address, "COMMIT").unwrap();
     cluster.kill(leader);
     cluster.wait_leader_other_than(leader);
     assert!(!leaves_secret(address));

@@ -43,6 +43,7 @@ fn baton_belongs_to_its_authenticated_user() {
     let cluster = start(1, &["-auth", file.text()]);
     let address = cluster.address(0);
     let mut stream = Stream::new().with_token("ann:ann-secret");
+    stream.execute(address, "PRAGMA secure_delete=ON").unwrap();
     stream.execute(address, "BEGIN").unwrap();
     stream.execute(address, "CREATE TABLE t(v)").unwrap();
     for token in ["bob:bob-secret", "ann:wrong", ""] {
