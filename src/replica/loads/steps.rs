@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout_at};
 
 use super::Loads;
-use pages::{FullReason, LoadFile, SpooledBytes, SubmittedPages};
+use pages::{LoadFile, SpooledBytes, SubmittedPages};
 use raft_log::LeaderId;
 use runtime::blocking::blocking;
 use runtime::client::ClientKey;
@@ -134,6 +134,7 @@ impl FileLoad<'_> {
         let old = Arc::clone(&snapshot);
         let opened = blocking(move || Plan::new(&path, &old)).await;
         let mut plan = opened.map_err(|error| failed(&error))?;
+        self.check_size(&plan).await?;
         let shared = plan.old_page_count.min(plan.file.page_count());
         let mut start = PageCount(0);
         while start < shared {
@@ -154,6 +155,31 @@ impl FileLoad<'_> {
         Ok(plan)
     }
 
+    /// Rejects a file that would not even fit an empty database, before any error advises that.
+    async fn check_size(&self, plan: &Plan) -> Result<(), RequestError> {
+        if plan.file.page_count() <= plan.old_page_count {
+            return Ok(());
+        }
+        let bytes = plan.file.page_count().file_bytes(plan.page_size);
+        let size_limit = *self.loads.disk_space.size_limit.lock();
+        if let Some(limit) = size_limit.filter(|limit| bytes > *limit) {
+            return Err(RequestError::TooLarge(format!(
+                "database is full: the file has {bytes} bytes, which would exceed its size limit \
+                 of {limit} bytes. Nothing was changed; have the size limit raised"
+            )));
+        }
+        let required = Reservation::of(1, plan.page_size);
+        let space = Arc::clone(&self.loads.quorum_space);
+        match blocking(move || space.lacking_for_load(required, bytes)).await {
+            None => Ok(()),
+            Some(nodes) => Err(RequestError::Busy(format!(
+                "not enough disk space on {nodes}: the database needs {} MiB and the reserve. \
+                 {ENLARGE}",
+                bytes >> 20
+            ))),
+        }
+    }
+
     /// Rejects a load that cannot fit. Returns whether it must append pages before its switch.
     async fn admit(&self, plan: &Plan) -> Result<bool, RequestError> {
         let loads = self.loads;
@@ -164,11 +190,6 @@ impl FileLoad<'_> {
                 .0
                 .saturating_sub(plan.old_page_count.0),
         );
-        let size_limit = *loads.disk_space.size_limit.lock();
-        if let Some(bytes_max) = size_limit.filter(|limit| added > 0 && new_bytes > *limit) {
-            let reason = FullReason::SizeLimit { bytes_max };
-            return Err(RequestError::TooLarge(reason.to_string()));
-        }
         let differing = plan.differing.len() as u64;
         let step = u64::from(self.step_pages(plan));
         // 0.4 does not open a database with trailing pages.
@@ -375,7 +396,7 @@ const SPACE_TIMEOUT: Duration = Duration::from_secs(30);
 const SPACE_RETRY_DELAY: Duration = Duration::from_millis(500);
 const ENLARGE: &str = "Nothing was changed; free disk space there, or enlarge the disks";
 const EMPTY_FIRST: &str = "Nothing was changed. An empty database takes a file of any size, so use \
-    a new one, or empty this one first by restoring an empty file; see \"Replace a large \
+    a new one or a fork, or back up and empty this one first; see \"Replace a large \
     database\" in `wallaby help backup`";
 const NOT_FINALIZED: &str = "the file exceeds -max-transaction-bytes; to load a file of any size, \
     run `wallaby members finalize` first";

@@ -294,3 +294,26 @@ fn status_shows_a_download_from_the_archive() {
         cluster.disk(0).set(None);
     }
 }
+
+#[test]
+fn emptying_is_not_advised_for_a_file_above_the_size_limit() {
+    let dir = scratch::on_disk();
+    let cluster = ProcessCluster::start(1, &Formation::Join, &FLAGS);
+    let host = cluster.address(0);
+    assert!(
+        run(&[
+            "database",
+            "create",
+            "acme",
+            "-size-limit=4MB",
+            "-host",
+            host
+        ])
+        .status
+        .success()
+    );
+    let node = Node(databases::at(host, "acme"));
+    node.load("", marked::file(dir.path(), 1, 300)).unwrap();
+    let error = node.load("", marked::file(dir.path(), 2, 600)).unwrap_err();
+    assert_contains(&error, "have the size limit raised");
+}
