@@ -135,6 +135,11 @@ impl LocalFile {
         read.is_ok() && version == [2]
     }
 
+    /// The size of the file with its WAL.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.stamps().iter().flatten().map(|(bytes, _)| bytes).sum()
+    }
+
     fn stamps(&self) -> [Option<(u64, SystemTime)>; 2] {
         [FileKind::Main, FileKind::Wal].map(|kind| {
             let metadata = self

@@ -135,13 +135,23 @@ impl MountSetup {
         let Layout::InPlace(files) = &self.point.layout else {
             return Ok(());
         };
+        let mut bytes = 0;
         for (file, database) in files.iter().zip(databases) {
-            if file.examine()? == Content::Data && database.files.vitals.has_tables() {
+            if file.examine()? != Content::Data {
+                continue;
+            }
+            if database.files.vitals.has_tables() {
                 return Err(MountError::BothHaveData {
                     file: file.path().to_owned(),
                     database: database.name.clone(),
                 });
             }
+            bytes += file.bytes();
+            let cache = &self.point.cache;
+            platform::check_free_space(cache, bytes).map_err(|error| {
+                let reason = format!("in {}, {error}, or choose another -cache", cache.display());
+                MountError::Adoption(file.path().to_owned(), reason.into())
+            })?;
         }
         for (file, database) in files.iter().zip(databases) {
             let has_loaded = file.replace(&database.name, &*self.config.loader)?;

@@ -117,3 +117,20 @@ fn failed_load_leaves_the_file_in_place() {
     assert_eq!(shell(&mount).run(&format!("{SCHEMA}; {FILL}")), "");
     assert_refused(&mut mount, "cannot adopt");
 }
+
+#[test]
+fn file_that_exceeds_the_cache_is_not_adopted() {
+    let Some(fixture) = Fixture::start(1, &[]) else {
+        return;
+    };
+    create(fixture.cluster.address(0), "acme");
+    let mut mount = prepare(&fixture, "acme");
+    let Some(_disk) = crate::disk_full::Disk::mount(&mount.cache(), 12 << 20) else {
+        return;
+    };
+    rusqlite::Connection::open(mount.database())
+        .unwrap()
+        .execute_batch("CREATE TABLE t AS SELECT zeroblob(13000000)")
+        .unwrap();
+    assert_refused(&mut mount, "choose another -cache");
+}
