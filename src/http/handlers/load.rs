@@ -273,9 +273,11 @@ async fn check_announced_size(server: &Server, headers: &HeaderMap) -> Result<()
     }
     Err(RequestError::Busy(format!(
         "not enough disk space for the upload: it has {} MiB, and {} MiB are free beyond the \
-         reserve. Enlarge the disk, or see \"Replace a large database\" in `wallaby help backup`",
+         reserve at {}. Enlarge that disk, or see \"Replace a large database\" in `wallaby help \
+         backup`",
         bytes.div_ceil(1 << 20),
-        capacity >> 20
+        capacity >> 20,
+        server.host.config().node.http_adv_addr
     )))
 }
 
