@@ -38,7 +38,7 @@ fn wait_complete(cluster: &mut ProcessCluster, name: &str, file: &[u8]) {
             let address = databases::at(&address, name);
             cluster
                 .client()
-                .query(&address, "none", "SELECT 1 FROM b LIMIT 1")?;
+                .query(&address, "linearizable", "SELECT 1 FROM b LIMIT 1")?;
             assert!(cluster.client().snapshot(&address)?.bytes[100..] == file[100..]);
             Ok(())
         });
