@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::Read as _;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -25,7 +26,16 @@ pub(crate) fn record_lock_holders(path: &Path, bytes: Range<u64>) -> BTreeSet<u3
 
 fn locks_on(path: &Path) -> Option<Vec<Lock>> {
     let inode = fs::metadata(path).ok()?.ino();
-    Some(parse(&fs::read_to_string("/proc/locks").ok()?, inode))
+    // The kernel lists the locks in parts, and skips one if an earlier one is released in between.
+    // A large buffer takes fewer parts, and several listings rarely skip the same lock.
+    let mut text = String::with_capacity(64 << 10);
+    for _ in 0..3 {
+        fs::File::open("/proc/locks")
+            .ok()?
+            .read_to_string(&mut text)
+            .ok()?;
+    }
+    Some(parse(&text, inode))
 }
 
 /// Returns the locks on the file with this inode number.

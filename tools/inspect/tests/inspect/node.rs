@@ -3,7 +3,8 @@
 
 use std::fs;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{self, TryRecvError};
 
 use serde_json::json;
 use wal_tests::client::{Client, Outcome, Snapshot};
@@ -309,11 +310,13 @@ fn verifies_busy_cluster_and_locates_corruption() {
 
 /// Inspects the data directories of all nodes while a client writes to the cluster.
 fn inspect_while_writing(cluster: &ProcessCluster, address: &str) {
-    let stop = AtomicBool::new(false);
     let writes = AtomicUsize::new(0);
     std::thread::scope(|scope| {
-        let writer = scope.spawn(|| {
-            while !stop.load(Ordering::Relaxed) {
+        // A failed assertion also drops the sender, and so ends the writer.
+        let (running, stop) = mpsc::channel::<()>();
+        let writes = &writes;
+        let writer = scope.spawn(move || {
+            while stop.try_recv() == Err(TryRecvError::Empty) {
                 let sql =
                     "INSERT INTO t(v) SELECT hex(randomblob(300)) FROM (VALUES (1), (2), (3))";
                 write(cluster.client(), address, sql);
@@ -342,7 +345,7 @@ fn inspect_while_writing(cluster: &ProcessCluster, address: &str) {
                 }
             }
         }
-        stop.store(true, Ordering::Relaxed);
+        drop(running);
         writer.join().expect("the writer has not panicked");
     });
 }
