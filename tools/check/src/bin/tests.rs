@@ -222,10 +222,11 @@ const CLOCKLESS: [&str; 6] = [
 /// The tests in the `cluster` program that use real time.
 const SMOKE: &str = "cluster smoke::";
 /// Tests with a fixed duration or a deadline, which would cover almost nothing at low priority.
-const TIMED: [&str; 3] = [
+const TIMED: [&str; 4] = [
     "cluster simulation::clusters",
     "cluster simulation::databases",
     "cluster simulation::regression_seeds",
+    "cluster simulation::same_seed",
 ];
 /// Title prefixes of tests that compile everywhere but need Linux to run, most of them because they
 /// read `/proc`. Tests that compile only on Linux are excluded with `cfg` instead.
