@@ -250,6 +250,10 @@ impl Reader {
         self.connection.is_autocommit() && !self.executor.is_suspended()
     }
 
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.executor.is_suspended()
+    }
+
     /// Returns whether a client's pragma has left the connection unable to use indexes for LIKE.
     pub(crate) fn has_replaced_like(&self) -> bool {
         self.executor.settings.has_replaced_like.get()

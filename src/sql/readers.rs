@@ -77,6 +77,8 @@ struct Source {
     shutdown: Arc<AtomicBool>,
     fast_path: FastPath,
     connections: Connections,
+    /// Has one more reference for each suspended query.
+    cursors: Arc<()>,
 }
 
 /// The utilization of the reader pool.
@@ -120,6 +122,7 @@ impl Readers {
             page_check,
             shutdown,
             fast_path: FastPath::default(),
+            cursors: Arc::default(),
         });
         Ok(Self { source })
     }
@@ -149,11 +152,9 @@ impl Readers {
     /// Whether each running query ends or is preempted within a tenth of a second.
     #[must_use]
     pub fn is_drained(&self) -> bool {
-        !self
-            .source
-            .options
-            .threads
-            .has_unlimited_jobs(self.source.lane)
+        let source = &self.source;
+        Arc::strong_count(&source.cursors) == 1
+            && !source.options.threads.has_unlimited_jobs(source.lane)
     }
 
     /// Returns the current utilization, which excludes the fast path.
@@ -194,6 +195,10 @@ impl fmt::Debug for Readers {
 }
 
 impl Source {
+    fn is_draining(&self) -> bool {
+        self.options.threads.is_draining(self.lane)
+    }
+
     /// Takes an idle connection, or opens one.
     fn take_reader(&self) -> Result<Reader, SetupError> {
         if let Some(reader) = self.connections.take() {

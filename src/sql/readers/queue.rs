@@ -123,6 +123,10 @@ impl ReadQueue {
         self.change_lane(id, |lane| lane.drains_until = until);
     }
 
+    pub(super) fn is_draining(&self, id: LaneId) -> bool {
+        self.lanes.get(&id).is_some_and(Lane::is_draining)
+    }
+
     pub(super) fn has_unlimited_jobs(&self, id: LaneId) -> bool {
         self.lanes
             .get(&id)

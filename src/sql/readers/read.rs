@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::queue::{Job, TimeLimit, Work};
-use super::{QueueFull, Readers};
+use super::{QueueFull, Readers, Source};
 use crate::cancellation::CancelToken;
 use crate::client_transaction::Savepoints;
 use crate::program::{Paging, Program};
@@ -20,25 +20,29 @@ use crate::writer::SetupError;
 use pages::CorruptPage;
 
 /// A connection with the read transaction or suspended query of a session. Dropping it ends both.
-pub struct HeldReader(Box<Reader>);
+pub struct HeldReader {
+    reader: Box<Reader>,
+    /// Counts a suspended query for [`Readers::is_drained`].
+    cursor: Option<Arc<()>>,
+}
 
 impl HeldReader {
     /// Returns the levels of the transaction, with which the writer can take it over.
     #[must_use]
     pub fn savepoints(&self) -> Savepoints {
-        self.0.savepoints()
+        self.reader.savepoints()
     }
 
     /// Whether the connection must be dropped to relieve SQLite's heap.
     #[must_use]
     pub fn must_release_memory(&self) -> bool {
-        self.0.heap().must_release()
+        self.reader.heap().must_release()
     }
 
     /// The part of SQLite's heap that the connection holds.
     #[must_use]
     pub fn heap_bytes(&self) -> u64 {
-        self.0.heap_bytes()
+        self.reader.heap_bytes()
     }
 }
 
@@ -145,7 +149,10 @@ impl Readers {
         let mut reader = self.source.take_reader()?;
         reader.adopt(savepoints, state)?;
         reader.shrink();
-        Ok(HeldReader(Box::new(reader)))
+        Ok(HeldReader {
+            reader: Box::new(reader),
+            cursor: None,
+        })
     }
 }
 
@@ -173,7 +180,8 @@ pub(super) fn run(mut job: Job, limit: TimeLimit) -> Option<Job> {
         }
     };
     let was_held = held.is_some();
-    let mut reader = match held.map_or_else(|| source.take_reader(), |held| Ok(*held.0)) {
+    let (held, _cursor) = held.map(|held| (*held.reader, held.cursor)).unzip();
+    let mut reader = match held.map_or_else(|| source.take_reader(), Ok) {
         Ok(reader) => reader,
         // The open may have failed on a corrupt page, such as a schema page.
         Err(error) => {
@@ -188,6 +196,11 @@ pub(super) fn run(mut job: Job, limit: TimeLimit) -> Option<Job> {
     let time_slice = limit.time_slice().filter(|_| !resumes);
     let started = Instant::now();
     let read = reader.read(program, cancel_token, time_slice);
+    // A query with more pages is long, however fast its first page was.
+    if reader.is_suspended() && !was_held && time_slice.is_some() && source.is_draining() {
+        job.work = Work::Read(None, done);
+        return Some(job);
+    }
     let reply = read.as_ref().ok().and_then(Option::as_ref);
     reader.end_program(reply.is_none());
     if reply.is_some_and(|reply| is_complete(program, reply)) && !was_held && reader.is_autocommit()
@@ -199,21 +212,33 @@ pub(super) fn run(mut job: Job, limit: TimeLimit) -> Option<Job> {
             });
     }
     let has_failed = read.is_err() || reply.is_some_and(|reply| reply.error.is_some());
-    let mut held = None;
-    if matches!(program, Program::Rqlite(_)) || (!has_failed && reader.is_autocommit()) {
-        source.connections.put_back(reader);
-    } else if has_failed {
-        drop(reader);
-    } else {
-        reader.shrink();
-        held = Some(HeldReader(Box::new(reader)));
-    }
+    let held = hold_if_needed(source, program, reader, has_failed);
     let Some(read) = read.transpose() else {
         job.work = Work::Read(held, done);
         return Some(job);
     };
     done(read.map(|reply| (reply, held)));
     None
+}
+
+/// Gives a connection to its session if that still needs it, and otherwise back to the pool.
+fn hold_if_needed(
+    source: &Source,
+    program: &Program,
+    mut reader: Reader,
+    has_failed: bool,
+) -> Option<HeldReader> {
+    if matches!(program, Program::Rqlite(_)) || (!has_failed && reader.is_autocommit()) {
+        source.connections.put_back(reader);
+        return None;
+    }
+    (!has_failed).then(|| {
+        reader.shrink();
+        HeldReader {
+            cursor: reader.is_suspended().then(|| Arc::clone(&source.cursors)),
+            reader: Box::new(reader),
+        }
+    })
 }
 
 /// Whether a connection has run all the steps that it can run.

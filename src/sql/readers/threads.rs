@@ -129,6 +129,10 @@ impl ReaderThreads {
         self.pool().arrived.notify_one();
     }
 
+    pub(super) fn is_draining(&self, lane: LaneId) -> bool {
+        self.pool().queue.lock().is_draining(lane)
+    }
+
     pub(super) fn has_unlimited_jobs(&self, lane: LaneId) -> bool {
         self.pool().queue.lock().has_unlimited_jobs(lane)
     }

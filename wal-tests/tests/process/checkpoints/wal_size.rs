@@ -3,6 +3,8 @@
 use rusqlite::Connection;
 use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::databases::client;
+use wal_tests::hrana::Stream;
 
 use super::writes::{ROWS, create, large_transaction, write};
 
@@ -81,9 +83,26 @@ fn wal_is_truncated_after_large_transaction() {
 
 #[test]
 fn overlapping_queries_let_the_wal_restart() {
+    assert_wal_is_bounded(|address, sql| format!("{:?}", client().query(address, "none", sql)));
+}
+
+#[test]
+fn overlapping_cursors_let_the_wal_restart() {
+    assert_wal_is_bounded(|address, sql| {
+        let first_page = "SELECT zeroblob(800000) FROM t UNION ALL ".repeat(4);
+        let step = json!({"stmt": {"sql": format!("{first_page} SELECT * FROM ({sql})")}});
+        format!(
+            "{:?}",
+            Stream::new().cursor(address, &[step]).unwrap().get(5..)
+        )
+    });
+}
+
+/// `query` returns a text with the result of its SQL.
+fn assert_wal_is_bounded(query: fn(&str, &str) -> String) {
     let cluster = ProcessCluster::start(1, &Formation::Join, &["-raft-snap-wal-size=4MiB"]);
     write(&cluster, "CREATE TABLE t AS SELECT 0 AS v");
-    let (client, address) = (cluster.client(), cluster.address(0));
+    let address = cluster.address(0);
     // Each query is followed by one write, so the bound does not depend on the machine's speed.
     let (finished, queries) = std::sync::mpsc::sync_channel(0);
     std::thread::scope(|scope| {
@@ -93,7 +112,7 @@ fn overlapping_queries_let_the_wal_restart() {
                 "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n LIMIT {rows}) \
                  SELECT count(*) FROM t, n"
             );
-            let read = move || client.query(address, "none", &sql) == Ok(vec![vec![json!(rows)]]);
+            let read = move || query(address, &sql).contains(&rows.to_string());
             scope.spawn(move || while finished.send(read()).is_ok() {});
         }
         for (round, is_correct) in queries.into_iter().take(30).enumerate() {
