@@ -27,8 +27,8 @@ const SHARED_ROWID: &str = "Warning: outside a transaction, last_insert_rowid() 
 /// Long enough that only Ctrl-C or the maximum of the server ends a statement.
 pub(super) const DEFAULT_TIMEOUT: &str = "168h";
 
-/// How the dumps of sqlite3, rqlite and Wallaby begin.
-const DUMP_HEADER: [&str; 2] = ["PRAGMA foreign_keys=OFF;", "BEGIN TRANSACTION;"];
+/// How the dumps of sqlite3, Python, rqlite and Wallaby begin their transaction.
+const DUMP_BEGIN: &str = "BEGIN TRANSACTION;";
 
 /// A shell session, interactive or scripted.
 pub(super) struct Session {
@@ -43,8 +43,8 @@ pub(super) struct Session {
     pub(super) bail: bool,
     /// Whether an unknown name in double quotes is an error, and not a string.
     pub(super) has_strict_quotes: bool,
-    /// How many statements of [`DUMP_HEADER`] have led to the current one or its transaction.
-    dump_header_count: usize,
+    /// Whether a script has begun the open transaction with [`DUMP_BEGIN`].
+    is_in_dump: bool,
     pub(super) shows_changes: bool,
     pub(super) shows_time: bool,
     /// Whether a user is at the terminal. Hints are printed only then.
@@ -80,7 +80,7 @@ impl Session {
             timeout: DEFAULT_TIMEOUT.to_owned(),
             bail: false,
             has_strict_quotes: true,
-            dump_header_count: 0,
+            is_in_dump: false,
             shows_changes: false,
             shows_time: false,
             is_interactive: false,
@@ -177,13 +177,8 @@ impl Session {
     /// The request or the statement failed, or BEGIN, COMMIT or ROLLBACK is out of place.
     pub(super) fn run(&mut self, text: &str) -> Result<(), ClientError> {
         let kind = statement::kind(text);
-        if self.state() == State::Autocommit && kind != Kind::Empty {
-            let count = self.dump_header_count % DUMP_HEADER.len();
-            self.dump_header_count = if text.ends_with(DUMP_HEADER[count]) {
-                count + 1
-            } else {
-                0
-            };
+        if self.state() == State::Autocommit {
+            self.is_in_dump = self.is_script() && text.ends_with(DUMP_BEGIN);
         }
         match (kind, self.state()) {
             (Kind::Empty, _) => Ok(()),
@@ -219,17 +214,15 @@ impl Session {
         }
     }
 
-    /// Whether a statement repeats a definition of a dumped database, which may be old enough to
-    /// have strings in double quotes.
-    fn is_dumped_definition(&self, text: &str) -> bool {
-        self.dump_header_count == DUMP_HEADER.len()
-            && self.is_script()
-            && statement::only_defines(text)
+    /// Whether a statement makes SQLite parse existing definitions, which may be old enough to have
+    /// strings in double quotes.
+    fn repeats_definitions(&self, text: &str) -> bool {
+        (self.is_in_dump && statement::only_defines(text)) || statement::drops_or_renames(text)
     }
 
     /// The parameters of both APIs for a request that begins with the statement `text`.
     fn parameters(&self, text: &str) -> String {
-        let is_strict = self.has_strict_quotes && !self.is_dumped_definition(text);
+        let is_strict = self.has_strict_quotes && !self.repeats_definitions(text);
         format!(
             "timeout={}&strict_quotes={is_strict}",
             percent_encode(&self.timeout)
@@ -249,7 +242,7 @@ impl Session {
         self.state() == State::Open
             && self.is_script()
             && !self.shows_time
-            && !self.is_dumped_definition(text)
+            && !self.repeats_definitions(text)
             && !self.misses_earlier_insert(text)
             && statement::kind(text) == Kind::Other
     }

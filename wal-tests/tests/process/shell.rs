@@ -218,12 +218,11 @@ fn open_switches_databases_and_exit_ends_the_input() {
 fn mistyped_column_in_double_quotes_deletes_nothing() {
     let cluster = ProcessCluster::start(2, &Formation::Join, &["-libsql-double-quoted-strings"]);
     let host = ["shell", "-host", cluster.address(1)];
-    let dump = r#"PRAGMA foreign_keys=OFF;
-        BEGIN TRANSACTION;
+    let dump = r#"BEGIN TRANSACTION;
         CREATE TABLE s(title CHECK(title != "none"));
         INSERT INTO s VALUES('keep');
         CREATE INDEX i ON s(title) WHERE title != "old";
-        COMMIT; VACUUM;"#;
+        COMMIT; VACUUM; CREATE TABLE a(v); ALTER TABLE a RENAME TO b;"#;
     printed(binary(), &host, dump);
     let delete = r#"DELETE FROM s WHERE "titel" != 'keep';"#;
     for script in [
