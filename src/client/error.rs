@@ -375,6 +375,9 @@ pub enum ShellError {
          transaction"
     )]
     RowidBeforeInsert,
+    /// A ROLLBACK would silently undo the setting.
+    #[error("PRAGMA secure_delete applies to the whole database; run it before BEGIN")]
+    SecureDeleteInTransaction,
     /// The input ended inside a transaction.
     #[error("missing COMMIT: the open transaction was rolled back")]
     Uncommitted,

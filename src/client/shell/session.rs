@@ -203,6 +203,9 @@ impl Session {
             (Kind::Other, State::Autocommit) if statement::creates_temporary_object(text) => {
                 Err(ShellError::TemporaryOutsideTransaction.into())
             }
+            (Kind::Other, State::Open) if sets_secure_delete(text) => {
+                Err(ShellError::SecureDeleteInTransaction.into())
+            }
             (Kind::Other, State::Open) if self.misses_earlier_insert(text) => {
                 Err(ShellError::RowidBeforeInsert.into())
             }
@@ -242,6 +245,7 @@ impl Session {
         self.state() == State::Open
             && self.is_script()
             && !self.shows_time
+            && !sets_secure_delete(text)
             && !self.repeats_definitions(text)
             && !self.misses_earlier_insert(text)
             && statement::kind(text) == Kind::Other
@@ -508,6 +512,10 @@ impl Session {
         }
         Ok(())
     }
+}
+
+fn sets_secure_delete(text: &str) -> bool {
+    sql::pragma_assignment(text).is_some_and(|(name, _)| name == "secure_delete")
 }
 
 /// Removes the results of the `count` statements that the shell put before the user's.

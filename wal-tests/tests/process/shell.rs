@@ -246,6 +246,13 @@ fn mistyped_column_in_double_quotes_deletes_nothing() {
 #[test]
 fn pragmas_last_for_the_session() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let undone = run(&[
+        "shell",
+        "-host",
+        cluster.address(0),
+        "BEGIN; PRAGMA secure_delete=ON; ROLLBACK;",
+    ]);
+    assert!(error(&undone).contains("before BEGIN"));
     let like = "SELECT 'a' LIKE 'A';";
     let script = format!(
         "PRAGMA case_sensitive_like=ON; PRAGMA user_version=1; VACUUM; {like} BEGIN; {like} \
