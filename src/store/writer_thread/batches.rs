@@ -103,6 +103,7 @@ impl<'a> BatchRunner<'a> {
             open.writer
                 .set_auto_vacuum(open.database.connection(), mode);
             self.gate_state.close();
+            storage.publish_stats();
         }
     }
 
