@@ -197,7 +197,8 @@ impl Cluster {
         options.database.log_segment_bytes = self.variation.segment_factor * (256 << 10);
         options.database.page_size = self.variation.page_size;
         options.database.log_tail_bytes = 64 << 10;
-        options.database.log_catch_up_bytes = 256 << 10;
+        // The log must hold what the operator writes between two uploads, or the archive has a gap.
+        options.database.log_catch_up_bytes = if self.is_archived { 1 << 20 } else { 256 << 10 };
         options.database.changes.retention = runtime::changes::Retention::Bytes(256 << 10);
         options.database.is_archived = self.is_archived;
         options.database.checkpoint_wal_bytes = self.variation.checkpoint_bytes;
