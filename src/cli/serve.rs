@@ -119,6 +119,7 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     }
     config.host.database.recovery = peers_file::read(&config.data_dir)?;
     if config.only_checks {
+        check_files(&config)?;
         tracing::info!("the configuration is valid");
         return Ok(());
     }
@@ -155,6 +156,22 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     // A hung file operation must not prevent the process from exiting.
     runtime.shutdown_background();
     served
+}
+
+/// Reads the keys and loads the extensions, without touching the data directory or a store.
+fn check_files(config: &ServeConfig) -> Result<(), ServeError> {
+    if let Some(file) = &config.host.cluster_key {
+        transport::ClusterKey::read(file).map_err(runtime::error::Error::from)?;
+    }
+    if let Some(file) = &config.stores.archive_key {
+        archive::ArchiveKey::read(file)?;
+    }
+    if !config.extensions.is_empty() {
+        let what = "cannot create a temporary directory for the extensions";
+        let dir = tempfile::tempdir().map_err(|source| ServeError::System { what, source })?;
+        extensions::open(&config.extensions, dir.path())?;
+    }
+    Ok(())
 }
 
 /// Sets the number of Raft threads, and returns that of the HTTP workers.

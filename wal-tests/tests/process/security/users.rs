@@ -324,6 +324,10 @@ fn configuration_is_checked_beside_a_running_node() {
     let dir = cluster.data_dir(0).to_str().unwrap();
     let check = || process::run(&[&["serve", "-check-config"], &flags[..], &[dir]].concat());
     assert!(check().status.success());
+    for flag in ["-cluster-key", "-extensions-path"] {
+        let checked = process::run(&["serve", "-check-config", flag, "/missing", dir]);
+        assert!(!checked.status.success() && format!("{checked:?}").contains("/missing"));
+    }
     let mut bob = user("bob", &["all"]);
     bob["database"] = json!(["acme"]);
     file.replace(&json!([harness_user(), bob]).to_string());
