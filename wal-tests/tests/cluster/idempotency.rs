@@ -9,7 +9,8 @@ use wal_tests::in_process::{InProcessCluster, Pending, WAIT_TIMEOUT, request};
 use wal_tests::seed::{Random, seed};
 use wal_tests::subprocess::simulated;
 
-const INSERT: &str = "INSERT INTO t VALUES(1) RETURNING rowid";
+/// The reply has 6 kB, like that of a worker which claims a job.
+const INSERT: &str = "INSERT INTO t VALUES(1) RETURNING rowid, randomblob(6000)";
 
 fn cluster() -> (InProcessCluster, usize) {
     let cluster = InProcessCluster::start(3, 0, |_| {});
