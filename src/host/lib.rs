@@ -50,6 +50,7 @@ mod databases;
 mod disk_watch;
 mod error;
 mod host;
+mod lifecycle;
 mod listen;
 mod operations;
 mod record;

@@ -127,11 +127,17 @@ pub enum Bug {
     UnarchivedCommitsIgnored,
     /// The status omits a hung, slow or full disk.
     DiskProblemIgnored,
+    /// A replica that an open peer awaits may not exceed the limit, so full nodes deadlock.
+    ReserveWithheld,
+    /// A replica that fails while it closes counts as clean.
+    FailedCloseIgnored,
+    /// A replica that closes because it has failed counts as intact.
+    FailedReplicaTrusted,
 }
 
 impl Bug {
     /// Every bug, in declaration order.
-    pub const ALL: [Self; 51] = [
+    pub const ALL: [Self; 54] = [
         Self::AckBeforeSync,
         Self::AckBeforeWrite,
         Self::VoteNotSynced,
@@ -183,6 +189,9 @@ impl Bug {
         Self::LostReplicaCounted,
         Self::UnarchivedCommitsIgnored,
         Self::DiskProblemIgnored,
+        Self::ReserveWithheld,
+        Self::FailedCloseIgnored,
+        Self::FailedReplicaTrusted,
     ];
 
     /// Returns the test that detects this bug: the test binary and a substring of the test name.
@@ -243,6 +252,9 @@ impl Bug {
             Self::NeededPrefixDiscarded => ("layers", "prefix_after_checkpoint_is_kept"),
             Self::LostReplicaCounted => ("wallaby_host", "only_complete_replicas_carry"),
             Self::UnarchivedCommitsIgnored => ("wallaby_host", "archive_must_have_the_due"),
+            Self::ReserveWithheld | Self::FailedCloseIgnored | Self::FailedReplicaTrusted => {
+                ("wallaby_host", "model_keeps_its_invariants")
+            }
             Self::DiskProblemIgnored => ("nightly", "drill::promises_hold_with_hung_disk"),
         }
     }
