@@ -1,4 +1,9 @@
 //! A node's copy of the catalog in memory, from which requests are routed and authorized.
+//!
+//! This directory owns that copy and the catalog's tables. It uses only `record`.
+
+pub(crate) mod store;
+pub(crate) mod tables;
 
 use std::collections::BTreeMap;
 use std::fmt;

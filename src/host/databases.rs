@@ -1,94 +1,39 @@
 //! The named databases of a cluster: [`Databases`] finds, wakes and administers them.
 //!
-//! Each module uses only those before it:
-//!
-//! | Modules | Responsibility |
-//! |---|---|
-//! | `tables`, `catalog_store` | the catalog as a database, and its copy in memory |
-//! | `statistics` | this node's statement statistics |
-//! | `evidence` | the recent history of a replica |
-//! | `messages`, `nodes` | requests between hosts; the members and their reports |
-//! | `directory`, `inventory`, `open_replica`, `opener` | this node's replicas |
-//! | `reporter`, `archiving` | this node's report; uploading a group's commits on demand |
-//! | `waking`, `sleep` | opening and closing a whole group |
-//! | `survivors`, `comparison`, `adoption` | the copies that a recovery can start from |
-//! | `moves`, `seeds`, `founding` | changing a group's members; starting a group |
-//! | `eviction`, `supervisor`, `sleepers` | the tasks for open and for sleeping replicas |
-//! | `local_scrub`, `scrub` | scrubbing this node's replicas; scrubbing those of all nodes |
-//! | `reviews` | waking databases to compare them with the archive |
-//! | `placement`, `catalog_group`, `reconciler` | the decisions of the catalog's leader |
-//! | `top`, `summary` | the statement statistics and the replicas of all nodes |
-//! | `standing`, `promises`, `assessor` | the health of the cluster |
-//! | `restorer`, `admin` | the requests of operators |
-//! | `service` | creates all of the above, and passes the requests of peers to them |
-//! | `decoders` | entry points for a fuzz target |
+//! This directory owns no state. It creates the owners in all other directories, and passes them
+//! the requests of clients, operators and other hosts.
 
 pub(crate) mod admin;
-mod adoption;
-mod archiving;
-mod assessor;
-mod catalog_group;
-mod catalog_store;
-mod comparison;
 pub(crate) mod decoders;
-mod directory;
-mod eviction;
-mod evidence;
-mod founding;
-mod inventory;
-mod local_scrub;
-pub(crate) mod messages;
-mod moves;
-mod nodes;
-pub(crate) mod open_replica;
-mod opener;
-mod placement;
-mod places;
-mod promises;
-mod reconciler;
-mod reporter;
-mod restorer;
-mod reviews;
-pub(crate) mod scrub;
-mod seeds;
 mod service;
-mod sleep;
-mod sleepers;
-mod standing;
-pub(crate) mod statistics;
-pub(crate) mod summary;
-mod supervisor;
-mod survivors;
-mod tables;
 pub(crate) mod top;
-mod waking;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::catalog::Catalog;
+use crate::catalog::store::CatalogStore;
 use crate::error::{DatabaseError, Result};
+use crate::health::assessor::Assessor;
+use crate::health::summary::DatabasesSummary;
+use crate::lifecycle::open_replica::DatabaseGuard;
+use crate::lifecycle::opener::Opener;
+use crate::lifecycle::waking::Waker;
+use crate::maintenance::reviews::Reviewer;
+use crate::maintenance::scrub::{ClusterScrub, ScrubReport, ScrubTarget};
+use crate::peers::messages::{HOSTS, Purpose, RestorePoint};
+use crate::peers::nodes::Nodes;
 use crate::record::{DatabaseId, DatabaseRecord};
+use crate::recovery::restorer::Restorer;
 use crate::registry::Registry;
+use crate::statistics::{StatisticsAction, StatisticsScope};
 use admin::DatabasesAdmin;
-use assessor::Assessor;
-use catalog_store::CatalogStore;
-use messages::{Purpose, RestorePoint};
-use nodes::Nodes;
-use open_replica::DatabaseGuard;
-use opener::Opener;
 use replica::Database;
-use restorer::Restorer;
-use reviews::Reviewer;
 use runtime::health_report::ClusterHealth;
 use runtime::tasks::Tasks;
-use scrub::{ClusterScrub, ScrubReport, ScrubTarget};
-use statistics::{StatisticsAction, StatisticsScope};
-use summary::DatabasesSummary;
 use top::{ClusterStatistics, Gatherer};
 use transport::GroupId;
 use transport::{BoxFuture, Endpoint, Peer};
-use waking::Waker;
 
 /// The named databases, through any node. No method checks a permission, and each fails with a
 /// [`DatabaseError`].
@@ -121,7 +66,7 @@ pub enum Location {
 impl Databases {
     /// Stops all tasks, and hands over leadership. The host closes the slots afterwards.
     pub(crate) async fn close(&self, deadline: Instant) {
-        self.nodes.endpoint(messages::HOSTS).close().await;
+        self.nodes.endpoint(HOSTS).close().await;
         let _ = tokio::time::timeout_at(deadline.into(), self.tasks.close()).await;
         self.catalog.attach(None);
         self.opener.hand_over(deadline.into()).await;

@@ -49,13 +49,19 @@ mod config;
 mod databases;
 mod disk_watch;
 mod error;
+mod groups;
+mod health;
 mod host;
 mod lifecycle;
 mod listen;
+mod maintenance;
 mod operations;
+mod peers;
 mod record;
+mod recovery;
 mod registry;
 mod sizing;
+mod statistics;
 
 pub use access::{Access, Identity, TokenAccess, is_token};
 pub use catalog::Catalog;
@@ -63,17 +69,17 @@ pub use config::{DatabasesConfig, HostConfig};
 pub use databases::admin::{Configuration, DatabasesAdmin, Seed};
 #[doc(hidden)]
 pub use databases::decoders::DECODERS;
-pub use databases::messages::{RecoverFrom, RestorePoint};
-pub use databases::open_replica::{DatabaseGuard, Occupant};
-pub use databases::scrub::{ReplicaReport, ScrubReport, ScrubTarget};
-pub use databases::statistics::{StatisticsAction, StatisticsOrder, StatisticsScope};
-pub use databases::summary::{DatabasesSummary, NodeSummary};
 pub use databases::top::ClusterStatistics;
 pub use databases::{Databases, Location};
 pub use error::DatabaseError;
+pub use health::summary::{DatabasesSummary, NodeSummary};
 pub use host::Host;
+pub use lifecycle::open_replica::{DatabaseGuard, Occupant};
+pub use maintenance::scrub::{ReplicaReport, ScrubReport, ScrubTarget};
 pub use operations::{
     ArchiveView, ArchivedCopy, Commit, Download, Downloaded, Jobs, Operations, ReviewRequest,
 };
+pub use peers::messages::{RecoverFrom, RestorePoint};
 pub use record::{DatabaseId, DatabaseName, DatabaseRecord, DatabaseState};
 pub use sizing::size_for_named;
+pub use statistics::{StatisticsAction, StatisticsOrder, StatisticsScope};

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::databases::open_replica::OpenReplica;
+use crate::lifecycle::open_replica::OpenReplica;
 use crate::record::GroupKey;
 use replica::{ClaimedDirectory, Database, Resources, Slot};
 use runtime::blocking::blocking;

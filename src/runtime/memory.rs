@@ -9,7 +9,7 @@
 //! | SQLite's heap | `pages/heap/pressure.rs` |
 //! | spill files; disk space before a commit | `pages/spill.rs`; `pages/tenant.rs` |
 //! | reader threads and CPUs | `sql/readers/queue.rs`, `sql/watchdog.rs` |
-//! | places for open databases, with their threads and descriptors | `host/databases/eviction.rs` |
+//! | places for open databases, with their threads and descriptors | `host/lifecycle/eviction.rs` |
 //! | active requests, forwarded connections, backups | a `Claim` of `pool.rs` |
 //! | connections, request bodies, responses and feeds | `http/server`, by user |
 //! | queued writes, and the other fields of `Budgets` | a `Share` of `pool.rs`, or turns |

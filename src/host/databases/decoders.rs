@@ -3,10 +3,10 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::messages::{Evidence, Report, Request, Survivor, decode, encode};
-use super::sleep::{Answer, Decision, Proposal};
-use super::statistics::Listing;
 use crate::error::Result;
+use crate::lifecycle::sleep::{Answer, Decision, Proposal};
+use crate::peers::messages::{Evidence, Report, Request, Survivor, decode, encode};
+use crate::statistics::Listing;
 use replica::decoders::{AnyError, Decoder};
 
 /// The decoders of the messages between hosts. The names are also file names in the fuzz corpus.

@@ -9,11 +9,11 @@ use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::catalog_store::CatalogStore;
-use super::messages::Statistics;
-use super::nodes::Nodes;
-use super::statistics::{Listing, NodeStatistics, StatisticsAction, StatisticsScope};
+use crate::catalog::store::CatalogStore;
 use crate::error::Result;
+use crate::peers::messages::Statistics;
+use crate::peers::nodes::Nodes;
+use crate::statistics::{Listing, NodeStatistics, StatisticsAction, StatisticsScope};
 use runtime::auth::UserDatabases;
 use runtime::blocking::blocking;
 use sql::StatementTotals;

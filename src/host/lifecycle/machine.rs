@@ -38,7 +38,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::eviction::{self, Activity, AwakeReason, Demand, Policy, SleepReason, Usage, UsageLog};
-use crate::databases::messages::Purpose;
+use crate::peers::messages::Purpose;
 use crate::record::{DatabaseId, GroupKey};
 use mutants::Bug;
 

@@ -1,0 +1,273 @@
+//! Assesses the health of the whole cluster on request, without waking a database.
+//!
+//! Every assessment asks every node, at its current Raft ID. No verdict can therefore rest on what
+//! a node said before it restarted or was wiped.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use super::fitness::Survey;
+use super::judge::{Intent, Judge};
+use crate::catalog::store::CatalogStore;
+use crate::catalog::{CATALOG_NAME, DEFAULT_NAME};
+use crate::groups::catalog_group::CatalogFounder;
+use crate::lifecycle::reporter::Reporter;
+use crate::maintenance::reviews::{Reviewer, differing_views};
+use crate::peers::messages::{Evidence, GetEvidence};
+use crate::peers::nodes::{NodeList, Nodes};
+use mutants::Bug;
+use replica::Database;
+use runtime::checks::{Check, Problem, Severity};
+use runtime::health_report::{ClusterHealth, ScrubAges};
+use runtime::promises::{Promise, Verdict};
+use runtime::timers::wait_for_multiple;
+use transport::GroupId;
+
+/// Gathers the evidence, and has it judged.
+pub(crate) struct Assessor {
+    default: Database,
+    catalog: Arc<CatalogStore>,
+    nodes: Arc<Nodes>,
+    reporter: Arc<Reporter>,
+    reviewer: Arc<Reviewer>,
+    catalog_founder: Arc<CatalogFounder>,
+    /// When the last assessment began, and its result. The lock is held during each.
+    latest: tokio::sync::Mutex<Option<(Instant, Arc<ClusterHealth>)>>,
+}
+
+impl Assessor {
+    pub(crate) fn new(
+        default: &Database,
+        catalog: &Arc<CatalogStore>,
+        nodes: &Arc<Nodes>,
+        reporter: &Arc<Reporter>,
+        reviewer: &Arc<Reviewer>,
+        catalog_founder: &Arc<CatalogFounder>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            default: default.clone(),
+            catalog: Arc::clone(catalog),
+            nodes: Arc::clone(nodes),
+            reporter: Arc::clone(reporter),
+            reviewer: Arc::clone(reviewer),
+            catalog_founder: Arc::clone(catalog_founder),
+            latest: tokio::sync::Mutex::default(),
+        })
+    }
+
+    /// The result of an assessment that began after this call. Concurrent callers share one.
+    pub(crate) async fn health(&self) -> Arc<ClusterHealth> {
+        let asked_at = Instant::now();
+        let mut latest = self.latest.lock().await;
+        if let Some((_, health)) = latest.as_ref().filter(|(began_at, _)| *began_at > asked_at) {
+            return Arc::clone(health);
+        }
+        let began_at = Instant::now();
+        let health = Arc::new(self.assess().await);
+        *latest = Some((began_at, Arc::clone(&health)));
+        health
+    }
+
+    /// On the leader, logs when a promise breaks or holds again. Runs until the host closes.
+    pub(crate) async fn log_changes(self: Arc<Self>) {
+        let mut broken = [false; 3];
+        loop {
+            wait_for_multiple(LOG_INTERVAL).await;
+            if !self.default.is_leader() {
+                continue;
+            }
+            let health = self.health().await;
+            for (promise, was_broken) in Promise::ALL.into_iter().zip(&mut broken) {
+                let judgement = &health.promises[promise];
+                let promise = promise.name();
+                if judgement.verdict == Verdict::Broken && !*was_broken {
+                    tracing::warn!(promise, reason = judgement.reason, "a promise is broken");
+                    *was_broken = true;
+                } else if judgement.verdict.passes() && std::mem::take(was_broken) {
+                    tracing::info!(promise, "a promise holds again");
+                }
+            }
+        }
+    }
+
+    async fn assess(&self) -> ClusterHealth {
+        let monitor = self.default.monitor();
+        // The periodic poll notices when a silent node returns, so no request waits for one.
+        let polling = monitor.poll_members(&|_, has_replied| has_replied != Some(false), TIMEOUT);
+        let (unreachable, stale) = tokio::join!(polling, self.catch_up());
+        let nodes = self.nodes.update();
+        let is_incomplete =
+            stale.is_none() && timeout(TIMEOUT, self.catalog.is_unmerged()).await == Ok(Ok(true));
+        // A replica exists before the catalog lists it, so the catalog is read first.
+        let records = self.catalog.select(|record| !record.is_purged);
+        let evidence = self.gather(&nodes, &unreachable).await;
+        let has_catalog = self.default.group().catalog().is_some();
+        let checks = self.checks(&nodes, &evidence, has_catalog);
+        let replicas = evidence.values().map(|node| node.report.replicas);
+        let intent = Intent {
+            size: self.default.group().intended_size(),
+            departed: self.default.group().departed_voters(),
+            replicas: replicas.fold(nodes.replicas(), usize::max),
+            is_archived: evidence.values().any(|node| node.is_archived),
+        };
+        let survey = Survey::new(&nodes, &evidence, &checks);
+        let mut judge = Judge::new(&survey, &nodes, self.nodes.own(), intent, &checks);
+        if !nodes.0.contains_key(self.nodes.own()) {
+            judge.doubt(DEFAULT_NAME);
+            return judge.finish();
+        }
+        judge.judge_shared(GroupId::DEFAULT);
+        for (name, node) in &evidence {
+            judge.judge_election_timeout(name, node.election_timeout);
+            judge.judge_capacity(name, node.capacity);
+        }
+        match self.catalog.key() {
+            Some(_) if is_incomplete => {
+                let problem = Problem::critical(
+                    "The recovered catalog may lack databases, deletions and revocations.",
+                    "Wait for the object store; `wallaby database recover -all` shows its error.",
+                );
+                judge.judge_absent(CATALOG_NAME, problem);
+            }
+            Some(key) => judge.judge_shared(key.id),
+            None if has_catalog => judge.judge_absent(CATALOG_NAME, self.missing_catalog()),
+            None => {}
+        }
+        for record in &records {
+            judge.judge_record(record, SystemTime::now());
+            tokio::task::consume_budget().await;
+        }
+        if let Some(database) = stale {
+            judge.doubt(database);
+        }
+        judge.finish()
+    }
+
+    /// The failing and pending checks of all nodes and databases.
+    fn checks(
+        &self,
+        nodes: &NodeList,
+        evidence: &BTreeMap<String, Evidence>,
+        has_catalog: bool,
+    ) -> ClusterHealth {
+        let mut checks = self.default.monitor().health();
+        checks.verifications = evidence.values().find_map(|node| node.verifications);
+        for node in evidence.values() {
+            checks.loads.extend(node.loads.clone());
+            checks.downloads.extend(node.downloads.clone());
+        }
+        let scrubs = nodes.0.keys().map(|name| evidence.get(name)?.scrubs);
+        checks.scrubs = scrubs
+            .reduce(|all, ages| Some(ScrubAges::merge(all?, ages?)))
+            .flatten();
+        add_reports(&mut checks, evidence, has_catalog);
+        // With named databases, every voter uploads those that it leads.
+        for finding in checks.findings.iter_mut().filter(|_| has_catalog) {
+            if finding.check == Check::ArchiveConfig.name() {
+                finding.problem.severity = Severity::Critical;
+            }
+        }
+        let uploaders = evidence
+            .iter()
+            .filter(|(name, _)| has_catalog && nodes.0[*name].member.voter);
+        match differing_views(uploaders.map(|(name, node)| (name, &node.report))) {
+            Some([reader, writer]) if self.reviewer.is_split() => {
+                let problem = Problem::critical(
+                    format!("Node {reader} cannot see or decrypt what node {writer} archives."),
+                    "Let -archive lead to the same store on all nodes; a file:// URL needs a \
+                     shared file system. Give every node all keys in -archive-key.",
+                );
+                checks.add(Check::ArchiveConfig.name(), writer, None, problem);
+            }
+            Some([_, writer]) => checks.add_pending(Check::ArchiveConfig.name(), writer),
+            None => {}
+        }
+        if mutants::is(Bug::DiskProblemIgnored) {
+            checks
+                .findings
+                .retain(|finding| !finding.check.starts_with("disk_"));
+        }
+        checks
+    }
+
+    /// Brings the members and the records up to date. Returns the database for which that failed.
+    async fn catch_up(&self) -> Option<&'static str> {
+        let has_leader = |database: &Database| database.monitor().leader().is_some();
+        let default = timeout(TIMEOUT, self.default.catch_up(TIMEOUT));
+        if !has_leader(&self.default) || !matches!(default.await, Ok(Ok(()))) {
+            return Some(DEFAULT_NAME);
+        }
+        self.default.group().catalog()?;
+        let is_current = self.catalog.attached().as_ref().is_some_and(has_leader)
+            && timeout(TIMEOUT, self.catalog.refresh()).await == Ok(Ok(()));
+        (!is_current).then_some(CATALOG_NAME)
+    }
+
+    async fn gather(&self, nodes: &NodeList, unreachable: &[u64]) -> BTreeMap<String, Evidence> {
+        let members = nodes.0.values().map(|node| &node.member);
+        let members = members.filter(|member| !unreachable.contains(&member.raft_id));
+        let voters = members.clone().filter(|member| member.voter);
+        let request = &GetEvidence {
+            running: voters.map(|member| member.raft_id).collect(),
+        };
+        let answers = members.map(|member| async move {
+            let name = &member.name;
+            let evidence = if name == self.nodes.own() {
+                self.reporter.evidence(request.clone()).await
+            } else {
+                self.nodes.call(name, request, TIMEOUT).await.ok()?
+            };
+            Some((name.clone(), evidence))
+        });
+        join_all(answers).await.into_iter().flatten().collect()
+    }
+
+    fn missing_catalog(&self) -> Problem {
+        let error = self.catalog_founder.last_error();
+        let error = error.map(|error| format!(": {error}")).unwrap_or_default();
+        Problem::critical(
+            format!("The catalog of databases is not restored yet{error}."),
+            "Start all voters, with -auto-restore if the cluster comes from an archive. If this \
+             lasts after peers.json, run `wallaby database recover -all`.",
+        )
+    }
+}
+
+/// Adds the failing checks of the named databases, and the flags in which the nodes differ.
+fn add_reports(health: &mut ClusterHealth, nodes: &BTreeMap<String, Evidence>, has_catalog: bool) {
+    let reports = || nodes.values().map(|node| &node.report);
+    for found in reports().flat_map(|report| &report.problems) {
+        let is_known =
+            found.check == Check::DiskHung.name() && health.fails(&found.check, &found.node);
+        if !is_known {
+            health.add(
+                &found.check,
+                &found.node,
+                Some(&found.database),
+                found.problem.clone(),
+            );
+        }
+    }
+    for (name, node) in nodes {
+        let own = &node.report;
+        let cause = if !own.has_users && reports().any(|other| other.has_users) {
+            format!("Node {name} has no -auth, so anyone can get tokens for all nodes there.")
+        } else if reports().any(|other| other.replicas > own.replicas) {
+            format!("Node {name} has a lower -database-replicas than another, which prevails.")
+        } else {
+            continue;
+        };
+        if has_catalog {
+            let problem = Problem::warning(cause, "Start all nodes with the same flag.");
+            health.add(Check::Flags.name(), name, None, problem);
+        }
+    }
+}
+
+/// How long each step waits for other nodes. What has not arrived by then is unknown.
+const TIMEOUT: Duration = Duration::from_secs(1);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);

@@ -1,0 +1,218 @@
+//! Builds the report and the evidence that this node gives the others, and collects their reports.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::inventory::Inventory;
+use crate::catalog::DEFAULT_NAME;
+use crate::catalog::store::CatalogStore;
+use crate::config::HostConfig;
+use crate::operations::Operations;
+use crate::peers::evidence::{History, RECENT};
+use crate::peers::messages::{Evidence, GetEvidence, Report};
+use crate::peers::nodes::{NodeList, Nodes};
+use crate::record::DatabaseId;
+use crate::registry::Registry;
+use replica::Database;
+use runtime::health_report::{LoadProgress, ScrubAges, VerificationAges};
+use runtime::timers::Timer;
+use transport::GroupId;
+
+/// The source of this node's [`Report`] and [`Evidence`].
+pub(crate) struct Reporter {
+    default: Database,
+    catalog: Arc<CatalogStore>,
+    nodes: Arc<Nodes>,
+    registry: Arc<Registry>,
+    inventory: Arc<Inventory>,
+    open_max: usize,
+    default_history: Mutex<History>,
+    operations: Option<Arc<dyn Operations>>,
+    zone: Option<String>,
+    replicas: usize,
+    has_users: bool,
+    /// The nodes that clients of this node are removing, and when each request expires.
+    draining: Mutex<BTreeMap<String, Instant>>,
+}
+
+impl Reporter {
+    pub(crate) fn new(
+        default: &Database,
+        catalog: &Arc<CatalogStore>,
+        nodes: &Arc<Nodes>,
+        registry: &Arc<Registry>,
+        inventory: &Arc<Inventory>,
+        open_max: usize,
+        config: &HostConfig,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            default: default.clone(),
+            catalog: Arc::clone(catalog),
+            nodes: Arc::clone(nodes),
+            registry: Arc::clone(registry),
+            inventory: Arc::clone(inventory),
+            open_max,
+            default_history: Mutex::default(),
+            operations: config.databases.operations.clone(),
+            zone: config.databases.zone.clone(),
+            replicas: config.databases.replicas,
+            has_users: config.credential_store.is_some(),
+            draining: Mutex::default(),
+        })
+    }
+
+    /// Reports for the time `period` that `node` is being removed, so that its replicas move away.
+    pub(crate) fn mark_draining(&self, node: &str, period: Duration) {
+        self.draining
+            .lock()
+            .insert(node.to_owned(), Instant::now() + period);
+    }
+
+    /// Fetches the reports of all nodes, including this one.
+    pub(crate) async fn poll(&self) -> Arc<NodeList> {
+        self.nodes.poll(self.report()).await
+    }
+
+    /// Polls the nodes once per second. Runs until the host closes.
+    pub(crate) async fn keep_polling(self: Arc<Self>) {
+        loop {
+            self.poll().await;
+            Timer::Health.wait().await;
+        }
+    }
+
+    /// Records the history of the default database. Runs until the host closes.
+    pub(crate) async fn sample_default(self: Arc<Self>) {
+        loop {
+            self.default_history.lock().sample(&self.default);
+            Timer::Health.wait().await;
+        }
+    }
+
+    /// Serves [`GetEvidence`]. Reads no file, so that it works while the disk hangs.
+    pub(crate) async fn evidence(&self, request: GetEvidence) -> Evidence {
+        // A peer that has just started has not been polled since.
+        let is_outdated =
+            |id, has_replied| has_replied != Some(true) && request.running.contains(&id);
+        let monitor = self.default.monitor();
+        let unreachable = monitor.poll_members(&is_outdated, POLL_TIMEOUT).await;
+        let mut open = self.registry.all();
+        for replica in &open {
+            self.inventory.sample(replica.key(), replica.database());
+        }
+        open.retain(|replica| replica.key().uuid != DatabaseId::CATALOG);
+        // In this order, a scan or a repair that ends meanwhile cannot make a replica look settled.
+        let has_current_inventory = self.inventory.is_current();
+        let report = self.report();
+        let mut replicas = self.inventory.evidence();
+        for replica in &open {
+            if let Some(evidence) = replicas.get_mut(&replica.key().id) {
+                evidence.is_pinned =
+                    replica.pinned_for() >= RECENT && replica.quiet_for().is_none();
+            }
+        }
+        let mut default = self.default_history.lock();
+        default.sample(&self.default);
+        replicas.insert(GroupId::DEFAULT, default.evidence());
+        let occupants = open.iter().map(|replica| replica.key().id);
+        Evidence {
+            report,
+            is_archived: self.default.config().is_archived,
+            election_timeout: self.default.config().election_timeout(),
+            verifications: self.verifications(),
+            unreachable,
+            has_current_inventory,
+            replicas,
+            capacity: self.default.restoring().capacity(),
+            loads: self.loads(),
+            downloads: self.default.restoring().downloads(),
+            scrubs: self.scrub_ages(),
+            occupants: (open.len() >= self.open_max).then(|| occupants.collect()),
+        }
+    }
+
+    fn loads(&self) -> BTreeMap<String, LoadProgress> {
+        let named = self.registry.all().into_iter().filter_map(|replica| {
+            let progress = replica.database().restoring().progress()?;
+            Some((
+                self.catalog.by_uuid(replica.key().uuid)?.name.to_string(),
+                progress,
+            ))
+        });
+        let default = self.default.restoring().progress();
+        named
+            .chain(default.map(|progress| (DEFAULT_NAME.to_owned(), progress)))
+            .collect()
+    }
+
+    fn scrub_ages(&self) -> Option<ScrubAges> {
+        if self.default.group().catalog().is_some() && !self.inventory.has_scrub_times() {
+            return None;
+        }
+        let records = self
+            .catalog
+            .select(|record| record.nodes.contains(self.nodes.own()));
+        let keys = records.iter().filter_map(|record| record.key());
+        let times = keys.chain(self.catalog.key()).map(|key| {
+            let open = self.registry.get(key);
+            let time = open.and_then(|replica| replica.database().group().scrubbed_at());
+            time.or_else(|| self.inventory.scrubbed_at(key))
+        });
+        let ages = times
+            .chain([self.default.group().scrubbed_at()])
+            .map(|time| ScrubAges {
+                oldest: time.map(|time| time.elapsed().unwrap_or_default()),
+                never: usize::from(time.is_none()),
+            });
+        ages.reduce(ScrubAges::merge)
+    }
+
+    fn verifications(&self) -> Option<VerificationAges> {
+        let times = self.default.archiving().status()?.verified_at?;
+        let records = self.catalog.select(|record| record.deleted_at.is_none());
+        let uuids = records.iter().map(|record| record.uuid);
+        let uuids = uuids.chain(self.catalog.key().map(|key| key.uuid));
+        let ids = uuids.map(|uuid| uuid.to_string());
+        let mut ages = VerificationAges::default();
+        for id in ids.chain([DEFAULT_NAME.to_owned()]) {
+            let age = times.get(&id).map(|at| at.elapsed().unwrap_or_default());
+            ages.oldest = ages.oldest.max(age);
+            ages.never += usize::from(age.is_none());
+        }
+        Some(ages)
+    }
+
+    pub(crate) fn report(&self) -> Report {
+        let mut open = self.registry.all();
+        let status = self.default.monitor().status();
+        open.retain(|replica| replica.key().uuid != DatabaseId::CATALOG);
+        let inventory = self.inventory.report();
+        let mut draining = self.draining.lock();
+        draining.retain(|_, until| *until > Instant::now());
+        Report {
+            archive: self
+                .operations
+                .as_ref()
+                .and_then(|operations| operations.view()),
+            zone: self.zone.clone(),
+            replicas: self.replicas,
+            has_users: self.has_users,
+            catalog_raft_id: self
+                .catalog
+                .attached()
+                .map(|catalog| catalog.group().raft_id()),
+            has_disk_problem: status.low_disk_space.is_some() || status.disk_hung.is_some(),
+            open: open.len(),
+            leaders: open.iter().filter(|replica| replica.was_leader()).count(),
+            draining: draining.keys().cloned().collect(),
+            ..inventory
+        }
+    }
+}
+
+/// Half of the time for which the sender of [`GetEvidence`] waits.
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);

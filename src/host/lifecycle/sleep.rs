@@ -1,0 +1,334 @@
+//! Puts an idle group to sleep.
+//!
+//! Closing replicas is always safe for Raft. This protocol only keeps clients from noticing:
+//!
+//! 1. The leader locks its replica, so that new requests wait, and sends a [`Proposal`] to each
+//!    follower on a stream.
+//! 2. A follower without clients locks its replica too, catches up, and sends its [`Answer`].
+//! 3. The leader closes, without a leadership transfer, and sends the [`Decision`].
+//! 4. The followers close. If the stream ends before the decision, they unlock instead.
+//!
+//! A request that has waited for one of the locks then wakes the group again.
+//!
+//! If a node finds no idle group to evict, it *displaces* one: each member also ends the idle
+//! transactions and the stalled requests that keep its replica awake.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{maybe_done, try_join_all};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
+
+use super::inventory::Inventory;
+use super::open_replica::OpenReplica;
+use super::opener::{GroupLock, Opener};
+use crate::catalog::store::CatalogStore;
+use crate::peers::messages::{HOSTS, decode, encode};
+use crate::peers::nodes::Nodes;
+use crate::record::GroupKey;
+use crate::registry::Registry;
+use mutants::Bug;
+use transport::{FrameReader, FrameWriter, Priority};
+
+/// The leader's proposal that its group sleeps, which is the first message of the stream.
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub(crate) struct Proposal {
+    key: GroupKey,
+    /// For how long the database must have had no client.
+    idle_min: Duration,
+    applied_index: u64,
+    /// See [`Reason::Displaced`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    quiet_min: Option<Duration>,
+}
+
+#[derive(Deserialize, Serialize)]
+pub(crate) enum Answer {
+    /// A client has used the database this long ago.
+    Used(Duration),
+    /// The node's own work uses the replica.
+    Busy,
+    Behind,
+    Ready,
+}
+
+#[derive(Deserialize, Serialize)]
+pub(crate) struct Decision {
+    /// Whether all members have all commits, the archive has them too, and no check fails.
+    is_settled: bool,
+    /// The URL of the leader's archive, and the index that it reaches.
+    archived: Option<(String, u64)>,
+}
+
+/// Why the leader may close the group.
+#[derive(Clone, Copy)]
+pub(crate) enum Reason {
+    /// The group has had no client for `sleep_after`. The leader waits for the archive and for
+    /// lagging followers before it closes the group.
+    Idle,
+    /// A node needs the replica's place, and the group has had no client for the given time.
+    Evicted(Duration),
+    /// A node has found no other place, and the clients have been quiet for the given time.
+    Displaced(Duration),
+}
+
+/// Runs the leader's and the follower's side of the protocol.
+pub(crate) struct Sleep {
+    catalog: Arc<CatalogStore>,
+    nodes: Arc<Nodes>,
+    registry: Arc<Registry>,
+    inventory: Arc<Inventory>,
+    opener: Arc<Opener>,
+    sleep_after: Duration,
+    /// Evictions pass over this many of the groups that this node leads, until they are archived.
+    /// With a slow store, evictions would otherwise cancel every upload.
+    reprieves: Arc<Semaphore>,
+}
+
+impl Sleep {
+    pub(crate) fn new(
+        catalog: &Arc<CatalogStore>,
+        nodes: &Arc<Nodes>,
+        registry: &Arc<Registry>,
+        inventory: &Arc<Inventory>,
+        opener: &Arc<Opener>,
+        sleep_after: Duration,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            catalog: Arc::clone(catalog),
+            nodes: Arc::clone(nodes),
+            registry: Arc::clone(registry),
+            inventory: Arc::clone(inventory),
+            opener: Arc::clone(opener),
+            sleep_after,
+            reprieves: Arc::new(Semaphore::new((opener.places().total() + 4) / 8)),
+        })
+    }
+
+    /// On the leader, tries to close the group. Returns `None` if it stays awake.
+    pub(crate) async fn lead(&self, replica: &OpenReplica, reason: Reason) -> Option<()> {
+        let key = replica.key();
+        let database = replica.database();
+        let (idle_min, is_patient) = self.conditions(key, reason);
+        let quiet_min = match reason {
+            Reason::Displaced(quiet_min) => Some(quiet_min),
+            _ => None,
+        };
+        let is_idle =
+            || (database.is_leader() && replica.idle_for() >= Some(idle_min)).then_some(());
+        let is_candidate = || match quiet_min {
+            Some(quiet_min) => {
+                (database.is_leader() && replica.is_displaceable(quiet_min)).then_some(())
+            }
+            None => is_idle(),
+        };
+        is_candidate()?;
+        self.opener.configure(replica);
+        let may_defer = !idle_min.is_zero();
+        self.archive(replica, is_patient, may_defer).await?;
+        if self.opener.is_last_copy(replica).await {
+            return None;
+        }
+        let lock = self.opener.lock(key).await;
+        is_candidate()?;
+        let data = || {
+            database
+                .archiving()
+                .applied_state()
+                .ok()
+                .map(|applied| applied.data)
+        };
+        let last_commit = data();
+        let applied_index = database.group().applied_index();
+        let proposal = Proposal {
+            key,
+            idle_min,
+            applied_index,
+            quiet_min,
+        };
+        let followers = self.ask_followers(replica, proposal, is_patient).await?;
+        if let Some(quiet_min) = quiet_min {
+            replica.displace(quiet_min).await?;
+        }
+        (data() == last_commit || quiet_min.is_some())
+            .then_some(())
+            .and_then(|()| is_idle())?;
+        // While it is displaced, a group in constant use can still commit.
+        let have_all = data() == last_commit
+            && followers
+                .iter()
+                .all(|follower| matches!(follower, Some((Answer::Ready, ..))));
+        let decision = Decision {
+            is_settled: (have_all || mutants::is(Bug::LaggingReplicaForgotten))
+                && replica.is_drained()
+                && self.has_listed_voters(replica)
+                && !self.inventory.has_problem(key),
+            archived: (database.monitor().status().archive)
+                .map(|archive| (archive.url, archive.index)),
+        };
+        self.close_group(replica, lock, &decision, followers).await;
+        Some(())
+    }
+
+    /// For how long the group must have been idle, and whether it waits for the archive and for
+    /// lagging followers.
+    fn conditions(&self, key: GroupKey, reason: Reason) -> (Duration, bool) {
+        let record = self.catalog.by_uuid(key.uuid);
+        let is_served = record.is_some_and(|record| record.is_served_by(key));
+        match reason {
+            Reason::Idle if is_served => (self.sleep_after, true),
+            Reason::Idle => (Duration::ZERO, self.catalog.is_published(key)),
+            Reason::Evicted(idle_min) => (idle_min, false),
+            Reason::Displaced(_) => (Duration::ZERO, false),
+        }
+    }
+
+    /// Closes the leader's replica, and tells the followers to close theirs.
+    async fn close_group(
+        &self,
+        leader: &OpenReplica,
+        lock: GroupLock,
+        decision: &Decision,
+        followers: Vec<Option<(Answer, FrameWriter, FrameReader)>>,
+    ) {
+        let database = leader.database();
+        database.admin().compact().await;
+        // On a slow disk the close outlasts the lease, and the followers would elect another
+        // leader.
+        let mut closing = pin!(maybe_done(self.opener.close(lock, decision.is_settled)));
+        let _ = timeout(database.config().election_timeout() / 2, &mut closing).await;
+        let mut replies = Vec::new();
+        for (_, mut writer, reader) in followers.into_iter().flatten() {
+            // A follower that misses the decision closes once it has had no leader for a while.
+            drop(writer.send(&encode(decision), &[]).await);
+            writer.finish();
+            replies.push(reader);
+        }
+        closing.as_mut().await;
+        drop(closing.take_output());
+        for mut reader in replies {
+            // Dropping the stream earlier would cancel the follower's side.
+            drop(timeout(DECISION_TIMEOUT, reader.next()).await);
+        }
+    }
+
+    /// Whether the members are the nodes that the catalog lists, and all vote. The status assumes
+    /// that of a settled group.
+    fn has_listed_voters(&self, replica: &OpenReplica) -> bool {
+        let group = replica.database().group();
+        let record = self.catalog.by_uuid(replica.key().uuid);
+        record.is_some_and(|record| {
+            let has_all = |voters: &BTreeMap<u64, String>| {
+                let votes = |node| voters.values().any(|voter| voter == node);
+                record.nodes.iter().all(votes)
+            };
+            group.members().len() == record.nodes.len() && group.voter_sets().iter().all(has_all)
+        })
+    }
+
+    /// Uploads the last commits if that is fast. Returns `None` if the group stays awake for them.
+    async fn archive(&self, leader: &OpenReplica, is_patient: bool, may_defer: bool) -> Option<()> {
+        let jobs = leader.jobs();
+        if let Some(jobs) = &jobs {
+            jobs.drain_if_fast().await;
+        }
+        let defers = || may_defer && jobs.is_some_and(|jobs| jobs.defers_eviction(&self.reprieves));
+        (leader.is_drained() || !(is_patient || defers())).then_some(())
+    }
+
+    /// Returns the answer of each follower that has one, or `None` as soon as one objects.
+    async fn ask_followers(
+        &self,
+        leader: &OpenReplica,
+        proposal: Proposal,
+        is_patient: bool,
+    ) -> Option<Vec<Option<(Answer, FrameWriter, FrameReader)>>> {
+        let members = leader.database().group().members();
+        let nodes = &self.nodes.list();
+        let others = members
+            .iter()
+            .filter(|member| member.name != *self.nodes.own());
+        let answers = others.map(|member| async move {
+            let exchange = async {
+                (member.reachable || nodes.is_reachable(&member.name)).then_some(())?;
+                let peer = self.nodes.peer(&member.name, HOSTS).ok()?;
+                let opened = peer
+                    .open_stream(0, Priority::Control, encode(&proposal))
+                    .await;
+                let (writer, mut reader) = opened.ok()?;
+                Some((decode(&reader.next().await.ok()??).ok()?, writer, reader))
+            };
+            match timeout(ANSWER_TIMEOUT, exchange).await.ok().flatten() {
+                Some((Answer::Used(ago), ..)) => {
+                    leader.set_used_at(Instant::now().checked_sub(ago));
+                    Err(())
+                }
+                Some((Answer::Busy, ..)) if nodes.is_healthy(&member.name) => Err(()),
+                // Work that waits for a hung disk may never end.
+                Some((Answer::Busy, ..)) => Ok(None),
+                Some((Answer::Behind, ..)) if is_patient && nodes.is_healthy(&member.name) => {
+                    Err(())
+                }
+                answer => Ok(answer),
+            }
+        });
+        try_join_all(answers).await.ok()
+    }
+
+    /// On a follower, responds to a proposal and closes the replica if the leader so decides.
+    /// Returns `None` if the replica was not closed.
+    pub(crate) async fn follow(
+        &self,
+        proposal: Proposal,
+        mut frames: FrameReader,
+        mut replies: FrameWriter,
+    ) -> Option<()> {
+        let lock = self.opener.lock(proposal.key).await;
+        let replica = self.registry.get(proposal.key)?;
+        let database = replica.database();
+        if let Some(quiet_min) = proposal.quiet_min {
+            replica.displace(quiet_min).await;
+        }
+        let has_clients = replica.has_clients() || database.group().has_transactions();
+        let answer = match replica.idle_for() {
+            None if has_clients => Answer::Used(Duration::ZERO),
+            None => Answer::Busy,
+            Some(idle) if idle < proposal.idle_min => Answer::Used(idle),
+            Some(_) if database.group().applied_index() >= proposal.applied_index => Answer::Ready,
+            Some(_) => database
+                .catch_up(ANSWER_TIMEOUT / 4)
+                .await
+                .map_or(Answer::Behind, |()| Answer::Ready),
+        };
+        let lock = matches!(answer, Answer::Behind | Answer::Ready).then_some(lock);
+        replies.send(&encode(&answer), &[]).await.ok()?;
+        let decision = timeout(DECISION_TIMEOUT, frames.next()).await;
+        let decision: Decision = decode(&decision.ok()?.ok()??).ok()?;
+        database.archiving().update_archive_status(|status| {
+            // While `-archive` is being changed, the leader's archive may not be this node's.
+            if let Some((_, index)) = decision.archived.filter(|(url, _)| *url == status.url) {
+                // A lower index means that the leader has found the archive to lack commits.
+                status.index = index;
+            }
+        });
+        database.admin().compact().await;
+        // The leader may not have polled this replica since its problem arose.
+        let is_settled = decision.is_settled && !self.inventory.has_problem(proposal.key);
+        self.opener.close(lock?, is_settled).await.ok().map(drop)
+    }
+
+    /// Tries to close a group whose place a follower needs. Serves `Evict` and `Displace`.
+    pub(crate) async fn evict(&self, key: GroupKey, reason: Reason) {
+        if let Some(replica) = self.registry.get(key) {
+            self.lead(&replica, reason).await;
+        }
+    }
+}
+
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a follower awaits the decision. Its clients wait as long if the leader stops meanwhile.
+const DECISION_TIMEOUT: Duration = Duration::from_secs(4);

@@ -1,0 +1,314 @@
+//! Watches the open replicas: wakes their missing peers, collects their health, spreads their
+//! leaders, and closes those that have failed or were deleted.
+
+use std::sync::Arc;
+
+use tokio::time::{Duration, Instant, sleep};
+
+use super::evictor::{Evictor, INSPECTION_INTERVAL, INTERVAL};
+use super::inventory::Inventory;
+use super::open_replica::OpenReplica;
+use super::opener::{FAILURE_REMEDY, Opener};
+use super::waking::{HEALTH_CHECK_WAIT, Waker};
+use crate::catalog::store::CatalogStore;
+use crate::error::Result;
+use crate::peers::messages::{DatabaseProblem, Purpose};
+use crate::peers::nodes::{NodeList, Nodes};
+use crate::record::DatabaseId;
+use crate::registry::Registry;
+use crate::statistics::NodeStatistics;
+use runtime::checks::{Check, Problem};
+use runtime::tasks::Tasks;
+use runtime::timers::Polling;
+
+/// Keeps this node's open replicas in line with the catalog and the cluster.
+pub(crate) struct Supervisor {
+    catalog: Arc<CatalogStore>,
+    nodes: Arc<Nodes>,
+    registry: Arc<Registry>,
+    inventory: Arc<Inventory>,
+    opener: Arc<Opener>,
+    waker: Arc<Waker>,
+    tasks: Tasks,
+}
+
+impl Supervisor {
+    pub(crate) fn new(
+        catalog: &Arc<CatalogStore>,
+        nodes: &Arc<Nodes>,
+        registry: &Arc<Registry>,
+        inventory: &Arc<Inventory>,
+        opener: &Arc<Opener>,
+        waker: &Arc<Waker>,
+        tasks: &Tasks,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            catalog: Arc::clone(catalog),
+            nodes: Arc::clone(nodes),
+            registry: Arc::clone(registry),
+            inventory: Arc::clone(inventory),
+            opener: Arc::clone(opener),
+            waker: Arc::clone(waker),
+            tasks: tasks.clone(),
+        })
+    }
+
+    /// Inspects the open replicas periodically, and has `evictor` close some. Runs until the host
+    /// closes.
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        evictor: Arc<Evictor>,
+        statistics: Arc<NodeStatistics>,
+    ) {
+        let mut changes = self.catalog.subscribe();
+        let applying = async {
+            while changes.changed().await.is_ok() {
+                self.enforce_catalog();
+                sleep(INTERVAL).await;
+            }
+        };
+        tokio::join!(
+            applying,
+            evictor.run(&self.registry),
+            self.inspect_all(&statistics)
+        );
+    }
+
+    async fn inspect_all(&self, statistics: &NodeStatistics) {
+        let mut last_trouble = None;
+        for round in 0_u128.. {
+            sleep(INSPECTION_INTERVAL).await;
+            let nodes = self.nodes.list();
+            let members = nodes.members();
+            if nodes.0.values().any(|node| node.report.has_disk_problem) {
+                last_trouble = Some(Instant::now());
+            }
+            // The timers must also see that the problem has ended.
+            let has_disk_problem = last_trouble.is_some_and(|at| at.elapsed() < ACTIVE_FOR);
+            let open = self.registry.all();
+            for batch in open.chunks(INSPECTIONS_PER_YIELD) {
+                for replica in batch {
+                    let polling = self.polling_of(replica, has_disk_problem);
+                    let group = replica.database().group();
+                    group.timers().set_polling(polling);
+                    let is_due = replica.key().id.0 % SWEEP_ROUNDS == round % SWEEP_ROUNDS;
+                    if polling != Polling::Off || is_due {
+                        self.enforce(replica);
+                        replica.sample_role();
+                        self.inventory.sample(replica.key(), replica.database());
+                        self.wake_missing_peers(replica, &nodes);
+                    }
+                    if polling == Polling::Full || is_due || replica.has_guards() {
+                        group.follow_addresses(&members);
+                        self.record_health(replica);
+                    }
+                }
+                tokio::task::yield_now().await;
+            }
+            self.spread_leaders(&open, &nodes);
+            statistics.maintain(&self.catalog).await;
+        }
+    }
+
+    /// How closely a replica must be watched. This is all that an idle one costs in most rounds.
+    fn polling_of(&self, replica: &OpenReplica, has_disk_problem: bool) -> Polling {
+        let group = replica.database().group();
+        let has_leader = group.has_leader();
+        if has_leader {
+            replica.mark_led();
+        }
+        let is_active = replica.inactive_for() < ACTIVE_FOR || group.has_waiting_work();
+        if replica.open_for() < HEALTH_CHECK_WAIT
+            || replica.key().uuid == DatabaseId::CATALOG
+            || self.inventory.has_problem(replica.key())
+            || (is_active && has_disk_problem)
+        {
+            Polling::Full
+        } else if is_active || has_disk_problem || !has_leader {
+            Polling::Slow
+        } else {
+            Polling::Off
+        }
+    }
+
+    fn enforce_catalog(&self) {
+        self.registry
+            .all()
+            .iter()
+            .for_each(|replica| self.enforce(replica));
+    }
+
+    /// Applies the catalog to an open replica, and closes the replica if it must not keep serving.
+    fn enforce(&self, replica: &Arc<OpenReplica>) {
+        self.opener.configure(replica);
+        let key = replica.key();
+        let database = replica.database();
+        // The clients are counted before the record is read. In the other order, the first
+        // client of a group that has just been published would seem to use a withdrawn group.
+        let has_clients = replica.has_clients();
+        let is_withdrawn = self
+            .catalog
+            .by_uuid(key.uuid)
+            .is_some_and(|record| !record.is_served_by(key));
+        let failure = database.failure().borrow().clone();
+        if let Some(cause) = &failure {
+            let problem =
+                Problem::warning(format!("The replica has failed: {cause}."), FAILURE_REMEDY);
+            self.inventory.record_failure(key, problem);
+        } else if let Some(problem) = database.monitor().pending_rescue() {
+            self.inventory.record_failure(key, problem);
+        }
+        if is_withdrawn {
+            replica.set_used_at(None);
+        }
+        let must_close = (is_withdrawn && has_clients) || failure.is_some();
+        if must_close && replica.mark_closed() {
+            let opener = Arc::clone(&self.opener);
+            let replica = Arc::clone(replica);
+            let closing = async move { opener.close_alone_if(&replica, || true).await };
+            self.tasks.spawn("close a replica", closing);
+        }
+    }
+
+    /// Wakes the silent members of an open group, which may have restarted or missed a request.
+    fn wake_missing_peers(&self, replica: &OpenReplica, nodes: &NodeList) {
+        let key = replica.key();
+        let group = replica.database().group();
+        let is_awaited = replica.has_guards() && !group.has_leader();
+        // A new leader commits nothing if its voters have closed during a slow election.
+        if !is_awaited && !group.is_elected() {
+            return;
+        }
+        let silent = group
+            .members()
+            .into_iter()
+            .filter(|member| !member.reachable);
+        let mut names: Vec<String> = silent.map(|member| member.name).collect();
+        if is_awaited {
+            let record = self.catalog.by_uuid(key.uuid);
+            names.extend(record.iter().flat_map(|record| record.holders()).cloned());
+            names.sort_unstable();
+            names.dedup();
+        }
+        names.retain(|name| nodes.is_reachable(name) && !nodes.has_lost(name, key.id));
+        let purpose = if replica.has_clients() {
+            Purpose::Client
+        } else {
+            Purpose::Maintenance
+        };
+        if is_awaited {
+            self.waker.await_peers(key, names.clone());
+        }
+        self.waker.wake_peers(key, names, purpose);
+    }
+
+    fn record_health(&self, replica: &OpenReplica) {
+        let key = replica.key();
+        let database = replica.database();
+        let is_member = || {
+            let members = database.group().members();
+            members
+                .iter()
+                .any(|member| member.raft_id == database.group().raft_id())
+        };
+        // A replica that is joining, electing or closing must not erase what was found before.
+        let is_serving = || !replica.is_closed() && is_member() && database.group().has_route();
+        if !self.catalog.is_published(key) || !is_serving() {
+            return;
+        }
+        let health = database.monitor().health();
+        let own = self.nodes.own();
+        let is_of_node = |check: &str| NODE_CHECKS.iter().any(|known| known.name() == check);
+        // The leader also needs the problems of its followers, to keep the group unsettled.
+        let findings = health.findings.into_iter().filter(|finding| {
+            !is_of_node(&finding.check) && (finding.node == *own || database.is_leader())
+        });
+        let problems = findings.map(|finding| DatabaseProblem {
+            database: self.catalog.describe(key.uuid),
+            node: finding.node,
+            check: finding.check,
+            problem: finding.problem,
+        });
+        let problem = problems.min_by_key(|problem| problem.priority(own));
+        let is_pending = self
+            .inventory
+            .failing_check(key)
+            .is_some_and(|check| health.pending.iter().any(|pending| pending.check == check));
+        if is_serving() && (problem.is_some() || !is_pending) {
+            self.inventory.set_problem(key, problem);
+        }
+    }
+
+    /// Transfers the leadership of one database to a node that leads clearly fewer databases, as a
+    /// node does after its restart.
+    fn spread_leaders(&self, open: &[Arc<OpenReplica>], nodes: &NodeList) {
+        let led = open
+            .iter()
+            .filter(|replica| replica.key().uuid != DatabaseId::CATALOG && replica.was_leader());
+        let count = led.clone().count();
+        let leads_fewer = |name: &str| {
+            let report = nodes.0.get(name).map(|node| &node.report);
+            report.is_some_and(|report| {
+                !report.has_disk_problem
+                    && !nodes.has_slow_disk(name)
+                    && report.leaders.saturating_mul(3) / 2 + LEADERS_MARGIN < count
+            })
+        };
+        // While databases take turns, each wake elects a leader anyway.
+        if self.opener.places().needed() > 0 || !nodes.0.keys().any(|name| leads_fewer(name)) {
+            return;
+        }
+        for replica in
+            led.filter(|replica| !replica.is_moving() && self.catalog.is_published(replica.key()))
+        {
+            let database = replica.database().clone();
+            let mut members = database.group().members().into_iter();
+            let successor = members.find(|member| {
+                member.voter && member.reachable && !member.leader && leads_fewer(&member.name)
+            });
+            let is_busy = database.group().has_transactions() || database.group().is_loading();
+            if let Some(successor) = successor.filter(|_| !is_busy) {
+                let transfer = async move {
+                    database
+                        .group()
+                        .transfer_leadership(Some(successor.name))
+                        .await;
+                };
+                return self.tasks.spawn("spread leaders", transfer);
+            }
+        }
+    }
+
+    /// Refreshes the copy of the catalog, and applies it to the open replicas. Serves `Refresh`.
+    pub(crate) async fn refresh(&self) -> Result<()> {
+        if self.catalog.attached().is_none() && !self.catalog.is_loaded() {
+            return Ok(());
+        }
+        self.catalog.refresh().await?;
+        self.enforce_catalog();
+        Ok(())
+    }
+}
+
+/// For how long the timers of a replica run after its last use.
+const ACTIVE_FOR: Duration = Duration::from_secs(6);
+/// Every replica's health is recorded once in this many rounds, well within the 10 s of the status.
+const SWEEP_ROUNDS: u128 = 4;
+/// Writes wait for no more inspections than these.
+const INSPECTIONS_PER_YIELD: usize = 128;
+/// The checks that concern a whole node. The default database reports them, so named ones do not.
+const NODE_CHECKS: [Check; 9] = [
+    Check::ArchiveConfig,
+    Check::AutoBackupConfig,
+    Check::Clock,
+    Check::DiskSlow,
+    Check::Leader,
+    Check::Memory,
+    Check::Panic,
+    Check::ProtocolVersion,
+    Check::Unreachable,
+];
+
+/// How many fewer databases a node must lead to be given another. Reports are up to two seconds
+/// old, and in that time several nodes may choose the same successor.
+const LEADERS_MARGIN: usize = 4;

@@ -1,0 +1,243 @@
+//! Scrubs this node's replicas, on request and when they are overdue.
+//!
+//! A sleeping replica is read in place. It is woken only if it is large, unsettled or corrupt. Its
+//! opening then decides whether it can be repaired, or is broken and must be replaced.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep};
+
+use crate::catalog::store::CatalogStore;
+use crate::lifecycle::directory::Directory;
+use crate::lifecycle::inventory::Inventory;
+use crate::lifecycle::opener::Opener;
+use crate::lifecycle::waking::Waker;
+use crate::peers::messages::{Purpose, Scrub, ScrubOutcome, Scrubbed};
+use crate::peers::nodes::Nodes;
+use crate::record::{DatabaseRecord, GroupKey};
+use crate::registry::Registry;
+use pages::{DiskTarget, disk_call};
+use replica::scrub_files::{self, Depth};
+use replica::{Database, ScrubError, ScrubMode, describe_corruption};
+use runtime::blocking::blocking;
+
+/// Scrubs the replicas of this node.
+pub(crate) struct LocalScrub {
+    default: Database,
+    catalog: Arc<CatalogStore>,
+    nodes: Arc<Nodes>,
+    registry: Arc<Registry>,
+    inventory: Arc<Inventory>,
+    opener: Arc<Opener>,
+    waker: Arc<Waker>,
+    directory: Directory,
+    /// Requests take turns, so that all of them together keep only one replica awake.
+    turn: Mutex<()>,
+}
+
+impl LocalScrub {
+    pub(crate) fn new(
+        default: &Database,
+        catalog: &Arc<CatalogStore>,
+        nodes: &Arc<Nodes>,
+        registry: &Arc<Registry>,
+        inventory: &Arc<Inventory>,
+        opener: &Arc<Opener>,
+        waker: &Arc<Waker>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            default: default.clone(),
+            catalog: Arc::clone(catalog),
+            nodes: Arc::clone(nodes),
+            registry: Arc::clone(registry),
+            inventory: Arc::clone(inventory),
+            opener: Arc::clone(opener),
+            waker: Arc::clone(waker),
+            directory: Directory::within(&default.config().data_dir),
+            turn: Mutex::default(),
+        })
+    }
+
+    /// Serves [`Scrub`].
+    pub(crate) async fn serve(&self, request: Scrub) -> Scrubbed {
+        let mut found = Vec::new();
+        let scrubbing = async {
+            let _turn = self.turn.lock().await;
+            let mode = ScrubMode::Requested;
+            match request.key {
+                None => scrub_open(&self.default, mode, &mut found).await,
+                Some(key) => self.scrub(key, request.may_wake, mode, &mut found).await,
+            }
+        };
+        let hung = async {
+            while !self.registry.slots().iter().any(|slot| slot.is_disk_hung()) {
+                sleep(replica::DISK_WATCH_INTERVAL).await;
+            }
+        };
+        let outcome = tokio::select! {
+            biased;
+            () = hung => ScrubOutcome::Failed("the disk is hung; see `wallaby status`".to_owned()),
+            outcome = scrubbing => outcome,
+        };
+        Scrubbed { found, outcome }
+    }
+
+    async fn scrub(
+        &self,
+        key: GroupKey,
+        may_wake: bool,
+        mode: ScrubMode,
+        found: &mut Vec<String>,
+    ) -> ScrubOutcome {
+        if self.verify_asleep(key, Depth::Pages).await {
+            return ScrubOutcome::Intact;
+        }
+        let dir = self.directory.replica(key.id);
+        found.extend(blocking(move || scrub_files::finding(&dir)).await);
+        if self.inventory.is_broken(key) {
+            return ScrubOutcome::Broken;
+        }
+        let Some(record) = self.catalog.by_uuid(key.uuid) else {
+            // The catalog has no record, and never sleeps.
+            return match self.registry.get(key) {
+                Some(replica) if has_joined(replica.database()) => {
+                    scrub_open(replica.database(), mode, found).await
+                }
+                _ => ScrubOutcome::Pending(ScrubError::NotOpen.to_string()),
+            };
+        };
+        if record.key() != Some(key) || !(may_wake || self.registry.get(key).is_some()) {
+            return ScrubOutcome::Pending(ScrubError::NotOpen.to_string());
+        }
+        match self.waker.wake(&record, Purpose::Maintenance).await {
+            Ok(guard) if guard.group().is_voter() && has_joined(&guard) => {
+                scrub_open(&guard, mode, found).await
+            }
+            Ok(guard) if guard.group().has_leader() => ScrubOutcome::Copying,
+            Ok(_) => ScrubOutcome::Pending(ScrubError::NotOpen.to_string()),
+            Err(_) if self.inventory.is_broken(key) => ScrubOutcome::Broken,
+            Err(error) => ScrubOutcome::Pending(error.to_string()),
+        }
+    }
+
+    /// Reads a replica if it sleeps and has settled, and returns whether that was a whole scrub. A
+    /// finding makes the replica unsettled, so that it wakes for its repair.
+    async fn verify_asleep(&self, key: GroupKey, depth: Depth) -> bool {
+        let lock = self.opener.lock(key).await;
+        let record = self.catalog.by_uuid(key.uuid);
+        if !record.is_some_and(|record| self.has_replica(&record) && record.key() == Some(key))
+            || self.registry.get(key).is_some()
+            || self.inventory.is_broken(key)
+        {
+            return false;
+        }
+        let directory = self.directory.clone();
+        let inventory = Arc::clone(&self.inventory);
+        let verify = move || {
+            let _lock = lock;
+            let dir = directory.replica(key.id);
+            // The inventory reports a missing replica, which on a new disk is no corruption.
+            if directory.is_unsettled(key) || matches!(dir.try_exists(), Ok(false)) {
+                return false;
+            }
+            let verified = scrub_files::verify_closed(&dir, key.id, depth);
+            let is_intact = verified.unwrap_or_else(|error| {
+                let finding = describe_corruption(&error);
+                tracing::warn!(finding, "a sleeping replica is corrupt; check the disk");
+                directory.record_finding(key, &finding);
+                inventory.add_finding(key, &finding);
+                false
+            });
+            if is_intact {
+                scrub_files::record_scrub(&dir);
+                inventory.set_scrubbed_at(key, Some(SystemTime::now()));
+            }
+            is_intact
+        };
+        blocking(move || disk_call(DiskTarget::Directory, verify)).await
+    }
+
+    fn has_replica(&self, record: &DatabaseRecord) -> bool {
+        record.nodes.contains(self.nodes.own())
+    }
+
+    /// The groups with a replica on this node, and when their databases were created.
+    fn groups(&self) -> Vec<(GroupKey, SystemTime)> {
+        let records = self.catalog.select(|record| self.has_replica(record));
+        let groups = records.iter();
+        groups
+            .filter_map(|record| Some((record.key()?, record.created_at)))
+            .collect()
+    }
+
+    /// Reads the times of the last scrubs, and the small files of the sleeping replicas. Then
+    /// scrubs the replicas that have missed their weekly visit. Runs until the host closes.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let groups = self.groups();
+        let this = Arc::clone(&self);
+        blocking(move || {
+            let read = |key: GroupKey| scrub_files::scrubbed_at(&this.directory.replica(key.id));
+            let times = groups
+                .iter()
+                .filter_map(|(key, _)| Some((*key, read(*key)?)));
+            this.inventory.load_scrub_times(times.collect());
+        })
+        .await;
+        if self.default.config().scrub_rate == 0 {
+            return;
+        }
+        for (key, _) in self.groups() {
+            paced(self.verify_asleep(key, Depth::SmallFiles)).await;
+        }
+        loop {
+            for (key, created_at) in self.groups() {
+                let last = self.inventory.scrubbed_at(key).unwrap_or(created_at);
+                let is_overdue = last.elapsed().is_ok_and(|age| age > OVERDUE_AFTER);
+                // An open replica scrubs itself.
+                if is_overdue && self.registry.get(key).is_none() {
+                    paced(self.scrub(key, true, ScrubMode::Background, &mut Vec::new())).await;
+                }
+            }
+            sleep(OVERDUE_INTERVAL).await;
+        }
+    }
+}
+
+/// Whether a replica is a member, and the one that it replaces no longer is. Until then, the group
+/// cannot lose another node.
+fn has_joined(database: &Database) -> bool {
+    let group = database.group();
+    let members = group.members();
+    let own = members
+        .iter()
+        .find(|member| member.raft_id == group.raft_id());
+    own.is_some_and(|own| {
+        members
+            .iter()
+            .filter(|member| member.name == own.name)
+            .count()
+            == 1
+    })
+}
+
+async fn scrub_open(database: &Database, mode: ScrubMode, found: &mut Vec<String>) -> ScrubOutcome {
+    match database.group().scrub(mode, found).await {
+        Ok(()) => ScrubOutcome::Intact,
+        Err(error @ ScrubError::NotOpen) => ScrubOutcome::Pending(error.to_string()),
+        Err(error) => ScrubOutcome::Failed(error.to_string()),
+    }
+}
+
+/// Follows background work with a pause, which leaves most of the disk's time to clients.
+async fn paced(work: impl Future) {
+    let started = Instant::now();
+    work.await;
+    sleep((started.elapsed() * 9).min(PAUSE_MAX)).await;
+}
+
+/// A week, and an hour for the visit.
+const OVERDUE_AFTER: Duration = Duration::from_secs((7 * 24 + 1) * 60 * 60);
+const OVERDUE_INTERVAL: Duration = Duration::from_secs(60 * 60);
+const PAUSE_MAX: Duration = Duration::from_secs(2);

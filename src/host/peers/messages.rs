@@ -1,0 +1,462 @@
+//! The requests between hosts, which concern replicas that may not be open or exist.
+//!
+//! The requests are addressed to the reserved group [`HOSTS`]. A request and its response, a
+//! `Result` with a [`DatabaseError`], are the JSON that their types derive.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::evidence::ReplicaEvidence;
+use crate::error::{DatabaseError, Result};
+use crate::operations::ArchiveView;
+use crate::operations::Commit;
+use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
+use crate::statistics::{Listing, StatisticsAction, StatisticsScope};
+use runtime::checks::{Check, Effect, Problem, Severity};
+use runtime::health_report::{LoadProgress, ScrubAges, VerificationAges};
+use runtime::promises::Capacity;
+use transport::{GroupId, Priority};
+
+pub(crate) const HOSTS: GroupId = GroupId(u128::MAX);
+/// The timeout of a request that copies a whole database. If the peer stops, the request fails much
+/// sooner.
+pub(crate) const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
+
+/// A request with one response. The sender and the handler both take the response's type from here.
+pub(crate) trait Call {
+    type Response: DeserializeOwned + Serialize;
+    const PRIORITY: Priority;
+
+    fn to_request(&self) -> Request;
+}
+
+/// Defines [`Request`], and implements [`Call`] for the type of each of its variants.
+macro_rules! calls {
+    (
+        without_fields { $($unit_variant:ident, $unit:ty => $unit_response:ty;)* }
+        $($variant:ident, $priority:ident, $call:ty => $response:ty;)*
+    ) => {
+        /// Any request, as it is encoded. The names of the variants are part of the protocol.
+        #[derive(Deserialize, Serialize)]
+        pub(crate) enum Request {
+            $($unit_variant,)*
+            $($variant($call),)*
+        }
+        $(impl Call for $unit {
+            type Response = $unit_response;
+            const PRIORITY: Priority = Priority::Control;
+
+            fn to_request(&self) -> Request {
+                Request::$unit_variant
+            }
+        })*
+        $(impl Call for $call {
+            type Response = $response;
+            const PRIORITY: Priority = Priority::$priority;
+
+            fn to_request(&self) -> Request {
+                Request::$variant(self.clone())
+            }
+        })*
+    };
+}
+
+calls! {
+    without_fields {
+        Report, GetReport => Report;
+        Refresh, Refresh => ();
+        ProbeArchive, ProbeArchive => ();
+    }
+    Wake, Control, Wake => ();
+    Await, Control, Await => ();
+    Evict, Control, Evict => ();
+    Displace, Control, Displace => ();
+    Prepare, Control, Prepare => u64;
+    Found, Control, Founding => u64;
+    FoundCatalog, Control, FoundCatalog => ();
+    Discard, Control, Discard => ();
+    Move, Control, Move => Option<String>;
+    Flush, Control, Flush => ();
+    HasReplica, Control, HasReplica => bool;
+    Examine, Control, Examine => Option<Survivor>;
+    RecoverCatalog, Control, RecoverCatalog => Option<String>;
+    ListRecords, Data, ListRecords => Vec<ReplicaRecord>;
+    Archive, Control, Archive => bool;
+    Scrub, Control, Scrub => Scrubbed;
+    Review, Control, Review => bool;
+    Restore, Control, Restore => RestoreOutcome;
+    // A large listing must not delay heartbeats.
+    Statistics, Data, Statistics => Listing;
+    Evidence, Data, GetEvidence => Evidence;
+}
+
+/// Asks a node for its [`Report`].
+pub(crate) struct GetReport;
+
+/// Asks a node for its [`Evidence`].
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct GetEvidence {
+    /// The Raft IDs of the voters that the sender reaches, and that the node should reach too.
+    pub(crate) running: Vec<u64>,
+}
+
+/// Has a node refresh its copy of the catalog, and apply the copy to its open replicas.
+pub(crate) struct Refresh;
+
+/// Has the leader of the default database read what commands have recorded in the archive.
+pub(crate) struct ProbeArchive;
+
+/// Has a node open its existing replica of a group.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Wake(pub(crate) GroupKey, pub(crate) Purpose);
+
+/// Says that the sender's replica is open, and has no leader.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Await(pub(crate) GroupKey);
+
+/// Asks a leader to put its group to sleep, if the group has had no client for the given time.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Evict(pub(crate) GroupKey, pub(crate) Duration);
+
+/// Like [`Evict`], also if the clients have only been quiet.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Displace(pub(crate) GroupKey, pub(crate) Duration);
+
+/// Has a node open its replica, or create one under a new Raft ID. The response is the Raft ID.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Prepare(pub(crate) GroupKey);
+
+/// Asks the leader of the default database to found the catalog if there is none, or in a recovery
+/// to replace a catalog that has lost its quorum.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct FoundCatalog {
+    pub(crate) is_recovery: bool,
+}
+
+/// Has a node remove its replica of a catalog whose founding has failed. The catalog has no record
+/// that could hold a tombstone for that replica.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Discard(pub(crate) GroupKey);
+
+/// Has a leader complete the move that the database's record describes. A node that does not lead
+/// responds with the name of the leader.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Move(pub(crate) DatabaseId);
+
+/// Has a follower that a move will remove send its queued writes, and accept no more.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Flush(pub(crate) GroupKey);
+
+/// Asks a node whether it has the files of a replica, without opening it.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct HasReplica(pub(crate) GroupKey);
+
+/// Asks a node whether it has an intact replica of a group, and how long the log is.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Examine {
+    pub(crate) key: GroupKey,
+    /// Whether no other replica is being opened, so that waiting for an election is futile.
+    pub(crate) is_alone: bool,
+    /// An earlier commit to look for in the log.
+    pub(crate) sought: Option<Commit>,
+}
+
+/// Asks the leader of the default database to replace a catalog that has lost its quorum. The
+/// response says what may be lost, unless the catalog needs no recovery.
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub(crate) struct RecoverCatalog(pub(crate) Option<RecoverFrom>);
+
+/// Asks a node for the next records beside its replicas, in the order of their groups.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct ListRecords(pub(crate) Option<GroupId>);
+
+/// A record with its version, which the record's own encoding omits.
+pub(crate) type ReplicaRecord = (i64, DatabaseRecord);
+
+/// Where a database that has lost its quorum gets its data.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RecoverFrom {
+    /// The reachable replica with the longest log.
+    Survivor,
+    /// The newest archived state.
+    Archive,
+}
+
+/// Has a node upload the last commits of a group that it leads. The response is whether the archive
+/// has all commits.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Archive(pub(crate) GroupKey);
+
+/// Has a node wake a database and, if the node leads it, review its archive. The response is
+/// whether this node has completed the review.
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub(crate) struct Review {
+    pub(crate) uuid: DatabaseId,
+    pub(crate) verifies: bool,
+}
+
+/// Has a leader restore a named database, or with `None` the default one.
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub(crate) struct Restore(pub(crate) Option<DatabaseId>, pub(crate) RestorePoint);
+
+/// An archived state of a database.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub enum RestorePoint {
+    /// The state after the last commit up to this time.
+    Time(SystemTime),
+    /// The state after this index in the log of this group.
+    Position(GroupId, u64),
+}
+
+/// The response to [`Restore`]. An error of the call itself leaves the outcome unknown.
+#[derive(Deserialize, Serialize)]
+pub(crate) enum RestoreOutcome {
+    /// The position of the state that was replaced.
+    Replaced(GroupId, u64),
+    /// The name of the leader.
+    LedBy(String),
+    Failed(DatabaseError),
+}
+
+/// Lists or resets a node's statement statistics. The response to a reset is empty.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Statistics(pub(crate) StatisticsScope, pub(crate) StatisticsAction);
+
+/// Has a node verify and repair its replica of a group, or with `None` of the default database.
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub(crate) struct Scrub {
+    pub(crate) key: Option<GroupKey>,
+    pub(crate) may_wake: bool,
+}
+
+/// The corruption that a [`Scrub`] has met, and the state in which it has left the replica.
+#[derive(Deserialize, Serialize)]
+pub(crate) struct Scrubbed {
+    pub(crate) found: Vec<String>,
+    pub(crate) outcome: ScrubOutcome,
+}
+
+#[derive(Deserialize, Serialize)]
+pub(crate) enum ScrubOutcome {
+    Intact,
+    /// The replica is not open, for this reason. A later request may succeed.
+    Pending(String),
+    /// The replica waits for a leader to replace it.
+    Broken,
+    /// The replica is new, and has no vote yet.
+    Copying,
+    Failed(String),
+}
+
+/// For whom a replica is kept open.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) enum Purpose {
+    /// A client's request, after which the database stays awake for a while.
+    Client,
+    /// The cluster's own work, which also reaches deleted databases.
+    Maintenance,
+}
+
+/// The plan for a new group, and the request that has a node found that group. The request is never
+/// sent twice. The response is the log index of the initial data.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Founding {
+    pub(crate) key: GroupKey,
+    pub(crate) source: Source,
+    /// The voters. The first fetches the data, and is the first leader.
+    pub(crate) nodes: Vec<String>,
+}
+
+/// An intact replica of a group that may have lost its quorum.
+#[derive(Deserialize, Serialize)]
+pub(crate) struct Survivor {
+    /// The term, leader and index of the last entry in the replica's log.
+    pub(crate) last: (u64, u64, u64),
+    pub(crate) has_quorum: bool,
+    /// `None` if the replica has no commit, or its log was purged while it was read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) history: Option<History>,
+}
+
+/// The commits by which a replica is compared with other copies.
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub(crate) struct History {
+    /// The last commit that the replica has applied.
+    pub(crate) applied: Commit,
+    /// The last commit in the log, which the lost quorum may have acknowledged.
+    pub(crate) end: Commit,
+    /// The timestamp of `end`, or 0 if it is unknown.
+    pub(crate) time_us: u64,
+    /// Whether the log continues from [`Examine::sought`].
+    pub(crate) has_sought: bool,
+}
+
+/// What each node tells the others once per second.
+#[derive(Clone, Default, Deserialize, PartialEq, Serialize)]
+pub(crate) struct Report {
+    pub(crate) zone: Option<String>,
+    /// The node's value of `-database-replicas`.
+    pub(crate) replicas: usize,
+    /// Whether the node runs with `-auth`.
+    pub(crate) has_users: bool,
+    /// The Raft ID of the node's replica of the catalog.
+    pub(crate) catalog_raft_id: Option<u64>,
+    /// Whether the node has compared its directories with the catalog.
+    pub(crate) has_inventory: bool,
+    /// Whether the node's disk is almost full, or hangs.
+    pub(crate) has_disk_problem: bool,
+    pub(crate) open: usize,
+    pub(crate) leaders: usize,
+    /// The groups whose replica on this node is missing or corrupt.
+    pub(crate) broken: BTreeSet<GroupId>,
+    /// The nodes that a client of this node is removing.
+    pub(crate) draining: Vec<String>,
+    pub(crate) problems: Vec<DatabaseProblem>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) archive: Option<ArchiveView>,
+}
+
+/// What a node knows about its replicas at the time of a request for the status.
+#[derive(Default, Deserialize, Serialize)]
+pub(crate) struct Evidence {
+    pub(crate) report: Report,
+    /// Whether the node runs with `-archive`.
+    pub(crate) is_archived: bool,
+    /// The longest election timeout of the node's replicas.
+    pub(crate) election_timeout: Duration,
+    /// Set on the leader of the default database, if it archives.
+    pub(crate) verifications: Option<VerificationAges>,
+    /// The Raft IDs of the members that do not respond to the node.
+    pub(crate) unreachable: Vec<u64>,
+    /// Whether the node has recently compared its directories with an up-to-date catalog. Only then
+    /// is a replica settled if it is neither broken nor in `replicas`.
+    pub(crate) has_current_inventory: bool,
+    pub(crate) replicas: BTreeMap<GroupId, ReplicaEvidence>,
+    /// `None` until the node has read when its replicas were scrubbed.
+    pub(crate) scrubs: Option<ScrubAges>,
+    /// The open groups, if they take all of the node's places.
+    pub(crate) occupants: Option<Vec<GroupId>>,
+    #[serde(default)]
+    pub(crate) capacity: Capacity,
+    /// The loads that the node is replicating, by the name of their database.
+    #[serde(default)]
+    pub(crate) loads: BTreeMap<String, LoadProgress>,
+    /// The progress of each download from the archive.
+    #[serde(default)]
+    pub(crate) downloads: Vec<String>,
+}
+
+/// A failing check of a named database.
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+pub(crate) struct DatabaseProblem {
+    /// The name of the database.
+    pub(crate) database: String,
+    /// The name of the affected node.
+    pub(crate) node: String,
+    /// The name of the check.
+    pub(crate) check: String,
+    /// Severity, cause and remedy.
+    pub(crate) problem: Problem,
+}
+
+impl DatabaseProblem {
+    /// Orders the problems that the node `own` knows. Those on which a quorum depends come first,
+    /// and among them its own, so that every impaired replica is reported by some node. A mere
+    /// warning never hides a problem that breaks a promise.
+    pub(crate) fn priority(&self, own: &str) -> (bool, bool, bool, bool) {
+        let effect = Check::effect_of(&self.check, Some(self.problem.severity));
+        let is_warning = self.problem.severity == Severity::Warning;
+        (
+            !effect.is_some_and(Effect::impairs),
+            effect.is_none(),
+            self.node != own,
+            is_warning,
+        )
+    }
+}
+
+pub(crate) fn encode(message: &impl Serialize) -> Bytes {
+    // Only a time before 1970 cannot be encoded. The peer then rejects the empty message.
+    serde_json::to_vec(message).unwrap_or_default().into()
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+    let malformed = |error| DatabaseError::Unavailable(format!("malformed message: {error}"));
+    serde_json::from_slice(bytes).map_err(malformed)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[track_caller]
+    fn assert_encoding(call: &impl Call, expected: &Value) {
+        let bytes = encode(&call.to_request());
+        assert_eq!(decode::<Value>(&bytes).unwrap(), *expected);
+        assert_eq!(encode(&decode::<Request>(&bytes).unwrap()), bytes);
+    }
+
+    #[test]
+    fn warning_ranks_below_a_broken_promise() {
+        let priority = |check: Check| {
+            let problem = DatabaseProblem {
+                database: "acme".to_owned(),
+                node: "1".to_owned(),
+                check: check.name().to_owned(),
+                problem: Problem::warning("", ""),
+            };
+            problem.priority("1")
+        };
+        assert!(priority(Check::DiskSlow) < priority(Check::MountLease));
+        assert!(priority(Check::MountLease) < priority(Check::MountCommit));
+    }
+
+    #[test]
+    fn requests_keep_their_encoding() {
+        let key = GroupKey {
+            uuid: 1.into(),
+            id: GroupId(7),
+        };
+        let uuid = "00000000-0000-0000-0000-000000000001";
+        let group = json!({"uuid": uuid, "id": 7});
+        assert_encoding(&GetReport, &json!("Report"));
+        assert_encoding(&Refresh, &json!("Refresh"));
+        assert_encoding(
+            &Wake(key, Purpose::Client),
+            &json!({"Wake": [group, "Client"]}),
+        );
+        assert_encoding(
+            &Evict(key, Duration::new(2, 3)),
+            &json!({"Evict": [group, {"secs": 2, "nanos": 3}]}),
+        );
+        assert_encoding(
+            &Founding {
+                key,
+                source: Source::Empty,
+                nodes: vec!["n".to_owned()],
+            },
+            &json!({"Found": {"key": group, "source": "Empty", "nodes": ["n"]}}),
+        );
+        assert_encoding(
+            &FoundCatalog { is_recovery: true },
+            &json!({"FoundCatalog": {"is_recovery": true}}),
+        );
+        assert_encoding(&Move(key.uuid), &json!({"Move": uuid}));
+        assert_encoding(
+            &Statistics(StatisticsScope::All, StatisticsAction::Reset),
+            &json!({"Statistics": ["All", "Reset"]}),
+        );
+        assert_encoding(&Prepare(key), &json!({"Prepare": group}));
+        assert_encoding(&Discard(key), &json!({"Discard": group}));
+        assert_encoding(&Flush(key), &json!({"Flush": group}));
+        assert_encoding(&HasReplica(key), &json!({"HasReplica": group}));
+        assert_encoding(&Archive(key), &json!({"Archive": group}));
+    }
+}

@@ -1,0 +1,215 @@
+//! Finds and describes the remaining replicas of a group that may have lost its quorum.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+
+use crate::error::{DatabaseError, Result};
+use crate::lifecycle::directory::Directory;
+use crate::lifecycle::inventory::Inventory;
+use crate::lifecycle::opener::{IfBroken, Opener};
+use crate::lifecycle::reporter::Reporter;
+use crate::operations::Commit;
+use crate::peers::messages::{Examine, HasReplica, History, Purpose, Survivor};
+use crate::peers::nodes::Nodes;
+use crate::record::GroupKey;
+use replica::Database;
+use runtime::blocking::blocking;
+use runtime::requests::RequestError;
+use wal::{DeltaHeader, Fence, FenceDecision};
+
+/// Inspects the replicas of a group, on this node and on the others.
+pub(crate) struct Survivors {
+    nodes: Arc<Nodes>,
+    inventory: Arc<Inventory>,
+    reporter: Arc<Reporter>,
+    opener: Arc<Opener>,
+    directory: Directory,
+}
+
+impl Survivors {
+    pub(crate) fn new(
+        nodes: &Arc<Nodes>,
+        inventory: &Arc<Inventory>,
+        reporter: &Arc<Reporter>,
+        opener: &Arc<Opener>,
+        directory: &Directory,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            nodes: Arc::clone(nodes),
+            inventory: Arc::clone(inventory),
+            reporter: Arc::clone(reporter),
+            opener: Arc::clone(opener),
+            directory: directory.clone(),
+        })
+    }
+
+    /// Returns the intact replicas with the names of their nodes, the longest log first. Every
+    /// reachable node is asked, because a recovered catalog may not know of the last moves.
+    pub(crate) async fn find(&self, key: GroupKey) -> Result<Vec<(String, Survivor)>> {
+        let nodes = self.reporter.poll().await;
+        let names = nodes.0.keys().filter(|name| nodes.is_reachable(name));
+        let asked = names.map(|name| async move { (name, self.has_replica_on(name, key).await) });
+        let mut holders = join_all(asked).await;
+        holders.retain(|(_, has_replica)| *has_replica != Ok(false));
+        let request = &Examine {
+            key,
+            is_alone: holders.len() == 1,
+            sought: None,
+        };
+        let calls = holders
+            .iter()
+            .map(|(name, _)| self.examine_on(name, request));
+        let found = try_join_all(calls).await?.into_iter().zip(holders);
+        let found = found.filter_map(|(survivor, (name, _))| Some((name.clone(), survivor?)));
+        let mut found: Vec<_> = found.collect();
+        found.sort_by_key(|(_, survivor)| Reverse((survivor.has_quorum, survivor.last)));
+        Ok(found)
+    }
+
+    /// Whether a majority of `names` has a replica that is not known to be corrupt. Wakes none.
+    pub(crate) async fn has_majority(&self, key: GroupKey, names: &[String]) -> bool {
+        let nodes = &self.nodes.list();
+        let asked = names.iter().map(|name| async move {
+            nodes.is_reachable(name)
+                && !nodes.has_lost(name, key.id)
+                && self.has_replica_on(name, key).await == Ok(true)
+        });
+        let replies = join_all(asked).await;
+        replies.iter().filter(|is_intact| **is_intact).count() * 2 > names.len()
+    }
+
+    async fn has_replica_on(&self, name: &str, key: GroupKey) -> Result<bool> {
+        let local = Box::pin(self.has_replica(key));
+        self.nodes
+            .call_or(name, &HasReplica(key), QUORUM_TIMEOUT, local)
+            .await
+    }
+
+    /// Serves [`HasReplica`].
+    pub(crate) async fn has_replica(&self, key: GroupKey) -> Result<bool> {
+        let directory = self.directory.clone();
+        let found = blocking(move || directory.has_replica(key.id)).await;
+        found.map_err(DatabaseError::unavailable)
+    }
+
+    pub(crate) async fn examine_on(
+        &self,
+        name: &str,
+        request: &Examine,
+    ) -> Result<Option<Survivor>> {
+        let local = Box::pin(self.examine(request.clone()));
+        self.nodes
+            .call_or(name, request, EXAMINE_TIMEOUT, local)
+            .await
+    }
+
+    /// Opens and describes this node's replica, if it is intact. Serves [`Examine`].
+    pub(crate) async fn examine(&self, request: Examine) -> Result<Option<Survivor>> {
+        let key = request.key;
+        let lock = self.opener.lock(key).await;
+        // A broken replica is tried again, because an operator may have put its directory back.
+        self.inventory.clear_broken(key);
+        let unusable = |cause: DatabaseError| {
+            DatabaseError::Unavailable(format!(
+                "node {} cannot read its replica ({cause}); repair or stop that node",
+                self.nodes.own()
+            ))
+        };
+        let guard = match self
+            .opener
+            .open(lock, Purpose::Maintenance, IfBroken::Fail)
+            .await
+        {
+            Err(_) if self.inventory.is_broken(key) => return Ok(None),
+            opened => opened.map_err(unusable)?,
+        };
+        let members = guard.group().members();
+        let may_have_quorum = !request.is_alone
+            || guard.group().has_leader()
+            || members.iter().filter(|member| member.voter).count() == 1;
+        let has_quorum = may_have_quorum && guard.catch_up(QUORUM_TIMEOUT).await.is_ok();
+        guard
+            .archiving()
+            .applied_state()
+            .map_err(|error| unusable(error.into()))?;
+        let Some(last) = guard.group().last_position() else {
+            return Ok(None);
+        };
+        let history = read_history(Database::clone(&guard), request.sought).await;
+        let history = history.map_err(|error| unusable(error.into()))?;
+        if !may_have_quorum {
+            // No leader will close the replica, and the next recovery may need its place.
+            let replica = guard.into_replica();
+            self.opener
+                .close_alone_if(&replica, || !replica.has_guards())
+                .await;
+        }
+        Ok(Some(Survivor {
+            last: (last.term, last.node, last.index),
+            has_quorum,
+            history,
+        }))
+    }
+}
+
+/// Follows the log to its end as a salvage would. Returns `None` if the log is purged meanwhile.
+async fn read_history(
+    database: Database,
+    sought: Option<Commit>,
+) -> Result<Option<History>, RequestError> {
+    let snapshot = database.snapshot_reader().await?;
+    let manifest = snapshot.manifest();
+    let state = database.archiving().applied_state()?;
+    let Some(data) = manifest.data else {
+        return Ok(None);
+    };
+    let commit = move |position, hash| Commit::new(state.cluster, position, hash);
+    let applied = commit(data, manifest.hash);
+    let applied_index = manifest.applied.index;
+    let mut fence = Fence::at(Some(manifest.applied), Some(data));
+    drop(snapshot);
+    let mut history = History {
+        applied,
+        end: applied,
+        time_us: state.time.0,
+        has_sought: false,
+    };
+    blocking(move || {
+        let mut after = sought.map_or(applied_index, |sought| {
+            sought.index().max(state.purged).min(applied_index)
+        });
+        while let Some(deltas) = database.archiving().logged_after(after, READ_BYTES)? {
+            if deltas.last == after {
+                return Ok(Some(history));
+            }
+            for (position, delta) in deltas.entries {
+                let Some(header) = DeltaHeader::peek(&delta) else {
+                    continue;
+                };
+                // A delta names the commit that it follows, which may have been purged itself.
+                history.has_sought |= header
+                    .base
+                    .is_some_and(|base| Some(commit(base, header.hash_before)) == sought);
+                if position.index > applied_index
+                    && fence.evaluate(&header, position) == FenceDecision::Accept
+                {
+                    history.end = commit(position, header.hash_after);
+                    history.time_us = header.time.0;
+                }
+            }
+            after = deltas.last;
+            if history.has_sought {
+                after = after.max(applied_index);
+            }
+        }
+        Ok(None)
+    })
+    .await
+}
+
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+const EXAMINE_TIMEOUT: Duration = Duration::from_secs(30);
+const READ_BYTES: usize = 256 << 10;
